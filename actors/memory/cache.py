@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from coterie.actors.errors import PayloadTooLarge
 from coterie.actors.memory import cache_messages as wire
 from coterie.actors.memory.cache_commands import Execution, commands_of
 from coterie.actors.memory.cache_hashes import MARK, RESERVED, Hash, decode_value, encode_value
@@ -262,11 +263,12 @@ class Keeper:
     def _execute(self, operation: Operation, now: float) -> Result:
         try:
             commands = commands_of(operation)
-        except WireError as error:
+            replies = Execution(self.store, operation, now).run(commands)
+        except (WireError, PayloadTooLarge) as error:
             return INVALID, str(error)
         if self._source is not None:
             self._changed.update((operation.cache, command.key) for command in commands if command.changes)
-        return DONE, Execution(self.store, operation, now).run(commands)
+        return DONE, replies
 
     def _get(self, operation: Operation, now: float) -> Result:
         """Return the values of the first keys, as many as fit into an answer."""

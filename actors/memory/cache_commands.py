@@ -82,6 +82,30 @@ class _Failed(Exception):
     """A command has failed before it changed anything. The text is its reply."""
 
 
+class _Undo:
+    """Create it before a change. It copies only the fields that the command names."""
+
+    def __init__(self, store: Store, cache: str, command: Command, now: float) -> None:
+        self._key = command.key
+        self._entry = store.get(cache, command.key, now)
+        self._fields: dict[bytes, bytes | None] = {}
+        if self._entry is not None and isinstance(value := self._entry[0], Hash):
+            self._fields = {name: value.fields.get(name) for name in command.arguments}
+
+    def apply(self, store: Store, cache: str, now: float) -> None:
+        store.delete(cache, self._key, now)
+        if self._entry is None:
+            return
+        value, expiry = self._entry[:2]
+        if isinstance(value, Hash):
+            for name, content in self._fields.items():
+                if content is None:
+                    value.remove(name)
+                else:
+                    value.update({name: content})
+        store.put(cache, self._key, value, expiry, now)
+
+
 class Execution:
     """One run of a pipeline."""
 
@@ -96,13 +120,25 @@ class Execution:
         self._read = 0
 
     def run(self, commands: list[Command]) -> bytes:
-        """Return the encoded replies. Only that of a failed command is text."""
+        """Return the encoded replies. Only that of a failed command is text.
+
+        Raises:
+            PayloadTooLarge: The replies are too large. Nothing has changed, or a GET and a DEL would lose their value.
+        """
         replies: list[object] = []
+        undos: list[_Undo] = []
+        reads = not all(command.changes for command in commands)
         for command in commands:
+            if reads and command.changes:
+                undos.append(_Undo(self._store, self._cache, command, self._now))
             try:
                 replies.append(_RULES[command.name].run(self, command))
             except _Failed as error:
                 replies.append(str(error))
+            except PayloadTooLarge:
+                for undo in reversed(undos):
+                    undo.apply(self._store, self._cache, self._now)
+                raise
         if self._discards:
             for key in self._assigned:
                 self._store.delete(self._cache, key, self._now)
@@ -113,7 +149,9 @@ class Execution:
 
     def _count_read(self, size: int) -> None:
         if self._read + size > self._most_read:
-            raise _Failed(f"the replies exceed {self._most_read:,} bytes; read this key outside the pipeline")
+            raise PayloadTooLarge(
+                f"nothing was done, because the replies exceed {self._most_read:,} bytes; read large keys outside the pipeline"
+            )
         self._read += size
 
     def _check_room(self, key: bytes, size: int) -> None:
@@ -201,7 +239,7 @@ class Execution:
 
     def get_all_fields(self, command: Command) -> dict[bytes, bytes]:
         value, _ = self._hash(command.key)
-        self._count_read(len(value))
+        self._count_read(value.encoded_size)
         return value.fields.copy()  # later commands may change them
 
     def assign_fields(self, command: Command) -> int:
@@ -249,7 +287,7 @@ class _Rule(NamedTuple):
 _RULES: Final = {
     "DEL": _Rule(Execution.delete, [0], changes=True),
     "TTL": _Rule(Execution.ttl, [0], changes=False),
-    "EXPIRE": _Rule(Execution.expire, [0, 1], changes=True),
+    "EXPIRE": _Rule(Execution.expire, [0, 1, 2], changes=True),
     "GET": _Rule(Execution.get, [0], changes=False),
     "SET": _Rule(Execution.assign, [1, 2], changes=True),
     "INCRBY": _Rule(Execution.increment, [1], changes=True),

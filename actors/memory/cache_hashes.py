@@ -30,6 +30,11 @@ class Hash:
     def __len__(self) -> int:
         return self._bytes
 
+    @property
+    def encoded_size(self) -> int:
+        """An upper bound. msgpack adds up to 5 bytes to each name and value."""
+        return self._bytes - (FIELD_BYTES - 10) * len(self.fields)
+
     def size_with(self, fields: Mapping[bytes, bytes]) -> int:
         """Return the `len` after `update`."""
         size = self._bytes

@@ -146,13 +146,38 @@ def test_a_scan_finds_all_keys_in_small_steps_while_they_are_used(event, deletes
     assert (len(found) == len(keys)) is (event == "stay")  # another process has another order, so the scan begins again
 
 
+@pytest.mark.parametrize("read", [Command("GET", b"text"), Command("HGETALL", b"hash"), Command("HMGET", b"hash", [b"f"])])
+def test_a_pipeline_that_reads_too_much_has_no_effect(read):
+    leaders = Leaders()
+    large = bytes(600_000)
+    leaders.execute(*COUNT, Command("SET", b"text", [large]), Command("HSET", b"hash", [b"f", large]))
+    everything = [read, Command("GET", b"n"), Command("TTL", b"n"), Command("HGETALL", b"h"), Command("GET", b"new")]
+    before = leaders.execute(*everything), leaders.keeper.status().used
+    changes = [
+        *COUNT,
+        Command("EXPIRE", b"n", ttl=9.0),
+        Command("HSET", b"h", [b"g", b"f"]),
+        Command("HDEL", b"h", [b"f", b"g"]),
+        Command("SET", b"h", [b""]),
+        Command("SET", b"new", [b""]),
+    ]
+    with pytest.raises(InvalidRequest, match="outside the pipeline"):
+        leaders.execute(*changes, read, Command("DEL", read.key))
+    assert (leaders.execute(*everything), leaders.keeper.status().used) == before
+
+
+def test_a_pipeline_takes_a_hash_with_many_small_fields():
+    leaders = Leaders()
+    names = [b"%d" % number for number in range(20_000)]
+    leaders.execute(Command("HSET", b"h", [word for name in names for word in (name, b"1")]))
+    assert leaders.execute(Command("HGETALL", b"h"), Command("DEL", b"h")) == [dict.fromkeys(names, b"1"), True]
+
+
 def test_a_hash_counts_towards_the_size_and_a_refused_field_changes_nothing():
     leaders = Leaders()
     large = bytes(5 << 20)
-    added, refused, unread = leaders.execute(
-        Command("HSET", b"h", [b"a", large]), Command("HSET", b"h", [b"b", large]), Command("HGETALL", b"h")
-    )
-    assert (added, "split it" in refused, "outside the pipeline" in unread) == (1, True, True)
+    added, refused = leaders.execute(Command("HSET", b"h", [b"a", large]), Command("HSET", b"h", [b"b", large]))
+    assert (added, "split it" in refused) == (1, True)
     assert leaders.execute(Command("HGETALL", b"h")) == [{b"a": large}]
     assert leaders.keeper.status().used > len(large)
     assert leaders.call(leaders.caller.get("c", [b"h"])) == [None]
