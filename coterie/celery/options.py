@@ -98,6 +98,8 @@ def expiry(setting: str, given: object) -> float | None:
     """Return a setting like `result_expires` in seconds. Raises ImproperlyConfigured."""
     if given is None:
         return None
+    if not given:  # such as an empty variable. As on Redis, nothing expires
+        return 0
     try:
         time = min(seconds(int(given) if isinstance(given, bool | bytes) else given), LONGEST)
     except ValueError as error:

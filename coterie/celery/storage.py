@@ -9,6 +9,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 from urllib.parse import urlsplit
+from uuid import UUID
 
 from celery import states
 from celery.backends.base import KeyValueStoreBackend
@@ -75,6 +76,11 @@ class Storage(KeyValueStoreBackend):
         self.repeat_ttl: float = max(self.expires or 0, REPEAT_TTL)
         self._name = namespace(urlsplit(url or "").path, {}) + STORE  # Celery applies `global_keyprefix` itself
         self.thread_safe = True
+
+    @staticmethod
+    def key_t(part: object) -> Any:
+        """Encode a part of a key. Before 5.7, Celery passes an id that is a UUID as is."""
+        return ensure_bytes(str(part) if isinstance(part, UUID) else part)
 
     def prepare_expires(self, value: object, type: Any = None) -> Any:  # noqa: A002 - Celery's name
         time = expiry("result_expires", self.app.conf.result_expires if value is None else value)

@@ -4,7 +4,7 @@ import uuid
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from celery import VERSION, Celery
+from celery import Celery
 from celery.app.task import Context
 from celery.exceptions import ImproperlyConfigured
 from kombu import Queue
@@ -51,7 +51,7 @@ def test_a_chosen_order_of_priorities_gets_no_warning(order, first, create, capl
     assert "priority_order" not in caplog.text
 
 
-@pytest.mark.parametrize("expires", ["3600", " 3600\n", b"3600", "0", False, None, 10**12, timedelta(days=36500)])
+@pytest.mark.parametrize("expires", ["3600", " 3600\n", b"3600", "0", "", False, None, 10**12, timedelta(days=36500)])
 def test_results_are_stored_with_each_time_that_redis_takes(expires, create):
     app = create()
     app.conf.update(result_expires=expires, result_failure_expires=expires, result_chord_expires=expires)
@@ -75,7 +75,6 @@ def test_a_task_may_be_due_in_the_far_future(create, cluster):
     assert cluster.queue("celery:far/celery").length("delayed") == 2
 
 
-@pytest.mark.skipif(VERSION[:2] < (5, 7), reason="Celery's own backends may refuse such ids")
 def test_ids_may_be_uuids(create):
     app = create()
     ids = [uuid.uuid4() for _ in range(3)]
