@@ -67,4 +67,7 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
+    # freezegun reads all names of all modules. That would import all of coterie into each program that has only loaded an entry point.
+    if sys._getframe(1).f_globals.get("__name__") == "freezegun.api":
+        return sorted(globals())
     return sorted({*globals(), *_MODULE_OF})

@@ -69,6 +69,11 @@ def test_the_adapter_loads_only_when_an_app_names_it(tmp_path):
     assert output_of(tmp_path, "-c", OTHER_BROKER).splitlines() == ["RPCBackend False False", "coterie.celery.rpc"]
 
 
+def test_freezegun_loads_no_more_of_coterie(tmp_path):
+    program = "import sys, freezegun; from kombu import Queue; freezegun.freeze_time().start(); print('pykka' in sys.modules)"
+    assert output_of(tmp_path, "-c", program) == "False"
+
+
 def test_kombu_works_where_coterie_cannot_be_imported(tmp_path):
     (tmp_path / "coterie.py").write_text("raise ImportError('as on Windows')")
     assert output_of(tmp_path, "-c", "from kombu.serialization import dumps; print(dumps(1)[2])") == "1"
