@@ -5,13 +5,14 @@ Whole numbers are stored as text, so that the leader can add to them. All other 
 
 from __future__ import annotations
 
+import logging
 import math
 import pickle
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 import pykka
 from asgiref.sync import sync_to_async
@@ -72,7 +73,7 @@ def _name_in(location: object) -> str:
     if isinstance(location, (list, tuple)) and len(location) == 1:
         (location,) = location
     if isinstance(location, str) and "://" in location:
-        url = re.fullmatch(r"coterie://(?:/+([^?#@:]*?)/*)?", location.strip())
+        url = re.fullmatch(r"coterie://(?:localhost)?(?:/+([^?#@:]*?)/*)?", location.strip(), re.IGNORECASE)
         if url is None:  # it may contain a password, so don't quote it
             raise ImproperlyConfigured(
                 "CACHES: the LOCATION of coterie.django.Cache is another URL than coterie:// or coterie:///name; use one of these, without host or options"
@@ -98,6 +99,12 @@ class Connections(NamedTuple):
         from coterie.django.raw_connection import RawConnection  # it imports redis, which other projects lack
 
         return RawConnection(_client, self.cache, self.decodes)
+
+    def __getattr__(self, name: str) -> NoReturn:
+        text = f"coterie's cache has no cache.client.{name}; use the cache's own methods, or cache.client.get_client()"
+        if not name.startswith("_") and (held := _warnings.held_back(text)) is not None:
+            logging.getLogger("coterie.django").error("%s%s", text, not_logged(held))  # applications swallow exceptions
+        raise AttributeError(text)
 
 
 class Cache(BaseCache):
@@ -243,8 +250,10 @@ class Cache(BaseCache):
         ttl = self.get_backend_timeout(timeout)
         return self._change(lambda client: client.touch(self._name, self._key(key, version), ttl), while_old=False)
 
-    def incr(self, key: object, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> Any:
+    def incr(self, key: object, delta: Any = 1, version: int | None = None, *, ignore_key_check: bool = False) -> Any:
         encoded = self._key(key, version)
+        if isinstance(delta, str) and re.fullmatch(r"-?[0-9]{1,19}", delta):  # Redis gets each number as text
+            delta = int(delta)
         try:
             if ignore_key_check:
                 return self._change(lambda client: client.incr(self._name, encoded, delta, None), while_old=delta)

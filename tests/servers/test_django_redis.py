@@ -49,6 +49,10 @@ cache_calls.READ_TIMEOUT = 60
 assert run_checks() == []
 assert cache.set("n", 1) and caches["text"].set("n", 2)
 assert (cluster.cache("django").get(":1:n"), cluster.cache("1").get(":1:n"), get_redis_connection("text").get(":1:n")) == (1, 2, "2")
+for location in ("coterie://localhost", "coterie://localhost//", "COTERIE://"):  # the broker takes these too
+    assert Cache(location, {}).get("n") == 1
+assert Cache("coterie://localhost/1", {}).get("n") == 2
+assert (cache.incr("n", "3"), cache.incr("n", "-1")) == (4, 3)
 for location in ("redis://:hunter2@localhost/0", "coterie://:hunter2@localhost/0", "coterie:///a?password=hunter2"):
     assert "hunter2" not in str(pytest.raises(ImproperlyConfigured, Cache, location, {}).value)
 
@@ -60,6 +64,7 @@ missing = {
     "KEEPTTL": lambda: raw.set("a", 1, keepttl=True),
     "EVALSHA": lambda: raw.register_script(""),
     "pubsub": lambda: raw.pubsub(),
+    "cache.client.sadd": lambda: cache.client.sadd("a", 1),
     "10,001 commands": lambda: raw.delete(*range(10_001)),
 }
 for name, call in missing.items():
@@ -76,6 +81,7 @@ with pytest.raises(redis.ResponseError, match="WRONGTYPE"):
 assert (raw.get("a"), list(raw.hscan_iter("h"))) == (b"101", [(b"f", b"10")])
 conditions = [(1000, "xx"), (1000, "gt"), (1000, "nx"), (2000, "nx"), (2000, "lt"), (2000, "gt")]
 assert [raw.expire("a", seconds, **{name: True}) for seconds, name in conditions] == [False, False, True, False, False, True]
+assert [raw.expire("a", seconds, xx=True, lt=True) for seconds in (3000, 1000)] == [False, True]
 
 pages = {f"page:{number}": number for number in range(3000)}
 cache.set_many(pages)
