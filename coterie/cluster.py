@@ -41,6 +41,7 @@ from coterie.actors.messages import (
     Write,
 )
 from coterie.actors.runtime import preloading
+from coterie.actors.runtime.downtime import Downtime
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.runtime.imports import IMPORTING
@@ -500,6 +501,11 @@ class Cluster(ClusterBase):
         if patience is not None and config.data_dir:  # the node of this host may be restarting, and a miss would end a session
             patience = max(patience, config.request_timeout)
         return self.__first_connection.wait(patience)
+
+    def _downtime(self) -> Downtime:
+        """Return the waits of this process in the current outage. It starts no node."""
+        ref = self._ref
+        return self.__first_connection.downtime if ref is None else ref.downtime
 
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> Lock:
         """Return a lock that only one process of the cluster holds at a time.

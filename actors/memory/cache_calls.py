@@ -30,6 +30,7 @@ from coterie.actors.memory.cache_messages import (
     Operation,
 )
 from coterie.actors.runtime.arguments import plain
+from coterie.actors.runtime.downtime import Downtime
 from coterie.proto.packing import pack
 
 T = TypeVar("T")
@@ -60,6 +61,7 @@ class Caller:
         name: A random number of 63 bits.
         restarts_until: Returns the time by which this process's node should be back from a clean stop.
         is_patient: Returns whether a change should wait in full, although an earlier one has waited in vain.
+        downtime: Shared with the other callers of this process.
     """
 
     def __init__(
@@ -68,11 +70,12 @@ class Caller:
         clock: Callable[[], float],
         restarts_until: Callable[[], float] = lambda: -math.inf,
         is_patient: Callable[[], bool] = lambda: True,
+        downtime: Downtime | None = None,
     ) -> None:
         self._name, self._clock = name, clock
         self._restarts_until = restarts_until
         self._is_patient = is_patient
-        self._waited = 0.0  # the longest timeout of a change that has passed since the node's last answer
+        self._downtime = downtime or Downtime()
         self._stamp = (0, 0.0, 0.0)  # the leader's epoch, a time of its clock, and a time of ours at which that one had passed
         self._outage = (0.0, -math.inf, False)  # the first and the latest failure since an answer, and whether that was a timeout
         self._probing_until = -math.inf
@@ -119,7 +122,7 @@ class Caller:
         began = now = self._clock()
         end = began + timeout
         while True:
-            outcome, value = _for_kind(operation, *self._outcome((yield CacheRead(data, end - now))))
+            outcome, value = _for_kind(operation, *self._outcome((yield CacheRead(data, end - now)), began))
             if outcome == DONE:
                 return value
             if outcome in (INVALID, OLD_NODES, _REFUSED) or self._outage_exceeds(timeout):
@@ -135,14 +138,10 @@ class Caller:
     def _read(self, operation: Operation, given: float | None) -> Steps[Any]:
         """Return the leader's answer, or None without one."""
         data, now, pause = pack((operation,)), self._clock(), FIRST_PAUSE
-        timeout = given or READ_TIMEOUT
-        if self._outage[2] and now < min(self._outage[1] + OUTAGE_GAP, self._probing_until):
-            timeout = min(timeout, PROBE_TIMEOUT)
-        else:
-            self._probing_until = now + PROBING
-        end = now + timeout
+        began = now
+        end = now + min(given or READ_TIMEOUT, self._longest_read(now))
         while now < end:
-            outcome, value = _for_kind(operation, *self._outcome((yield CacheRead(data, end - now))))
+            outcome, value = _for_kind(operation, *self._outcome((yield CacheRead(data, end - now)), began))
             if outcome == DONE:
                 return value
             if outcome in (INVALID, OLD_NODES, _REFUSED):
@@ -155,6 +154,17 @@ class Caller:
             now, pause = self._clock(), min(2 * pause, LONGEST_PAUSE)
         return None
 
+    def _longest_read(self, now: float) -> float:
+        """Return the limit of a read's wait, which is short while the node is silent."""
+        self._downtime.hurry(now)
+        _, failed_at, was_silent = self._outage
+        long_wait_at = self._downtime.long_wait_at
+        silent_at = max(long_wait_at, failed_at if was_silent else -math.inf)
+        if now < min(silent_at + OUTAGE_GAP, max(self._probing_until, long_wait_at + PROBING)):
+            return PROBE_TIMEOUT
+        self._probing_until = now + PROBING
+        return math.inf
+
     def change(self, operation: Operation, timeout: float) -> Steps[Any]:
         """Carry out a change once, and return its result.
 
@@ -163,9 +173,10 @@ class Caller:
             NoQuorum, Overloaded, InvalidRequest, VersionMismatch, AccessDenied: It had no effect.
         """
         timeout = min(timeout, wire.LONGEST_CALL)
-        if timeout <= self._waited and not self._is_patient():
-            yield from self._require_node(operation, timeout)
-        now, pause = self._clock(), FIRST_PAUSE
+        if self._downtime.waited and not self._is_patient():
+            yield from self._await_leader(operation, timeout)
+        began = now = self._clock()
+        pause = FIRST_PAUSE
         end, unknown, under_way = now + timeout, False, False
         doubted = 0  # the first epoch in which an attempt may have taken effect
         with self._lock:
@@ -177,7 +188,7 @@ class Caller:
                 if doubted and (doubted ^ fence.epoch) >> wire.HANDOVER_BITS and operation.kind in _ASSIGNING:
                     # Others may have read this value and replaced it, which this leader can't know. So let it expire at once.
                     operation = operation._replace(ttl=0.0)
-                outcome, value = _for_kind(operation, *self._outcome((yield CacheChange(pack((operation, fence)), end - now))))
+                outcome, value = _for_kind(operation, *self._outcome((yield CacheChange(pack((operation, fence)), end - now)), began))
                 if outcome == DONE:
                     under_way = False
                     return value
@@ -195,26 +206,38 @@ class Caller:
                     break
             under_way = False
             if now >= end and self._outage[2]:
-                self._waited = max(self._waited, timeout)
                 self._probing_until = now + PROBING
             if unknown:
                 raise Indeterminate(
                     f"cache {operation.cache!r}: no answer within {timeout:g} s, and the change may have taken effect: {value}"
                 )
-            if outcome == NO_LEADER and not self._stamp[0]:  # this process has never heard of a leader
-                value = f"{value} ({NEVER_FORMED})"
-            raise _error(outcome, value, operation)
+            raise _error(outcome, self._with_hint(value) if outcome == NO_LEADER else value, operation)
         finally:
             with self._lock:
                 self._open.pop(number, None)
                 if under_way:
                     self._abandoned.append(number)
 
-    def _require_node(self, change: Operation, timeout: float) -> Steps[None]:
-        """Raise NoQuorum unless the node answers a read, which is safe to cut short."""
-        yield from self._read(Operation(wire.GET, change.cache, [b"coterie.probe"]), min(timeout, READ_TIMEOUT))
-        if self._waited:
-            raise _error(NO_LEADER, NODE_DOWN, change)
+    def _await_leader(self, change: Operation, timeout: float) -> Steps[None]:
+        """Raise NoQuorum unless a read succeeds in what the outage has left of `timeout`."""
+        data = pack((Operation(wire.GET, change.cache, [b"coterie.probe"]),))
+        began = self._clock()
+        end = began + self._downtime.left(timeout, began)
+        least = min(timeout, READ_TIMEOUT, self._longest_read(began))
+        pause = FIRST_PAUSE
+        while True:
+            answer = yield CacheRead(data, max(least, end - self._clock()))
+            outcome, value = self._outcome(answer, began)
+            if outcome not in (NO_LEADER, UNKNOWN):
+                return
+            if self._clock() >= end:
+                raise _error(NO_LEADER, self._with_hint(value) if isinstance(answer, bytes) else NODE_DOWN, change)
+            yield pause
+            pause = min(2 * pause, LONGEST_PAUSE)
+
+    def _with_hint(self, reason: str) -> str:
+        has_known_leader = self._stamp[0]
+        return reason if has_known_leader else f"{reason} ({NEVER_FORMED})"
 
     def _fence(self, number: int, now: float, end: float) -> wire.Fence:
         epoch, theirs, ours = self._stamp
@@ -227,12 +250,11 @@ class Caller:
             abandoned, keep = self._abandoned[-wire.MAX_KEYS :], min(self._latest_end - now, wire.LONGEST_CALL) * FASTER
         return wire.Fence(epoch, theirs + (end - ours) * SLOWER, self._name, number, floor, abandoned, keep)
 
-    def _outcome(self, answer: bytes | Exception | None) -> tuple[int, Any]:
+    def _outcome(self, answer: bytes | Exception | None, called_at: float) -> tuple[int, Any]:
         """Return the outcome of an attempt and its value, and learn from them."""
         now = self._clock()
         if isinstance(answer, bytes):
             outcome, value, epoch, theirs = msgpack.unpackb(answer)
-            self._waited = 0.0
             if epoch:
                 self._stamp = epoch, theirs, now
         elif isinstance(answer, Indeterminate):
@@ -246,7 +268,9 @@ class Caller:
         if outcome in (NO_LEADER, UNKNOWN):
             began, latest, _ = self._outage
             self._outage = began if now < latest + OUTAGE_GAP else now, now, isinstance(answer, Exception)
+            self._downtime.add(called_at, now, value)
         else:
+            self._downtime.end(now)
             self._outage = 0.0, -math.inf, False
         return outcome, value
 

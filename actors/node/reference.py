@@ -6,7 +6,7 @@ other steps. Everything else goes to the supervisor.
 
 from __future__ import annotations
 
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
 import pykka
@@ -22,6 +22,7 @@ from coterie.actors.messages import Apply, GetAddresses, GetFailure, Publish, Pu
 from coterie.actors.node.messages import SupervisorMessage
 from coterie.actors.replication.publisher import PublisherMessage
 from coterie.actors.runtime import LightFuture, Ref, forks
+from coterie.actors.runtime.downtime import Downtime
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.actor import StateMessage
 from coterie.actors.state.messages import BatchOfFormat7, BatchOfFormat8, NewTaskBatch, StateBatch, StateCommand, StateRead, TaskBatch
@@ -144,6 +145,11 @@ class ClusterRef(Ref[SupervisorMessage]):
     def release(self) -> bool:
         """Return True, since the node releases this process's items when it stops."""
         return True
+
+    @cached_property
+    def downtime(self) -> Downtime:
+        """The waits of this process in the current outage."""
+        return Downtime()
 
     def restarts_until(self) -> float:
         """Return 0, because a node in a thread doesn't restart."""

@@ -20,6 +20,7 @@ from coterie.actors.config import Config
 from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, describe
 from coterie.actors.messages import Publish, PublishMany, RegisterHandler, Request, Subscribe
 from coterie.actors.runtime import LightFuture, Ref, forks, green, run_in_thread
+from coterie.actors.runtime.downtime import Downtime
 from coterie.actors.runtime.futures import refused
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import Link, R
@@ -284,6 +285,7 @@ class SupervisorRef(pykka.ActorRef[S]):
 
     if TYPE_CHECKING:  # the rest of `Link`
         process: str
+        downtime: Downtime
         ended: LightFuture[BaseException | None]
 
         def restarts_until(self) -> float: ...

@@ -1,6 +1,7 @@
 """A circuit breaker, so that an outage costs a process one `request_timeout`.
 
-After a call has waited that long, further calls outside tasks fail at once. A thread asks the cluster until it answers again.
+After its calls and those of the cache have waited that long, further calls outside tasks fail at once.
+A thread asks the cluster until it answers again.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ import pykka
 from kombu.exceptions import OperationalError
 
 from coterie.actors.errors import Indeterminate, NoQuorum, Unreachable, describe
-from coterie.actors.runtime import forks, run_in_thread
+from coterie.actors.runtime import clock, forks, run_in_thread
+from coterie.actors.runtime.downtime import Downtime
 from coterie.actors.service.link import session
 from coterie.actors.state import standing
 from coterie.actors.state.tasks.commands import CELERY
@@ -40,31 +42,48 @@ class GivenUp(OperationalError):
 
 
 class _Outage:
-    """Lasts until the cluster answers a read."""
+    """Lasts until the cluster answers a read. Calls wait for its first `left` seconds."""
 
-    def __init__(self, cluster: Cluster, cause: BaseException) -> None:
-        self._cause = describe(cause)
+    def __init__(self, cluster: Cluster, cause: str, left: float = 0.0) -> None:
+        self._cause = cause
         self._called_at = time.monotonic()
+        self._waits_until = self._called_at + left
+        self._is_reported = False
+        self._is_shared = bool(cluster._downtime().waited)
         self._reconnected_at = -math.inf
-        LOG.warning("Celery's calls outside tasks fail at once until the cluster answers again: %s", self._cause)
         self.over = run_in_thread("coterie/outage", partial(_await_answer, cluster))
-        self.over.on_done(partial(LOG.info, "Celery's calls go to the cluster again"))
+        if not left:
+            self._report()
 
-    def check(self) -> None:
+    def _report(self) -> None:
+        if not self._is_reported:
+            self._is_reported = True
+            LOG.warning("Celery's calls outside tasks fail at once until the cluster answers again: %s", self._cause)
+            self.over.on_done(partial(LOG.info, "Celery's calls go to the cluster again"))
+
+    def check(self, downtime: Downtime) -> None:
         """Raise NoQuorum, unless the outage is over."""
         now = time.monotonic()
+        began = clock.now()
         idle = now - self._called_at
         self._called_at = now
         if now >= self._reconnected_at + RECONNECT_EVERY:
             self._reconnected_at = now
             session.reconnect_now()
+        cache_has_answer = self._is_shared and not downtime.waited
+        look = LONGEST_WAIT if cache_has_answer else min(idle * WAIT_SHARE, LONGEST_WAIT)
         with contextlib.suppress(pykka.Timeout):
-            self.over.get(timeout=min(idle * WAIT_SHARE, LONGEST_WAIT))
+            self.over.get(timeout=max(look, self._waits_until - now))
         self._called_at = time.monotonic()
         if not self.over.done:
+            if cache_has_answer:  # it may work while the queues don't
+                self._is_shared = False
+            if now < self._waits_until:
+                downtime.add(began, clock.now(), self._cause)
+            self._report()
             raise NoQuorum(
                 "the cluster does not answer, so calls fail at once until it is back; check it with `coterie status`. "
-                f"An earlier attempt has failed with {self._cause}"
+                f"An earlier attempt has failed: {self._cause}"
             )
 
 
@@ -73,8 +92,9 @@ def _await_answer(cluster: Cluster) -> None:
         while process.cluster() is cluster:
             with contextlib.suppress(*NO_ANSWER):
                 cluster.queue(CELERY + "celery").length()
-                return
+                break
             time.sleep(PAUSE)
+    cluster._downtime().end(clock.now())
 
 
 class _Breaker:
@@ -115,17 +135,24 @@ class _Breaker:
             time.sleep(PAUSE)
 
     def call(self, function: Callable[[], T]) -> T:
+        downtime = self.cluster._downtime()
+        if downtime.waited and not self.is_open:
+            self._open(downtime.cause, max(LONGEST_WAIT, downtime.left(self._timeout, clock.now())))
         if self._outage is not None and self.is_open:
-            self._outage.check()
-        began = time.monotonic()
+            self._outage.check(downtime)
+        began = clock.now()
         try:
             return function()
         except NO_ANSWER as error:
-            has_waited = time.monotonic() - began >= self._timeout / 2  # a quick failure, such as a lost answer, deserves its retries
+            has_waited = clock.now() - began >= self._timeout / 2  # a quick failure, such as a lost answer, deserves its retries
             if has_waited and not self.is_open:
-                with contextlib.suppress(RuntimeError):  # without a thread, nothing would end the outage
-                    self._outage = _Outage(self.cluster, error)
+                downtime.add(began, clock.now(), describe(error))
+                self._open(describe(error))
             raise
+
+    def _open(self, cause: str, left: float = 0.0) -> None:
+        with contextlib.suppress(RuntimeError):  # without a thread, nothing would end the outage
+            self._outage = _Outage(self.cluster, cause, left)
 
 
 _latest: _Breaker | None = None

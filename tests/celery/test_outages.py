@@ -11,10 +11,10 @@ import pytest
 from celery import chord, group
 from kombu.exceptions import OperationalError
 
-from coterie import Cluster, DiskFull, NoQuorum, Overloaded, Unreachable, maps, queues
+from coterie import Cluster, DiskFull, Indeterminate, NoQuorum, Overloaded, Unreachable, maps, queues
 from coterie.celery import outages, process
 from tests.celery.world import Orders
-from tests.product.nodes import node_of
+from tests.product.nodes import node_of, pause_process
 from tests.product.services import ALONE
 from tests.waiting import TIMEOUT, eventually
 
@@ -36,7 +36,7 @@ def shop(cluster, home, request):
 @contextlib.contextmanager
 def paused(shop):
     node = node_of(shop.home / "node")
-    os.kill(node, signal.SIGSTOP)
+    pause_process(node)
     try:
         yield lambda: os.kill(node, signal.SIGCONT)
     finally:
@@ -149,5 +149,28 @@ def test_a_first_send_shares_the_cache_s_attempt_to_reach_the_node(shop, tmp_pat
         stack.callback(sender.stop)
         with pytest.raises(Unreachable):
             sender.cache("pages").put("home", 1)
-        with pytest.raises(OperationalError, match="changes fail at once until it is back"):
+        with pytest.raises(OperationalError, match=AT_ONCE):
             shop.app.send_task("other", ignore_result=True)
+
+
+@pytest.mark.parametrize("first", ["read", pytest.param("change", marks=pytest.mark.long), "send"])
+def test_the_cache_and_celery_share_one_wait(shop, first):
+    cache = process.cluster().cache("pages")
+    step = shop.tasks["ship"].s(None, "", "")
+    calls = {
+        "read": lambda: cache.get("home", timeout=1),
+        "change": lambda: cache.put("unsure", 1),
+        "send": lambda: step.apply_async(queue="unsure"),
+    }
+    cache.put("home", "old", timeout=TIMEOUT)
+    with paused(shop):
+        with contextlib.suppress(Indeterminate, OperationalError):
+            calls[first]()
+        with pytest.raises(NoQuorum, match="changes fail at once"):
+            cache.put("home", "new")
+        with pytest.raises(OperationalError, match=AT_ONCE):
+            step.delay()
+    assert cache.incr(shop.name, timeout=TIMEOUT) == 1
+    step.delay()
+    assert cache.get("home") == "old"
+    assert shop.counts() == {"waiting": 1}

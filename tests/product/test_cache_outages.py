@@ -11,7 +11,7 @@ from coterie.actors.service.shared import first_connection
 from coterie.queues import continuing
 from coterie.transport.secret import new_secret
 from tests.ports import free_entry
-from tests.product.nodes import node_of
+from tests.product.nodes import node_of, pause_process
 from tests.product.services import ALONE
 
 pytestmark = pytest.mark.usefixtures("forked_nodes")
@@ -23,7 +23,7 @@ def test_changes_outside_tasks_fail_at_once_and_have_no_effect(directory):
     with Cluster(**ALONE, data_dir=directory, request_timeout=60) as cluster:
         cache = cluster.cache("pages")
         cache.put("home", "old")
-        os.kill(node := node_of(directory), signal.SIGSTOP)
+        pause_process(node := node_of(directory))
         try:
             with pytest.raises(Indeterminate):
                 cache.put("other", 1, timeout=0.3)

@@ -93,8 +93,8 @@ def cache_call_raises_before_its_deadline() -> Patch:
     """A call raises as soon as its connection ends, while its request is still on the way."""
     original = Caller._outcome
 
-    def outcome(self, answer):
-        return (cache_calls._REFUSED, answer) if isinstance(answer, Indeterminate) else original(self, answer)
+    def outcome(self, answer, called_at):
+        return (cache_calls._REFUSED, answer) if isinstance(answer, Indeterminate) else original(self, answer, called_at)
 
     return Caller, "_outcome", outcome
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal, Never, Protocol, TypeVar, overload
 
 from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.runtime.downtime import Downtime
 
 if TYPE_CHECKING:
     from coterie.actors.errors import CoterieError
@@ -40,6 +41,10 @@ class Link(Protocol):
     def addresses(self) -> dict[str, str]: ...
 
     def failure(self) -> CoterieError | None: ...
+
+    @property
+    def downtime(self) -> Downtime:
+        """The waits of this process in the current outage."""
 
     def restarts_until(self) -> float:
         """Return the time of `clock` by which a node should be back from a clean stop."""

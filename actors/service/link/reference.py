@@ -25,6 +25,7 @@ from coterie.actors.messages import (
 )
 from coterie.actors.process.launch import with_absolute_paths
 from coterie.actors.runtime import LightFuture, Ref, forks, run_in_thread
+from coterie.actors.runtime.downtime import Downtime
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link.local import LocalRoute
@@ -162,6 +163,14 @@ class SharedRef(pykka.ActorRef[Session]):
         The keys are raft, gossip, mgmt, http and grpc, the values have the form host:port.
         """
         return dict(self._current().addresses)
+
+    @property
+    def downtime(self) -> Downtime:
+        """The waits of this process in the current outage."""
+        try:
+            return self._current().downtime
+        except pykka.ActorDeadError:  # the caller's request reports that
+            return Downtime()
 
     def restarts_until(self) -> float:
         """Return the time of `clock` by which a node should be back from a clean stop."""

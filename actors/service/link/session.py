@@ -42,6 +42,7 @@ from coterie.actors.process.messages import (
     Leaving,
 )
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock, gather, presence
+from coterie.actors.runtime.downtime import Downtime
 from coterie.actors.service.link.receivers import HandlerEnded, Handlers, Listeners, Positions, Watches
 from coterie.actors.service.link.requests import AGE_INTERVAL, Requests
 from coterie.actors.state.messages import StopWatch, WatchMap, WatchOwned
@@ -129,6 +130,7 @@ class Session(Actor[SessionMessage]):
         started: Resolved once the node has accepted this process.
         own_actors: The application's actors that were started from `config`.
         restarts_until: See `Link.restarts_until`.
+        downtime: See `Link.downtime`.
         first_greeting: See `greeting_within`.
         hurried: Resolved, and then replaced, by `reconnect_now`.
     """
@@ -146,6 +148,7 @@ class Session(Actor[SessionMessage]):
         self.addresses: dict[str, str] = {}
         self.own_actors: list[Ref[Never]] = []
         self.restarts_until = 0.0
+        self.downtime = Downtime(partial(self.ref.send, _Reconnect()))
         self.first_greeting = _first_greeting.get()
         self.hurried = LightFuture[None]()
         self.requests = requests = Requests(self, self.route, config.request_timeout, self.route.moves)
@@ -277,6 +280,7 @@ class Session(Actor[SessionMessage]):
         self._failure = None
         _unwelcomed.discard(Path(self.config.data_dir))
         connection = self.route.connected(attempt)
+        self.downtime.end(clock.now())
         self.requests.connected(connection)
         self.watches.open_all(connection)
         self.listeners.listen_again(connection)
@@ -344,6 +348,7 @@ class Session(Actor[SessionMessage]):
         if isinstance(message, Leaving):
             if self.config.data_dir:  # no other node can take its place
                 self.restarts_until = clock.now() + self.config.request_timeout
+            self.downtime.end(clock.now())
             self.requests.hold()
             self.requests.all_answered().pass_to(reply)
             return LATER

@@ -56,7 +56,8 @@ class CacheClient:
         own = self._own
         link = self._latest = self._link()
         if own is None or own[0] != forks.count or own[1] is not link:
-            own = self._own = forks.count, link, Caller(random.SystemRandom().getrandbits(63), clock.now, link.restarts_until, in_task)
+            caller = Caller(random.SystemRandom().getrandbits(63), clock.now, link.restarts_until, in_task, link.downtime)
+            own = self._own = forks.count, link, caller
         return own[2]
 
     # -- calls ----------------------------------------------------------------------------------------------------------------

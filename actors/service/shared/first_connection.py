@@ -14,8 +14,9 @@ import pykka
 
 from coterie.actors.errors import NoQuorum, Unreachable, describe
 from coterie.actors.memory.cache_calls import NODE_DOWN, PROBE_TIMEOUT
-from coterie.actors.runtime import LightFuture, forks, run_in_thread
+from coterie.actors.runtime import LightFuture, clock, forks, run_in_thread
 from coterie.actors.runtime.arguments import warn_once
+from coterie.actors.runtime.downtime import Downtime
 from coterie.actors.state import standing
 from coterie.transport.interruptions import ignoring_errors
 
@@ -38,6 +39,12 @@ class FirstConnection:
         self._forks = forks.count  # of the process that has made the attempt
         self._first_call = self._latest_call = -math.inf
         self._failure: NoQuorum | Unreachable | None = None  # of the previous attempt, while the outage lasts
+        self._downtime = Downtime()
+
+    @property
+    def downtime(self) -> Downtime:
+        """The waits of this process for its first connection."""
+        return self._downtime if self._own_attempt() is not None else Downtime()
 
     def wait(self, patience: float | None) -> bool:
         """Return whether the client has started. Raises the errors of its start.
@@ -52,12 +59,14 @@ class FirstConnection:
                 if attempt is None or not isinstance(attempt.error, (NoQuorum, Unreachable)) or now > self._latest_call + PAUSE:
                     self._first_call = now
                     self._failure = None
+                    self._downtime = Downtime()
                 else:
                     self._failure = attempt.error
                 attempt = self._attempt = run_in_thread("client/start", self._connect)
                 self._forks = forks.count
             self._latest_call = now
             failure = self._failure
+        began = clock.now()
         try:
             if patience is not None:
                 return self._succeeds_within(attempt, self._first_call + patience - now)
@@ -68,6 +77,8 @@ class FirstConnection:
             return True
         finally:
             self._latest_call = time.monotonic()  # a wait is no pause, or each call would begin a new outage
+            if not attempt.done or isinstance(attempt.error, (NoQuorum, Unreachable)):
+                self._downtime.add(began, clock.now(), str(attempt.error or failure or "this process has reached no node yet"))
 
     @staticmethod
     def _succeeds_within(attempt: LightFuture, left: float) -> bool:
