@@ -119,6 +119,24 @@ class SingleActive:
         self._customisation: _Customisation | None = None  # None if one scheduler serves all turns
         if _has_own_storage(type(service.scheduler)):
             self._customisation = _Customisation(service.scheduler)
+        _watch_scheduler(service, self._replace)
+
+    def _replace(self, scheduler: Any) -> None:
+        """Take over the scheduler that a handler of a signal has given the service."""
+        if scheduler is self._scheduler:
+            return
+        if self._has_ticked or not isinstance(scheduler, beat.Scheduler):
+            LOG.warning("coterie_beat doesn't cover the new scheduler, so every beat may send the tasks; choose it with beat_scheduler")
+            return
+        self._scheduler.tick = self._tick  # the new one may call the old one
+        self._scheduler.close = self._close or (lambda: None)
+        self._is_closed = False  # the handler may have closed the old one
+        self._adopt(scheduler)
+        self._customisation = None  # we don't know its arguments, so it serves all turns if the map can update it
+        if not _has_plain_entries(type(scheduler)):
+            self._service.scheduler_cls = type(scheduler)
+            self._service.max_interval = scheduler.max_interval
+            self._customisation = _Customisation(scheduler)
 
     def _adopt(self, scheduler: Any) -> None:
         self._tick: Callable[[], float] = scheduler.tick
@@ -227,6 +245,18 @@ class SingleActive:
         if close is not None:
             close()
             self._scheduler.sync = lambda: None  # the service still calls it
+
+
+def _watch_scheduler(service: Any, on_change: Callable[[Any], None]) -> None:
+    """Report assignments to `service.scheduler`. No signal follows the last handler."""
+    kind: Any = type(service)
+
+    def assign(self: object, name: str, value: object) -> None:
+        kind.__setattr__(self, name, value)
+        if name == "scheduler":
+            on_change(value)
+
+    service.__class__ = type(kind.__name__, (kind,), {"__setattr__": assign})
 
 
 def _briefly(call: Callable[[], object]) -> bool:

@@ -63,6 +63,17 @@ def add_to_settings(sender, **_):
     sender.app.add_periodic_task(3600, sender.app.signature("report", ["long" * 300]))
 
 
+def replace_by(kind, closes=False):
+    def handler(sender, **_):
+        if closes:
+            sender.scheduler.close()
+        sender.scheduler = kind(sender.app, schedule_filename=f"{sender.schedule_filename}.new")
+        del sender.scheduler.schedule["report"]
+        sender.scheduler.add(name="added", task="report", schedule=3600)
+
+    return handler
+
+
 VARIANTS = {
     "default": {"setting": True},
     "subclass": {"scheduler": Subclass},
@@ -70,6 +81,9 @@ VARIANTS = {
     "entry of a tick": {"scheduler": Dynamic, "on_init": lambda sender, **_: sender.scheduler.schedule.clear()},
     "entry of a signal": {"on_init": add_hourly("added")},
     "entry of a signal, with storage": {"scheduler": WithStorage, "on_init": add_hourly("added")},
+    "replaced": {"on_init": replace_by(Scheduler)},
+    "closed and replaced": {"on_init": replace_by(PersistentScheduler, closes=True)},
+    "replaced, with storage": {"on_init": replace_by(WithStorage)},
     "long names": {"on_init": add_to_settings, "setting": "long" * 100},
     **{f"name {name!a}": {"on_init": add_hourly(name)} for name in ("", 7, "\ud800")},
 }
