@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from typing import NamedTuple
 
+from coterie.actors.state import standing
+from coterie.celery import worker
 from coterie.cluster import Cluster
 
 
@@ -28,7 +31,9 @@ class Bindings:
     def add(self, binding: Binding, exchange_type: str) -> None:
         key = json.dumps(binding)
         if self._map.get(key) != exchange_type:  # each connection declares its queues again
-            self._map.put(key, exchange_type)
+            # A worker that can't declare one of its queues would drain none of them.
+            with standing.continuing() if worker.runs_here() else contextlib.nullcontext():
+                self._map.put(key, exchange_type)
 
     def remove(self, binding: Binding) -> None:
         self._map.delete(json.dumps(binding))

@@ -51,7 +51,7 @@ _CALLERS: Final = {
 }
 _TRACER: Final = "celery.app.trace", "trace_task"
 _FUNCTIONS: Final = frozenset(function for _, function in (*_CALLERS, _TRACER))
-# What the tracer calls for a task's state and its successors. The module tells these from a task's function with such a name.
+# What the tracer calls for a task's state and its successors.
 _STEPS: Final = frozenset({"apply_async", "_dispatch_callbacks_and_chain", "store_result", "mark_as_done", "on_error"})
 
 
@@ -76,12 +76,20 @@ def _occasion() -> _Occasion | None:
         if (function := frame.f_code.co_name) in _FUNCTIONS:
             caller = _module(frame), function
             if caller == _TRACER:
-                is_step = callee.f_code.co_name in _STEPS and _module(callee).startswith(("celery.", "coterie.celery."))
-                return _Occasion.OUTCOME if is_step else None
+                return _Occasion.OUTCOME if _is_step(callee) else None
             if caller in _CALLERS:
                 return _CALLERS[caller]
         callee = frame
     return None
+
+
+def _is_step(frame: FrameType) -> bool:
+    """Tell a step of the tracer from a task's function, which may have the same name."""
+    if frame.f_code.co_name not in _STEPS:
+        return False
+    if _module(frame).startswith(("celery.", "coterie.celery.")):
+        return True
+    return hasattr(frame.f_locals.get("self"), "on_chord_part_return")  # a backend of the application
 
 
 def _module(frame: FrameType) -> str:

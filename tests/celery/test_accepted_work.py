@@ -3,6 +3,8 @@
 import contextlib
 import os
 import signal
+import subprocess
+import sys
 
 import kombu.pools
 import pytest
@@ -10,7 +12,8 @@ import pytest
 from coterie import Cluster, Overloaded
 from coterie.celery import process
 from tests.celery import orders
-from tests.celery.world import Orders
+from tests.celery.world import ROOT, Orders
+from tests.product.disks import missing_requirement
 from tests.product.nodes import node_of
 from tests.product.services import ALONE
 from tests.waiting import TIMEOUT, eventually
@@ -79,3 +82,22 @@ def test_time_limits_spare_a_task_that_waits_to_send_its_next_step(cluster, tmp_
 
         hanging = shop.tasks["charge"].apply_async(["closed", "chain"], time_limit=1)
         eventually(lambda: hanging.state == "FAILURE", "the limit still ends a function")
+
+
+@pytest.mark.long
+def test_the_chords_of_an_application_s_own_backend_finish_in_a_full_backlog(cluster, tmp_path):
+    backend = f"tests.celery.own_backend:Backend+file://{tmp_path}"
+    with contextlib.closing(Orders(cluster, tmp_path, "own", result_backend=backend)) as shop:
+        results = orders.order(shop.app, "gate")
+        orders.fill(shop.app, 100_000)
+        (tmp_path / "gate").touch()
+        shop.worker("-P", "solo")
+        assert [each.get(TIMEOUT) for each in results.values()] == list(results)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(180)
+def test_the_first_worker_of_a_queue_drains_a_backlog_that_has_filled_the_disk(tmp_path):
+    if missing := missing_requirement():
+        pytest.skip(missing)
+    subprocess.run(["unshare", "-m", sys.executable, "-m", "tests.celery.small_disk", tmp_path], cwd=ROOT, check=True)
