@@ -219,7 +219,7 @@ class Caller:
                     self._abandoned.append(number)
 
     def _await_leader(self, change: Operation, timeout: float) -> Steps[None]:
-        """Raise NoQuorum unless a read succeeds in what the outage has left of `timeout`."""
+        """Raise NoQuorum unless a read succeeds in the rest of `timeout`."""
         data = pack((Operation(wire.GET, change.cache, [b"coterie.probe"]),))
         began = self._clock()
         end = began + self._downtime.left(timeout, began)

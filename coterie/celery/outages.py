@@ -42,7 +42,7 @@ class GivenUp(OperationalError):
 
 
 class _Outage:
-    """Lasts until the cluster answers a read. Calls wait for its first `left` seconds."""
+    """Lasts until the cluster answers a read. Calls wait for `left` more seconds."""
 
     def __init__(self, cluster: Cluster, cause: str, left: float = 0.0) -> None:
         self._cause = cause
