@@ -8,7 +8,7 @@ import pytest
 from celery import chord, group
 from kombu.exceptions import OperationalError
 
-from coterie import Cluster
+from coterie import Cluster, DiskFull, queues
 from coterie.celery import process
 from tests.celery import orders
 from tests.celery.test_outages import paused
@@ -68,6 +68,24 @@ def test_a_full_backlog_raises_and_a_retry_stores_each_task_once(shop):
         assert stored(shop) == [0]
     group(map(shop.step, range(100, 200))).apply_async(retry_policy={"errback": lambda *_: mail.purge()})
     assert (stored(shop), mail.length()) == (list(range(100, 200)), 0)
+
+
+def test_the_group_of_accepted_work_may_use_the_reserve_of_the_disk(shop, monkeypatch):
+    ask = type(shop.cluster.ref).ask
+
+    def with_full_disk(node, message, *more, **options):
+        if not getattr(message, "continues", True):
+            raise DiskFull("only the reserve is left")
+        return ask(node, message, *more, **options)
+
+    shop.step(0).delay()
+    with monkeypatch.context() as patch:
+        patch.setattr(type(shop.cluster.ref), "ask", with_full_disk)
+        with queues.continuing():
+            group(map(shop.step, range(1, 50))).apply_async(retry=False)
+        with pytest.raises(OperationalError, match="reserve"):
+            group(map(shop.step, range(50, 60))).apply_async(retry=False)
+    assert stored(shop) == list(range(50))
 
 
 def test_an_error_keeps_the_tasks_before_it_unless_a_batch_holds_them(shop):

@@ -55,12 +55,14 @@ class Batch(Generic[Waiter]):
         self._size += len(command[1])
         self.full = len(self.commands) == MAX_BATCH or self._size > MAX_BATCH_BYTES
 
-    def send(self, node: Callable[[], Link], answered: Callable[[LightFuture], object]) -> None:
+    def send(self, node: Callable[[], Link], answered: Callable[[LightFuture], object], *, continues: bool = False) -> None:
         """Send the request. `answered` gets its future once, even if sending fails."""
         answer = LightFuture()
         answer.on_done(partial(answered, answer))
         try:
-            node().ask(request_encoded(self.commands, self.timeout), block=False).pass_to(answer)
+            message = request_encoded(self.commands, self.timeout)
+            message.continues = continues
+            node().ask(message, block=False).pass_to(answer)
         except BaseException as error:
             if not is_interruption(error):
                 answer.fail(error)

@@ -16,6 +16,7 @@ from coterie.actors.runtime.futures import succeeded
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Batch, Encoded, Outcome
 from coterie.actors.service.runners.definitions.deferred import refusal
+from coterie.actors.state import standing
 from coterie.actors.state.commands import encode
 from coterie.actors.state.messages import request
 from coterie.actors.state.tasks.commands import Enqueue
@@ -27,6 +28,10 @@ class _Entry(NamedTuple):
     command: Enqueue
     encoded: Encoded
     node: Callable[[], Link]
+    continues: bool  # accepted work, which may use the disk's reserve
+
+    def may_join(self, other: _Entry) -> bool:
+        return self.node == other.node and self.continues == other.continues
 
     def error(self, outcome: Outcome) -> BaseException | None:
         return refusal(self.command.label or self.command.task, self.command.id, outcome, self.command.task)
@@ -50,7 +55,7 @@ class Pipeline:
         self._failed = False  # from now on, only the caller's thread sends
 
     def _add(self, command: Enqueue, node: Callable[[], Link]) -> None:
-        entry = _Entry(command, encode(command), node)
+        entry = _Entry(command, encode(command), node, standing.continues())
         if self._failed or self._ahead >= MAX_AHEAD or command.id in self._unconfirmed:
             self.flush()
         self._ahead += len(entry.encoded[1])
@@ -78,11 +83,11 @@ class Pipeline:
                 if not self._idle.done:
                     self._idle.set()
                 return
-            node = self._unsent[0].node
-            while self._unsent and not batch.full and self._unsent[0].node == node:
+            first = self._unsent[0]
+            while self._unsent and not batch.full and self._unsent[0].may_join(first):
                 entry = self._unsent.popleft()
                 batch.add(entry.encoded, entry)
-        batch.send(node, partial(self._answered, batch))
+        batch.send(first.node, partial(self._answered, batch), continues=first.continues)
 
     def _answered(self, batch: Batch[_Entry], answer: LightFuture) -> None:
         for entry, outcome in batch.outcomes(answer):
