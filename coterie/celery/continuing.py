@@ -51,7 +51,7 @@ _CALLERS: Final = {
 }
 _TRACER: Final = "celery.app.trace", "trace_task"
 _FUNCTIONS: Final = frozenset(function for _, function in (*_CALLERS, _TRACER))
-# What the tracer calls for a task's state and its successors.
+# Celery's tracer calls these functions to store a task's state and to send its next steps.
 _STEPS: Final = frozenset({"apply_async", "_dispatch_callbacks_and_chain", "store_result", "mark_as_done", "on_error"})
 
 

@@ -15,7 +15,7 @@ _OF_CONNECTING: Final = (None, 2, 2, 30), (1, 2, 2, 30)  # kombu's, when it conn
 
 
 class Policy(NamedTuple):
-    """What follows if the current attempt fails.
+    """The retry policy of the current attempt.
 
     Attributes:
         is_default: The application has not chosen it.

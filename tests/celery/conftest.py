@@ -4,13 +4,10 @@ import shutil
 import subprocess
 from types import SimpleNamespace
 
-import kombu.pools
 import pytest
 import redis
 
-from coterie import Cluster
-from coterie.celery import process
-from tests.product.services import ALONE
+from tests.celery.world import celery_cluster
 from tests.waiting import eventually
 
 
@@ -21,11 +18,8 @@ def home(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def cluster(home):
-    with Cluster(**ALONE, data_dir=home / "node") as cluster:
-        process.use(cluster)
+    with celery_cluster(home) as cluster:
         yield cluster
-        process.use(None)
-        kombu.pools.reset()
 
 
 @pytest.fixture

@@ -6,26 +6,20 @@ import signal
 import subprocess
 import sys
 
-import kombu.pools
 import pytest
 
-from coterie import Cluster, Overloaded
-from coterie.celery import process
+from coterie import Overloaded
 from tests.celery import orders
-from tests.celery.world import ROOT, Orders
+from tests.celery.world import ROOT, Orders, celery_cluster
 from tests.product.disks import missing_requirement
 from tests.product.nodes import node_of
-from tests.product.services import ALONE
 from tests.waiting import TIMEOUT, eventually
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    with Cluster(**ALONE, data_dir=tmp_path / "node", backlog_size="1MiB") as cluster:
-        process.use(cluster)
+    with celery_cluster(tmp_path, backlog_size="1MiB") as cluster:
         yield cluster
-        process.use(None)
-        kombu.pools.reset()
 
 
 def test_in_a_full_backlog_a_mailing_gets_a_tenth_more_and_all_workflows_finish(cluster, tmp_path):

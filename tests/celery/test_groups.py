@@ -8,22 +8,17 @@ import pytest
 from celery import chord, group
 from kombu.exceptions import OperationalError
 
-from coterie import Cluster, DiskFull, queues
-from coterie.celery import process
+from coterie import DiskFull, queues
 from tests.celery import orders
 from tests.celery.test_outages import paused
-from tests.celery.world import Orders
-from tests.product.services import ALONE
+from tests.celery.world import Orders, celery_cluster
 from tests.waiting import eventually
 
 
 @pytest.fixture(scope="module")
 def cluster(home):
-    with Cluster(**ALONE, data_dir=home / "node", backlog_size="1MiB") as cluster:
-        process.use(cluster)
+    with celery_cluster(home, backlog_size="1MiB") as cluster:
         yield cluster
-        process.use(None)
-        kombu.pools.reset()
 
 
 @pytest.fixture

@@ -10,12 +10,26 @@ import subprocess
 import sys
 from pathlib import Path
 
+import kombu.pools
+
 from coterie import Cluster
+from coterie.celery import process
 from tests.celery import orders, shop
 from tests.lines import complete_lines
+from tests.product.services import ALONE
 from tests.waiting import TIMEOUT, eventually
 
 ROOT = Path(__file__).parents[2]
+
+
+@contextlib.contextmanager
+def celery_cluster(home: Path, **settings: object):
+    """Run one node, which Celery uses in this process."""
+    with Cluster(**ALONE, data_dir=home / "node", **settings) as cluster:
+        process.use(cluster)
+        yield cluster
+        process.use(None)
+        kombu.pools.reset()
 
 
 class Shop:

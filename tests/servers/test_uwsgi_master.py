@@ -20,22 +20,27 @@ UWSGI = Path(sys.executable).with_name("uwsgi")
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not UWSGI.exists(), reason="needs the extra uwsgi-tests")]
 
 PLAIN = f"""
+import threading
 from coterie import Cluster
 cluster = Cluster({SETTINGS}, data_dir="data")
 cache, seen = cluster.cache("cache", int), []
+handled = {{1: threading.Event(), 2: threading.Event()}}  # acks="all" doesn't wait for each="process"
 
 @cluster.on("numbers", each="process", start="oldest")
 async def remember(number: int):
     seen.append(number)
+    handled[number].set()
 
 @cluster.on("numbers", each="cluster", start="oldest")
 def once(number: int): ...
 
 cache.put("warm", 1)
 cluster.publish("numbers", 1, acks="all")
+assert handled[1].wait(30)
 
 def check():
     cluster.publish("numbers", 2, acks="all")
+    assert handled[2].wait(30)
     assert (seen.count(1), seen[-1]) == (1, 2), seen
 """
 DJANGO = f"""
