@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import socket
 import stat
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -13,10 +12,12 @@ from itertools import pairwise
 import pytest
 
 from coterie import AccessDenied, AsyncCluster, Cluster, Indeterminate, InvalidRequest, NoQuorum, PayloadTooLarge, Unreachable
+from coterie.actors.config.hosts import parse_hosts
 from coterie.actors.memory import cache_calls
 from coterie.actors.node.start import Components
 from coterie.testing import LocalCluster
 from coterie.transport.secret import new_secret
+from tests.ports import free_entry
 from tests.product.commands import clusterctl
 from tests.waiting import eventually
 
@@ -53,7 +54,7 @@ def nodes():
 
 def client_of(node: Cluster, kind=Cluster):
     port = int(node.ref.addresses()["client"].rpartition(":")[2])
-    return kind(hosts=f"127.0.0.1:{port - 4}", secret=SECRET, request_timeout=WAIT)
+    return kind(hosts=entry, secret=SECRET, request_timeout=WAIT)
 
 
 @pytest.mark.smoke
@@ -276,20 +277,18 @@ def test_an_operator_sees_the_cache_and_removes_keys():
 
 
 def test_a_client_that_can_t_start_misses_until_a_node_answers(caplog):
-    with socket.socket() as reserved:  # it refuses connections
-        reserved.bind(("127.0.0.1", 0))
-        port = reserved.getsockname()[1]
-        client = Cluster(hosts=f"127.0.0.1:{port - 4}", secret=SECRET, request_timeout=0.2)
-        cache = client.cache("c")
-        assert (cache.get("a", "miss"), cache.get_many(["a", "b"], timeout=0.01)) == ("miss", {})
-        with pytest.raises(Unreachable):
-            cache.put("a", 1)
+    entry = free_entry()
+    client = Cluster(hosts=entry, secret=SECRET, request_timeout=0.2)
+    cache = client.cache("c")
+    assert (cache.get("a", "miss"), cache.get_many(["a", "b"], timeout=0.01)) == ("miss", {})
+    with pytest.raises(Unreachable):
+        cache.put("a", 1)
     eventually(lambda: "reads of the cache miss" in caplog.text)
-    with calm(1, secret=SECRET, client_addr=f"127.0.0.1:{port}") as cluster:
+    with calm(1, secret=SECRET, client_addr=f"127.0.0.1:{parse_hosts(entry)[0].ports.client}") as cluster:
         cluster.cache("c").put("a", 2)
         with pytest.raises(AccessDenied):
-            Cluster(hosts=f"127.0.0.1:{port - 4}", secret=new_secret(), request_timeout=WAIT).cache("c").get("a")
-        late = Cluster(hosts=f"127.0.0.1:{port - 4}", secret=SECRET, request_timeout=WAIT)
+            Cluster(hosts=entry, secret=new_secret(), request_timeout=WAIT).cache("c").get("a")
+        late = Cluster(hosts=entry, secret=SECRET, request_timeout=WAIT)
         try:
             assert late.cache("c").get("a") == 2
             eventually(lambda: cache.get("a") == 2)

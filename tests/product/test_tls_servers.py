@@ -26,6 +26,7 @@ from coterie.transport.http_server import HttpServer
 from coterie.transport.tls import Tls
 from coterie.transport.tls_tunnel import TlsTunnel
 from tests.authority import HOUR, Authority, Files, now
+from tests.ports import free_address
 from tests.product.management_world import FakeCluster
 from tests.waiting import eventually
 
@@ -252,9 +253,7 @@ def test_an_invalid_address_fails_the_call_without_an_exception(side: Callable[.
 
 
 def test_a_tunnel_to_an_unreachable_address_keeps_no_connections(side: Callable[..., Peer]) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
-    tunnel = TlsTunnel(f"127.0.0.1:{port}", side("n1", skip_verify=True).tls, "n1")
+    tunnel = TlsTunnel(free_address(), side("n1", skip_verify=True).tls, "n1")
     try:
         for _ in range(3):
             with socket.socket(socket.AF_UNIX) as client:
