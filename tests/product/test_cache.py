@@ -54,7 +54,7 @@ def nodes():
 
 def client_of(node: Cluster, kind=Cluster):
     port = int(node.ref.addresses()["client"].rpartition(":")[2])
-    return kind(hosts=entry, secret=SECRET, request_timeout=WAIT)
+    return kind(hosts=f"127.0.0.1:{port - 4}", secret=SECRET, request_timeout=WAIT)
 
 
 @pytest.mark.smoke
