@@ -438,8 +438,9 @@ class LmdbEnvironment:
         except OSError:  # the directory is gone, which the supervisor reports
             return
         if room < size:
+            needs = f"after {written / 2**20:.1f} MiB, the next of its parts needs" if written else "it needs"
             raise DiskFull(
-                f"{self._name}: no room for a second copy of the state: it needs {size / 2**20:.1f} MiB more, "
+                f"{self._name}: no room for a second copy of the state: {needs} {size / 2**20:.1f} MiB more, "
                 f"and disk_reserve leaves {room / 2**20:.1f} MiB; free space on that file system, or enlarge it"
             )
 

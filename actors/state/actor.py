@@ -131,6 +131,7 @@ class StateActor(Actor[StateMessage]):
         self._busy = False  # loading or fetching a snapshot
         self._committing = False
         self._commit_after = -math.inf  # the end of the pause after a failed one
+        self._migrating = 0  # the weight with which the first commit began. The earlier format kept that in memory too
         self._missing = 0  # the last command that the buffer has removed too early
         self._awaited: list[tuple[int, LightFuture]] = []  # (command, reply) of each `AwaitCommands`
         self._to_store: list[tuple[int, LightFuture]] = []  # the same of each `StoreState`
@@ -337,6 +338,8 @@ class StateActor(Actor[StateMessage]):
         return self._commit_after
 
     def _begin_commit(self) -> None:
+        tables = self.core.state.tables
+        self._migrating = (self._migrating or tables.weight) if tables.storage is None else 0
         commit = Commit(self.core, self._log_index)
         self._committing = True
         self._snapshots.begun(self._progress.applied)
@@ -354,7 +357,7 @@ class StateActor(Actor[StateMessage]):
             if not self._snapshots.error:
                 self.log.error("storing tasks and stores fails, so their changes stay in memory: %s", describe(written.error))
             self._snapshots.failed("storing tasks and stores", written.error)
-        self.core.uncommitted = self._snapshots.error if state.tables.weight > REFUSE_WEIGHT else ""
+        self.core.uncommitted = self._snapshots.error if state.tables.weight > self._migrating + REFUSE_WEIGHT else ""
         self._after_storing(failed=written.error is not None)
 
     # -- snapshots --------------------------------------------------------------------------------------------------------------

@@ -250,7 +250,7 @@ class StateCore:
                 raise HandlerFailed(f"{message.op}: the change was not applied, because {self.progress.error}")
             if not request.ops.isdisjoint(ACQUIRING):
                 self._check_able_to_own()
-            if self.uncommitted and not request.ops.isdisjoint(ADDING):
+            if self.uncommitted and not request.continues and not request.ops.isdisjoint(ADDING):
                 raise Overloaded(f"{self._node} takes no new work, and nothing was changed: {self.uncommitted}")
         self._proposals.add(request)
 

@@ -388,3 +388,20 @@ def test_a_migration_that_ends_before_its_last_transaction_starts_again(reopen, 
     with cluster("n1", buffers={"n1": buffer}) as (n1, _):
         eventually(lambda: actor_of(n1.replication.state).core.state.tables.storage is not None)
         assert store(n1) and stored_keys(buffer) == (8, "ab")
+
+
+def test_a_migration_without_room_refuses_new_work_only_once_the_state_has_grown(monkeypatch):
+    monkeypatch.setattr("coterie.actors.state.actor.REFUSE_WEIGHT", 10_000)
+    with cluster("n1") as (n1, _):
+        n1.replication.set_topology(Topology(term=1, leader_id="n1", leads=True, in_quorum=True, without_tables=frozenset({"n2"})))
+        apply(n1, PutStored("s", "a", bytes(20_000), 1 << 20))
+        mended = fail_commits(monkeypatch, n1.buffer)
+        apply(n1, SetLimits())
+        assert not store(n1)
+        apply(n1, PutStored("s", "b", bytes(20_000), 1 << 20))
+        assert not store(n1)
+        with pytest.raises(Overloaded, match="takes no new work"):
+            put(n1, "c")
+        apply(n1, PutStored("s", "d", b"the result of accepted work", 1 << 20), continues=True)
+        mended.set()
+        assert store(n1) and stored_keys(n1.buffer) == (8, "abd")
