@@ -95,7 +95,7 @@ class Cluster(ClusterBase):
         self.__broadcasts: Broadcasts | None = None
         self.__queues: Queues | None = None
         self.__starting = ProcessLock()
-        self.__first_connection = FirstConnection(lambda: self.ref)
+        self.__first_connection = FirstConnection(self.__connect)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Let `multiprocessing` pass this object to a process that shares the node."""
@@ -495,12 +495,23 @@ class Cluster(ClusterBase):
         return self.__caches.get(name, type)
 
     def _started_for_cache(self, patience: float | None) -> bool:
-        """Start a client. See `FirstConnection.wait`. A replica starts at `ref`."""
-        if self._ref is not None or not awaits_node(config := self._node_config()):
+        """Await an absent or silent node, as `FirstConnection.wait` does."""
+        if self._ref is not None:
             return True
-        if patience is not None and config.data_dir:  # the node of this host may be restarting, and a miss would end a session
+        config = self._node_config()
+        if not self.__first_connection.under_way and not awaits_node(config):
+            return True
+        if not config.data_dir:
+            return self.__first_connection.wait(patience)
+        if patience is not None:  # the node of this host may be restarting, and a miss would end a session
             patience = max(patience, config.request_timeout)
-        return self.__first_connection.wait(patience)
+        return self.__first_connection.wait(patience, config.request_timeout)
+
+    def __connect(self) -> Link:
+        with IMPORTING:
+            from coterie.actors.service.link.session import greeting_within
+        with greeting_within(self._node_config().request_timeout):
+            return self.ref
 
     def _downtime(self) -> Downtime:
         """Return the waits of this process in the current outage. It starts no node."""

@@ -117,6 +117,7 @@ class Caller:
 
     def _read_or_raise(self, operation: Operation, timeout: float) -> Steps[Any]:
         """Read for a caller to whom a miss would be a wrong answer."""
+        yield from self._await_leader(operation, timeout)
         data = pack((operation,))
         pause = FIRST_PAUSE
         began = now = self._clock()
@@ -173,8 +174,7 @@ class Caller:
             NoQuorum, Overloaded, InvalidRequest, VersionMismatch, AccessDenied: It had no effect.
         """
         timeout = min(timeout, wire.LONGEST_CALL)
-        if self._downtime.waited and not self._is_patient():
-            yield from self._await_leader(operation, timeout)
+        yield from self._await_leader(operation, timeout)
         began = now = self._clock()
         pause = FIRST_PAUSE
         end, unknown, under_way = now + timeout, False, False
@@ -218,9 +218,11 @@ class Caller:
                 if under_way:
                     self._abandoned.append(number)
 
-    def _await_leader(self, change: Operation, timeout: float) -> Steps[None]:
-        """Raise NoQuorum unless a read succeeds in the rest of `timeout`."""
-        data = pack((Operation(wire.GET, change.cache, [b"coterie.probe"]),))
+    def _await_leader(self, operation: Operation, timeout: float) -> Steps[None]:
+        """In an outage, raise NoQuorum unless a read succeeds in the time left."""
+        if not self._downtime.waited or self._is_patient():
+            return
+        data = pack((Operation(wire.GET, operation.cache, [b"coterie.probe"]),))
         began = self._clock()
         end = began + self._downtime.left(timeout, began)
         least = min(timeout, READ_TIMEOUT, self._longest_read(began))
@@ -231,7 +233,7 @@ class Caller:
             if outcome not in (NO_LEADER, UNKNOWN):
                 return
             if self._clock() >= end:
-                raise _error(NO_LEADER, self._with_hint(value) if isinstance(answer, bytes) else NODE_DOWN, change)
+                raise _error(NO_LEADER, self._with_hint(value) if isinstance(answer, bytes) else NODE_DOWN, operation)
             yield pause
             pause = min(2 * pause, LONGEST_PAUSE)
 

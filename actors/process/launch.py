@@ -74,15 +74,18 @@ def with_absolute_paths(config: Config) -> Config:
     return attrs.evolve(config, **paths)
 
 
-def connect(directory: Path) -> socket.socket | None:
+def connect(directory: Path, patience: float = math.inf) -> socket.socket | None:
     """Connect to the node that serves `directory`. Returns None if there is none.
 
-    Raises StorageError if another user runs it, since it would get this node's secrets.
+    Raises:
+        StorageError: Another user runs it, and would get this node's secrets.
+        Unreachable: Its listen queue has been full for `patience` seconds.
     """
     sock = green.unix_socket()
     try:
         with _short_path(directory) as short:
-            sock.connect(f"{short}/{SOCKET}")
+            if not _connects_within(sock, f"{short}/{SOCKET}", patience):
+                raise Unreachable(f"the node of {str(directory)!r} runs, but accepts no connection; restart it")
         if not same_user(sock):
             raise StorageError(f"data_dir={str(directory)!r}: a process of another user serves this directory; run this as that user")
     except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
@@ -92,6 +95,19 @@ def connect(directory: Path) -> socket.socket | None:
         sock.close()
         raise
     return sock
+
+
+def _connects_within(sock: socket.socket, path: str, patience: float) -> bool:
+    until = time.monotonic() + patience
+    sock.setblocking(False)  # even closed connections stay in the listen queue of a node that hangs
+    while True:
+        with contextlib.suppress(BlockingIOError):
+            sock.connect(path)
+            sock.setblocking(True)
+            return True
+        if time.monotonic() >= until:
+            return False
+        time.sleep(RETRY_PAUSE)
 
 
 def connect_or_start(config: Config, may_start: bool = True) -> socket.socket:

@@ -87,6 +87,7 @@ class CacheLock:
             wait = 0.0
         elif wait is not None:
             wait = max(0.0, _seconds("blocking_timeout", wait))
+        cluster._started_for_cache(None)  # a plain start waits much longer for a node that hangs
         item = _locks.take(self._shared_name, wait, timeout, cluster.config.request_timeout)
         if item is not None:
             self._local.item = item

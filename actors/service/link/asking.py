@@ -24,7 +24,7 @@ def ask_node(directory: Path, message: Request[R], timeout: float, extension: Ca
 
     After `timeout` seconds, `extension` returns how much longer to wait. Raises Unreachable, and the errors of the request.
     """
-    sock, answer = connect(directory), LightFuture[R]()
+    sock, answer = connect(directory, timeout), LightFuture[R]()
     if sock is None:
         raise Unreachable(f"no node serves {str(directory)!r}; give the data directory of a running node on this machine")
 

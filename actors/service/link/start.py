@@ -15,14 +15,15 @@ from coterie.actors.config import Config, development
 from coterie.actors.disk import reservation
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.disk.os_errors import storage_errors
-from coterie.actors.errors import ConfigError, Unreachable
-from coterie.actors.messages import Status
+from coterie.actors.errors import ConfigError, CoterieError, Unreachable
+from coterie.actors.messages import GetFailure, Status
 from coterie.actors.runtime import forks, frozen_time, green
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import Link, innermost, users
 from coterie.actors.service.runners.children import role
 
 RETRY_PAUSE: Final = 0.1  # seconds
+SILENCE: Final = 0.25  # seconds without an answer after which a node may hang
 
 
 def open_link(config: Config) -> Link:
@@ -66,16 +67,22 @@ def open_link(config: Config) -> Link:
 
 
 def awaits_node(config: Config) -> bool:
-    """Return whether `open_link` depends on a node that something else starts."""
+    """Return whether `open_link` needs a node that is silent or started elsewhere."""
     if config.is_client or users.is_other_user(config):
         return True
-    directory = Path(config.data_dir)
-    if config.runs_in_thread or not reservation.holds(directory):
+    if config.runs_in_thread or development.apart_from_tests(config) is not config:  # only this thread's stack shows a test
         return False
+    frozen_time.keep_real_clocks()
     with IMPORTING:
-        from coterie.actors.process.launch import connect
-    with storage_errors(directory), connect(directory) or contextlib.nullcontext() as sock:
-        return sock is None
+        from coterie.actors.service.link.asking import ask_node
+    directory = Path(config.data_dir)
+    silent_at = time.monotonic() + SILENCE
+    with contextlib.suppress(CoterieError, OSError):  # `open_link` reports these
+        try:
+            ask_node(directory, GetFailure(), SILENCE)
+        except Unreachable:
+            return time.monotonic() >= silent_at or reservation.holds(directory)
+    return False
 
 
 def _connect_child(config: Config) -> Link:

@@ -1,10 +1,11 @@
-"""Starts a client for the calls of the cache, whose reads miss without a quorum.
+"""Connects to a node that may be absent or silent, for the cache and for Celery.
 
 A start takes `request_timeout` to fail, and threads would make their attempts one after the other. So they share one, in a thread of its own.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from collections.abc import Callable
@@ -21,6 +22,7 @@ from coterie.actors.state import standing
 from coterie.transport.interruptions import ignoring_errors
 
 PAUSE: Final = 10.0  # seconds without a call after which calls wait again
+OVERTIME: Final = 0.5  # seconds beyond its timeout in which an attempt can still give its own, more exact error
 STOP_PATIENCE: Final = 30.0  # seconds; limited, because the attempt may be waiting for the caller of `stop`
 
 
@@ -46,12 +48,18 @@ class FirstConnection:
         """The waits of this process for its first connection."""
         return self._downtime if self._own_attempt() is not None else Downtime()
 
-    def wait(self, patience: float | None) -> bool:
+    @property
+    def under_way(self) -> bool:
+        """Whether an attempt of this process has not ended yet."""
+        return (attempt := self._own_attempt()) is not None and not attempt.done
+
+    def wait(self, patience: float | None, timeout: float | None = None) -> bool:
         """Return whether the client has started. Raises the errors of its start.
 
         Args:
             patience: Seconds from the first call on, after which a client without a node returns False.
                 None waits for the attempt, but outside tasks only briefly once an attempt has failed.
+            timeout: Seconds from the first call on, after which an attempt counts as failed. Another thread's start may block it.
         """
         with self._lock():
             now, attempt = time.monotonic(), self._own_attempt()
@@ -70,8 +78,11 @@ class FirstConnection:
         try:
             if patience is not None:
                 return self._succeeds_within(attempt, self._first_call + patience - now)
-            if failure is None or in_task():
+            if in_task() or (failure is None and timeout is None):
                 attempt.get()
+            elif failure is None:
+                assert timeout is not None
+                self._await(attempt, self._first_call + timeout + OVERTIME - now)
             elif not self._succeeds_within(attempt, PROBE_TIMEOUT):
                 raise type(failure)(f"{NODE_DOWN}: {failure}")
             return True
@@ -79,6 +90,14 @@ class FirstConnection:
             self._latest_call = time.monotonic()  # a wait is no pause, or each call would begin a new outage
             if not attempt.done or isinstance(attempt.error, (NoQuorum, Unreachable)):
                 self._downtime.add(began, clock.now(), str(attempt.error or failure or "this process has reached no node yet"))
+
+    @staticmethod
+    def _await(attempt: LightFuture, left: float) -> None:
+        with contextlib.suppress(pykka.Timeout):
+            attempt.get(timeout=max(left, PROBE_TIMEOUT))
+        if not attempt.done:
+            raise Unreachable(f"{NODE_DOWN}; check it with `coterie status`, and restart it if it hangs")
+        attempt.get()
 
     @staticmethod
     def _succeeds_within(attempt: LightFuture, left: float) -> bool:
