@@ -18,10 +18,11 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from kombu.utils.functional import retry_over_time
 
+from coterie.actors.errors import DiskFull
 from coterie.actors.runtime import arguments
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.stores.commands import MAX_CONTENT
-from coterie.celery import continuing, outages
+from coterie.celery import continuing, outages, worker
 from coterie.celery.options import BACKEND_OPTIONS, check_backend, expiry
 from coterie.celery.process import UNAVAILABLE, cluster, namespace
 from coterie.celery.resending import current_occasion
@@ -34,6 +35,7 @@ LOG: Final = logging.getLogger("coterie.celery")
 STORE: Final = "celery-results"
 OPTIONS: Final = BACKEND_OPTIONS
 BUDGET: Final = 512 << 20
+FULL_DISK_RETRIES: Final = 2  # all 20 of the default policy would block each request that sends a chord for 19 s
 REPEAT_TTL: Final = 86_400  # least seconds for which a chord remembers that it has sent its callback
 
 
@@ -121,7 +123,8 @@ class Storage(KeyValueStoreBackend):
         policy = {**self.retry_policy, **changes}
 
         def pause(error: Exception, intervals: Iterator[float], retries: int) -> float:
-            if policy == KeyValueStoreBackend.retry_policy and outages.fails_fast():
+            stays_full = isinstance(error, DiskFull) and retries >= FULL_DISK_RETRIES and not worker.runs_here()
+            if policy == KeyValueStoreBackend.retry_policy and (stays_full or outages.fails_fast()):
                 raise error
             return self.on_connection_error(policy["max_retries"], error, intervals, retries)
 

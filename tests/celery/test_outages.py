@@ -11,7 +11,7 @@ import pytest
 from celery import chord, group
 from kombu.exceptions import OperationalError
 
-from coterie import Cluster, DiskFull, Indeterminate, NoQuorum, Overloaded, Unreachable, maps, queues
+from coterie import Cluster, DiskFull, Indeterminate, NoQuorum, Overloaded, Unreachable, maps, queues, stores
 from coterie.celery import outages, process
 from tests.celery.world import Orders
 from tests.product.nodes import node_of, pause_process
@@ -105,6 +105,22 @@ def test_without_room_a_sender_gets_its_retries_and_pauses_and_then_the_cause(sh
     with pytest.raises(OperationalError, match="no room"):
         shop.app.send_task("any", retry_policy={"max_retries": 3, "interval_start": 2, "interval_step": 3, "interval_max": 6})
     assert steps == ["put", 2, "put", 5, "put", 6, "put", 0]
+
+
+@pytest.mark.parametrize(("policy", "retries"), [({}, 2), ({"max_retries": 5}, 5)])
+def test_a_full_disk_refuses_a_chord_soon_unless_a_policy_is_configured(shop, monkeypatch, policy, retries):
+    def refuse(*_, **__):
+        raise DiskFull("no room")
+
+    pauses = []
+    shop.app.backend.retry_policy.update(policy)
+    monkeypatch.setattr("coterie.celery.worker.runs_here", lambda: False)  # an earlier test may have imported a worker
+    monkeypatch.setattr(stores.Group, "expect", refuse)
+    monkeypatch.setattr(shop.app.backend, "on_connection_error", lambda *given: pauses.append(given) or 0)
+    step = shop.tasks["ship"].s(None, "", "")
+    with pytest.raises(OperationalError, match="no room"):
+        chord([step, step], step).delay()
+    assert len(pauses) == retries
 
 
 def test_a_revoke_is_sent_although_the_disk_is_full(shop, monkeypatch, caplog):
