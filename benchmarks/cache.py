@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import shutil
+import signal
 import socket
 import statistics
 import subprocess
@@ -22,6 +23,8 @@ from benchmarks.hosts import mebibytes, three_hosts
 from benchmarks.rows import Row, absolute, info, report
 from coterie import Cluster
 from coterie.transport.secret import new_secret
+from tests.chaos.filling import Server
+from tests.chaos.full import addresses
 from tests.ports import free_port
 from tests.product.nodes import node_of
 from tests.waiting import eventually
@@ -112,6 +115,29 @@ def handover(leader: Cluster, follower: Cluster) -> Iterator[Row]:
     yield absolute("cache: keys that the handover has kept", 100 * kept, "%", 99.9)
 
 
+def save(directory: Path, scale: float) -> Iterator[Row]:
+    """Time the stop of a single node, which saves its cache."""
+    batches = max(1, int(150 * min(scale, 1)))
+    server = Server(directory, "--id", "n1", "--bootstrap", *addresses())
+    stops = []
+    for count in (0, batches, 0):  # the last start only shows that the keys were saved
+        server.start()
+        try:
+            with server.connect() as cluster:
+                cache = cluster.cache("saved", bytes)
+                for batch in range(count):
+                    cache.put_many({f"{batch}/{number}": bytes(300) for number in range(1000)})
+                cache.delete("absent")  # it waits until a saved cache is loaded
+                found = cluster.status().cache
+        finally:
+            began = time.perf_counter()
+            server.stop(signal.SIGTERM)
+        stops.append(time.perf_counter() - began)
+    assert found.keys == 1000 * batches, found
+    row = info(f"cache: stop of a node that saves {found.used >> 20} MiB in {found.keys:,} keys", stops[1], "s")
+    yield row._replace(beside="empty cache", baseline=stops[0])
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--scale", type=float, default=1.0)
@@ -124,6 +150,8 @@ def main() -> None:
         follower = next(host for name, host in hosts.items() if name != leader)
         rows = [*latencies(follower, scale), *flood(follower, size, node_of(Path(directory, leader))), *handover(hosts[leader], follower)]
         follower.cache("flood").clear()
+    with tempfile.TemporaryDirectory(prefix="cache-") as directory:
+        rows += save(Path(directory, "n1"), scale)
     report(rows)
 
 

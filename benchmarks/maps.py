@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-import socket
 import statistics
 import subprocess
 import tempfile
@@ -26,6 +25,7 @@ from benchmarks import publish
 from benchmarks.rows import Row, absolute, info, ratio, report
 from coterie.locks import Lock, Locks
 from coterie.maps import AsyncMap, Map, Maps
+from tests.ports import free_port
 
 ROUNDS = 5
 IN_FLIGHT = {1: 200, 256: 20_000}  # {requests in flight: number of requests in a round}
@@ -82,13 +82,6 @@ def _field(number: int, data: bytes) -> bytes:
     return bytes([number << 3 | 2, len(data)]) + data
 
 
-def _free_port() -> int:
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        port: int = sock.getsockname()[1]
-        return port
-
-
 @asynccontextmanager
 async def etcd() -> AsyncIterator[Calls]:
     """Run three servers of etcd, and yield the calls. Yields {} if it is not installed."""
@@ -100,7 +93,7 @@ async def etcd() -> AsyncIterator[Calls]:
         return
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="etcd-")))
-        ports = {name: (_free_port(), _free_port()) for name in ("n1", "n2", "n3")}
+        ports = {name: (free_port(), free_port()) for name in ("n1", "n2", "n3")}
         cluster = ",".join(f"{name}=http://127.0.0.1:{peer}" for name, (_, peer) in ports.items())
         for name, (client, peer) in ports.items():
             here = {
