@@ -117,7 +117,8 @@ class Caller:
 
     def _read_or_raise(self, operation: Operation, timeout: float) -> Steps[Any]:
         """Read for a caller to whom a miss would be a wrong answer."""
-        yield from self._await_leader(operation, timeout)
+        if self._downtime.waited:
+            yield from self.await_leader(operation, timeout)
         data = pack((operation,))
         pause = FIRST_PAUSE
         began = now = self._clock()
@@ -174,7 +175,8 @@ class Caller:
             NoQuorum, Overloaded, InvalidRequest, VersionMismatch, AccessDenied: It had no effect.
         """
         timeout = min(timeout, wire.LONGEST_CALL)
-        yield from self._await_leader(operation, timeout)
+        if self._downtime.waited:
+            yield from self.await_leader(operation, timeout)
         began = now = self._clock()
         pause = FIRST_PAUSE
         end, unknown, under_way = now + timeout, False, False
@@ -218,9 +220,9 @@ class Caller:
                 if under_way:
                     self._abandoned.append(number)
 
-    def _await_leader(self, operation: Operation, timeout: float) -> Steps[None]:
-        """In an outage, raise NoQuorum unless a read succeeds in the time left."""
-        if not self._downtime.waited or self._is_patient():
+    def await_leader(self, operation: Operation, timeout: float) -> Steps[None]:
+        """Outside tasks, raise NoQuorum unless a read succeeds in the time left."""
+        if self._is_patient():
             return
         data = pack((Operation(wire.GET, operation.cache, [b"coterie.probe"]),))
         began = self._clock()

@@ -351,7 +351,7 @@ class Cache(BaseCache):
         with IMPORTING:  # only now, because it imports redis-py
             from coterie.django.cache_lock import CacheLock
 
-        return CacheLock(self._name, self.make_key(key, version), *args, **options)
+        return CacheLock(_client, self._name, self.make_key(key, version), *args, **options)
 
     # `BaseCache` runs the other methods in a thread too, since pickling may query the database. It would make these of several calls.
 

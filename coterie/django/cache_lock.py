@@ -11,6 +11,7 @@ from urllib.parse import quote
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.service.shared.cache_client import CacheClient
 from coterie.actors.service.shared.keeper import TaskLock
 from coterie.actors.service.shared.names import shortened
 from coterie.actors.service.shared.timed_locks import TimedLocks
@@ -50,6 +51,7 @@ class CacheLock:
 
     def __init__(
         self,
+        client: CacheClient,
         cache: str,
         name: str,
         timeout: float | None = None,
@@ -64,6 +66,7 @@ class CacheLock:
         self.blocking = blocking
         self.blocking_timeout = blocking_timeout
         self.thread_local = thread_local
+        self._client, self._cache = client, cache
         self._shared_name = _shared_name(cache, name)
         self._local = threading.local() if thread_local else SimpleNamespace()
 
@@ -87,7 +90,7 @@ class CacheLock:
             wait = 0.0
         elif wait is not None:
             wait = max(0.0, _seconds("blocking_timeout", wait))
-        cluster._started_for_cache(None)  # a plain start waits much longer for a node that hangs
+        self._await_leader()
         item = _locks.take(self._shared_name, wait, timeout, cluster.config.request_timeout)
         if item is not None:
             self._local.item = item
@@ -95,12 +98,15 @@ class CacheLock:
 
     def locked(self) -> bool:
         """Return whether any process holds the lock."""
+        self._await_leader()
         return bool(_locks.token(self._shared_name))
 
     def owned(self) -> bool:
         """Return whether this object holds the lock."""
-        item = getattr(self._local, "item", None)
-        return item is not None and _locks.holds(item)
+        if (item := getattr(self._local, "item", None)) is None:
+            return False
+        self._await_leader()
+        return _locks.holds(item)
 
     def release(self) -> None:
         """Release the lock. Raises LockNotOwnedError if it has ended earlier."""
@@ -116,12 +122,16 @@ class CacheLock:
         seconds = _seconds("additional_time", additional_time)
         if seconds < 0 and not replace_ttl:
             raise InvalidRequest(f"additional_time must not be negative, got {seconds:g}; shorten a lock with replace_ttl=True")
+        self._await_leader()
         self._check(item, _locks.extend(item, seconds, bool(replace_ttl)) if seconds > 0 else _locks.holds(item))
         return True
 
     def reacquire(self) -> bool:
         """Let the timeout begin again. Returns True."""
         return self.extend(self.timeout or 0, replace_ttl=True)
+
+    def _await_leader(self) -> None:
+        self._client.run(self._client.await_leader(self._cache))
 
     def _acquired(self) -> TaskLock:
         item: TaskLock | None = getattr(self._local, "item", None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from pathlib import Path
 
 import pytest
 
@@ -97,6 +98,30 @@ with LocalCluster() as nodes:
     pytest.raises(NoQuorum, cache.lock("free").acquire, blocking=False)
 """
 
+OUTAGE = """
+import os, signal
+from pathlib import Path
+from coterie import NoQuorum
+from coterie.django import cluster
+from tests.product.nodes import node_of, pause_process
+from tests.waiting import eventually
+
+held, free = cache.lock("held", timeout=600), cache.lock("free")
+assert held.acquire()
+cache.set("node", "answers")
+usual = cluster.config
+cluster.config = usual.replace(request_timeout=0.3)
+pause_process(node := node_of(Path("data")))
+try:
+    for call in lambda: free.acquire(blocking=False), free.acquire, free.locked, held.owned, held.reacquire:
+        pytest.raises(NoQuorum, call).match("at once until it is back")
+finally:
+    os.kill(node, signal.SIGCONT)
+cluster.config = usual
+eventually(lambda: cache.get("node"))
+assert free.acquire(blocking=False)  # the refused calls have left no request
+"""
+
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
 def test_random_calls_get_the_answers_of_redis(tmp_path):
@@ -105,6 +130,11 @@ def test_random_calls_get_the_answers_of_redis(tmp_path):
 
 def test_a_stopped_holder_loses_a_lock_at_its_timeout_and_the_others_at_its_death(tmp_path):
     output_of(tmp_path, PROJECT + HOLDERS)
+
+
+@pytest.mark.long
+def test_locks_share_the_wait_of_the_cache_in_an_outage(tmp_path):
+    output_of(tmp_path, PROJECT + OUTAGE, PYTHONPATH=str(Path(__file__).parents[2]))
 
 
 @pytest.mark.long

@@ -72,6 +72,10 @@ class CacheClient:
             return None
         return (yield from self._caller().ttl(cache, key, timeout))
 
+    def await_leader(self, cache: str) -> Steps[None]:
+        """Let a call that bypasses the cache share its one wait in an outage."""
+        return self._caller().await_leader(Operation(wire.TOUCH, cache, []), self._timeout())
+
     def scan(self, cache: str, beginning: bytes, cursor: bytes) -> Steps[tuple[list[bytes], bytes]]:
         return self._caller().scan(cache, beginning, cursor, self._timeout())
 
