@@ -183,6 +183,6 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests:
-            # Full default limits take about 4 GiB, and a backup or a snapshot as much again. Raise it with COTERIE_BACKLOG_SIZE.
+            # Full default limits take 4 to 5 GiB, and a backup or a snapshot as much again. Raise it with COTERIE_BACKLOG_SIZE.
             # Waiting tasks and results need no more memory: a node with millions of them has about 150 MiB.
             storage: 10Gi
