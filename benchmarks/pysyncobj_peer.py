@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import socket
 import sys
 import tempfile
 import time
@@ -19,6 +18,7 @@ from pysyncobj import SyncObj, SyncObjConf, replicated
 
 from benchmarks import common
 from coterie.actors.runtime import LightFuture
+from tests.ports import free_address
 
 MODULE = "benchmarks.pysyncobj_peer"
 SETTINGS: Final[dict[str, Any]] = {
@@ -52,15 +52,6 @@ class Peer(SyncObj):  # type: ignore[misc]
             time.sleep(0.001)
 
 
-def free_addresses(count: int) -> list[str]:
-    """Return addresses with free ports. PySyncObj can't bind port 0, because addresses are also the names of its nodes."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    addresses = [f"127.0.0.1:{sock.getsockname()[1]}" for sock in sockets]
-    for sock in sockets:
-        sock.close()
-    return addresses
-
-
 def follow(me: str, others: list[str], directory: str, changes: dict[str, Any]) -> None:
     peer = Peer(me, others, directory, **changes)
     print("up", flush=True)
@@ -82,7 +73,7 @@ def main() -> None:
         follow(options.follower, options.others.split(","), options.directory, changes | patience)
         return
     directory = tempfile.mkdtemp(prefix="pysyncobj-")
-    me, *others = free_addresses(3)
+    me, *others = [free_address() for _ in range(3)]  # not port 0, because addresses are also the names of its nodes
     flags = ["--no-batch"] if options.no_batch else []
     children = [
         common.Child(MODULE, other, "--directory", directory, "--others", ",".join({me, *others} - {other}), *flags) for other in others
