@@ -340,7 +340,7 @@ class SupervisorRef(pykka.ActorRef[S]):
 
     def _register(self, message: RegisterHandler) -> LightFuture[bool]:
         with IMPORTING:
-            from coterie.actors.service.runners.topic_actors import ActorFunction
+            from coterie.actors.service.receivers.topic_actors import ActorFunction
 
         if not self.is_alive():
             return refused(pykka.ActorDeadError(f"the node {self.node} is stopped"))

@@ -13,7 +13,7 @@ SERVICE: Final = (
     "coterie.actors.service.link.remote",
     "coterie.actors.service.payloads",
     "coterie.actors.service.runners.actor",
-    "coterie.actors.service.runners.turns",
+    "coterie.actors.service.receivers.turns",
     "coterie.cli.tables",
 )
 NODE: Final = (

@@ -70,7 +70,7 @@ class Decorators:
         if not isinstance(topic, str) or not topic:
             raise InvalidRequest(f"topic={topic!r:.80}: give the name of a topic or a pattern, as in @cluster.on('orders.*')")
         with IMPORTING:
-            from coterie.actors.service.runners.topics import TopicFunction
+            from coterie.actors.service.receivers.topics import TopicFunction
 
         def register(function: F) -> F:
             names = sys._getframe(1).f_locals  # annotations may use a class that is defined beside the function

@@ -36,6 +36,8 @@ from coterie.actors.service.runners.worker_settings import WorkerSettings
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
+    from coterie.actors.service.receivers.topic_actors import ActorFunction
+    from coterie.actors.service.receivers.topics import TopicFunction
     from coterie.actors.service.runners.actor import RunnerMessage
     from coterie.actors.service.runners.calls import Definition
     from coterie.actors.service.runners.children.application import Application
@@ -43,8 +45,6 @@ if TYPE_CHECKING:
     from coterie.actors.service.runners.definitions.job import Job
     from coterie.actors.service.runners.definitions.task import Task
     from coterie.actors.service.runners.hooks import Hooks
-    from coterie.actors.service.runners.topic_actors import ActorFunction
-    from coterie.actors.service.runners.topics import TopicFunction
     from coterie.actors.service.shared.keeper import Locks
 
 LOG: Final = Log("coterie.functions")
@@ -124,8 +124,8 @@ class Functions:
     def add_actor(self, function: ActorFunction, ref: Link) -> LightFuture[bool]:
         """Register an actor. The future is resolved once it gets all new records."""
         from coterie.actors.handler import finish_records
-        from coterie.actors.service.runners.topic_actors import ActorHandler, ActorTurnHandler
-        from coterie.actors.service.runners.turns import await_beginning
+        from coterie.actors.service.receivers.topic_actors import ActorHandler, ActorTurnHandler
+        from coterie.actors.service.receivers.turns import await_beginning
 
         name = function.handler_name
         if name in self.topics:
@@ -216,7 +216,7 @@ class Functions:
     def _take_turns(self, function: TopicFunction) -> Ref[Never]:
         """Start the handler of a function with `each="cluster"`."""
         with IMPORTING:
-            from coterie.actors.service.runners.turns import TurnHandler
+            from coterie.actors.service.receivers.turns import TurnHandler
 
         ref = self._ref
         assert ref is not None
@@ -251,7 +251,7 @@ class Functions:
         """Count functions with `each="cluster"` as registering until they have positions."""
         names, ref = [function.handler_name for function in functions if function.each == "cluster" and self.works], self._ref
         if names and ref is not None:
-            from coterie.actors.service.runners.turns import await_beginning
+            from coterie.actors.service.receivers.turns import await_beginning
 
             begun = run_in_thread("turns", partial(await_beginning, ref, names, REGISTER_PATIENCE))
             self.registering.append(begun)

@@ -16,10 +16,10 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.handler import Delivered, HandlerActor, ObjectHandler, Record
 from coterie.actors.messages import DeadLetter, RegisterHandler
 from coterie.actors.runtime import Ref, forks
+from coterie.actors.service.receivers.topics import TopicFunction
+from coterie.actors.service.receivers.turns import TurnHandler
 from coterie.actors.service.runners.definitions.signatures import name_of
 from coterie.actors.service.runners.loop import EventLoop
-from coterie.actors.service.runners.topics import TopicFunction
-from coterie.actors.service.runners.turns import TurnHandler
 
 CHECK_PAUSE: Final = 0.5  # seconds between checks whether the other side has stopped
 

@@ -21,7 +21,7 @@ from coterie.actors.handler import Deliver, Delivered, GetTurn, HandlerActor, Re
 from coterie.actors.messages import DeadLetter
 from coterie.actors.runtime import forks
 from coterie.actors.service.link import Link
-from coterie.actors.service.runners.topics import TopicFunction
+from coterie.actors.service.receivers.topics import TopicFunction
 from coterie.actors.service.shared.keeper import Confirm, LeaveLock, Locks, Take, TaskLock
 from coterie.actors.state.commands import Done, decode_result
 from coterie.actors.state.messages import StateRead, outcomes_of

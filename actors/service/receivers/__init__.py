@@ -1,0 +1,1 @@
+"""All that receives records in a process: topic functions, actors, and their turns."""
