@@ -15,7 +15,8 @@ from typing import Any, Final
 
 from coterie.actors.errors import Retry
 from coterie.actors.handler import Record
-from coterie.actors.service.runners import hooks, topics
+from coterie.actors.service.receivers import topics
+from coterie.actors.service.runners import hooks
 from coterie.actors.service.runners.interruptions import LoopEnded
 from coterie.actors.service.runners.run import Run
 

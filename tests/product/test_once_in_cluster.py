@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from coterie import AsyncCluster, Cluster, HandlerActor, InvalidRequest, Record, RejectRecord, ReplicationGap
-from coterie.actors.service.runners import turns
+from coterie.actors.service.receivers import turns
 from coterie.actors.state import maps
 from coterie.actors.state.commands import BreakLock, Taken, decode_result
 from coterie.actors.state.limits import SetLimits
