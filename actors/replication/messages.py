@@ -215,6 +215,17 @@ class CommandsUpTo:
     channel: str = COMMANDS_TOPIC
 
 
+@attrs.define(frozen=True)
+class AwaitHorizon:
+    """Ask the publisher for its horizon, as soon as that has reached `index`.
+
+    The horizon is a Raft index. The publisher has sent every record and command up to that entry to delivery and to the command channels,
+    unless the buffer had it at the start, or a `Restored` covers it. Raises NodeStopped.
+    """
+
+    index: int
+
+
 class ReadFrom(NamedTuple):
     """The leader's answer for a read.
 
