@@ -36,6 +36,10 @@ RESERVED_TOPICS: Final = ("coterie.commands", "coterie.state")  # the channels o
 MAX_NAME: Final = 255  # bytes of UTF-8 in a topic, and in a message id
 MAX_RECORDS: Final = 65_536  # records in a batch; this also limits the memory that the decoder reserves for a list
 MAX_TIME: Final = (1 << 63) - 1
+# Applications never see these headers. The control character keeps them apart from the names that applications choose.
+CLASS_HEADER: Final = "\x1fc"  # the name of the class of the published value
+ORDER_HEADER: Final = "\x1fo"  # the record's place among those that an actor has sent
+HIDDEN_HEADERS: Final = frozenset((CLASS_HEADER, ORDER_HEADER))
 
 EntryKind = Literal["batch", "roster", "topics", "unknown"]
 Record = Any  # bytes, or [bytes, str | None, dict[str, str] | None]
@@ -78,6 +82,15 @@ def is_name(value: Any) -> bool:
 def content_of(record: Record) -> tuple[bytes, dict[str, str] | None]:
     """Return the data and the headers of a record."""
     return (record, None) if record.__class__ is bytes else (record[0], record[2])
+
+
+def visible(headers: dict[str, str] | None) -> dict[str, str] | None:
+    """Return the headers that applications see, or None if there are none."""
+    if not headers or HIDDEN_HEADERS.issuperset(headers):
+        return None
+    if HIDDEN_HEADERS.isdisjoint(headers):
+        return headers
+    return {name: value for name, value in headers.items() if name not in HIDDEN_HEADERS}
 
 
 def kind_of(data: bytes) -> EntryKind:

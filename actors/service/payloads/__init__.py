@@ -10,16 +10,18 @@ import codecs
 import datetime as dt
 import functools
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from decimal import Decimal
+from enum import Enum
 from itertools import combinations
+from pathlib import PurePath
 from typing import Any, Final
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload, describe
 from coterie.actors.runtime.arguments import if_valid
 from coterie.actors.service.payloads.comparing import Comparison, Loss, covers, refuse_masked
 from coterie.actors.service.payloads.reading import Reader, explain, read_json, reader
-from coterie.actors.service.payloads.shapes import ANY, Open, Shape, has_fields, is_model, is_pydantic, own_shape, tag_of
+from coterie.actors.service.payloads.shapes import ANY, Open, Shape, has_fields, is_model, is_pydantic, own_shape, tag_of, unfrozen
 from coterie.actors.service.payloads.shortcuts import JSON_LEAVES, is_plain, trusts_equality, with_shortcut
 from coterie.actors.service.payloads.writing import fixed_fields, set_fixed_fields, unwritable_part, write, writer
 from coterie.transport.interruptions import raise_if_interrupted
@@ -27,7 +29,7 @@ from coterie.transport.logs import Log
 from coterie.transport.text_files import exact_text
 
 _BYTE_ORDER_MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-__all__ = ["decoder", "encode", "encode_for", "encoder"]
+__all__ = ["class_name", "decoder", "encode", "encode_for", "encoder"]
 
 Encoder = Callable[[Any], bytes]
 
@@ -49,6 +51,24 @@ def encode(value: Any) -> bytes:
         InvalidRequest: JSON can't represent the value, or an instance in it would lose data, in JSON or when it is read as its own class.
     """
     return (_by_class.get(type(value)) or _for_class(type(value)))(value)
+
+
+def class_name(cls: type) -> str:
+    """Return the name that a published value of this class carries.
+
+    It has no module and no type parameters. It is "" for plain data: bytes, text, numbers, containers, and what stands in for them.
+    """
+    if is_model(cls):
+        generic = getattr(cls, "__pydantic_generic_metadata__", {}).get("origin")
+        return (generic or cls).__name__
+    if has_fields(cls) or issubclass(cls, Enum) or (issubclass(cls, tuple) and hasattr(cls, "_fields")):
+        return cls.__name__
+    is_plain_data = issubclass(cls, (int, float, Sequence, Mapping, Set))
+    if is_plain_data or cls is Any or cls.__module__ in ("builtins", "numpy", "django.utils.functional", "msgspec"):
+        return ""
+    if issubclass(cls, PurePath):
+        return "Path"  # the class of an instance depends on the system
+    return unfrozen(cls).__name__
 
 
 def encode_for(value: Any, readers: Sequence[Any]) -> bytes:
