@@ -90,16 +90,13 @@ from coterie.actors.raft.ready import ElectionStarted
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, presence, run_in_thread
 from coterie.actors.runtime.futures import then
 from coterie.actors.state.messages import (
-    BatchOfFormat7,
-    BatchOfFormat8,
-    NewTaskBatch,
+    STATE_COMMANDS,
+    FetchMessages,
+    GetDeliveryRules,
     ProcessEnded,
     ProcessStarted,
-    StateBatch,
-    StateCommand,
     StateRead,
     StopWatch,
-    TaskBatch,
     WatchMap,
     WatchOwned,
 )
@@ -696,10 +693,8 @@ _INTERNAL: Final[dict[type, Callable[[Supervisor, Any], Any]]] = {
 # Each function resolves the reply itself, immediately or later.
 _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] = {
     Apply: _ask(lambda components: components.commands),
-    **dict.fromkeys(
-        (StateCommand, StateBatch, TaskBatch, NewTaskBatch, BatchOfFormat7, BatchOfFormat8, StateRead),
-        _ask(lambda components: components.replication.state),
-    ),
+    **dict.fromkeys((*STATE_COMMANDS, StateRead), _ask(lambda components: components.replication.state)),
+    **dict.fromkeys((FetchMessages, GetDeliveryRules), _ask(lambda components: components.replication.delivery)),
     **dict.fromkeys((WatchMap, WatchOwned, StopWatch, ProcessStarted, ProcessEnded), _ask(lambda components: components.replication.state)),
     **dict.fromkeys((CacheRead, CacheChange), _ask(lambda components: components.cache)),
     **dict.fromkeys(LIVE_REQUESTS, _ask(lambda components: components.live)),

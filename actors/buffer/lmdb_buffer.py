@@ -84,7 +84,7 @@ from coterie.actors.buffer.storage import Storage
 from coterie.actors.disk.lmdb_env import META, Layout, LmdbEnvironment, LmdbStore, seal
 from coterie.actors.errors import DiskFull
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
-from coterie.proto.record_batch import SHARED, TABLES, TIMED, TOPICS
+from coterie.proto.record_batch import ACTORS, SHARED, TIMED, TOPICS
 
 if TYPE_CHECKING:
     from coterie.actors.disk.lmdb_env import Transaction
@@ -96,7 +96,7 @@ MOST_RECENT: Final = 1024  # topics whose position stays in memory after a write
 LAYOUT: Final = Layout(
     kind="coterie replication buffer",
     format=1,
-    newest=TABLES,
+    newest=ACTORS,
     databases=("topics", "batches", "dedupe"),
     later=("blocks", "results"),
     optional=("shared", *ROW_TABLES),

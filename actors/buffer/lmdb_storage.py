@@ -20,7 +20,7 @@ from coterie.actors.buffer.format import KEY_SHARED, ROW_TABLES, RowsHead, pack_
 from coterie.actors.buffer.storage import Row, first_rows
 from coterie.actors.disk.lmdb_env import META, LmdbEnvironment, seal, unseal
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
-from coterie.proto.record_batch import TABLES
+from coterie.proto.record_batch import ACTORS, TABLES
 
 if TYPE_CHECKING:
     from coterie.actors.disk.lmdb_env import Transaction
@@ -129,7 +129,9 @@ class RowTables:
         transaction.cursor(db=database).putmulti((key, seal(key, value)) for key, value in new.changes if value is not None)
         head = pack_state_with_rows(new.head, RowsHead(table, self._count(transaction, table)))
         transaction.put(KEY_SHARED, seal(KEY_SHARED, head), db=meta)
-        self._environment.raise_format(transaction, TABLES)
+        lowest = transaction.cursor(db=database)
+        has_actors = lowest.first() and bytes(lowest.key()[:1]).isupper()  # only their tables have capital letters
+        self._environment.raise_format(transaction, ACTORS if has_actors else TABLES)
 
     def sweep(self) -> None:
         """Delete the rows that are neither current nor open. Raises DiskFull."""

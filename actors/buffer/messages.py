@@ -18,6 +18,7 @@ class NewBatch(NamedTuple):
         time: When the leader created the batch, in seconds since the epoch.
         size: The stored bytes.
         trace: The context of its trace, None if it is not traced.
+        place: Sorts the batches of one entry. The buffer doesn't store it.
     """
 
     topic: str
@@ -27,6 +28,7 @@ class NewBatch(NamedTuple):
     records: list[Record]
     size: int
     trace: Any = None
+    place: int = 0
 
     @property
     def last_seq(self) -> int:

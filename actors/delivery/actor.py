@@ -23,9 +23,10 @@ from coterie.actors.delivery.ack_sender import AckSender, SendAcks
 from coterie.actors.delivery.additional import AddHandler, AdditionalConsumer, HandlerCursors, OldRecords, place_of
 from coterie.actors.delivery.cluster_wide import ClusterConsumer, ClusterLinks, PositionsChanged
 from coterie.actors.delivery.consumer import Consumer, DeliveryContext
+from coterie.actors.delivery.feed import Feed
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.topic_queue import TopicQueue
-from coterie.actors.errors import StorageError
+from coterie.actors.errors import NoQuorum, StorageError
 from coterie.actors.handler import ALL_TOPICS, SetHandler
 from coterie.actors.messages import Publish
 from coterie.actors.replication.messages import (
@@ -40,7 +41,8 @@ from coterie.actors.replication.messages import (
     Topology,
 )
 from coterie.actors.replication.metrics import ReplicationMetrics
-from coterie.actors.runtime import Actor, Crash, LightFuture, Ref
+from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref
+from coterie.actors.state.messages import DeliveryRules, FetchMessages, GetDeliveryRules
 from coterie.proto.command import CHANNELS
 
 STOP_TIMEOUT: Final = 2.0  # seconds to wait for the handler when the node stops
@@ -94,6 +96,8 @@ DeliveryMessage = (
     | AcksWanted
     | GetDeliveryView
     | PositionsChanged
+    | FetchMessages
+    | GetDeliveryRules
 )
 
 
@@ -148,6 +152,7 @@ class Delivery(Actor[DeliveryMessage]):
         # The additional handlers.
         self._others: dict[tuple[str, str], AdditionalConsumer] = {}  # by (name, each)
         self._by_topic: PatternIndex[AdditionalConsumer] = PatternIndex()
+        self._feeds: dict[Consumer, Feed] = {}  # of the actors that have had the turn here
         self._old: OldRecords | None = None
         self._cursors, self._links = cursors, links
         # The stored positions of the handlers that are not registered yet. The buffer keeps their records meanwhile.
@@ -196,8 +201,21 @@ class Delivery(Actor[DeliveryMessage]):
         elif isinstance(message, Recalled):
             self._recalled(message.cursors)
         else:
-            return self._view(message.topics)
+            return self._answer(message)
         return None
+
+    def _answer(self, message: GetDeliveryView | GetDeliveryRules | FetchMessages) -> object:
+        if isinstance(message, GetDeliveryView):
+            return self._view(message.topics)
+        if isinstance(message, GetDeliveryRules):
+            settings = self._context.settings
+            return DeliveryRules(settings.retry, settings.attempts, settings.dead_letter_topic, settings.limits.max_payload)
+        consumer = self._others.get((message.actor, "cluster"))
+        if not isinstance(consumer, ClusterConsumer):
+            raise NoQuorum(f"the actor {message.actor!r:.80} is not registered with {self.node} yet; try again")
+        feed = self._feeds.setdefault(consumer, Feed(self._context, consumer, self._links))
+        feed.fetch(message, self.reply_to or LightFuture())
+        return LATER
 
     def flush(self) -> None:
         context = self._context
@@ -210,6 +228,8 @@ class Delivery(Actor[DeliveryMessage]):
                 self._remove(consumer)
                 continue
             consumer.flush()
+            if consumer in self._feeds:
+                self._feeds[consumer].flush()
             when = consumer.next_time()
             if when is not None and (consumer.timer is None or when < consumer.timer):
                 consumer.timer = when
@@ -241,6 +261,8 @@ class Delivery(Actor[DeliveryMessage]):
 
         The node delivers unfinished records again after its next start.
         """
+        for feed in self._feeds.values():
+            feed.answer([])
         until = time.monotonic() + STOP_TIMEOUT
         for consumer in (self._main, *self._others.values()):
             consumer.finish(until)

@@ -42,10 +42,12 @@ class ClusterLinks(NamedTuple):
     Attributes:
         state: Sends a request to the shared state.
         applied: Resolved when `Delivery` has been sent the records up to this log entry.
+        horizon: Sends an `AwaitHorizon` to the publisher.
     """
 
     state: Callable[[Any], LightFuture]
     applied: Callable[[int], LightFuture]
+    horizon: Callable[[int], LightFuture]
 
 
 @attrs.define(eq=False)
@@ -93,6 +95,7 @@ class ClusterConsumer(AdditionalConsumer):
         self._links, self._index, self._ends, self._map = links, index, ends, PREFIX + self.name
         self._offers: dict[str | None, RegisterHandler] = {}  # one for each process
         self._stored: dict[str, int] | None = None  # the map. None until the shared state has sent it
+        self._revision = 0  # of `_stored`
         self._token = 0  # with which `handler` holds the lock. 0: no process of this node is known to hold it
         self._caught_up: LightFuture | None = None  # with `OldRecords.index`
         self._unsaved: dict[str, int] = {}  # positions that this node must store: the first ones, and those after dead letters and gaps
@@ -105,6 +108,16 @@ class ClusterConsumer(AdditionalConsumer):
     @property
     def _begun(self) -> bool:
         return self._stored is not None and BEGUN in self._stored
+
+    @property
+    def begins_at_oldest(self) -> bool:
+        return self._new
+
+    def follows(self, topics: str, revision: int) -> bool:
+        """Return whether the cursors are those of these topics, as of a revision."""
+        if topics != self.pattern and (offer := next((each for each in self._offers.values() if each.topics == topics), None)):
+            self._stand_by(offer)  # during a deploy, the processes may have different topics
+        return topics == self.pattern and self._begun and not self._token and self._revision >= revision
 
     # -- the processes --------------------------------------------------------------------------------------------------------
 
@@ -173,6 +186,7 @@ class ClusterConsumer(AdditionalConsumer):
                 stored.pop(key, None)
             else:
                 stored[key] = number(value)
+        self._revision = message.revision
         self._context.due[self] = None
         if self._begun:
             self._since, self._refusal = None, ""

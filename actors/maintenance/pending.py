@@ -70,7 +70,7 @@ def _pending_runs(job: JobRecord, now: int) -> Iterator[PendingRun]:
 def replayed(buffer: ReplicationBuffer, entries: Iterable[LogEntry]) -> SharedState:
     """Return the state after these entries. The caller must close its tables."""
     applied, state, sessions = stored_state(buffer)
-    for index, record in enumerate(_commands(buffer, applied + 1, entries), applied + 1):
+    for index, (record, entry, time) in enumerate(_commands(buffer, applied + 1, entries), applied + 1):
         try:
             command = decode_command(record)
         except UnknownCommand:
@@ -79,18 +79,23 @@ def replayed(buffer: ReplicationBuffer, entries: Iterable[LogEntry]) -> SharedSt
             continue
         verdict = None if command.session is None else sessions.decide(index, command.session, command.number)
         if verdict is None or (verdict.row is not None and not verdict.again):
+            state.actors.entry = entry
+            state.actors.time = time
             state.apply(index, command.op, command.data)
             state.changes.clear()
     return state
 
 
-def _commands(buffer: ReplicationBuffer, first: int, entries: Iterable[LogEntry]) -> Iterator[bytes]:
+def _commands(buffer: ReplicationBuffer, first: int, entries: Iterable[LogEntry]) -> Iterator[tuple[bytes, int, float]]:
+    """Yield each command, with the index and the time of its log entry."""
     reader = Reader(buffer, STATE_TOPIC, first, refuse_gap)
-    while records := reader.records():
-        yield from (record.data for record in records)
+    while batches := reader.batches():
+        for stored in batches:
+            records = stored.records[max(0, first - stored.first_seq) :]
+            yield from ((content_of(record)[0], stored.index, stored.time) for record in records)
     for entry in entries:
         if entry.kind == COMMAND and is_shared(entry.data or b""):
             with contextlib.suppress(WireError):  # every node skips such an entry
                 for batch in decode_timed(entry.data or b"")[1]:
                     if batch.topic == STATE_TOPIC:
-                        yield from (content_of(record)[0] for record in batch.records)
+                        yield from ((content_of(record)[0], entry.index, batch.time / 1000) for record in batch.records)

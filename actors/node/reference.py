@@ -25,7 +25,7 @@ from coterie.actors.runtime import LightFuture, Ref, forks
 from coterie.actors.runtime.downtime import Downtime
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.actor import StateMessage
-from coterie.actors.state.messages import BatchOfFormat7, BatchOfFormat8, NewTaskBatch, StateBatch, StateCommand, StateRead, TaskBatch
+from coterie.actors.state.messages import STATE_COMMANDS, StateRead
 from coterie.actors.tracing import TRACING, Traced, TracedPublisher, ask_traced, tell_traced
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ class ClusterRef(Ref[SupervisorMessage]):
             actor = self.commands
         elif kind is Read and message.consistency is not None:
             actor = self.reads
-        elif kind in (StateCommand, StateBatch, TaskBatch, StateRead, NewTaskBatch, BatchOfFormat7, BatchOfFormat8):
+        elif kind is StateRead or kind in STATE_COMMANDS:
             actor = self.state
         elif kind in LIVE_REQUESTS:
             actor = self.live

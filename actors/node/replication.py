@@ -38,7 +38,7 @@ from coterie.actors.replication.administration import Report
 from coterie.actors.replication.applier import Collaborators
 from coterie.actors.replication.following import FollowHub, OpenStream, StreamFollower
 from coterie.actors.replication.forwarding import LeaderLink
-from coterie.actors.replication.messages import CommandsUpTo, OwnPublish, Topology
+from coterie.actors.replication.messages import AwaitHorizon, CommandsUpTo, OwnPublish, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import Limits
 from coterie.actors.replication.publisher import Publisher, PublisherMessage
@@ -226,7 +226,11 @@ class Replication:
             delivery,
             links.positions,
             self._cursors,
-            ClusterLinks(self._ask_state, lambda index: self._ask_publisher(CommandsUpTo(index))),
+            ClusterLinks(
+                self._ask_state,
+                lambda index: self._ask_publisher(CommandsUpTo(index)),
+                lambda index: self._ask_publisher(AwaitHorizon(index)),
+            ),
             **common,
         )
         fetch = partial(links.fetch_state, COMMANDS_TOPIC) if links.fetch_state is not None else None
@@ -432,7 +436,7 @@ class Replication:
         self._started.wait()
         return self.publisher.run(message)
 
-    def _ask_publisher(self, message: OwnPublish | CommandsUpTo) -> LightFuture:
+    def _ask_publisher(self, message: OwnPublish | CommandsUpTo | AwaitHorizon) -> LightFuture:
         self._started.wait()
         future: LightFuture = self.publisher.ask(message, block=False)
         return future

@@ -30,13 +30,12 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.state import commands
 from coterie.actors.state.messages import (
     MAX_BATCH,
-    BatchOfFormat7,
-    BatchOfFormat8,
-    NewTaskBatch,
+    STATE_COMMANDS,
+    FetchMessages,
+    GetDeliveryRules,
     StateBatch,
     StateCommand,
     StateRead,
-    TaskBatch,
     WatchMap,
     WatchOwned,
     check_size,
@@ -59,12 +58,21 @@ MAX_REASONS: Final = 64  # of lost publishes, from all clients; each is a label 
 MAX_QUERY: Final = 1 << 18  # bytes
 MAX_TEXT: Final = 1 << 16  # characters of a name or a pattern in an internal message
 
-_COMMANDS: Final = (StateCommand, StateBatch, TaskBatch, NewTaskBatch, BatchOfFormat7, BatchOfFormat8)
 _FOR_PORT: Final = frozenset(
     {ClientHello, Attach, OfferHandler, OpenWatch, CloseWatch, Losses, StartTracing, live.Listen, live.StopListening}
 )
 _FREQUENT: Final = frozenset(
-    {messages.Publish, messages.PublishMany, messages.Apply, messages.Write, messages.Read, StateRead, CacheRead, CacheChange, *_COMMANDS}
+    {
+        messages.Publish,
+        messages.PublishMany,
+        messages.Apply,
+        messages.Write,
+        messages.Read,
+        StateRead,
+        CacheRead,
+        CacheChange,
+        *STATE_COMMANDS,
+    }
     | {OpenWatch, CloseWatch}  # a client that moves opens all its watches at once
     | live.LIVE_REQUESTS
 )
@@ -72,10 +80,10 @@ _FREQUENT: Final = frozenset(
 ROLES: Final[dict[type, Role]] = {
     **dict.fromkeys((messages.Status, messages.GetFailure, messages.GetAddresses, messages.Read, StateRead), Role.READ),
     **dict.fromkeys((ClientHello, Attach, OpenWatch, CloseWatch, Losses, StartTracing), Role.READ),
-    **dict.fromkeys((messages.Publish, PublishRun, messages.PublishMany, messages.Apply, messages.Write, *_COMMANDS), Role.OPERATE),
+    **dict.fromkeys((messages.Publish, PublishRun, messages.PublishMany, messages.Apply, messages.Write, *STATE_COMMANDS), Role.OPERATE),
     CacheRead: Role.READ,  # the leader checks their data, and refuses a change in a `CacheRead`
     CacheChange: Role.OPERATE,
-    **dict.fromkeys((OfferHandler, messages.DeadLetters, messages.Requeue), Role.OPERATE),
+    **dict.fromkeys((OfferHandler, FetchMessages, GetDeliveryRules, messages.DeadLetters, messages.Requeue), Role.OPERATE),
     **dict.fromkeys((live.Listen, live.StopListening, live.LiveDropped), Role.READ),
     **dict.fromkeys((live.Broadcast, live.SendToOne, live.DiscardKept), Role.OPERATE),
     **dict.fromkeys((messages.Join, messages.Leave, messages.TransferLeadership, messages.SetRetention, messages.DeleteTopics), Role.ADMIN),
@@ -88,7 +96,7 @@ _OPS: Final = frozenset(
     {
         *("put", "delete", "acquire", "release", "break_lock", "move_positions", "end_process"),
         *("register_job", "unregister_job", "claim", "finish", "change_job", "enqueue", "work", "end_attempt", "change_tasks"),
-        *("touch_stored", "incr_stored"),
+        *("touch_stored", "incr_stored", "register_actor", "send_mail", "checkpoint", "replace_state", "delete_actor"),
         *("note_attempt", "put_stored", "delete_stored", "expect_parts", "add_part", "acquire_timed", "extend_lock"),
     }
 )
@@ -132,9 +140,10 @@ def _one_of(*classes: type) -> Callable[[Any], bool]:
 
 # {internal class: {field: whether a value is valid}}
 _FIELDS: Final[dict[type, dict[str, Callable[[Any], bool]]]] = {
-    **{kind: {"after": _number, "again": _flag, "moves": _flag, "op": _text, "data": _one_of(bytes)} for kind in _COMMANDS},
+    **{kind: {"after": _number, "again": _flag, "moves": _flag, "op": _text, "data": _one_of(bytes)} for kind in STATE_COMMANDS},
     StateRead: {"op": _text, "data": lambda data: data.__class__ is bytes and len(data) <= MAX_QUERY},
     OpenWatch: {"number": _number, "request": _one_of(WatchMap, WatchOwned)},
+    FetchMessages: {"actor": _text, "topics": _text, "after": _number, "revision": _number},
     CloseWatch: {"number": _number},
     WatchMap: {"map": _text, "sliced": _flag, "after": _optional(_number), "group": _text},
     WatchOwned: {"process": _text, "kind": lambda kind: kind in ("", "lock", "job", "task")},
@@ -292,7 +301,7 @@ class Guard:
 
     def _checked(self, request: Any) -> Any:
         kind = request.__class__
-        if kind in _COMMANDS:
+        if kind in STATE_COMMANDS:
             _check_commands(request, self._process)
         elif kind is StateRead:
             _arguments(request)

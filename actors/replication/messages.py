@@ -175,6 +175,17 @@ class ProposeCommands:
 
 
 @attrs.define(eq=False)
+class ProposeEntry:
+    """Append these records as one entry if this node leads in `term`, or drop them.
+
+    Such entries keep their order. They wait for no window, and may use the disk's reserve.
+    """
+
+    term: int
+    records: dict[str, list[Record]]  # by topic
+
+
+@attrs.define(eq=False)
 class OwnPublish:
     """The publish of a dead letter, whose headers may exceed the usual limits."""
 
@@ -256,6 +267,7 @@ class Topology:
         outdated: The same for version 0.3.0 or earlier. It includes `behind`.
         joining: A leader has added this node to its quorum, and its log or its snapshot has not arrived yet.
         without_tables: The same for version 0.4.0 or earlier.
+        without_actors: The same for version 0.5.0 or earlier.
         without_cache: Those of the same members whose version has neither the cache nor broadcasts. It includes `behind`.
         voters: The rows of the quorum's servers in the roster. If gossip does not know a server, its `meta` is None and its `addr` is the
             Raft address.
@@ -281,6 +293,7 @@ class Topology:
     without_cache: frozenset[str] = frozenset()
     outdated: frozenset[str] = frozenset()
     without_tables: frozenset[str] = frozenset()
+    without_actors: frozenset[str] = frozenset()
     joining: bool = False
 
     @property

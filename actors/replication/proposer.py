@@ -20,6 +20,7 @@ from coterie.actors.raft.messages import (
 from coterie.actors.replication import spans
 from coterie.actors.replication.ack_window import Window
 from coterie.actors.replication.formats import Formats
+from coterie.actors.replication.messages import ProposeEntry
 from coterie.actors.replication.publish_queue import Chunk, Limits, PublishQueue
 from coterie.actors.replication.spans import EntrySpans
 from coterie.actors.runtime import Ref
@@ -136,6 +137,12 @@ class Proposer:
             else:
                 self._raft.send(entry)
         return False
+
+    def propose_entry(self, message: ProposeEntry) -> None:
+        """Pass an entry to Raft. Its sender learns the outcome from the log."""
+        batches = [encode_batch(topic, int(time.time() * 1000), records).data for topic, records in message.records.items()]
+        log_time = self._formats.log_time(time.monotonic(), message.term)
+        self._raft.send(Propose(encode_entry(batches, log_time, shared=True), message, term=message.term))
 
     def _gathers_state(self) -> bool:
         """Return whether only a few state commands wait, and more are likely to follow.

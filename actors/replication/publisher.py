@@ -44,6 +44,7 @@ from coterie.actors.replication.messages import (
     OwnPublish,
     PeerAcks,
     ProposeCommands,
+    ProposeEntry,
     SessionClosed,
     StreamedBatches,
     Topology,
@@ -67,6 +68,7 @@ PublisherMessage = (
     | PublishMany
     | PublishRun
     | ProposeCommands
+    | ProposeEntry
     | OwnPublish
     | Committed
     | Appended
@@ -155,6 +157,7 @@ class Publisher(Actor[PublisherMessage]):
             Topology: self._set_topology,
             StreamedBatches: self._applier.streamed,
             ProposeCommands: self._propose_commands,
+            ProposeEntry: self._proposer.propose_entry,
             OwnPublish: lambda m: self._later(self._queue.add_own, m.publish),
             CommandsUpTo: partial(self._later, self._applier.count_commands),
             **dict.fromkeys(get_args(SnapshotMessage), partial(self._later, self._snapshots.receive)),

@@ -185,7 +185,7 @@ class StateMachine:
         changes = self._changes
         changes.next_seqs[topic] = first + count
         changes.batches.append(StoredBatch(topic, first, count, index, batch.data))
-        changes.fresh.append(NewBatch(topic, first, index, batch.time / 1000, batch.records, len(batch.data)))
+        changes.fresh.append(NewBatch(topic, first, index, batch.time / 1000, batch.records, len(batch.data), None, len(changes.fresh)))
         return Placed(first, duplicates)
 
     def _unique(self, topic: str, records: list[Record], first: int, index: int) -> tuple[list[Record], Duplicates]:

@@ -25,7 +25,7 @@ from coterie.actors.buffer.storage import Storage
 from coterie.actors.commands.snapshots import FETCH_PAUSE, FetchState, Replaced, Snapshots
 from coterie.actors.errors import CoterieError, StorageError, describe
 from coterie.actors.handler import AwaitCommands, StateFile
-from coterie.actors.replication.messages import NewBatches, ProposeCommands, Restored
+from coterie.actors.replication.messages import NewBatches, ProposeCommands, ProposeEntry, Restored
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock, presence, run_in_thread
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.state.commits import COMMIT_WEIGHT, PAUSE_WEIGHT, REFUSE_WEIGHT, RETRY_SHARE, Commit, stored_state
@@ -80,7 +80,7 @@ class Neighbours:
 
     buffer: ReplicationBuffer
     writer: Ref[KeepState | CommandsDone]
-    propose: Callable[[ProposeCommands], bool]
+    propose: Callable[[ProposeCommands | ProposeEntry], bool]
     read_index: Callable[[str, float], LightFuture]
     confirm: Callable[[], LightFuture]
     renew: Callable[[str, tuple[str, ...], float], LightFuture]
@@ -111,6 +111,7 @@ class StateActor(Actor[StateMessage]):
             when_done=self.when_done,
             in_background=partial(run_in_thread, f"{node}/state-bulk"),
             propose=others.propose,
+            propose_entry=others.propose,
             read_index=others.read_index,
             confirm=others.confirm,
             renew=self._renew,
@@ -260,7 +261,7 @@ class StateActor(Actor[StateMessage]):
             elif batches and batches[0].first_seq <= progress.applied + 1:
                 batch = batches[0]
                 skip = progress.applied + 1 - batch.first_seq
-                self.core.apply(batch.records[skip : skip + MAX_COMMANDS])
+                self.core.apply(batch.records[skip : skip + MAX_COMMANDS], batch.index, batch.time)
                 self._report_soon()
                 if progress.applied < batch.first_seq + skip:  # the next command needs the actor's own thread, or an upgrade
                     break

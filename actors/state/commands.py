@@ -1,6 +1,6 @@
 """The commands of the shared state, their results, and the encoding of both.
 
-    data   = [1, field…]      msgpack; the version is 1, or 2 to 4 if it needs format 6 to 8 of the log; `op` names it
+    data   = [1, field…]      msgpack; the version is 1, or 2 to 5 if it needs format 6 to 9 of the log; `op` names it
     result = [kind, field…]
 
 A later version may append fields that don't change what a command does. Earlier versions ignore them.
@@ -20,6 +20,7 @@ import msgspec
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.state.actors.commands import ACTOR_OPS, ActorCommand, decode_for_actor, encode_for_actor
 from coterie.actors.state.earlier.format5 import FIELDS_IN_5, needs_upgrade
 from coterie.actors.state.jobs.commands import CHANGES, JOB_OPS, JobCommand
 from coterie.actors.state.limits import UNLIMITED, SetLimits
@@ -380,6 +381,7 @@ Command = (
     | TaskCommand
     | JobCommand
     | StoreCommand
+    | ActorCommand
 )
 OPS: Final[dict[str, type[Any]]] = {
     "put": PutKey,
@@ -406,9 +408,11 @@ OPS: Final[dict[str, type[Any]]] = {
     **TASK_OPS,
     **JOB_OPS,
     **STORE_OPS,
+    **ACTOR_OPS,
 }
 OF_FORMAT_7: Final[frozenset[type[Any]]] = frozenset(STORE_OPS.values())  # the commands that no earlier format has
 OF_FORMAT_8: Final[frozenset[type[Any]]] = frozenset({AcquireTimed, ExtendLock, ExpireLock, TouchStored, IncrStored})
+OF_FORMAT_9: Final[frozenset[type[Any]]] = frozenset(ACTOR_OPS.values())
 # Their version may be above 1.
 GATED: Final = frozenset({*TASK_OPS, *(op for op, kind in OPS.items() if kind in OF_FORMAT_7 | OF_FORMAT_8)})
 _NAMES: Final = {kind: op for op, kind in OPS.items()}
@@ -416,9 +420,9 @@ _FIELDS_IN_7: Final[dict[type[Any], int]] = {Enqueue: 13}
 _APPENDED: Final = {kind: tuple(kind._field_defaults[name] for name in kind._fields[first:]) for kind, first in FIELDS_IN_5.items()}
 LOCKING: Final = frozenset({"acquire", "acquire_timed"})
 ACQUIRING: Final = LOCKING | {"register_job", "claim", "work"}  # a node that can't apply the log refuses these
-ADDING: Final = frozenset({"put", "enqueue", "put_stored", "incr_stored", "expect_parts", "add_part"})
+ADDING: Final = frozenset({"put", "enqueue", "put_stored", "incr_stored", "expect_parts", "add_part", "send_mail"})
 # All other commands free or maintain, and get into the log despite full queues and disks. A worker frees the backlog.
-GROWING: Final = (ACQUIRING - {"work"}) | ADDING
+GROWING: Final = (ACQUIRING - {"work"}) | ADDING | {"checkpoint"}
 WINDOWED: Final = ADDING | {"delete", "delete_stored", "touch_stored"}  # these stay in order, and wait if many are under way
 
 
@@ -498,7 +502,13 @@ class Counted(_Result, frozen=True, tag=7, omit_defaults=True):
     began: bool = False
 
 
-Result = Counted | Done | Conflict | Refused | Granted | Queued | Taken | Registered
+class Declined(_Result, frozen=True, tag=8):
+    """The mailbox was full for the messages at these places. It has the others."""
+
+    places: list[int]
+
+
+Result = Counted | Declined | Done | Conflict | Refused | Granted | Queued | Taken | Registered
 NOTHING: Final = Done(0)
 _RESULT: Final[msgspec.msgpack.Decoder[Result]] = msgspec.msgpack.Decoder(Result)
 
@@ -512,6 +522,8 @@ def encode(command: Command) -> tuple[str, bytes]:
         return usual
     if type(command) is Enqueue and (labelled := _encode_labelled(command)) is not None:
         return labelled
+    if type(command) in OF_FORMAT_9:
+        return _NAMES[type(command)], encode_for_actor(command)
     check(command)
     try:
         if type(command) is PutKey:
@@ -528,6 +540,8 @@ def encode(command: Command) -> tuple[str, bytes]:
 
 def format_needed(command: Command) -> int:
     """Return the first format of the log in which a command has the right effect."""
+    if type(command) in OF_FORMAT_9:
+        return 9
     if type(command) in OF_FORMAT_8:
         return 8
     if type(command) in OF_FORMAT_7 or (isinstance(command, Enqueue) and len(command.arguments) > MAX_ARGUMENTS):
@@ -551,6 +565,10 @@ def decode(op: str, data: bytes, form: int = 8) -> Command:
         return usual
     if op == "enqueue" and form > 5 and (labelled := _decode_labelled(data)) is not None:
         return labelled
+    if op in ACTOR_OPS:  # the first one begins format 9
+        if form < 8:
+            raise InvalidRequest(f"{op}: it needs format 8 of the log, which has not begun")
+        return decode_for_actor(op, data)
     kind = OPS.get(op)
     if kind is None:
         raise UnknownCommand(f"shared state: command {op!r}; this version does not know it")
@@ -618,7 +636,8 @@ _OF_STORES: Final = frozenset({"content", "budget", "parts", "reason"})
 _SHORT: Final = frozenset({"label", "queue", "function", "pool"})
 _APPENDED_CONTENT: Final = _SHORT | {"headers", "priority", "hooks", "overdue", "awaited"}
 _FIELDS: Final = {
-    kind: tuple((name, _accepted(hint), _BYTES.get(name)) for name, hint in get_type_hints(kind).items()) for kind in OPS.values()
+    kind: tuple((name, _accepted(hint), _BYTES.get(name)) for name, hint in get_type_hints(kind).items())
+    for kind in set(OPS.values()) - OF_FORMAT_9
 }
 
 

@@ -38,6 +38,8 @@ from coterie.actors.replication.publish_queue import check_command, check_data, 
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.state import queries
+from coterie.actors.state.actors import node as actor_node
+from coterie.actors.state.actors.commands import ACTOR_OPS
 from coterie.actors.state.clients import Clients
 from coterie.actors.state.commands import ACQUIRING, ADDING, GATED, GROWING, LOCKING, WINDOWED, Command, decode, encode, format_needed
 from coterie.actors.state.formats import TaskFormat
@@ -78,13 +80,13 @@ from coterie.actors.state.tasks.node import TaskNode
 from coterie.actors.state.watches import StateWatches
 from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.errors import WireError
-from coterie.proto.record_batch import RULES, TABLES, Record
+from coterie.proto.record_batch import ACTORS, RULES, TABLES, Record
 
 PROPOSAL_TIMEOUT: Final = 5.0  # seconds for the node's own commands; it proposes them again if they have had no effect
 MAX_BULK_READS: Final = 1024  # reads of whole maps that may wait for the thread that answers them
 NEWER_OPS: Final = frozenset({*TASK_OPS, *JOB_OPS})  # of format 5
-TABLE_OPS: Final = frozenset({*TASK_OPS, *STORE_OPS, "end_process", "expire_leases"})  # the commands that may read the disk
-TABLE_READS: Final = queries.OF_TABLES.union(store_node.QUERIES)
+TABLE_OPS: Final = frozenset({*TASK_OPS, *STORE_OPS, *ACTOR_OPS, "end_process", "expire_leases"})  # the commands that may read the disk
+TABLE_READS: Final = queries.OF_TABLES.union(store_node.QUERIES, actor_node.QUERIES)
 CONSISTENCIES: Final = ("linearizable", "lease", "local")  # a read for `lease` gets the stronger guarantee
 CHANNEL: Final = Channel(
     topic=STATE_TOPIC,
@@ -127,6 +129,7 @@ class StateCore:
         self._tasks = TaskNode(node, self.state, ports, self._propose, self._processes.is_attached)
         self._format = TaskFormat(node, self.state, ports, self._propose, self._admit, limits or SetLimits())
         self._stores = store_node.StoreNode(self.state, ports)
+        self._actors = actor_node.ActorReads(self.state, ports, self.progress)
         self._bulk_reads: deque[tuple[StateRead, LightFuture]] = deque()  # the first one is being answered
 
     # -- messages ---------------------------------------------------------------------------------------------------------------
@@ -157,6 +160,7 @@ class StateCore:
             self._reads.set_topology(message)
             self._leading.set_topology(message)
             self._format.set_topology(message)
+            self._actors.sender.set_topology(message)
             self._processes.set_leader(message.leader_id)
             self._clients.set_leader(message.leader_id)
             self._watches.set_live(self._has_leader)
@@ -186,12 +190,14 @@ class StateCore:
         self._reads.watched = self._watches.of_maps or (bool(self._watches) and self.progress.confirmed_at == -math.inf)
         self._reads.flush(now)
         self._proposals.flush()
+        if own_thread and now >= self._actors.wake_at:
+            self._actors.check(now)
         self._watches.flush(now, own_thread)
 
     @property
     def wake_at(self) -> float:
         parts = self._proposals, self._reads, self._processes, self._clients, self._leading, self._watches, self._tasks, self._format
-        return min(self._stores.wake_at, self._tasks.list_at, *[part.wake_at for part in parts])
+        return min(self._stores.wake_at, self._actors.wake_at, self._tasks.list_at, *[part.wake_at for part in parts])
 
     def wake(self) -> None:
         """Do the timed work. Call `flush` next."""
@@ -222,6 +228,7 @@ class StateCore:
         self._reads.fail_all(NoQuorum("the node is stopping; nothing was read"))
         self._tasks.stop()
         self._stores.stop()
+        self._actors.stop()
         self._format.stop()
         for _, reply in tuple(self._bulk_reads):
             reply.fail(NoQuorum("the node is stopping; nothing was read"))
@@ -231,6 +238,9 @@ class StateCore:
 
     def _command(self, message: StateCommand, reply: LightFuture) -> None:
         request = _request(message, reply)
+        if self.state.format < ACTORS and self.progress.error is None and not request.ops.isdisjoint(ACTOR_OPS):
+            self._format.hold(message, reply, ACTORS, check_timeout(message.timeout, self._timeout))
+            return
         if self.state.format < TABLES and self.progress.error is None and not request.ops.isdisjoint(GATED):
             needs = max(format_of(data) for op, data in request.commands if op in GATED)
             may_wait = self.state.format < max(RULES, needs)
@@ -276,16 +286,21 @@ class StateCore:
             reply.fail(error)
         return reply
 
-    def apply(self, records: Iterable[Record]) -> None:
+    def apply(self, records: Iterable[Record], entry: int = 0, time: float = 0.0) -> None:
         """Apply the committed records that follow `progress.applied`.
 
         Stops before a record that needs a later version, and sets `progress.error`. In a thread that may not block, it also stops
         before a record that may read the disk.
 
+        Args:
+            entry, time: The Raft index and the time of their log entry.
+
         Raises:
             StorageError: The state is no longer valid.
         """
         state, index, version = self.state, self.progress.applied, self.state.ownership.version
+        state.actors.entry = entry
+        state.actors.time = time
         postponed = () if self._may_read else TABLE_OPS
         try:
             for record in records:
@@ -303,6 +318,8 @@ class StateCore:
         if state.tasks.used:
             self._tasks.applied(state.changes, now, self._leads and index >= self.progress.stored)
         self._stores.applied(state.changes, now, self._leads and index >= self.progress.stored)
+        if state.format >= ACTORS:
+            self._actors.applied(state.changes)
         self._watches.take(state.changes)
         state.changes.clear()
         if state.ownership.version != version:
@@ -369,6 +386,7 @@ class StateCore:
         self._watches.restored(state)
         self._tasks.restored(state)
         self._stores.restored(state)
+        self._actors.restored(state)
         self._format.applied()
         self._proposals.restored()
 
@@ -404,6 +422,8 @@ class StateCore:
             reply.settle(lambda: task_reports.counts_of_name(self.state.tasks, message.data))
         elif message.op in store_node.QUERIES:
             self._stores.read(message.op, message.data, reply)
+        elif message.op in actor_node.QUERIES:
+            self._actors.read(message.op, message.data, reply)
         elif not queries.is_bulk(self.state, message.op, message.data):
             reply.settle(lambda: _finished(self._query(message)))
         elif len(self._bulk_reads) >= MAX_BULK_READS:

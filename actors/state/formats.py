@@ -2,6 +2,7 @@
 
 All nodes must apply each command by the same rules. So new rules begin at one command, which the leader proposes when they are wanted
 and no member runs an earlier version: `UpgradeTasks` for format 6, `SetTaskPolicy` for 7, and `SetLimits` for 8.
+Format 9 changes no rule, so it begins with the first actor, whose own node checks the versions.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum
+from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, VersionMismatch
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.limits import SetLimits
@@ -22,7 +23,7 @@ from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks.commands import AdvanceTasks, SetTaskPolicy, UpgradeTasks
-from coterie.proto.record_batch import RULES, TABLES
+from coterie.proto.record_batch import ACTORS, RULES, TABLES
 
 PAUSE: Final = 0.5  # seconds between two attempts to begin the format
 PATIENCE: Final = 2.0  # seconds for which the first commands of a cluster wait for the format, although they don't need it
@@ -31,6 +32,7 @@ FEATURES: Final = {
     6: "queues, priorities, expiry, headers, progress, hooks, forced cancels and timeouts for one call",
     7: "stores and messages of more than 1 MiB",
     8: "a store's touch and incr, and locks with a timeout",
+    9: "actors that the cluster runs",
 }
 
 
@@ -143,8 +145,12 @@ class TaskFormat:
 
     def _decide(self, held: _Held, now: float) -> None:
         topology = self._topology
-        behind = {RULES: topology.outdated, TABLES: topology.without_tables}.get(held.needs, topology.behind)
+        behind = {RULES: topology.outdated, TABLES: topology.without_tables, ACTORS: topology.without_actors}.get(
+            held.needs, topology.behind
+        )
         begun = self.state.format >= max(6, held.needs)
+        if held.needs == ACTORS and self.state.format == TABLES:
+            begun = bool(topology.leader_id) and not (behind or self._unknown)
         if now >= held.deadline:
             names = ", ".join(sorted(self._unknown))
             why = f"the version of {names} is unknown; start that node, or remove it from the quorum" if names else "no leader answered"
@@ -156,7 +162,8 @@ class TaskFormat:
                 held.reply.fail(error)
         elif behind:
             text = f"some nodes run a version of coterie without {FEATURES[held.needs]} ({', '.join(sorted(behind))})"
-            self._fail(held, InvalidRequest(f"{text}; nothing was changed: upgrade all nodes first"))
+            kind = VersionMismatch if held.needs == ACTORS else InvalidRequest
+            self._fail(held, kind(f"{text}; nothing was changed: upgrade all nodes first"))
         else:
             self._held.append(held)
 

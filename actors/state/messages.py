@@ -81,6 +81,14 @@ class BatchOfFormat8(StateBatch):
     """A `StateBatch` that needs format 8. Version 0.4.0 doesn't know it."""
 
 
+@attrs.define(slots=True)
+class BatchOfFormat9(BatchOfFormat7):
+    """A `StateBatch` for actors. Version 0.5.0 doesn't know it."""
+
+
+STATE_COMMANDS: Final = (StateCommand, StateBatch, TaskBatch, NewTaskBatch, BatchOfFormat7, BatchOfFormat8, BatchOfFormat9)
+
+
 @attrs.define(eq=False)
 class AppliedBatch:
     """The outcomes of a `StateBatch`.
@@ -138,7 +146,7 @@ def check_size(message: StateCommand, size: int) -> None:
 def format_of(data: bytes) -> int:
     """Return the format of the log that an encoded command needs, at least 5."""
     version = data[3:4] if data[:1] == b"\xdc" else data[1:2]  # an array of 16 values has a longer head
-    return {b"\x02": 6, b"\x03": 7, b"\x04": 8}.get(version, 5)
+    return {b"\x02": 6, b"\x03": 7, b"\x04": 8, b"\x05": 9}.get(version, 5)
 
 
 def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None) -> StateCommand:
@@ -146,7 +154,7 @@ def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None
     session = random_id(8)
     form = max(format_of(data) for _, data in commands)
     if form > 5 or commands[0][0] in _TASK_OPS or commands[0][0] == "change_job":
-        kind = {5: TaskBatch, 6: NewTaskBatch, 7: BatchOfFormat7, 8: BatchOfFormat8}[form]
+        kind = {5: TaskBatch, 6: NewTaskBatch, 7: BatchOfFormat7, 8: BatchOfFormat8, 9: BatchOfFormat9}[form]
         return kind("batch", pack(commands), session=session, number=1, timeout=timeout)
     if len(commands) == 1:
         return StateCommand(*commands[0], session=session, number=1, timeout=timeout)
@@ -170,6 +178,43 @@ class StateRead(Read):
     """
 
     consistency: Consistency | None = "linearizable"
+
+
+@attrs.define(frozen=True)
+class FetchMessages(Request[bytes]):
+    """Return the next messages of an actor with topics, as the msgpack of a `Page`.
+
+    The node waits a moment if there are none.
+
+    Attributes:
+        after: The last handled message of the mailbox.
+        revision: The records follow the actor's positions as of this revision.
+    """
+
+    harmless = True
+
+    actor: str
+    topics: str
+    after: int
+    revision: int
+    timeout: float | None = None
+
+
+@attrs.define(frozen=True)
+class DeliveryRules:
+    """The settings of a node by which its processes retry and send for actors."""
+
+    retry: float = 1.5
+    attempts: int = 10
+    letters: str = "dead-letters"
+    max_payload: int = 1 << 20
+
+
+@attrs.define(frozen=True)
+class GetDeliveryRules(Request[DeliveryRules]):
+    """Return the node's DeliveryRules."""
+
+    harmless = True
 
 
 @attrs.define(eq=False)

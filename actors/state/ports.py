@@ -11,7 +11,7 @@ from typing import Any
 import attrs
 
 from coterie.actors.commands.channel import ChannelPorts
-from coterie.actors.replication.messages import ProposeCommands
+from coterie.actors.replication.messages import ProposeCommands, ProposeEntry
 from coterie.actors.runtime import LightFuture
 from coterie.transport.logs import Log
 
@@ -24,6 +24,7 @@ class Ports(ChannelPorts):
         wall: Returns the seconds since the epoch. They appear in commands, but decide nothing there.
         in_background: Runs work that grows with the data in another thread. Returns the future of its result.
         propose: Sends commands to the publisher. Returns False if that has stopped.
+        propose_entry: Sends a whole entry to the publisher.
         confirm: Asks Raft to confirm that this node leads. Returns a future of ReadPoint.
         renew(leader, processes, timeout): Sends `RenewLease` to a leader, which may be this node. Returns the future of its answer.
         all_read: Returns whether all members read this format of the log. Only a leader knows.
@@ -43,4 +44,5 @@ class Ports(ChannelPorts):
     can_store: Callable[[], bool]
     has_ended: Callable[[str], bool]
     has_begun: Callable[[str, str, int], bool] = lambda process, task_id, token: False
+    propose_entry: Callable[[ProposeEntry], bool] = lambda entry: False
     may_block: Callable[[], bool] = lambda: True

@@ -1,4 +1,4 @@
-"""The shared state: maps, stores, locks, jobs and tasks in one state machine.
+"""The shared state: maps, stores, locks, jobs, tasks and actors in one machine.
 
 Every node applies the same commands in the same order, so all nodes have the same state and give the same results.
 The code uses no clock: the leader times leases and expiries (`leases`, `expiry`), and proposes commands when they end.
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from itertools import chain
 from typing import Any, Final, Self
 
@@ -16,7 +15,8 @@ import msgpack
 
 from coterie.actors.buffer.storage import RowChange, Storage
 from coterie.actors.errors import InvalidRequest, StorageError
-from coterie.actors.state import positions
+from coterie.actors.state.actors.commands import Checkpoint, DeleteActor, RegisterActor, ReplaceState, SendMail, SentOutbox
+from coterie.actors.state.actors.table import ACTOR_ROWS, ActorChange, ActorTable
 from coterie.actors.state.commands import (
     NOTHING,
     REVISION_GAP,
@@ -78,24 +78,24 @@ from coterie.actors.state.tasks.store import TASK_ROWS
 from coterie.actors.state.tasks.table import TaskTable
 from coterie.proto.command import UnknownCommand
 from coterie.proto.command_state import MAX_CHUNK
-from coterie.proto.record_batch import RULES, TABLES
+from coterie.proto.record_batch import ACTORS, RULES, TABLES
 
 SNAPSHOT: Final = 1  # version of the snapshot's format; a later one may append values to rows that earlier versions can ignore
 CHUNK_BYTES: Final = 1 << 20
 
 Rows = Iterable[tuple[Any, ...]]
-Change = KeyChanged | StoreChanged | LockGranted | Lost | JobChanged | TaskAssigned | TaskEnded | TaskTrouble
+Change = KeyChanged | StoreChanged | LockGranted | Lost | JobChanged | TaskAssigned | TaskEnded | TaskTrouble | ActorChange
 
 
 class SharedState:
-    """Maps, stores, locks, jobs and tasks.
+    """Maps, stores, locks, jobs, tasks and actors.
 
     Attributes:
         revision: The revision after the last command: its index plus `skipped`.
         skipped: See `commands.SkipRevisions`.
         epoch: See `commands.SkipTo`.
         term: The term of the leader that times the leases.
-        format: The format of the log that the commands have begun: 5 to 8.
+        format: The format of the log that the commands have begun: 5 to 9.
         tables: The rows of stores, and of tasks that don't run. From format 8 on, the node commits them to its disk.
         tasks: They follow the rules of `format`. Only this class chooses between those.
         changes: What the commands have changed, in order. The caller must empty the list.
@@ -112,6 +112,7 @@ class SharedState:
         self.stores = StoreTable(self.changes.append, self.tables)
         self.locks = LockTable(self.ownership, self.changes.append)
         self.jobs = JobTable(self.ownership, self.changes.append)
+        self.actors = ActorTable(self.maps, self.locks, self.tables, self.changes.append)
         self._commands: dict[type[Command], Callable[[Any, int], Result]] = {
             PutKey: self.maps.put,
             Delete: self.maps.delete,
@@ -130,7 +131,13 @@ class SharedState:
             ExpireLock: self._expire_lock,
             Release: self.locks.release,
             BreakLock: self._break_lock,
-            MovePositions: partial(positions.move, self.maps, self.locks),
+            MovePositions: self.actors.move,
+            RegisterActor: self._register_actor,
+            SendMail: self.actors.send,
+            Checkpoint: self.actors.checkpoint,
+            SentOutbox: self.actors.sent_outbox,
+            ReplaceState: self.actors.replace_state,
+            DeleteActor: self.actors.delete,
             RegisterJob: self.jobs.register_job,
             UnregisterJob: self.jobs.unregister_job,
             Claim: self.jobs.claim,
@@ -176,9 +183,13 @@ class SharedState:
     def _set_limits(self, command: SetLimits, index: int) -> Result:
         if isinstance(self.tasks, EarlierTable):
             self._set_task_policy(FIRST_POLICY, index)
-        self.format = TABLES
+        self.format = max(self.format, TABLES)
         self.limits = self.tasks.limits = self.stores.limits = self.maps.limits = self.locks.limits = self.jobs.limits = command
         return Done(index)
+
+    def _register_actor(self, command: RegisterActor, index: int) -> Result:
+        self.format = ACTORS
+        return self.actors.register(command, index)
 
     def apply(self, index: int, op: str, data: bytes) -> bytes:
         """Apply a command, and return its encoded result, which may be Refused.
@@ -318,7 +329,7 @@ class SharedState:
         if self.format >= TABLES:  # a loaded copy has its keys in another order
             maps = [(name, dict(sorted(entries.items()))) for name, entries in sorted(maps)]
         keys = (("key", name, key, *entry) for name, entries in maps for key, entry in entries.items())
-        return self._chunks(keys, self.tasks.rows(), self.stores.rows())
+        return self._chunks(keys, self.tasks.rows(), self.stores.rows(), self.actors.rows())
 
     def digest(self) -> str:
         """Return a text that is the same for equal states. This reads all tables."""
@@ -334,7 +345,9 @@ class SharedState:
         """
         assert isinstance(self.tasks, TaskTable)
         counts, changes = self.tables.begin_commit()
-        chunks = self._chunks([("tables", counts)], self.tasks.rows_beside_tables(), [self.stores.row_beside_tables()])
+        chunks = self._chunks(
+            [("tables", counts)], self.tasks.rows_beside_tables(), [self.stores.row_beside_tables()], self.actors.rows_beside_tables()
+        )
         return chunks, chain(changes, self._map_rows.begin_commit())
 
     def end_commit(self, storage: Storage | None) -> None:
@@ -345,7 +358,7 @@ class SharedState:
             self.tables.abort_commit()
             self._map_rows.abort_commit()
 
-    def _chunks(self, maps: Rows, tasks: Rows, stores: Rows) -> Iterator[bytes]:
+    def _chunks(self, maps: Rows, tasks: Rows, stores: Rows, actors: Rows) -> Iterator[bytes]:
         head: list[tuple[Any, ...]] = [("state", SNAPSHOT, self.revision, self.term, self.epoch, list(self.elapsed.marks))]
         if self.skipped:
             head.append(("skipped", self.skipped))
@@ -353,7 +366,7 @@ class SharedState:
         # Version 0.1.0 would ignore a pause in the row of a job, and diverge. It refuses a row of another kind.
         jobs = [("controlled_job" if job.controlled else "job", *job.row()) for job in self.jobs.values()]
         limits = [("limits", *self.limits)] if self.format >= TABLES else []
-        return _chunks(chain(head, maps, locks, jobs, tasks, stores, limits))
+        return _chunks(chain(head, maps, locks, jobs, tasks, stores, limits, actors if self.format >= ACTORS else ()))
 
     @classmethod
     def restored(cls, chunks: Iterable[bytes], storage: Storage | None = None) -> Self:
@@ -402,6 +415,9 @@ class SharedState:
             self._use(TaskTable.of_row(self.ownership, self.changes.append, self.tables, row), RULES)
         elif kind == "limits":  # after the tasks. Earlier versions refuse it
             self._set_limits(of_row(SetLimits, row), self.revision)
+        elif kind in ACTOR_ROWS:
+            self.format = ACTORS
+            self.actors.load(kind, row)
         elif kind in TASK_ROWS:
             self.tasks.load(kind, row)
             if kind == "task_format":

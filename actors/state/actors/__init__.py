@@ -1,0 +1,1 @@
+"""The actors that the cluster runs: their states, mailboxes, replies and outbox."""

@@ -1,0 +1,223 @@
+"""The commands of actors, and the values in them. They need format 9 of the log.
+
+The annotations are the checks: a command that doesn't fit them is refused on every node. `table` applies the commands.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Annotated, Any, Final, Literal, NamedTuple
+
+import msgspec
+from msgspec import Meta
+
+from coterie.actors.errors import InvalidRequest
+from coterie.proto.command import UnknownCommand
+from coterie.proto.record_batch import MAX_NAME
+
+VERSION: Final = 5
+MAILBOX: Final = "coterie.actor/"  # before an actor's name, where a record or a dead letter needs a topic
+
+# These limits are part of the protocol, since nodes with other limits would give other results.
+MAX_DATA: Final = 1 << 20  # bytes of a state, a message or a reply
+MAX_MAIL: Final = 256  # messages in one command
+MAX_OUTPUTS: Final = 1 << 17  # in one command
+OVERHEAD: Final = 128  # bytes that a message or an output counts besides its data and headers
+
+ID_TIME: Final = 600  # seconds for which a repeat with the same id is safe
+ID_MARGIN: Final = 60  # further seconds, for a repeat that is under way and for clocks that step
+
+Name = Annotated[str, Meta(min_length=1, max_length=MAX_NAME)]
+Text = Annotated[str, Meta(max_length=4096)]
+Data = Annotated[bytes, Meta(max_length=MAX_DATA)]
+Number = Annotated[int, Meta(ge=0, le=1 << 62)]
+Seconds = Annotated[int, Meta(ge=0, le=1 << 20)]
+Ticket = Annotated[bytes, Meta(max_length=16)]  # identifies a message for repeats and for its reply. Empty: nothing does
+Headers = Annotated[dict[str, str], Meta(max_length=128)] | None
+# "retrying": a message fails. "hung": a call doesn't return. "failed": the instance could not start. "stopped": it has stopped itself.
+Condition = Literal["running", "retrying", "hung", "failed", "stopped"]
+
+
+class Mail(NamedTuple):
+    """A message on its way into a mailbox."""
+
+    data: Data
+    headers: Headers = None
+    ticket: Ticket = b""
+    keep: Seconds = 0  # for how long the cluster remembers the ticket after the actor has handled the message
+    asks: bool = False
+
+
+class Message(NamedTuple):
+    """A message on its way to an actor. Messages sort in the order of the log."""
+
+    entry: int  # the Raft index
+    order: int  # its place in that entry
+    topic: str  # "": the mailbox
+    seq: int
+    time: float
+    data: bytes | None  # None: the topic has no records up to `seq`
+    headers: dict[str, str] | None = None
+    asks: bool = False
+    missed: int = 0  # how many of those missing records the actor should have got
+
+
+class Page(NamedTuple):
+    """The next messages of an actor."""
+
+    messages: list[Message]
+    more: bool = False  # further ones did not fit
+
+
+class Output(NamedTuple):
+    """A record, a message or a reply that an actor sends."""
+
+    kind: Literal["publish", "tell", "reply", "error"]
+    target: Text  # the topic or the actor
+    data: bytes
+    headers: Headers = None
+    message_id: Name | None = None
+    ticket: Ticket = b""  # this and `keep` are those of a `Mail`
+    keep: Seconds = 0
+
+
+class ActorRecord(msgspec.Struct, array_like=True):
+    """All about an actor that each node has in memory. Times are Unix seconds."""
+
+    name: str
+    revision: int  # of the latest checkpoint, or else of the command that created or replaced the state
+    since: int = 0  # the actor skips the records of earlier log entries
+    token: int = 0  # of the latest checkpoint
+    follows: int = 0  # likewise
+    node: str = ""  # likewise
+    stored_at: float = 0.0  # likewise
+    topics: str = ""
+    state_bytes: int | None = None  # None: it has no state
+    received: int = 0  # the mailbox has the messages after `handled`, up to this one
+    handled: int = 0
+    mail_bytes: int = 0
+    waiting_since: float = 0.0  # when the mailbox last moved on, or got its first message
+    last_output: int = 0  # its latest row in the outbox
+    condition: Condition = "running"
+    error: str = ""  # the latest one. It may quote the application's data
+    error_at: float = 0.0
+    missed: int = 0  # records that retention has removed before the actor got them
+    gap: str = ""  # describes the latest of those
+
+
+class RegisterActor(NamedTuple):
+    """Create an actor's mailbox, unless it exists. Returns Done or Refused."""
+
+    actor: Name
+    oldest: bool = False  # `start_at`. It matters here only if an actor of this name was deleted
+    most: Number = 1000  # actors
+
+
+class SendMail(NamedTuple):
+    """Add messages to a mailbox. Returns Done, Declined, or Refused without one."""
+
+    actor: Name
+    mail: Annotated[list[Mail], Meta(max_length=MAX_MAIL)]
+    most: Number = 100_000  # messages in the mailbox
+    most_bytes: Number = 256 << 20
+
+
+class Checkpoint(NamedTuple):
+    """Store all effects of some messages together. A repeat is harmless.
+
+    Returns Done with the actor's new revision, or Taken if the sender has lost the turn.
+    """
+
+    actor: Name
+    token: Number
+    follows: Number  # the actor's revision before these messages
+    state: Data | None  # None: unchanged
+    handled: Number  # the last message of the mailbox
+    positions: dict[Name, Number]  # {topic: next record}
+    replies: dict[Number, Output]  # by the number of the message
+    outputs: Annotated[list[Output], Meta(max_length=MAX_OUTPUTS)]
+    letters: Name  # the topic of dead letters
+    topics: Text = ""
+    condition: Condition = "running"
+    error: Text = ""
+    missed: Number = 0
+    gap: Text = ""
+    reply_bytes: Number = 256 << 20  # of all actors. Beyond it, the oldest replies are dropped
+
+
+class SentOutbox(NamedTuple):
+    """Remove the outbox up to a row. Its records are in the same log entry.
+
+    The leader proposes this, and recognizes it by `term` and `number`.
+    """
+
+    through: Number
+    term: Number
+    number: Number
+
+
+class ReplaceState(NamedTuple):
+    """Replace the state of an actor that doesn't run. Returns Done or Refused."""
+
+    actor: Name
+    state: Data
+
+
+class DeleteActor(NamedTuple):
+    """Delete an actor that no process has. Returns Done or Refused.
+
+    A large mailbox takes several commands. Each of the earlier ones returns Counted, with the messages that are left.
+    """
+
+    actor: Name
+    step_bytes: Number = 1 << 20
+
+
+ActorCommand = RegisterActor | SendMail | Checkpoint | SentOutbox | ReplaceState | DeleteActor
+ACTOR_OPS: Final[dict[str, type[Any]]] = {
+    "register_actor": RegisterActor,
+    "send_mail": SendMail,
+    "checkpoint": Checkpoint,
+    "sent_outbox": SentOutbox,
+    "replace_state": ReplaceState,
+    "delete_actor": DeleteActor,
+}
+_DECODERS: Final = {op: msgspec.msgpack.Decoder(kind) for op, kind in ACTOR_OPS.items()}
+_VERSIONED: Final = msgspec.msgpack.Decoder(tuple[int, bytes])
+decode_page: Final = msgspec.msgpack.Decoder(Page).decode
+decode_actor: Final = msgspec.msgpack.Decoder(tuple[ActorRecord | None, bytes | None]).decode
+decode_outcomes: Final = msgspec.msgpack.Decoder(dict[bytes, Output | None]).decode
+
+
+def encode_for_actor(command: tuple[object, ...]) -> bytes:
+    return msgspec.msgpack.encode((VERSION, msgspec.msgpack.encode(command)))
+
+
+def decode_for_actor(op: str, data: bytes) -> ActorCommand:
+    """Decode and check a command. Raises InvalidRequest or UnknownCommand."""
+    try:
+        version, fields = _VERSIONED.decode(data)
+        if version == VERSION:
+            command: ActorCommand = _DECODERS[op].decode(fields)
+            return command
+    except (msgspec.DecodeError, ValueError) as error:
+        raise InvalidRequest(f"{op}: the data is not a command: {error}") from None
+    if version > VERSION:
+        raise UnknownCommand(f"shared state: format {version} of {op!r}; this version knows {VERSION}")
+    raise InvalidRequest(f"{op}: the data is not a command: it has the format {version}")
+
+
+def ticket_of(actor: str, message_id: str) -> bytes:
+    return blake2b(msgspec.msgpack.encode((actor, message_id)), digest_size=16).digest()
+
+
+def size_of(item: Mail | Message | Output) -> int:
+    """Return the bytes that an item counts towards limits."""
+    size = OVERHEAD + len(item.data or b"")
+    if isinstance(item, Output):
+        size += len(item.target.encode()) + len((item.message_id or "").encode())
+    return size + len(msgspec.msgpack.encode(item.headers)) if item.headers else size
+
+
+def unknown_actor(name: str) -> str:
+    return f"nobody has registered an actor with the name {name!r}; check the name, or register its class first"

@@ -1,0 +1,152 @@
+"""A node's own work for actors: it answers reads, and sends the outbox.
+
+    op        data                   answer
+    actor     [name]                 [`ActorRecord` or nil, state or nil]
+    mail      [name, after, wait]    a `Page` of the mailbox, with all commands that the node had when it got the read
+    outcomes  [[ticket, …], wait]    {ticket: its reply, or nil if the node has none}, without the tickets that still wait
+
+The last two wait up to `wait` seconds for an answer that is not empty.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Annotated, Final
+
+import attrs
+import msgspec
+
+from coterie.actors.commands.progress import CommandProgress
+from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded
+from coterie.actors.runtime import LightFuture
+from coterie.actors.state.actors.commands import MAX_MAIL, Number, Output, SentOutbox, Ticket, size_of
+from coterie.actors.state.actors.outbox import OutboxSender
+from coterie.actors.state.actors.table import PAGE_BYTES, MailArrived, Settled
+from coterie.actors.state.ports import Ports
+from coterie.actors.state.state import Change, SharedState
+from coterie.actors.state.tables import pack
+
+QUERIES: Final = ("actor", "mail", "outcomes")
+MAX_WAITERS: Final = 65_536
+TICK: Final = 0.25  # least seconds between two searches for callers whose time has passed
+
+_Wait = Annotated[float, msgspec.Meta(ge=0, le=60)]
+_MAIL: Final = msgspec.msgpack.Decoder(tuple[str, Number, _Wait])
+_OUTCOMES: Final = msgspec.msgpack.Decoder(tuple[Annotated[list[Ticket], msgspec.Meta(max_length=MAX_MAIL)], _Wait])
+
+
+@attrs.define(eq=False)
+class _Waiter:
+    subjects: list[str] | list[bytes]  # an actor, or tickets
+    query: Callable[[], tuple[object, bool]]  # returns the answer, and whether it has content
+    needs: int  # the command that must be applied first
+    deadline: float
+    reply: LightFuture
+
+
+class ActorReads:
+    """Call `applied` after commands, and `check` at `wake_at`. Only that reads tables."""
+
+    def __init__(self, state: SharedState, ports: Ports, progress: CommandProgress) -> None:
+        self._state = state
+        self._ports = ports
+        self._progress = progress
+        self.sender = OutboxSender(ports)
+        self._waiters: dict[_Waiter, None] = {}
+        self._by_subject: dict[str | bytes, dict[_Waiter, None]] = {}
+        self._due: dict[_Waiter, None] = {}  # they may have an answer
+        self._expire_at = math.inf
+
+    @property
+    def wake_at(self) -> float:
+        if self._due and any(waiter.needs <= self._progress.applied for waiter in self._due):
+            return -math.inf
+        return min(self._expire_at, self.sender.due_at(self._state.actors))
+
+    def restored(self, state: SharedState) -> None:
+        self._state = state
+        self._due.update(self._waiters)
+
+    def applied(self, changes: Iterable[Change]) -> None:
+        for change in changes:
+            if isinstance(change, (MailArrived, Settled)):
+                self._due.update(self._by_subject.get(change[0], {}))
+            elif isinstance(change, SentOutbox):
+                self.sender.applied(change)
+
+    def check(self, now: float) -> None:
+        if now >= self.sender.due_at(self._state.actors):
+            self.sender.send(self._state.actors, now)
+        if now >= self._expire_at:
+            self._due.update((waiter, None) for waiter in self._waiters if waiter.deadline <= now)
+            self._expire_at = max(now + TICK, min((waiter.deadline for waiter in self._waiters), default=math.inf))
+        for waiter in tuple(self._due):
+            self._serve(waiter, now)
+
+    def read(self, op: str, data: bytes, reply: LightFuture) -> None:
+        """Answer one of `QUERIES`, now or later."""
+        now = self._ports.now()
+        try:
+            if op == "actor":
+                (name,) = msgspec.msgpack.decode(data, type=tuple[str])
+                reply.set(pack((self._state.actors.get(name), self._state.actors.state_of(name))))
+                return
+            if op == "mail":
+                name, after, wait = _MAIL.decode(data)
+                waiter = _Waiter([name], partial(self._mail, name, after), self._progress.stored, now + wait, reply)
+            else:
+                tickets, wait = _OUTCOMES.decode(data)
+                waiter = _Waiter(list(dict.fromkeys(tickets)), partial(self._outcomes, tickets), 0, now + wait, reply)
+        except (msgspec.DecodeError, ValueError) as error:
+            reply.fail(InvalidRequest(f"{op}: the data is not valid: {error}"))
+            return
+        if len(self._waiters) >= MAX_WAITERS:
+            reply.fail(Overloaded(f"{MAX_WAITERS} callers already wait for actors on this node, which is the limit; ask fewer at once"))
+            return
+        self._waiters[waiter] = self._due[waiter] = None
+        for subject in waiter.subjects:
+            self._by_subject.setdefault(subject, {})[waiter] = None
+        self._serve(waiter, now)
+        if waiter in self._waiters:
+            self._expire_at = min(self._expire_at, waiter.deadline)
+
+    def _mail(self, name: str, after: int) -> tuple[object, bool]:
+        page = self._state.actors.mail(name, after)
+        return page, bool(page.messages)
+
+    def _outcomes(self, tickets: list[bytes]) -> tuple[object, bool]:
+        receipts = self._state.actors.receipts
+        found: dict[bytes, Output | None] = {}
+        size = 0
+        for ticket in tickets:
+            if size < PAGE_BYTES and not receipts.waits(ticket):
+                reply = found[ticket] = receipts.reply(ticket)
+                size += 0 if reply is None else size_of(reply)
+        return found, bool(found)
+
+    def _serve(self, waiter: _Waiter, now: float) -> None:
+        if waiter.needs > self._progress.applied:
+            if now > waiter.deadline + 1:
+                self._remove(waiter)
+                waiter.reply.fail(NoQuorum("this node is behind the log; nothing was read"))
+            return
+        del self._due[waiter]
+        answer, found = waiter.query()
+        if found or now >= waiter.deadline:
+            self._remove(waiter)
+            waiter.reply.set(pack(answer))
+
+    def _remove(self, waiter: _Waiter) -> None:
+        del self._waiters[waiter]
+        self._due.pop(waiter, None)
+        for subject in waiter.subjects:
+            del self._by_subject[subject][waiter]
+            if not self._by_subject[subject]:
+                del self._by_subject[subject]
+
+    def stop(self) -> None:
+        for waiter in tuple(self._waiters):
+            self._remove(waiter)
+            waiter.reply.fail(NoQuorum("the node is stopping; nothing was read"))

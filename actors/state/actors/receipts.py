@@ -1,0 +1,92 @@
+"""Remembers the tickets of messages, with their replies.
+
+A ticket makes a repeated message harmless, and lets its caller find the reply on any node.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from coterie.actors.state.actors.commands import Output, size_of
+from coterie.actors.state.tables import Kind, Tables, number_key, pack
+
+WAITS: Final = -1
+NO_REPLY: Final = 0
+# The clock follows the times in the log, by at most this many milliseconds for each command.
+# So a wall clock that steps can't expire tickets early, and neither can the cluster's downtime.
+MAX_STEP: Final = 5000
+
+_TICKETS: Final = Kind[int](b"T")  # {ticket: `WAITS`, `NO_REPLY`, or the number of its reply}
+_EXPIRING: Final = Kind[tuple[int, bytes]](b"X")  # {time and ticket: both}
+_REPLIES: Final = Kind[tuple[int, Output]](b"R", pack, msgspec.msgpack.Decoder(tuple[int, Output]).decode)  # by number
+
+
+class Counters(msgspec.Struct, array_like=True):
+    clock: int = 0  # milliseconds
+    time: int = 0  # of the log, when `clock` last moved
+    replies: int = 0
+    size: int = 0  # of the replies
+    budget: int = 0  # for `size`
+
+
+class Receipts:
+    """The tickets of all actors."""
+
+    def __init__(self, tables: Tables) -> None:
+        self.tickets = tables.open(_TICKETS)
+        self.expiring = tables.open(_EXPIRING)
+        self.replies = tables.open(_REPLIES)
+        self.counters = Counters()
+
+    def knows(self, ticket: bytes) -> bool:
+        return bool(ticket) and self.tickets.get(ticket) is not None
+
+    def waits(self, ticket: bytes) -> bool:
+        return self.tickets.get(ticket) == WAITS
+
+    def reply(self, ticket: bytes) -> Output | None:
+        """Return the reply for a ticket that doesn't wait, if there still is one."""
+        row = self.replies.get(number_key(self.tickets.get(ticket) or NO_REPLY))
+        return None if row is None else row[1]
+
+    def add(self, ticket: bytes) -> None:
+        if ticket:
+            self.tickets.add(ticket, WAITS)
+
+    def settle(self, ticket: bytes, keep: int, reply: Output | None) -> None:
+        """Note that a message is handled, and forget that after `keep` seconds."""
+        counters = self.counters
+        end = counters.clock + keep * 1000
+        self.expiring.add(number_key(end) + ticket, (end, ticket))
+        if reply is None:
+            self.tickets.replace(ticket, NO_REPLY)
+            return
+        while counters.size > counters.budget and (oldest := self.replies.first()) is not None:
+            self._drop_reply(oldest[0])
+        counters.replies += 1
+        counters.size += size_of(reply)
+        self.replies.add(number_key(counters.replies), (counters.replies, reply))
+        self.tickets.replace(ticket, counters.replies)
+
+    def advance(self, time: float, most: int) -> None:
+        """Follow the log's time, and forget up to `most` tickets."""
+        counters = self.counters
+        now = round(min(time, 1 << 40) * 1000)
+        counters.clock += min(max(now - counters.time, 0), MAX_STEP)
+        counters.time = now
+        for _ in range(most):
+            first = self.expiring.first()
+            if first is None or first[0] > counters.clock:
+                return
+            end, ticket = first
+            if number := self.tickets[ticket]:
+                self._drop_reply(number)
+            self.tickets.remove(ticket)
+            self.expiring.remove(number_key(end) + ticket)
+
+    def _drop_reply(self, number: int) -> None:
+        if (row := self.replies.get(number_key(number))) is not None:
+            self.counters.size -= size_of(row[1])
+            self.replies.remove(number_key(number))

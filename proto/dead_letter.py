@@ -1,0 +1,14 @@
+"""The headers that make a record a dead letter."""
+
+from __future__ import annotations
+
+from typing import Final
+
+PREFIX: Final = "dead-letter-"
+FIELDS: Final = ("topic", "seq", "index", "time", "node", "attempts", "reason")
+
+
+def letter_headers(topic: str, seq: int, index: int, published: float, node: str, attempts: int, reason: str) -> dict[str, str]:
+    """Return the headers that describe a failure. See `DeadLetter` for the values."""
+    values = (topic, str(seq), str(index), repr(published), node, str(attempts), reason)
+    return {PREFIX + name: value for name, value in zip(FIELDS, values, strict=True)}
