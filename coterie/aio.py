@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Mapping, Sequence
-from typing import Any, Self, TypeVar, Unpack, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, overload
 from uuid import UUID
 
 from coterie.actors.config import Config
@@ -50,9 +50,9 @@ from coterie.actors.runtime.durations import Duration
 from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.futures import AsyncStream, resolved
 from coterie.actors.service.link import Link, R
+from coterie.actors.service.receivers.registration import REGISTER_PATIENCE
 from coterie.actors.service.records import all_to_bytes, to_bytes
 from coterie.actors.service.runners.children import role
-from coterie.actors.service.runners.functions import REGISTER_PATIENCE
 from coterie.actors.service.shared.cache_client import CacheClient
 from coterie.actors.service.supervisor import ClusterSupervisor
 from coterie.broadcasts import AsyncListener, Broadcasts
@@ -155,7 +155,7 @@ class AsyncCluster(ClusterBase):
             self.__maps.close()  # they may still refer to a previous node that failed
             self.__locks.close()
         self._functions.begin(self._node_config().node_id, node)
-        if self._functions.registering:
+        if self._functions.receivers.registering:
             try:
                 await self._registered()
             except asyncio.CancelledError:
@@ -195,14 +195,32 @@ class AsyncCluster(ClusterBase):
         """Wait until all functions are registered, so they receive the next publish."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(REGISTER_PATIENCE):
-                await resolved(gather(tuple(self._functions.registering)))
+                await resolved(gather(tuple(self._functions.receivers.registering)))
 
-    async def register(self, handler: Any, *, name: str | None = None, each: Each | None = None, start_at: StartAt | None = None) -> None:
-        """Register a handler actor, which replaces an earlier one with the same name.
+    async def register(
+        self,
+        handler: Any,
+        *,
+        name: str | None = None,
+        each: Each | Literal["cluster"] | None = None,
+        start_at: StartAt | None = None,
+        topics: str | None = None,
+        type: Any = None,  # noqa: A002 - as in `map`
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        grace: Duration | None = None,
+        start: StartAt | None = None,
+        topic: str | None = None,
+    ) -> None:
+        """Register an actor or its class, in place of one with the same name.
 
         See `Cluster.register`.
         """
-        await self._ask(RegisterHandler(handler, name, each, start_at))
+        await self._ask(
+            RegisterHandler(
+                handler, name, each, start_at, topics, type=type, args=args, kwargs=kwargs or {}, grace=grace, start=start, topic=topic
+            )
+        )
 
     async def publish(
         self,
@@ -215,7 +233,7 @@ class AsyncCluster(ClusterBase):
         timeout: Duration | None = None,
     ) -> Published:
         """Publish a record to the handlers of all nodes. See `Cluster.publish`."""
-        if self._functions.registering:
+        if self._functions.receivers.registering:
             await self._registered()
         return await self._ask(Publish(topic, to_bytes(data, topic, self._functions), acks, message_id, headers, timeout))
 
@@ -255,7 +273,7 @@ class AsyncCluster(ClusterBase):
 
         Either all of them are published, or none. See `Cluster.publish_many`.
         """
-        if self._functions.registering:
+        if self._functions.receivers.registering:
             await self._registered()
         return await self._ask(PublishMany(topic, all_to_bytes(data, topic, self._functions), acks, timeout))
 

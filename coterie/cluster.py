@@ -6,7 +6,7 @@ Each method sends one message to the node.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
 
 from coterie.actors.config import Config
 from coterie.actors.config.development import apart_from_tests
@@ -144,19 +144,33 @@ class Cluster(ClusterBase):
             self._functions.begin(self._node_config().node_id, self._ref)
         return self
 
-    def register(self, handler: Any, *, name: str | None = None, each: Each | None = None, start_at: StartAt | None = None) -> None:
-        """Register a handler actor. It replaces an earlier one with the same name.
+    def register(
+        self,
+        handler: Any,
+        *,
+        name: str | None = None,
+        each: Each | Literal["cluster"] | None = None,
+        start_at: StartAt | None = None,
+        topics: str | None = None,
+        type: Any = None,  # noqa: A002 - as in `map`
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        grace: Duration | None = None,
+        start: StartAt | None = None,
+        topic: str | None = None,
+    ) -> None:
+        """Register an actor or its class, in place of one with the same name.
 
-        Args:
-            handler: The reference that `HandlerActor.start()` returns.
-            name: The name of the handler. None: its attribute `handler_name`.
-            each: How often it gets each record, see `HandlerActor`. None: its attribute `each`.
-            start_at: Where a new handler begins, see `HandlerActor`. None: its attribute `start_at`.
+        `handler` is the reference that `start()` returns, or a pykka class. The other arguments are those of `RegisterHandler`.
 
         Raises:
-            InvalidRequest: `handler` is not a running handler actor.
+            InvalidRequest: `handler` can't receive records, or a value is not valid.
         """
-        self.ref.ask(RegisterHandler(handler, name, each, start_at))
+        self.ref.ask(
+            RegisterHandler(
+                handler, name, each, start_at, topics, type=type, args=args, kwargs=kwargs or {}, grace=grace, start=start, topic=topic
+            )
+        )
 
     def publish(
         self,

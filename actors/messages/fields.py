@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
+from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.arguments import if_valid, plain, size, switch, whole
 from coterie.actors.runtime.durations import Duration, seconds
 
+T = TypeVar("T")
 Acks = Literal["quorum", "leader", "all"]
 Consistency = Literal["linearizable", "lease", "local"]
 Each = Literal["node", "process"]
@@ -52,6 +54,13 @@ if TYPE_CHECKING:  # type checkers don't follow a generic converter
     def as_start_at(value: StartAt | None) -> StartAt | None: ...
 else:
     as_text = as_name = as_acks = as_consistency = as_each = as_start_at = plain
+
+
+def either(name: str, value: T | None, alias: str, other: T | None) -> T | None:
+    """Return the value of an option that has two names. Raises InvalidRequest."""
+    if value is not None and other is not None and value != other:
+        raise InvalidRequest(f"{name}={value!r:.80} and {alias}={other!r:.80} are the same option; pass only one of them")
+    return other if value is None else value
 
 
 def to_seconds(value: Duration | None) -> float | None:

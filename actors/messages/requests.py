@@ -26,6 +26,7 @@ from coterie.actors.messages.fields import (
     as_switch,
     as_text,
     as_whole,
+    either,
     to_seconds,
 )
 from coterie.actors.messages.status import ClusterStatus, Retention
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from uuid import UUID
 
 Reply_co = TypeVar("Reply_co", covariant=True)
+_LOCAL = {"local": True}  # marks a field that `process.codec` does not send
 
 
 class Request(Generic[Reply_co]):
@@ -297,6 +299,9 @@ class RegisterHandler(Request[bool]):
 
     Attributes:
         type: The type of these messages, such as a dataclass. None: bytes.
+        args, kwargs: If `ref` is a class, the arguments of its constructor.
+        grace: How long the next actor waits for one that stops, including its `on_stop`. None: 10 s.
+        start, topic: Other names for `start_at` and `topics`.
 
     Raises:
         InvalidRequest: `ref` is not a running handler, or a value is not valid.
@@ -308,12 +313,22 @@ class RegisterHandler(Request[bool]):
     start_at: StartAt | None = attrs.field(default=None, converter=as_start_at)
     topics: str | None = attrs.field(default=None, converter=as_name)
     type: Any = attrs.field(default=None, kw_only=True)
+    args: Sequence[Any] = attrs.field(default=(), kw_only=True, repr=False, hash=False, metadata=_LOCAL)
+    kwargs: Mapping[str, Any] = attrs.field(factory=dict, kw_only=True, repr=False, hash=False, metadata=_LOCAL)
+    grace: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
+    start: StartAt | None = attrs.field(default=None, kw_only=True, repr=False, converter=as_start_at, metadata=_LOCAL)
+    topic: str | None = attrs.field(default=None, kw_only=True, repr=False, converter=as_name, metadata=_LOCAL)
     # The library sets this for a handler that continues: {topic: next record}.
     seen: dict[str, int] | None = attrs.field(default=None, kw_only=True)
     # The library sets this if the node gets the registration late: when it was made, in seconds since the epoch.
     since: float | None = attrs.field(default=None, kw_only=True)
     # The library sets this for a topic function: what tells it from another one with the same name.
     function: str | None = attrs.field(default=None, kw_only=True)
+
+    def __attrs_post_init__(self) -> None:
+        for name, alias in (("start_at", "start"), ("topics", "topic")):
+            object.__setattr__(self, name, either(name, getattr(self, name), alias, getattr(self, alias)))
+            object.__setattr__(self, alias, None)  # so that `attrs.evolve` can change the option
 
 
 @attrs.define(frozen=True)

@@ -40,7 +40,9 @@ _CLASSES: Final[dict[str, type]] = {
     if isinstance(made, type) and made.__module__ == module.__name__ and attrs.has(made)
 } | {"Traced": Traced}
 _FIELDS: Final[dict[type, tuple[str, ...]]] = {
-    made: tuple(field.name for field in attrs.fields(made)) for made in _CLASSES.values() if attrs.has(made)
+    made: tuple(field.name for field in attrs.fields(made) if "local" not in field.metadata)
+    for made in _CLASSES.values()
+    if attrs.has(made)
 } | {Traced: Traced.__slots__}
 _ERRORS: Final = {
     made.__name__: made for made in (*vars(errors).values(), pykka.ActorDeadError) if isinstance(made, type) and issubclass(made, Exception)

@@ -26,7 +26,7 @@ def to_bytes(value: Any, topic: str, functions: Functions) -> bytes:
     try:
         return _encoder()(value)
     except InvalidRequest:
-        if not (readers := functions.types_for(str(topic))):
+        if not (readers := functions.receivers.types_for(str(topic))):
             raise
     from coterie.actors.service.payloads import encode_for
 

@@ -25,6 +25,7 @@ from coterie.actors.runtime.futures import refused
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import Link, R
 from coterie.actors.service.link.start import open_link
+from coterie.actors.service.receivers.registration import is_actor_class
 from coterie.actors.service.records import all_to_bytes, to_bytes
 from coterie.actors.service.runners.functions import Functions
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
@@ -158,7 +159,7 @@ class ClusterSupervisor(pykka.ThreadingActor):
         """Wait for the current records, and answer the actors that handle them."""
         ref = self.actor_ref
         ended = None
-        if ref.functions.has_actors:
+        if ref.functions.receivers.has_actors:
             with contextlib.suppress(RuntimeError):  # no thread can start in an exit handler
                 ended = run_in_thread("end-functions", ref._end_functions)
         if ended is None:
@@ -264,6 +265,8 @@ class SupervisorRef(pykka.ActorRef[S]):
     def stop(self, *, block: bool = True, timeout: float | None = None) -> Any:
         """Stop the actor, and the node unless other processes use it."""
         if not self._forked():
+            if block:
+                self.functions.receivers.exempt_caller()
             return super().stop(block=block, timeout=timeout)
         pykka.ActorRegistry.unregister(self)
         self._end_functions()
@@ -311,7 +314,7 @@ class SupervisorRef(pykka.ActorRef[S]):
             from coterie.actors.service.link.reference import SharedRef
 
         link = self.link
-        if not (isinstance(link, SharedRef) and self.is_alive() and self.functions.owns(link.registered())):
+        if not (isinstance(link, SharedRef) and self.is_alive() and self.functions.receivers.owns(link.registered())):
             return
         self.functions.drain()
         close_others()
@@ -334,18 +337,16 @@ class SupervisorRef(pykka.ActorRef[S]):
         if message.__class__ is PublishMany:
             return attrs.evolve(message, data=all_to_bytes(message.data, message.topic, self.functions))
         if isinstance(message, RegisterHandler) and isinstance(ref := _without_proxy(message.ref), Ref):
-            self.functions.displace_actor(message.name or getattr(ref.actor, "handler_name", None))
+            self.functions.receivers.add_handler(message, ref)
             return attrs.evolve(message, ref=ref)
         return message
 
     def _register(self, message: RegisterHandler) -> LightFuture[bool]:
-        with IMPORTING:
-            from coterie.actors.service.receivers.topic_actors import ActorFunction
-
         if not self.is_alive():
             return refused(pykka.ActorDeadError(f"the node {self.node} is stopped"))
         try:
-            return self.functions.add_actor(ActorFunction(message, self.functions.loop), self)
+            self.functions.adopt_supervisor(self)
+            return self.functions.receivers.add_actor(message, self)
         except (InvalidRequest, pykka.ActorDeadError) as error:
             return refused(error)
 
@@ -371,6 +372,8 @@ class SupervisorRef(pykka.ActorRef[S]):
     def _close(self) -> None:
         pykka.ActorRegistry.unregister(self)
         self.actor_stopped.set()
+        if self._ending is not None and self._ending.uses(None):
+            self._ending.receivers.close_locks()  # while the link can still release them
         self.link.stop()
         self._close_functions()
 
@@ -388,7 +391,7 @@ def _names_plain_actor(message: object) -> bool:
     if not isinstance(message, RegisterHandler):
         return False
     ref = _without_proxy(message.ref)
-    return message.type is not None or (isinstance(ref, pykka.ActorRef) and not isinstance(ref, Ref))
+    return message.type is not None or is_actor_class(ref) or (isinstance(ref, pykka.ActorRef) and not isinstance(ref, Ref))
 
 
 def _without_proxy(given: object) -> object:

@@ -136,7 +136,7 @@ def _work(cluster: Cluster | AsyncCluster, target: str, over: threading.Event) -
             raise CommandError(problem)
         LOG.warning("%s", problem)
     tasks = [task.name for task in functions.served_tasks()]
-    kinds = {"tasks": tasks, "jobs": list(functions.jobs), "topic functions": list(functions.topics)}
+    kinds = {"tasks": tasks, "jobs": list(functions.jobs), "topic functions": list(functions.receivers.topics)}
     if not functions.tasks and not any(kinds.values()) and not cluster._node_config().app_handlers:
         raise CommandError(f"{target} has no tasks, jobs or topic functions; let its module import the modules that define them")
     known = "; ".join(f"{kind}: {', '.join(names)}" for kind, names in kinds.items() if names) or "handlers"

@@ -1,27 +1,33 @@
 """Lets any pykka actor receive records, through a topic function that asks it.
 
-The function's handler stops with the actor. The node then keeps the records, as for any handler that has stopped.
+The function's handler stops after the actor's `on_stop`. The node then keeps the records, as for any handler that has stopped.
 """
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import threading
+import time
 from collections.abc import Callable
-from typing import Any, Final, get_origin
+from typing import Any, Final
 
 import pykka
+from pykka._envelope import Envelope
+from pykka.messages import ProxyGetAttr
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.handler import Delivered, HandlerActor, ObjectHandler, Record
 from coterie.actors.messages import DeadLetter, RegisterHandler
-from coterie.actors.runtime import Ref, forks
+from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.service.link import Link
 from coterie.actors.service.receivers.topics import TopicFunction
 from coterie.actors.service.receivers.turns import TurnHandler
 from coterie.actors.service.runners.definitions.signatures import name_of
 from coterie.actors.service.runners.loop import EventLoop
+from coterie.actors.service.shared.keeper import Locks
 
-CHECK_PAUSE: Final = 0.5  # seconds between checks whether the other side has stopped
+CHECK_PAUSE: Final = 0.5  # seconds between checks whether the actor has stopped
 
 
 class _ActorStopped(BaseException):
@@ -31,8 +37,13 @@ class _ActorStopped(BaseException):
 class ActorFunction(TopicFunction):
     """The topic function of a registered actor. Raises InvalidRequest."""
 
-    def __init__(self, message: RegisterHandler, loop: EventLoop) -> None:
+    def __init__(self, message: RegisterHandler, loop: EventLoop, grace: float) -> None:
         self.actor = _running_actor(message.ref)
+        self.grace = grace
+        self.previous: ActorFunction | None = None  # the one that we replace, until our first record
+        # The actor's thread, from its first record on. pykka marks an actor as stopped before `on_stop`, so only the thread shows the end.
+        self._thread: threading.Thread | None = None
+        self._deadline: float | None = None  # the end of the grace period, once that has begun
         self.registered = False  # whether the node delivers the records of this name to our handler
         self._replaced = False  # whether our handler serves another actor now
         self._replacing = threading.Lock()  # the handler either stops with the actor, or passes to the next
@@ -52,20 +63,21 @@ class ActorFunction(TopicFunction):
         if start_at not in (None, "now", "oldest"):
             raise InvalidRequest(f"start_at={start_at!r:.80}: use 'now' or 'oldest'")
         _check_receiver(cls)
-        super().__init__(self._ask, topics, name or f"{cls.__name__} on {topics}", each or "node", start_at or "now", loop)
+        super().__init__(
+            self._ask, topics, name or f"{cls.__name__} on {topics}", each or "node", start_at or "now", loop, kind=message.type
+        )
         self.handler_function = cls.__qualname__  # without the module, whose name depends on how it was started
-        self._type = kind = bytes if message.type is None else message.type
-        if not (isinstance(kind, type) or get_origin(kind) or type(kind).__module__.startswith("typing")):
-            raise InvalidRequest(f"type={kind!r:.80}: pass a type, such as a dataclass or `Order | Refund`")
-        if kind not in (bytes, DeadLetter):
-            self._decode = self._decoder(kind)
+        self._prepare()  # unlike an annotation, the type must be complete now
 
     def __str__(self) -> str:
         return f"the actor {name_of(self.actor.actor_class)}"
 
     def _ask(self, data: bytes) -> None:
         """Return once the actor has handled a message, or raise its error."""
-        answer = self.actor.ask(data, block=False)
+        previous, self.previous = self.previous, None
+        if previous is not None and not previous.actor.is_alive():
+            previous.await_end()
+        answer = self._send(data)
         timeout = None
         while True:
             alive = self.actor.is_alive()
@@ -84,6 +96,47 @@ class ActorFunction(TopicFunction):
             else:
                 return
 
+    def _send(self, message: object) -> pykka.Future[Any]:
+        """Ask the actor, and learn its thread from the first answer."""
+        if self._thread is None and self.actor.is_alive():
+            if not isinstance(self.actor, Ref):
+                answer = LightFuture[Any]()
+                answer.on_done(self._note_thread)
+                self.actor.actor_inbox.put(Envelope(message, reply_to=answer))
+                return answer
+            self._thread = getattr(self.actor.actor, "_actor_thread", None)
+        return self.actor.ask(message, block=False)
+
+    def _note_thread(self) -> None:
+        self._thread = threading.current_thread()
+
+    def grace_left(self) -> float:
+        """Return the rest of the grace period, which begins with the first call."""
+        if self._deadline is None:
+            self._deadline = time.monotonic() + self.grace
+        return max(0.0, self._deadline - time.monotonic())
+
+    def exempt_caller(self) -> None:
+        """End the grace period if the actor itself is about to wait for the stop."""
+        if self._thread is threading.current_thread():
+            self._deadline = 0.0
+
+    def await_end(self) -> None:
+        """Wait within the grace period for an actor that is stopping.
+
+        An actor that has got no record has nothing to finish, and with `each="process"`, nobody takes over.
+        """
+        thread = self._thread
+        if thread is None or self.each == "process":
+            return
+        probe = self.actor.ask(ProxyGetAttr(("actor_urn",)), block=False)  # a stop may still be in its inbox
+        while self.actor.is_alive() and (left := self.grace_left()):
+            with contextlib.suppress(pykka.Timeout, pykka.ActorDeadError):
+                probe.get(timeout=min(left, CHECK_PAUSE))
+                return
+        while thread.is_alive() and (left := self.grace_left()):
+            thread.join(min(left, CHECK_PAUSE))  # `exempt_caller` may end the grace period meanwhile
+
     def hand_over(self, handler: Ref[Any], successor: ActorFunction) -> bool:
         """Give the running handler to another actor. Returns False if that needs its own.
 
@@ -99,7 +152,6 @@ class ActorFunction(TopicFunction):
                 return False
             running.function = successor
             self._replaced = successor.registered = True
-        successor.tie(handler)
         return True
 
     def is_replaced(self) -> bool:
@@ -107,25 +159,36 @@ class ActorFunction(TopicFunction):
         with self._replacing:
             return self._replaced
 
-    def tie(self, handler: Ref[Any]) -> None:
-        """Stop the handler when the actor stops, even if no record arrives."""
-
-        def watch() -> None:
-            while handler.is_alive() and not self.is_replaced() and not self.actor.actor_stopped.wait(CHECK_PAUSE):
-                pass
-            if not self.is_replaced():
-                handler.stop(block=False)
-
-        forks.own_thread("topic-actor", watch).start()
-
 
 class _KeepsRecords(HandlerActor):
-    """Does not count the actor's stop as a failed attempt."""
+    """Stops after its actor, and does not count that as a failed attempt."""
+
+    function: ActorFunction
+
+    def _actor_registry_entry(self) -> None:  # type: ignore[override]
+        """Stay out of `stop_all`, which would stop this handler before its actor."""
+
+    def on_start(self) -> None:
+        super().on_start()
+        self.wake_at(time.monotonic() + CHECK_PAUSE)
+
+    def on_wake(self, now: float) -> None:
+        function = self.function
+        if function.actor.is_alive() or function.is_replaced():  # pykka announces no stop
+            self.wake_at(now + CHECK_PAUSE)
+        else:
+            self.stop()
+
+    def _stop(self) -> None:
+        self._finish_records()
+        self.function.await_end()  # once we have stopped, the next actor gets the records
+        super()._stop()
 
     def on_receive(self, message: Any) -> object:
         result = super().on_receive(message)
         if isinstance(result, Delivered) and isinstance(result.error, _ActorStopped):
             self._finish_records()
+            self.stop()
             return Delivered(result.count)
         return result
 
@@ -156,6 +219,10 @@ class ActorHandler(_KeepsRecords, ObjectHandler):
 
 class ActorTurnHandler(_KeepsRecords, TurnHandler):
     """The handler of an actor with `each="cluster"`."""
+
+    def __init__(self, function: ActorFunction, node: Link, locks: Locks) -> None:
+        super().__init__(function, node, locks)
+        self.function = function
 
 
 def _running_actor(given: object) -> pykka.ActorRef[Any]:

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager
 from fnmatch import fnmatchcase
 from functools import partial
 from inspect import Parameter
-from typing import Any, Final, Literal, cast, get_args
+from typing import Any, Final, Literal, cast, get_args, get_origin
 
 from coterie.actors.errors import InvalidRequest, RejectRecord, UndecodablePayload, meaning
 from coterie.actors.handler import FOR_HANDLER, REQUEUED, Record
@@ -38,6 +38,7 @@ class TopicFunction:
     Args:
         loop: Runs `async` functions. See `runners.loop.EventLoop`.
         names: The local variables of the scope that defines the function. Its annotations may refer to them.
+        kind: The type of the records. None: that of the function's parameter.
     """
 
     def __init__(
@@ -49,6 +50,7 @@ class TopicFunction:
         start: StartAt,
         loop: EventLoop,
         names: Mapping[str, object] | None = None,
+        kind: Any = None,
     ) -> None:
         topics, name, each, start = plain(topics), plain(name), plain(each), plain(start)
         if not callable(function):
@@ -56,6 +58,9 @@ class TopicFunction:
         for field, value, valid in (("each", each, ("node", "process", "cluster")), ("start", start, ("now", "oldest"))):
             if value not in valid:
                 raise InvalidRequest(f"{field}={value!r}: use {' or '.join(map(repr, valid))}")
+        if not (kind is None or isinstance(kind, type) or get_origin(kind) or type(kind).__module__.startswith("typing")):
+            raise InvalidRequest(f"type={kind!r:.80}: pass a type, such as a dataclass or `Order | Refund`")
+        self._given_type = kind
         self.defined, self._loop = function, loop
         self.function = body_runs(function)
         self.handler_topics, self.each, self.start_at = topics, each, start
@@ -107,7 +112,9 @@ class TopicFunction:
                 positional.append(value)
             else:
                 named[parameter.name] = value
-        if data is not None and data.annotation is not _NO_TYPE:
+        if self._given_type is not None:
+            kind = self._given_type
+        elif data is not None and data.annotation is not _NO_TYPE:
             kind = self._type_of(data, may_import)
         if kind not in (bytes, DeadLetter):
             self._decode = self._decoder(kind)

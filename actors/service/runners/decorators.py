@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import Each, StartAt
+from coterie.actors.messages.fields import either
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import Link
 from coterie.actors.service.runners.functions import Functions
@@ -39,7 +40,15 @@ class Decorators:
         return self.ref  # type: ignore[attr-defined, no-any-return]
 
     def on(
-        self, topic: str, *, each: Each | Literal["cluster"] = "node", start: StartAt = "now", name: str | None = None
+        self,
+        topic: str | None = None,
+        *,
+        each: Each | Literal["cluster"] = "node",
+        start: StartAt | None = None,
+        name: str | None = None,
+        type: Any = None,  # noqa: A002 - as in `RegisterHandler`
+        topics: str | None = None,
+        start_at: StartAt | None = None,
     ) -> Callable[[F], F]:
         """Call a function with each record of a topic, one at a time.
 
@@ -61,10 +70,14 @@ class Decorators:
                 `node`: once on each host, in one of its processes, which continues where the previous one stopped.
                 `process`: once in each process.
                 `cluster`: once in the whole cluster, in one process at a time. Another one continues when that process ends.
-            start: Where a new function begins: `now`, or at the `oldest` record that the node still has.
+            start: Where a new function begins: `now` (the default), or at the `oldest` record that the node still has.
             name: The name under which the node stores the function's position. By default, its own name and the topic.
+            type: The type of the records, in place of the parameter's annotation.
+            topics, start_at: Other names for `topic` and `start`.
         """
-
+        topic = either("topic", topic, "topics", topics)
+        start = either("start", start, "start_at", start_at)
+        begins = "now" if start is None else start
         if callable(topic):
             raise TypeError('use @cluster.on("topic"), with the name of the topic')
         if not isinstance(topic, str) or not topic:
@@ -74,7 +87,7 @@ class Decorators:
 
         def register(function: F) -> F:
             names = sys._getframe(1).f_locals  # annotations may use a class that is defined beside the function
-            self._functions.add_topic(TopicFunction(function, topic, name, each, start, self._functions.loop, names))
+            self._functions.add_topic(TopicFunction(function, topic, name, each, begins, self._functions.loop, names, type))
             return function
 
         return register

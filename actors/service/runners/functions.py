@@ -1,4 +1,4 @@
-"""Manages the application's jobs, tasks and topic functions.
+"""Manages the application's jobs and tasks, and starts and stops its receivers with them.
 
 `Cluster` and `AsyncCluster` share this code. Decorators register the functions, usually while a module is imported.
 They become active in each process that starts the cluster. Topic functions also start by themselves in a forked child.
@@ -6,27 +6,24 @@ They become active in each process that starts the cluster. Topic functions also
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import inspect
 import os
 import weakref
-from collections.abc import Callable, Iterable, Sequence
-from fnmatch import fnmatchcase
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Never
+from typing import TYPE_CHECKING, Any, Final
 
 import attrs
-import pykka
 
 from coterie.actors.config import Config
 from coterie.actors.config.development import apart_from_tests
-from coterie.actors.errors import InvalidRequest, describe
-from coterie.actors.messages import GetFailure, RegisterHandler
-from coterie.actors.runtime import LightFuture, Ref, forks, gather, green, preloading, run_in_thread
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.runtime import Ref, forks, green, preloading
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service import reminders
 from coterie.actors.service.link import Link, in_thread
+from coterie.actors.service.receivers.registration import Registration
 from coterie.actors.service.runners import shutdown
 from coterie.actors.service.runners.children import role
 from coterie.actors.service.runners.children.origins import Origins
@@ -36,7 +33,6 @@ from coterie.actors.service.runners.worker_settings import WorkerSettings
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
-    from coterie.actors.service.receivers.topic_actors import ActorFunction
     from coterie.actors.service.receivers.topics import TopicFunction
     from coterie.actors.service.runners.actor import RunnerMessage
     from coterie.actors.service.runners.calls import Definition
@@ -45,12 +41,8 @@ if TYPE_CHECKING:
     from coterie.actors.service.runners.definitions.job import Job
     from coterie.actors.service.runners.definitions.task import Task
     from coterie.actors.service.runners.hooks import Hooks
-    from coterie.actors.service.shared.keeper import Locks
 
 LOG: Final = Log("coterie.functions")
-REGISTER_PATIENCE: Final = 5.0  # seconds
-HANDLER_PATIENCE: Final = 2.0  # seconds for handlers to finish their current records, while they can still use the cluster
-TURN_PATIENCE: Final = 10.0  # the same with `each="cluster"`, where another process would repeat the record
 
 
 _begun: Final[weakref.WeakSet[Functions]] = weakref.WeakSet()
@@ -63,7 +55,8 @@ def _after_fork() -> None:
 
 def _start_in_child() -> None:
     for functions in tuple(_begun):
-        functions.take_turns_in_child()
+        if functions.works:
+            functions.receivers.take_turns_in_child()
         functions.work_for_master()
 
 
@@ -85,9 +78,8 @@ class Functions:
         shutdown.prepare()
         self._blocking, self._unstarted = blocking, unstarted
         self.loop = EventLoop()
-        self.registering: list[LightFuture] = []  # not answered yet. If `add_topic` doesn't wait for them, the next publish must
+        self.receivers = Registration(self.loop, blocking)
         self.forked = False  # the jobs and tasks were started in the parent process, but not in this one
-        self.topics: dict[str, TopicFunction] = {}
         self.jobs: dict[str, Job] = {}
         self.tasks: dict[str, Task[..., Any, Any]] = {}
         self.works = True  # `Config.worker`. If not, the functions are only known, so that tasks can be enqueued
@@ -103,139 +95,22 @@ class Functions:
         self._runner: Ref[RunnerMessage] | None = None  # runs the jobs and tasks of this process
         self._last_ref: Link | None = None  # the same, but it outlasts `end`
         self._drained = False
-        self._given: list[object] = []  # the handlers in the application's configuration
-        self._configured: list[TopicFunction] = []  # the node starts with them
-        self._handlers: list[Ref[Never]] = []  # actors of functions that were registered after the start
-        self._turns: dict[str, Ref[Never]] = {}  # those of them with `each="cluster"`, by name
-        self._locks: Locks | None = None  # for these
-        # Actors with their handlers, by name. Unlike `topics`, they outlive neither the node nor a fork.
-        self._actors: dict[str, tuple[ActorFunction, Ref[Never]]] = {}
-        self._adding_actor = forks.ProcessLock()  # actors register themselves from their own threads
 
     def uses(self, ref: Link | None) -> bool:
         """Return whether the functions run with this node. None: with no node."""
         return self._ref is ref
 
-    def types_for(self, topic: str) -> list[object]:
-        """Return the types into which this process decodes the records of a topic."""
-        readers = (*self.topics.values(), *(function for function, _ in tuple(self._actors.values())))
-        return [each.takes for each in readers if fnmatchcase(topic, each.handler_topics)]
-
-    def add_actor(self, function: ActorFunction, ref: Link) -> LightFuture[bool]:
-        """Register an actor. The future is resolved once it gets all new records."""
-        from coterie.actors.handler import finish_records
-        from coterie.actors.service.receivers.topic_actors import ActorHandler, ActorTurnHandler
-        from coterie.actors.service.receivers.turns import await_beginning
-
-        name = function.handler_name
-        if name in self.topics:
-            raise InvalidRequest(f"{function} and {self.topics[name]} have the same name {name!r}; pass another name=…")
-        with self._adding_actor():
-            if self._config is None and self._ref is None:  # no cluster object calls `begin`
-                self._attach("", ref)
-            before, replaced = self._actors.get(name, (None, None))
-            if before is not None and replaced is not None:
-                if before.hand_over(replaced, function):
-                    self._actors[name] = function, replaced
-                    done = LightFuture[bool]()
-                    done.set(True)
-                    return done
-                # A running actor keeps its records if the node may refuse the new one, as a client does with `each="node"`.
-                if not before.actor.is_alive() or before.each == function.each == "node":
-                    finish_records([replaced], HANDLER_PATIENCE)  # otherwise the new actor would repeat the last batch
-            if function.each == "cluster":
-                self._locks_of(ref).open()  # first, so that `stop_all` ends the lock only after the current batch
-                handler = self._turns[name] = ActorTurnHandler.start(function, ref, self._locks_of(ref))
-            else:
-                handler = ActorHandler.start(function)
-            function.tie(handler)
-            self._actors[name] = function, handler
-            self._handlers = [*(each for each in self._handlers if each.is_alive()), handler]
-            registered = ref.ask(RegisterHandler(handler), block=False)
-
-        def finish() -> bool:
-            try:
-                registered.get()
-            except Exception:
-                handler.stop(block=False)
-                if before is not None and replaced is not None:
-                    self._actors[name] = before, replaced
-                raise
-            function.registered = True
-            if replaced is not None:
-                replaced.stop(block=False)
-            if function.each == "cluster":
-                await_beginning(ref, [name], REGISTER_PATIENCE)
-            return True
-
-        return run_in_thread("register", finish)
-
-    def displace_actor(self, name: object) -> None:
-        """Note that a `HandlerActor` takes this name, which an actor may have had."""
-        for function, _ in tuple(self._actors.values()):
-            if function.handler_name == name:
-                function.registered = False
-
-    @property
-    def has_actors(self) -> bool:
-        """Whether `add_actor` has registered an actor with the current node."""
-        return bool(self._actors)
+    def adopt_supervisor(self, ref: Link) -> None:
+        """Run with a supervisor for which no cluster object calls `begin`."""
+        if self._config is None and self._ref is None:
+            self._attach("", ref)
 
     def add_topic(self, function: TopicFunction) -> None:
         forks.notice()
-        _check_name(self.topics.get(function.handler_name), function)
-        self.topics[function.handler_name] = function
+        _check_name(self.receivers.topics.get(function.handler_name), function)
+        self.receivers.add_topic(function, self.works)
         if self._ref is None:
             self._unstarted()
-        elif self.works:
-            self._register(function)
-            self._await_beginning([function])
-            self._await_registrations()
-
-    def _await_registrations(self, *others: LightFuture) -> None:
-        if self._blocking:
-            with contextlib.suppress(pykka.Timeout):  # a busy node registers the function later
-                gather((*self.registering, *others)).get(timeout=REGISTER_PATIENCE)
-
-    def _register(self, function: TopicFunction) -> None:
-        from coterie.actors.handler import ObjectHandler  # the start of the node has imported it
-
-        assert self._ref is not None
-        if (replaced := self._turns.pop(function.handler_name, None)) is not None:
-            replaced.stop(block=False)  # it releases the lock after its current records
-        handler = self._take_turns(function) if function.each == "cluster" else ObjectHandler.start(function)
-        self._handlers.append(handler)
-        registered = self._ref.ask(RegisterHandler(handler), block=False)
-        self._ref.set_handlers_for_children([*self._given, *self._on_each_host()])  # only now, because a child's first request starts them
-        self.registering.append(registered)
-        registered.on_done(partial(self._registered, function, registered))
-
-    def _on_each_host(self) -> list[TopicFunction]:
-        return [function for function in self.topics.values() if function.each != "cluster"]
-
-    def _take_turns(self, function: TopicFunction) -> Ref[Never]:
-        """Start the handler of a function with `each="cluster"`."""
-        with IMPORTING:
-            from coterie.actors.service.receivers.turns import TurnHandler
-
-        ref = self._ref
-        assert ref is not None
-        handler = self._turns[function.handler_name] = TurnHandler.start(function, ref, self._locks_of(ref))
-        return handler
-
-    def _locks_of(self, ref: Link) -> Locks:
-        with IMPORTING:
-            from coterie.actors.service.shared.keeper import Locks
-
-        self._locks = self._locks or Locks(lambda: ref, self._node)
-        return self._locks
-
-    def take_turns_in_child(self) -> None:
-        """Start the functions with `each="cluster"` after a fork, like the others."""
-        if self._ref is not None and self.works and self._ref.is_alive():
-            for function in tuple(self.topics.values()):
-                if function.each == "cluster" and function.handler_name not in self._turns:
-                    self._register(function)
 
     def work_for_master(self) -> None:
         """Run all functions after a fork, if the parent has left them to us."""
@@ -244,23 +119,8 @@ class Functions:
             self._run_jobs_and_tasks()
         if self._master and self._master == os.getppid() and self._ref is not None and self._ref.is_alive():
             self._master, self.works, self.forked = 0, True, False
-            self._register_others()
+            self.receivers.start_topics()
             self._run_jobs_and_tasks()
-
-    def _await_beginning(self, functions: Iterable[TopicFunction]) -> None:
-        """Count functions with `each="cluster"` as registering until they have positions."""
-        names, ref = [function.handler_name for function in functions if function.each == "cluster" and self.works], self._ref
-        if names and ref is not None:
-            from coterie.actors.service.receivers.turns import await_beginning
-
-            begun = run_in_thread("turns", partial(await_beginning, ref, names, REGISTER_PATIENCE))
-            self.registering.append(begun)
-            begun.on_done(partial(self.registering.remove, begun))
-
-    def _registered(self, function: TopicFunction, registered: LightFuture) -> None:
-        self.registering.remove(registered)
-        if registered.error is not None:
-            LOG.error("%s gets no records: %s", function, describe(registered.error))
 
     def add_schedule(self, job: Job) -> None:
         """Add a job named after its function, and keep that one's other schedules.
@@ -356,7 +216,7 @@ class Functions:
 
     def copy(self, other: Functions) -> None:
         """Register the functions of another cluster object too."""
-        for function in other.topics.values():
+        for function in other.receivers.topics.values():
             self.add_topic(function)
         for job in other.jobs.values():
             self.add_job(job)
@@ -375,22 +235,17 @@ class Functions:
             name: partial(self.loop.call, call) for name, call in callbacks.items() if inspect.iscoroutinefunction(call)
         }
         config = attrs.evolve(config, **awaited) if awaited else config
-        given = config.app_handlers
-        self._given = list(given) if isinstance(given, (list, tuple)) else [] if given is None else [given]
         if self._insists:  # so that the node follows the settings of this process
             config = attrs.evolve(config, worker=True)
         self.works, self.settings = config.worker, WorkerSettings.of(config)
-        self._configured = self._on_each_host() if self.works else []
-        for function in self.topics.values() if self.works else ():
+        for function in self.receivers.topics.values() if self.works else ():
             function.prepare()
         self._config = apart_from_tests(config)  # a child can't tell that it belongs to a test
         self._application()
         self._master = os.getpid() if self.works and green.in_blocking_master() else 0
         if self._master:
-            self.works, self._configured = False, []
-        if not self._configured:
-            return config
-        return attrs.evolve(config, app_handlers=[*self._given, *self._configured])
+            self.works = False
+        return self.receivers.configure(config, self.works)
 
     def begin(self, node: str, ref: Link) -> None:
         """Start the jobs, and register the functions that were added during the start.
@@ -404,15 +259,17 @@ class Functions:
             self._attach(node, ref)
             if in_thread(ref):
                 shutdown.stop_nodes_at_exit()
-            self._register_others()
-        elif self._given or self.topics:  # the child sends no request before the node has registered its handlers
-            self._await_registrations(ref.ask(GetFailure(), block=False))
+            if self.works:
+                self.receivers.start_topics()
+        else:
+            self.receivers.await_inherited(ref)
         self.forked = False
         self._run_jobs_and_tasks()
 
     def _attach(self, node: str, ref: Link) -> None:
         self._node = node or ref.node
         self._ref = self._last_ref = ref
+        self.receivers.attach(self._node, ref)
         _begun.add(self)
         shutdown.watch(self)
 
@@ -423,15 +280,8 @@ class Functions:
         idle = self._ref is not None and not self.works
         self._insists = self.works = True
         if idle:
-            self._register_others()
+            self.receivers.start_topics()
             self._run_jobs_and_tasks()
-
-    def _register_others(self) -> None:
-        for function in self.topics.values():
-            if self.works and function not in self._configured:
-                self._register(function)
-        self._await_beginning(self.topics.values())
-        self._await_registrations()
 
     def _run_jobs_and_tasks(self) -> None:
         if self.jobs and self.works:
@@ -463,10 +313,6 @@ class Functions:
                 self._runner = RunnerActor.start(self._node, self._ref, self.loop, self.settings.task_threads, not self._insists)
         self._runner.tell(Add(functions, self._children))
 
-    def owns(self, handlers: Iterable[object]) -> bool:
-        """Return whether a forked child would start all these handlers again."""
-        return self._ref is not None and not self._actors and {*handlers} <= {*self._ref.handlers(), *self._handlers}
-
     def pause(self) -> None:
         """End all threads after those of the link, and continue as in a forked child."""
         self.close()
@@ -481,13 +327,12 @@ class Functions:
         if in_thread(self._ref):  # only the reference of a shared node works in a child
             self._ref = None
         self.forked, self._runner, self._drained, self._children = True, None, False, None
-        self._handlers, self.registering, self._turns, self._locks = [], [], {}, None
-        self._actors = {}
+        self.receivers.forget()
 
     @property
     def busy(self) -> bool:
         """Whether this process runs functions that another process would take over."""
-        return self._runner is not None or bool(self._ref is not None and self._turns)
+        return self._runner is not None or self.receivers.takes_turns
 
     def leave(self) -> None:
         """Stop taking runs and attempts, and begin their grace periods."""
@@ -503,10 +348,7 @@ class Functions:
         if runner is not None and (actor := runner.actor) is not None:
             actor.drain()
         if ref is not None and not drained:  # after the grace periods, since functions may wait for the handlers
-            from coterie.actors.handler import finish_records
-
-            finish_records((*ref.handlers(), *self._handlers), HANDLER_PATIENCE)
-            finish_records(tuple(self._turns.values()), TURN_PATIENCE - HANDLER_PATIENCE)
+            self.receivers.drain(ref)
 
     def end(self, gracefully: bool = True) -> None:
         """Drain, and hand the unfinished work to other processes.
@@ -516,6 +358,7 @@ class Functions:
         forks.notice()
         runner, ref, self._runner, self._ref = self._runner, self._ref, None, None
         children, self._children = self._children, None
+        self.receivers.detach()
         try:
             if gracefully:
                 self._drain(runner, ref)
@@ -547,13 +390,7 @@ class Functions:
 
     def close(self) -> None:
         """Stop the handlers. Call this after the node has stopped."""
-        handlers, self._handlers = self._handlers, []
-        self._actors = {}
-        for handler in handlers:
-            handler.stop(block=False)
-        locks, self._locks, self._turns = self._locks, None, {}
-        if locks is not None:
-            locks.close()
+        self.receivers.close()
 
 
 def _check_name(before: Definition | TopicFunction | None, new: Definition | TopicFunction) -> None:
