@@ -315,12 +315,16 @@ class NodeClient:
         return AckStream(self._open(address, "Acks", lambda body: None, on_closed), self._node_id)
 
     def follow(
-        self, address: str, cursors: dict[str, int], on_batches: Callable[[list[StoredBatch]], None], on_closed: OnClosed
+        self, address: str, cursors: dict[str, int], on_batches: Callable[[list[StoredBatch], int], None], on_closed: OnClosed
     ) -> ClientStream:
-        """Receive the batches of all topics, starting at `cursors` ({topic: next seq})."""
+        """Receive the batches of all topics, starting at `cursors` ({topic: next seq}).
+
+        `on_batches` also gets the horizon of the stream.
+        """
 
         def on_message(body: bytes) -> None:
-            on_batches([StoredBatch(b.topic, b.first_seq, b.count, b.index, b.data) for b in node.FollowBatches.FromString(body).batches])
+            message = node.FollowBatches.FromString(body)
+            on_batches([StoredBatch(b.topic, b.first_seq, b.count, b.index, b.data) for b in message.batches], message.horizon)
 
         return self._open(
             address, "Follow", on_message, on_closed, node.FollowRequest(node_id=self._node_id, cursors=encode_cursors(cursors))

@@ -67,6 +67,8 @@ def decode_cursors(cursors: Iterable[node.TopicCursor]) -> dict[str, int]:
 class FollowSource(Protocol):
     """Provides the batches for one follower."""
 
+    horizon: int  # `take` has returned all batches up to this Raft index
+
     def take(self, timeout: float) -> Sequence[Batch] | None:
         """Return the next batches, in order.
 
@@ -320,14 +322,17 @@ class _Node:
             self._check_caller(call, request.node_id)
             source = self._ports.follow(check_id(request.node_id), decode_cursors(request.cursors))
         call.on_end(source.close)
+        horizon = 0
         try:
             while not call.over and (batches := source.take(PAUSE)) is not None:
-                if batches:
+                if batches or source.horizon > horizon:
+                    horizon = source.horizon
                     yield node.FollowBatches(
+                        horizon=horizon,
                         batches=[
                             node.FollowBatch(topic=topic, first_seq=first_seq, count=count, index=index, data=data)
                             for topic, first_seq, count, index, data in batches
-                        ]
+                        ],
                     ).SerializeToString()
         finally:
             source.close()

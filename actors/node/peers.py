@@ -130,7 +130,7 @@ class Peers:
         self,
         leader_id: str,
         cursors: dict[str, int],
-        on_batches: Callable[[list[StoredBatch]], None],
+        on_batches: Callable[[list[StoredBatch], int], None],
         on_closed: Callable[[Exception | None], None],
     ) -> Any:
         cursors = {STATE_TOPIC: 1, **cursors}  # the leader only sends the shared state to versions that name it

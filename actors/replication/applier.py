@@ -13,7 +13,7 @@ from opentelemetry.trace import Span
 
 from coterie.actors.buffer.messages import Changes, MakeSafe, NewBatch, Restore, RestoreRoster, Stored
 from coterie.actors.buffer.snapshot_check import Content
-from coterie.actors.errors import NotLeader
+from coterie.actors.errors import NoQuorum, NotLeader
 from coterie.actors.raft.messages import (
     AnnounceCommit,
     EntriesApplied,
@@ -24,6 +24,7 @@ from coterie.actors.replication.entries import EntryReader
 from coterie.actors.replication.forwarding import LeaderLink
 from coterie.actors.replication.messages import (
     AcksWanted,
+    AwaitHorizon,
     CommandsUpTo,
     GetDeliveryView,
     NewBatches,
@@ -106,6 +107,8 @@ class Applier:
         self._held_applied: int | None = None
         self.moved = dict.fromkeys(self.known, 0)  # topics that changed since the last tick, and how many records were committed
         self._counting: list[tuple[CommandsUpTo, LightFuture]] = []  # without an answer
+        self._horizon = machine.applied[0]  # see `AwaitHorizon`
+        self._awaiting: list[tuple[AwaitHorizon, LightFuture]] = []
 
     def pass_on(self) -> dict[str, int]:
         """Pass the changes of the applied entries to delivery and to the buffer writer.
@@ -126,6 +129,7 @@ class Applier:
         changes.fresh = []  # the writer does not need the decoded records, and may be far behind
         self._writer.send(changes)
         self._answer_counting()
+        self._advance(self._machine.applied[0])
         self._report_applied(applied)
         return changes.next_seqs
 
@@ -181,6 +185,7 @@ class Applier:
             self._deliver(changes.fresh)
             changes.fresh = []
             self._writer.send(changes)
+        self._advance(message.horizon)
 
     def become(self, content: Content, unknown: tuple[int, int] | None) -> None:
         next_seqs = {topic: next_seq for topic, (next_seq, _) in content.topics.items()}
@@ -191,6 +196,7 @@ class Applier:
         for receiver in self.receivers:
             receiver.send(Restored(next_seqs, unknown))
         self._answer_counting()
+        self._advance(self._machine.applied[0])
 
     def show_moved(self) -> None:
         """Report the topics changed since the last tick to metrics and subscribers."""
@@ -214,6 +220,23 @@ class Applier:
             for message, reply in waiting:
                 self.count_commands(message, reply)
 
+    def await_horizon(self, message: AwaitHorizon, reply: LightFuture) -> None:
+        if message.index <= self._horizon:
+            reply.set(self._horizon)
+        else:
+            self._awaiting.append((message, reply))
+
+    def _advance(self, horizon: int) -> None:
+        if horizon <= self._horizon:  # a new leader's stream, or the log after a stream, may begin further back
+            return
+        self._horizon = horizon
+        if self._awaiting:
+            waiting, self._awaiting = self._awaiting, []
+            for message, reply in waiting:
+                self.await_horizon(message, reply)
+
     def stop(self) -> None:
+        for _, reply in self._awaiting:
+            reply.fail(NoQuorum("the node is stopping; nothing was read", reason="stopping"))
         for _, reply in self._counting:
             reply.fail(NotLeader())  # the caller tries another node

@@ -25,8 +25,8 @@ BATCH_BYTES: Final = 1024  # memory that a batch takes besides its data
 STORE_PAUSE: Final = 0.05  # seconds between two checks whether the buffer has stored them
 
 # open(leader_id, {topic: next seq}, on_batches, on_closed) returns the stream, or None if the leader can't be reached now.
-# It must not block. The stream's own thread calls the callbacks, and `on_batches` may block it.
-OpenStream = Callable[[str, dict[str, int], Callable[[list[StoredBatch]], None], Callable[[Exception | None], None]], Any]
+# It must not block. The stream's own thread calls the callbacks, and `on_batches` may block it. It also gets the horizon.
+OpenStream = Callable[[str, dict[str, int], Callable[[list[StoredBatch], int], None], Callable[[Exception | None], None]], Any]
 
 
 class FollowHub:
@@ -38,6 +38,7 @@ class FollowHub:
     def __init__(self, buffer: ReplicationBuffer, state: BufferState) -> None:
         self._buffer = buffer
         self._ends = {topic: stored.next_seq for topic, stored in state.topics.items() if stored.next_seq}
+        self._applied = state.applied[0]  # `_ends` covers the log up to this entry
         self._changed = threading.Condition()
         self._streams: set[FollowStream] = set()
 
@@ -49,6 +50,7 @@ class FollowHub:
         """
         with self._changed:
             stream = FollowStream(self._buffer, self._changed, self._ends, cursors, self._closed)
+            stream.look_at(self._ends, self._applied)
             self._streams.add(stream)
         return stream
 
@@ -56,8 +58,9 @@ class FollowHub:
         """Wake the streams that have new records, after a transaction of the buffer."""
         with self._changed:
             self._ends.update((topic, next_seq) for topic, (_, next_seq) in message.topics.items())
+            self._applied = message.applied
             for stream in self._streams:
-                stream.look_at(message.topics)
+                stream.look_at(message.topics, message.applied)
             self._changed.notify_all()
 
     @property
@@ -85,6 +88,9 @@ class FollowStream:
     Args:
         changed: Guards `ends` and the streams.
         ends: The next seq of each topic in the buffer, which the hub updates.
+
+    Attributes:
+        horizon: `take` has returned all retained batches up to this Raft index, apart from those before the cursors.
     """
 
     def __init__(
@@ -96,21 +102,29 @@ class FollowStream:
         on_close: Callable[[FollowStream], None],
     ) -> None:
         self._buffer, self._changed, self._ends, self._cursors, self._on_close = buffer, changed, ends, dict(cursors), on_close
-        self._behind: OrderedDict[str, None] = OrderedDict()  # topics with records to send; the front is removed in constant time
+        # Topics with records to send, each with its own horizon. The front is removed in constant time.
+        self._behind: OrderedDict[str, int] = OrderedDict()
+        self._applied = 0  # the horizon of all other topics
+        self.horizon = 0
         self._closed = False
-        self.look_at(ends)
 
-    def look_at(self, topics: Iterable[str]) -> None:
-        """Mark these topics for sending if they have new records. Requires the lock."""
-        self._behind.update((topic, None) for topic in topics if self._cursors.get(topic, self._first(topic)) < self._ends[topic])
+    def look_at(self, topics: Iterable[str], applied: int) -> None:
+        """Note the topics that have changed up to entry `applied`. Requires the lock."""
+        for topic in topics:
+            if self._cursors.get(topic, self._first(topic)) < self._ends[topic]:
+                self._behind.setdefault(topic, self._applied)
+        self._applied = applied
 
     def _first(self, topic: str) -> float:
         return 1 if topic != STATE_TOPIC else math.inf
 
     def take(self, timeout: float) -> list[StoredBatch] | None:
-        """Return the next batches, [] after `timeout` seconds, or None after `close`."""
+        """Return the next batches, or None after `close`.
+
+        The list is empty after `timeout` seconds, or if only the horizon has moved.
+        """
         with self._changed:
-            self._changed.wait_for(lambda: self._behind or self._closed, timeout)
+            self._changed.wait_for(lambda: self._behind or self._applied > self.horizon or self._closed, timeout)
         found: list[StoredBatch] = []
         size = 0
         while size < READ_BYTES:  # gRPC limits the size of a message
@@ -119,13 +133,20 @@ class FollowStream:
                     return None
                 if not self._behind:
                     break
-                topic, _ = self._behind.popitem(last=False)
+                topic, reached = self._behind.popitem(last=False)
                 end = self._ends[topic]
+                applied = self._applied
             batches = self._read(topic, end)
             found += batches
             size += sum(len(batch.data) for batch in batches)
+            cursor = self._cursors[topic]
+            # An entry may have further batches of the topic.
+            reached = applied if cursor >= end else max(reached, batches[-1].index - 1)
             with self._changed:
-                self.look_at((topic,))
+                if cursor < self._ends[topic]:
+                    self._behind[topic] = reached  # also if `look_at` has added it meanwhile, unaware of the rest
+        with self._changed:
+            self.horizon = min((self._applied, *self._behind.values()))
         return found
 
     def close(self) -> None:
@@ -222,8 +243,8 @@ class StreamFollower(Actor[Topology | LinkClosed]):
         me, stream_id = self.ref, self._stream_id
         unstored = self._unstored = _Unstored(self._cursors)  # a new stream repeats what the last one has left unstored
 
-        def on_batches(batches: list[StoredBatch]) -> None:
-            self._to_publisher(StreamedBatches(batches))
+        def on_batches(batches: list[StoredBatch], horizon: int = 0) -> None:
+            self._to_publisher(StreamedBatches(batches, horizon))
             unstored.add(batches)
 
         def on_closed(error: Exception | None) -> None:

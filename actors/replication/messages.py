@@ -158,6 +158,7 @@ class StreamedBatches:
     """Batches that a node outside the quorum got from the leader's stream."""
 
     batches: list[StoredBatch]
+    horizon: int = 0  # after these batches; see `AwaitHorizon`
 
 
 @attrs.define(eq=False)
@@ -231,7 +232,8 @@ class AwaitHorizon:
     """Ask the publisher for its horizon, as soon as that has reached `index`.
 
     The horizon is a Raft index. The publisher has sent every record and command up to that entry to delivery and to the command channels,
-    unless the buffer had it at the start, or a `Restored` covers it. Raises NodeStopped.
+    unless the buffer had it at the start, or a `Restored` covers it. Outside the quorum, it skips what the leader no longer retains.
+    Raises NoQuorum if the node stops.
     """
 
     index: int

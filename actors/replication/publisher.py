@@ -37,6 +37,7 @@ from coterie.actors.replication.forwarding import Forwarding, Reception
 from coterie.actors.replication.messages import (
     PROMPT_ACKS,
     AcksWanted,
+    AwaitHorizon,
     CommandsUpTo,
     ForwardedBatch,
     ForwardReply,
@@ -82,6 +83,7 @@ PublisherMessage = (
     | Topology
     | StreamedBatches
     | CommandsUpTo
+    | AwaitHorizon
     | SnapshotMessage
     | AdminMessage
 )
@@ -160,6 +162,7 @@ class Publisher(Actor[PublisherMessage]):
             ProposeEntry: self._proposer.propose_entry,
             OwnPublish: lambda m: self._later(self._queue.add_own, m.publish),
             CommandsUpTo: partial(self._later, self._applier.count_commands),
+            AwaitHorizon: partial(self._later, self._applier.await_horizon),
             **dict.fromkeys(get_args(SnapshotMessage), partial(self._later, self._snapshots.receive)),
             **dict.fromkeys(get_args(AdminMessage), partial(self._later, self._administration.receive)),
         }

@@ -200,10 +200,12 @@ class FollowBatch(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., first_seq: _Optional[int] = ..., count: _Optional[int] = ..., index: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class FollowBatches(_message.Message):
-    __slots__ = ("batches",)
+    __slots__ = ("batches", "horizon")
     BATCHES_FIELD_NUMBER: _ClassVar[int]
+    HORIZON_FIELD_NUMBER: _ClassVar[int]
     batches: _containers.RepeatedCompositeFieldContainer[FollowBatch]
-    def __init__(self, batches: _Optional[_Iterable[_Union[FollowBatch, _Mapping]]] = ...) -> None: ...
+    horizon: int
+    def __init__(self, batches: _Optional[_Iterable[_Union[FollowBatch, _Mapping]]] = ..., horizon: _Optional[int] = ...) -> None: ...
 
 class HandlerPositions(_message.Message):
     __slots__ = ("node_id", "cursors", "known")

@@ -89,6 +89,8 @@ class Replication:
 
 
 class Source:
+    horizon = 0
+
     def __init__(self, node_id: str, cursors: dict[str, int]) -> None:
         self.node_id, self.cursors = node_id, cursors
         self.batches: queue.SimpleQueue[list[Batch] | None] = queue.SimpleQueue()
@@ -400,7 +402,7 @@ def test_a_closed_pool_opens_no_stream(rpc: ServerAndClient) -> None:
 
 def test_a_follower_receives_batches_until_it_closes_the_stream(rpc: ServerAndClient) -> None:
     got: queue.SimpleQueue[list[Batch]] = queue.SimpleQueue()
-    stream = rpc.client.follow(rpc.address, {"t": 5, "u": 1}, got.put, lambda error: None)
+    stream = rpc.client.follow(rpc.address, {"t": 5, "u": 1}, lambda batches, horizon: got.put(batches), lambda error: None)
     source = rpc.replication.sources.get(timeout=TIMEOUT)
     assert (source.node_id, source.cursors) == ("n2", {"t": 5, "u": 1})
     first: list[Batch] = [("t", 5, 2, 17, b"\x92ab"), ("u", 1, 1, 18, b"x" * (2 << 20))]
@@ -415,7 +417,7 @@ def test_a_follower_receives_batches_until_it_closes_the_stream(rpc: ServerAndCl
 def test_a_refused_follower_gets_the_reason(rpc: ServerAndClient) -> None:
     recorder = StreamRecorder()
     rpc.replication.refuse_to_follow = NotLeader("n3", "h:3")
-    rpc.client.follow(rpc.address, {}, lambda batches: None, recorder.closed.put)
+    rpc.client.follow(rpc.address, {}, lambda *_: None, recorder.closed.put)
     error = recorder.closed.get(timeout=TIMEOUT)
     assert (type(error), error.leader_id) == (NotLeader, "n3")
 
@@ -463,17 +465,17 @@ def test_a_node_that_waits_for_its_handler_state_is_alive_but_not_serving() -> N
 def test_open_streams_never_block_calls_and_excess_streams_are_refused_at_once() -> None:
     rpc = ServerAndClient(stream_limits=StreamLimits(20), work_threads=2)
     try:
-        streams = [rpc.client.follow(rpc.address, {}, lambda batches: None, lambda error: None) for _ in range(20)]
+        streams = [rpc.client.follow(rpc.address, {}, lambda *_: None, lambda error: None) for _ in range(20)]
         sources = [rpc.replication.sources.get(timeout=TIMEOUT) for _ in streams]
         recorder = StreamRecorder()
-        rpc.client.follow(rpc.address, {}, lambda batches: None, recorder.closed.put)
+        rpc.client.follow(rpc.address, {}, lambda *_: None, recorder.closed.put)
         assert isinstance(recorder.closed.get(timeout=TIMEOUT), Overloaded)
         assert rpc.ask("write", "demo", b"ab") == b"ba"
         for stream in streams:
             stream.close()
         assert all(source.closed.wait(TIMEOUT) for source in sources)
         eventually(
-            lambda: rpc.client.follow(rpc.address, {}, lambda batches: None, lambda error: None) and not rpc.replication.sources.empty(),
+            lambda: rpc.client.follow(rpc.address, {}, lambda *_: None, lambda error: None) and not rpc.replication.sources.empty(),
             within=10,
         )
     finally:
@@ -519,7 +521,7 @@ def test_the_server_stops_quickly_despite_open_streams_and_pending_calls() -> No
     rpc.cluster.answers[Write] = FakeCluster.PENDING
     recorder = StreamRecorder()
     open_link(rpc, recorder)
-    rpc.client.follow(rpc.address, {}, lambda batches: None, recorder.closed.put)
+    rpc.client.follow(rpc.address, {}, lambda *_: None, recorder.closed.put)
     write = rpc.client.write(rpc.address, "x", b"", 30)
     rpc.cluster.wait_asked()
     rpc.replication.sources.get(timeout=TIMEOUT)
