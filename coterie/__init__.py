@@ -47,6 +47,8 @@ _NAMES = {
         "Read RegisterHandler ReplicationGap Requeue Retention RosterMember SetRetention Status StoreStatus Subscribe "
         "TaskQueueStatus TopicStatus TransferLeadership Write"
     ),
+    "coterie.actors.service.receivers.classes.actor": "ClusterActor",
+    "coterie.actors.service.receivers.classes.address": "ActorAddress AsyncActorAddress",
     "coterie.actors.service.supervisor": "ClusterSupervisor SupervisorRef",
     "coterie.aio": "AsyncCluster",
     "coterie.cluster": "Cluster",

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
 from uuid import UUID
 
 from coterie.actors.config import Config
@@ -47,6 +47,7 @@ from coterie.actors.messages import (
 )
 from coterie.actors.runtime import LightFuture, gather, run_in_thread
 from coterie.actors.runtime.durations import Duration
+from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.futures import AsyncStream, resolved
 from coterie.actors.service.link import Link, R
@@ -62,6 +63,10 @@ from coterie.locks import AsyncLock, Locks
 from coterie.maps import AsyncMap, Maps
 from coterie.stores import AsyncStore
 from coterie.transport.logs import Log
+
+if TYPE_CHECKING:
+    from coterie.actors.service.receivers.classes.actor import M, Receives
+    from coterie.actors.service.receivers.classes.address import AsyncActorAddress
 
 LOG = Log("coterie.aio")
 T = TypeVar("T")
@@ -221,6 +226,17 @@ class AsyncCluster(ClusterBase):
                 handler, name, each, start_at, topics, type=type, args=args, kwargs=kwargs or {}, grace=grace, start=start, topic=topic
             )
         )
+
+    @overload
+    def actor_named(self, name: str, cls: type[Receives[M, R]]) -> AsyncActorAddress[M, R]: ...
+    @overload
+    def actor_named(self, name: str) -> AsyncActorAddress[Any, Any]: ...
+
+    def actor_named(self, name: str, cls: object = None) -> AsyncActorAddress[Any, Any]:
+        """Return the address of an actor. See `SupervisorRef.actor_named`."""
+        with IMPORTING:
+            from coterie.actors.service.receivers.classes.address import AsyncActorAddress
+        return AsyncActorAddress(lambda: self.ref, name, cls, self._node_config().request_timeout)
 
     async def publish(
         self,

@@ -37,6 +37,7 @@ from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.messages import Applied, Published, PublishedMany
 from coterie.actors.runtime import Ref
+from coterie.actors.service.receivers.classes.local import LocalActor
 from coterie.actors.service.receivers.topics import TopicFunction
 from coterie.actors.service.runners.decorators import Decorators
 from coterie.actors.service.runners.definitions import deferred, eager_mode
@@ -54,7 +55,7 @@ from coterie.maps import Map
 from coterie.stores import Store
 from coterie.transport.addresses import parse_address
 
-__all__ = ["LocalCluster", "LocalNode", "eager", "in_memory"]
+__all__ = ["LocalActor", "LocalCluster", "LocalNode", "eager", "in_memory"]
 
 FREE_PORT: Final = "127.0.0.1:0"
 TIMEOUT: Final = 20.0  # seconds; long enough for a machine that runs many tests at the same time

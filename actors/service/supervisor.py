@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
     from coterie.actors.event_bus import EventStream
+    from coterie.actors.service.receivers.classes.actor import M, Receives
+    from coterie.actors.service.receivers.classes.address import ActorAddress
 
     S = TypeVar("S", bound="ClusterSupervisor", default=Any)
 else:
@@ -98,6 +100,7 @@ class ClusterSupervisor(pykka.ThreadingActor):
         if config is None:
             raise TypeError(USAGE)
         ref = actor.actor_ref
+        ref._request_timeout = config.request_timeout
         ref.link = open_link(config)
         ref.node = ref.link.node
         pykka.ActorRegistry.register(ref)  # after the handlers of `config`, so that `stop_all` stops the node before them
@@ -196,6 +199,7 @@ class SupervisorRef(pykka.ActorRef[S]):
 
     link: Link
     node: str
+    _request_timeout: float
 
     def __init__(self, actor: S) -> None:
         super().__init__(actor)
@@ -261,6 +265,23 @@ class SupervisorRef(pykka.ActorRef[S]):
                 self.link.tell(self._prepare(message))
             except InvalidRequest as error:
                 self._log_failure(message, error)
+
+    @overload
+    def actor_named(self, name: str, cls: type[Receives[M, R]]) -> ActorAddress[M, R]: ...
+    @overload
+    def actor_named(self, name: str) -> ActorAddress[Any, Any]: ...
+
+    def actor_named(self, name: str, cls: object = None) -> ActorAddress[Any, Any]:
+        """Return the address of the actor that was registered as a class with this name.
+
+        The call sends nothing, so an unknown name fails at the first message.
+
+        Args:
+            cls: Its class, or any class whose `on_receive` has the same annotations. Without it, replies are plain JSON.
+        """
+        with IMPORTING:
+            from coterie.actors.service.receivers.classes.address import ActorAddress
+        return ActorAddress(lambda: self, name, cls, self._request_timeout)
 
     def stop(self, *, block: bool = True, timeout: float | None = None) -> Any:
         """Stop the actor, and the node unless other processes use it."""

@@ -1,0 +1,192 @@
+"""Encodes the messages, the replies and the state of an actor."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
+from coterie.actors.service import payloads
+from coterie.actors.service.payloads.reading import read_json
+from coterie.actors.service.payloads.shapes import Shape, has_fields
+from coterie.actors.state.actors.commands import MAX_DATA
+from coterie.proto.record_batch import CLASS_HEADER
+
+BYTES: Final = "bytes"  # the class of bytes in a mailbox. On a topic they have none, because Go and HTTP send JSON as bytes
+_BINARY: Final = (bytes, bytearray, memoryview)
+_SCALARS: Final = (bool, int, float, str)
+_CONTAINERS: Final = (dict, list, tuple, set, frozenset)
+_ANY_JSON: Final = payloads.decoder()
+
+
+class Encoded(NamedTuple):
+    data: bytes
+    headers: dict[str, str] | None
+
+
+def _name_of(value: object) -> str:
+    return BYTES if isinstance(value, _BINARY) else payloads.class_name(type(value))
+
+
+def _limited(what: str, data: bytes) -> bytes:
+    if len(data) > MAX_DATA:
+        raise PayloadTooLarge(
+            f"the {what} has {len(data):,} bytes, and the limit is {MAX_DATA:,}; keep large data in a store or a database"
+        )
+    return data
+
+
+def encode_message(value: object) -> Encoded:
+    """Encode a message for a mailbox. Raises InvalidRequest or PayloadTooLarge."""
+    name = _name_of(value)
+    return Encoded(_limited("message", payloads.encode(value)), {CLASS_HEADER: name} if name else None)
+
+
+class _Member:
+    """One type of a union. A type that only timers send needs no JSON form."""
+
+    def __init__(self, shape: Shape) -> None:
+        self.shape = shape
+        self._decode: Callable[[bytes], Any] | None = None
+        self._encode: Callable[[Any], bytes] | None = None
+
+    @property
+    def names(self) -> set[str]:
+        """The classes that this type takes."""
+        if self.shape.choices:
+            return {_name_of(choice) for choice in self.shape.choices}
+        cls = self.shape.cls
+        former = vars(cls).get("__former_names__", ())  # a subclass doesn't inherit them
+        return {BYTES if cls is bytes else payloads.class_name(cls), *([former] if isinstance(former, str) else former)}
+
+    def decode(self, data: bytes) -> Any:
+        try:
+            self._decode = self._decode or payloads.decoder(self.shape.hint or type(None))
+        except InvalidRequest as error:
+            raise UndecodablePayload(str(error)) from None
+        return self._decode(data)
+
+    def encode(self, value: object) -> bytes:
+        self._encode = self._encode or payloads.encoder(self.shape.hint or type(None))
+        return self._encode(value)
+
+
+class Classes:
+    """The types that an annotation lists. `Any` lists none. Raises InvalidRequest."""
+
+    def __init__(self, hint: object) -> None:
+        shape = Shape(hint)
+        self._members = [] if shape.cls is object else [_Member(each) for each in shape.members]
+        self._by_name: dict[str, list[_Member]] = {}
+        for member in self._members:
+            for name in member.names:
+                same = self._by_name.setdefault(name, [])
+                if name and same and not member.shape.choices:
+                    raise InvalidRequest(f"two types of {self} have the name {name!r}, and a message carries no more than that; rename one")
+                same.append(member)
+
+    def __str__(self) -> str:
+        return " | ".join(str(member.shape) for member in self._members) or "no classes"
+
+    def lists(self, cls: type) -> bool:
+        return any(member.shape.cls is cls for member in self._members)
+
+    def decode(self, data: bytes, headers: dict[str, str] | None, from_topic: bool = False) -> Any:
+        """Return a value as the class that was sent. Raises UndecodablePayload."""
+        name = headers.get(CLASS_HEADER, "") if headers else ""
+        if not self._members and name in ("", BYTES):
+            return data if name or from_topic else _ANY_JSON(data)
+        if not name:
+            return self._only_fitting([each for each in self._members if from_topic or each.shape.cls is not bytes], data)
+        if name not in self._by_name:
+            raise UndecodablePayload(f"its class is {name!r:.80}, but on_receive lists {self}; add the class to that annotation")
+        return self._only_fitting(self._by_name[name], data)
+
+    def _only_fitting(self, members: list[_Member], data: bytes) -> Any:
+        if len(members) == 1:
+            return members[0].decode(data)
+        values = []
+        for member in members:
+            with contextlib.suppress(UndecodablePayload):
+                values.append(member.decode(data))
+        if len(values) > 1 and all(type(value) in _SCALARS for value in values):  # JSON tells 1 from 1.0
+            values = [value for value in values if type(value) is type(read_json(data))][:1]
+        if len(values) != 1:
+            raise UndecodablePayload(f"it has no class, and fits {len(values) or 'none'} of the types {self}; send an instance of one")
+        return values[0]
+
+    def encode_reply(self, value: object) -> Encoded:
+        """Encode a reply that `decode_reply` gives back equal.
+
+        Raises InvalidRequest or PayloadTooLarge.
+        """
+        name = _name_of(value)
+        headers = {CLASS_HEADER: name} if name else None
+        if not self._members and name in ("", BYTES):
+            data = payloads.encode(value)
+            if name or _ANY_JSON(data) == value:
+                return Encoded(_limited("reply", data), headers)
+        problem = "correct the value, or the annotation of its result"
+        for member in self._by_name.get(name, ()):
+            try:
+                return Encoded(_limited("reply", member.encode(value)), headers)
+            except InvalidRequest as error:
+                problem = str(error)
+        raise InvalidRequest(f"on_receive returned a {type(value).__name__}, but its result lists {self}: {problem}")
+
+    def decode_reply(self, data: bytes, headers: dict[str, str] | None) -> Any:
+        """Like `decode`. A caller that knows no types gets plain JSON."""
+        if not self._members:
+            return data if headers == {CLASS_HEADER: BYTES} else _ANY_JSON(data)
+        return self.decode(data, headers) if headers else self._only_fitting(self._by_name.get("", self._members), data)
+
+
+class StateCodec:
+    """Encodes a state, and reads it back only as a whole. Raises InvalidRequest."""
+
+    def __init__(self, hint: object) -> None:
+        self.shape = Shape(hint)
+        self._encode = payloads.encoder(hint)
+        self.decode = payloads.decoder(hint)
+        # Other features only warn if an untyped part comes back as plain JSON. An actor would find other keys after a takeover.
+        parts = list(self.shape.walk())
+        untyped = any(each.cls is object or (each.cls in _CONTAINERS and not each.args) for each in parts)
+        self._compares = untyped and not any(has_fields(each.cls) and each.cls.__eq__ is object.__eq__ for each in parts)
+
+    def encode(self, state: object) -> bytes:
+        """Raises InvalidRequest or PayloadTooLarge."""
+        data = _limited("state", self._encode(state))
+        if self._compares and self.decode(data) != state:
+            raise InvalidRequest(f"the state would not come back equal from JSON; declare all types in {self.shape}, as in dict[int, str]")
+        return data
+
+    def load(self, data: bytes, migrate: Callable[[Any], Any]) -> Any:
+        """Read a stored state. Raises UndecodablePayload, and the errors of `migrate`."""
+        with contextlib.suppress(UndecodablePayload):
+            return self._whole(data)
+        migrated = payloads.encode(migrate(_ANY_JSON(data)))
+        try:
+            return self._whole(migrated)
+        except UndecodablePayload as error:
+            raise UndecodablePayload(
+                f"the stored state doesn't fit {self.shape}: {error}; deploy the code that wrote it, or convert it in migrate_state"
+            ) from None
+
+    def _whole(self, data: bytes) -> Any:
+        state = self.decode(data)
+        if (again := self.encode(state)) != data and (lost := Counter(_paths(_ANY_JSON(data))) - Counter(_paths(read_json(again)))):
+            raise UndecodablePayload(f"it would lose the field {next(iter(lost)).removeprefix('.')!r:.200}")
+        return state
+
+
+def _paths(value: object, path: str = "") -> Iterator[str]:
+    """Yield the place of each part of plain JSON. A set may come in any order."""
+    yield path
+    if isinstance(value, dict):
+        for key, part in value.items():
+            yield from _paths(part, f"{path}.{key}")
+    elif isinstance(value, list):
+        for part in value:
+            yield from _paths(part, f"{path}[]")

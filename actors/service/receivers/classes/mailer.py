@@ -1,0 +1,201 @@
+"""Takes the messages of one process into mailboxes, and finds their replies.
+
+Pure code. Each actor has one request under way, so messages keep their order, and concurrent callers share a command. Each message has a
+ticket, so it is sent again if its outcome is unknown.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from functools import partial
+from typing import Final
+
+import attrs
+
+from coterie.actors.errors import (
+    AlreadyApplied,
+    CoterieError,
+    DeadlineExceeded,
+    HandlerFailed,
+    Indeterminate,
+    InvalidRequest,
+    NoQuorum,
+    NotLeader,
+    Overloaded,
+    SessionExpired,
+    describe,
+)
+from coterie.actors.messages import Consistency
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.holder import HolderPorts
+from coterie.actors.state.actors.commands import ID_TIME, MAX_DATA, MAX_MAIL, Mail, SendMail, decode_outcomes, size_of
+from coterie.actors.state.commands import Declined, Refused, decode_result
+from coterie.actors.state.messages import StateRead, outcomes_of, request
+from coterie.proto.packing import pack
+
+ATTEMPT: Final = 5.0  # seconds for one request
+LAST_ATTEMPT: Final = 0.5  # seconds before its deadline at which a refused call gives up, so that its caller learns the cause
+RETRY_PAUSE: Final = 0.1  # seconds
+TICK: Final = 0.02  # least seconds between two searches for late calls
+MAX_CALLS: Final = 65_536  # without an answer
+MAX_BYTES: Final = 256 << 20
+PASSING: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, SessionExpired)
+
+
+@attrs.define(eq=False)
+class Call:
+    """An `ask` or a `tell`. `reply` gets the `Output` of the first, or else None."""
+
+    actor: str
+    mail: Mail
+    deadline: float
+    reply: LightFuture
+    sent_at: float = math.inf  # when the earliest attempt began that may have stored it
+    stored: bool = False
+    refusal: BaseException | None = None  # of the latest attempt
+
+
+class Mailer:
+    """Call `flush` after other calls, after each callback of the ports, and at `wake_at`.
+
+    Attributes:
+        expected: The actors that this process is still registering. Their messages wait for that.
+    """
+
+    def __init__(self, ports: HolderPorts) -> None:
+        self._ports = ports
+        self.expected: list[str] = []
+        self._calls: dict[Call, None] = {}
+        self._size = 0
+        self._queues: dict[str, deque[Call]] = {}  # by actor
+        self._send_at: dict[str, float] = {}  # for each queue. Infinity while a request is under way
+        self._polls: deque[tuple[float, list[Call]]] = deque()  # to repeat at these times
+        self._expire_at = math.inf
+
+    @property
+    def wake_at(self) -> float:
+        return min(self._expire_at, self._polls[0][0] if self._polls else math.inf, *self._send_at.values())
+
+    def add(self, call: Call) -> None:
+        if len(self._calls) >= MAX_CALLS or self._size >= MAX_BYTES:
+            text = f"{len(self._calls):,} messages of this process wait for actors, so this one was not sent; send fewer at once"
+            call.reply.fail(Overloaded(text, reason="queue_full"))
+            return
+        self._calls[call] = None
+        self._size += size_of(call.mail)
+        self._queues.setdefault(call.actor, deque()).append(call)
+        self._send_at.setdefault(call.actor, -math.inf)
+        self._expire_at = min(self._expire_at, call.deadline)
+
+    def flush(self) -> None:
+        now = self._ports.now()
+        if now >= self._expire_at:
+            for call in [call for call in self._calls if call.deadline <= now]:
+                self._end(call, _late(call))
+            self._expire_at = max(now + TICK, min((call.deadline for call in self._calls), default=math.inf))
+        for actor in [actor for actor, when in self._send_at.items() if when <= now]:
+            self._send(actor, now)
+        while self._polls and self._polls[0][0] <= now:
+            self._poll(self._polls.popleft()[1], "linearizable")
+
+    def stop(self) -> None:
+        for call in tuple(self._calls):
+            self._refuse(call, NoQuorum("the node has stopped", reason="stopping"))
+
+    def _end(self, call: Call, outcome: object) -> None:
+        if call in self._calls:
+            del self._calls[call]
+            self._size -= size_of(call.mail)
+            call.reply.fail(outcome) if isinstance(outcome, BaseException) else call.reply.set(outcome)
+
+    def _refuse(self, call: Call, error: BaseException) -> None:
+        if call.sent_at < math.inf:
+            error = Indeterminate(f"the actor {call.actor!r} may or may not handle the message: {describe(error)}")
+        self._end(call, error)
+
+    # -- into the mailbox -------------------------------------------------------------------------------------------------------
+
+    def _send(self, actor: str, now: float) -> None:
+        queue = self._queues[actor]
+        calls: dict[Call, float] = {}  # with their earlier `sent_at`
+        size = 0
+        while queue and len(calls) < MAX_MAIL and size < MAX_DATA:
+            call = queue.popleft()
+            if now >= min(call.deadline, call.sent_at + ID_TIME):  # the cluster may have forgotten the ticket
+                self._end(call, _late(call))
+            elif call in self._calls:
+                calls[call] = call.sent_at
+                call.sent_at = min(call.sent_at, now)
+                size += size_of(call.mail)
+        if not calls:
+            del self._queues[actor], self._send_at[actor]
+            return
+        self._send_at[actor] = math.inf
+        left = max(call.deadline for call in calls) - now
+        message = request(SendMail(actor, [call.mail for call in calls]), min(ATTEMPT, max(left - LAST_ATTEMPT, left / 2)))
+        self._ports.when_done(self._ports.ask(message), partial(self._sent, actor, calls, actor in self.expected))
+
+    def _sent(self, actor: str, calls: dict[Call, float], expected: bool, answer: LightFuture) -> None:
+        (outcome,) = outcomes_of(answer, 1)
+        result = decode_result(outcome) if isinstance(outcome, bytes) else outcome
+        self._send_at[actor] = -math.inf
+        if isinstance(result, Refused):
+            result = NoQuorum(f"the actor {actor!r} is not registered yet; nothing was sent") if expected else InvalidRequest(result.text)
+        if isinstance(result, BaseException):
+            self._not_stored(actor, calls, result)
+            return
+        declined = set(result.places) if isinstance(result, Declined) else ()
+        for place, (call, before) in enumerate(calls.items()):
+            call.stored = place not in declined
+            if not call.stored:
+                call.sent_at = before
+                text = f"the mailbox of the actor {actor!r} is full, so the message was not sent; `coterie actors` shows why it is slow"
+                self._refuse(call, Overloaded(text, reason="mailbox_full"))
+            elif not call.mail.asks:
+                self._end(call, None)
+        self._poll(list(calls), "local")
+
+    def _not_stored(self, actor: str, calls: dict[Call, float], error: BaseException) -> None:
+        now = self._ports.now()
+        for call, before in reversed(calls.items()):
+            call.refusal = error
+            if not isinstance(error, (Indeterminate, SessionExpired, AlreadyApplied)):
+                call.sent_at = before
+            if isinstance(error, PASSING) and (call.sent_at < math.inf or now < call.deadline - LAST_ATTEMPT):
+                self._queues[actor].appendleft(call)
+                self._send_at[actor] = now + RETRY_PAUSE
+            else:
+                self._refuse(call, error)
+
+    # -- replies ----------------------------------------------------------------------------------------------------------------
+
+    def _poll(self, calls: list[Call], consistency: Consistency) -> None:
+        if calls := [call for call in calls if call in self._calls]:
+            read = StateRead("outcomes", pack(([call.mail.ticket for call in calls], ATTEMPT)), 2 * ATTEMPT, consistency)
+            self._ports.when_done(self._ports.ask(read), partial(self._polled, calls, consistency))
+
+    def _polled(self, calls: list[Call], consistency: Consistency, answer: LightFuture) -> None:
+        if answer.error is not None:
+            self._polls.append((self._ports.now() + RETRY_PAUSE, calls))
+            return
+        outcomes = decode_outcomes(answer.get())
+        for call in calls:
+            if (output := outcomes.get(call.mail.ticket)) is not None:
+                failure = f"the actor {call.actor!r} failed: {output.data.decode(errors='replace')}" if output.kind == "error" else ""
+                self._end(call, HandlerFailed(failure) if failure else output)
+            elif call.mail.ticket in outcomes and consistency != "local":  # otherwise the node may just be replaying its log
+                text = "it was first sent with tell, or the reply has expired"
+                self._end(call, AlreadyApplied(f"the actor {call.actor!r} has handled the message, but there is no reply: {text}"))
+        self._poll(calls, "linearizable" if None in outcomes.values() else "local")
+
+
+def _late(call: Call) -> BaseException:
+    if call.stored:
+        return DeadlineExceeded(
+            f"the actor {call.actor!r} has not answered in time, and may still handle the message; see `coterie actors`"
+        )
+    if call.sent_at < math.inf:
+        cause = f" ({call.refusal})" if isinstance(call.refusal, CoterieError) else ""
+        return DeadlineExceeded(f"no quorum has confirmed the message in time, and the actor {call.actor!r} may still handle it{cause}")
+    return call.refusal or NoQuorum(f"earlier messages to the actor {call.actor!r} took until the deadline; this one was not sent")
