@@ -12,6 +12,8 @@ PYTEST := COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest
 BY_FILE := --dist loadfile --max-worker-restart 1
 # The slow tests that CI runs: upgrades, Go peers, and the examples of earlier releases.
 INTEGRATION := tests/chaos/test_upgrade.py tests/chaos/test_upgrade_tasks.py tests/interop tests/chaos/test_earlier_examples.py
+# Of those, `make long` runs this one instead. CI has the releases before and after it.
+MIDDLE_UPGRADE := 'tests/chaos/test_upgrade_tasks.py::test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs[0.3.0]'
 # The quick tests that `make lowest` leaves out: simulators, pages, and rules that use dependencies only as other tests do.
 OWN_RULES := sim histories scenarios guides product/test_isolation.py servers/test_channels.py servers/test_django.py wire/test_lzw_codec.py \
 	$(patsubst %,unit/test_%.py,benchmarks command_delivery dead_letters docs founding gocluster_follower gocluster_quorum job_runner layout \
@@ -107,10 +109,11 @@ peers:
 
 # The upgrades take longest, so they go first. More than two at a time would starve each other.
 integration: install
-	$(BIN)/python -m pytest -n 4 $(BY_FILE) --no-loadscope-reorder --durations 3 -m long $(INTEGRATION)
+	$(BIN)/python -m pytest -n 4 $(BY_FILE) --no-loadscope-reorder --durations 3 -m long $(INTEGRATION) --deselect $(MIDDLE_UPGRADE)
 
 long: install
 	$(BIN)/python -m pytest -n 3 $(BY_FILE) -m "(long or campaign or hypothesis) and not alone" $(INTEGRATION:%=--ignore=%)
+	$(BIN)/python -m pytest -m long $(MIDDLE_UPGRADE)
 	$(BIN)/python -m pytest -m long --level alone
 
 sim: install

@@ -1,8 +1,9 @@
-"""Make tests/data/stores: the tasks of `make_data_dir_tasks` in format 7, and a store. Every later version must open them.
+"""Make tests/data/stores and tables: the tasks of `make_data_dir_tasks`, and a store. Every later version must open them.
 
     python -m tools.make_data_dir_stores DIRECTORY
 
-Version 0.4.0 wrote the files in the repository. Keep them as they are. tests/product/test_stored_tasks.py checks the content.
+Version 0.4.0 wrote `stores` in format 7, and 0.5.0 wrote `tables` in format 8. Keep them as they are.
+tests/product/test_stored_tasks.py checks the content.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from coterie import Cluster
 from tools import make_data_dir_tasks
 
 HERE = make_data_dir_tasks.HERE.with_name("stores")
+TABLES = HERE.with_name("tables")
 
 
 def add(cluster: Cluster, producer: Cluster, tasks: dict[str, Any], part: str) -> None:

@@ -23,7 +23,7 @@ from tests.waiting import eventually
 
 pytestmark = pytest.mark.long
 
-RELEASES = ("45ca5a3", "b4580e9", "3150772", "0cf8f4b3", "d521e642")
+RELEASES = ("45ca5a3", "b4580e9", "3150772", "0cf8f4b3", "d521e642", "14081bf0")
 TIMEOUT = 120.0
 
 
@@ -107,9 +107,21 @@ def leader_job(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         assert program.stop(signal.SIGTERM, TIMEOUT) == 0, program.text
 
 
+def actor_service(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ports, arguments = first_node(4)
+    client = httpx.Client(base_url=f"http://127.0.0.1:{ports[3]}", trust_env=False, timeout=TIMEOUT)
+    with client, started(folder, "examples.actor_service", *arguments, "--data", "data") as program:
+        program.wait_line("READY n1", TIMEOUT)
+        assert client.get("/write").text.endswith("payload=hello")
+        assert client.get("/publish").text == "ok"
+        program.wait_line("SYNC topic=demo.topic data=sync-data", TIMEOUT)
+        assert program.stop(signal.SIGTERM, TIMEOUT) == 0, program.text
+
+
 # {the files of an example: its check}
 CHECKS = {
-    ("demo.py", "three_node_service.py"): demo,
+    ("demo.py", "demo_host.py", "three_node_service.py"): demo,
+    ("actor_service.py", "three_node_service.py"): actor_service,
     ("hello.py",): hello,
     ("fastapi_app.py",): fastapi_app,
     ("kv.py", "three_node_service.py"): kv,
@@ -133,8 +145,8 @@ def versions() -> list[object]:
     found = {}
     for names in CHECKS:
         for commit in RELEASES:
-            sources = tuple(examples_of(commit).get(f"examples/{name}") for name in names)
-            if all(sources):
+            sources = tuple(examples_of(commit).get(f"examples/{name}", b"") for name in names)
+            if sources[0]:  # its other files may have come later
                 found.setdefault(tuple(map(code_of, sources)), pytest.param(commit, names, id=f"{names[0]}-{commit}"))
     return list(found.values())
 

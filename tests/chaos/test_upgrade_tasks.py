@@ -19,7 +19,7 @@ from tests.product.nodes import CommandFailed, Node
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
-RELEASES = {"0.2.0": WITH_TASKS, "0.3.0": "0cf8f4b3", "0.4.0": "d521e642"}  # their logs have the formats 5, 6 and 7
+RELEASES = {"0.2.0": WITH_TASKS, "0.3.0": "0cf8f4b3", "0.4.0": "d521e642", "0.5.0": "14081bf0"}  # their logs have the formats 5 to 8
 TASKS = 600  # at least
 STEP = 50  # tasks between two steps
 
@@ -92,7 +92,7 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
         replace(third)
         make_leader(cluster, first)
         use_shared_state(cluster)
-        if release == "0.4.0":
+        if release in ("0.4.0", "0.5.0"):
             assert third.ask("use-store") == "value"
             replace(third, old)  # going back works until the last node is upgraded
             replace(third)

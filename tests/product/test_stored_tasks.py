@@ -1,4 +1,4 @@
-"""Data directories and backups of versions 0.2.0 to 0.4.0 open with their tasks in every state.
+"""Data directories and backups of versions 0.2.0 to 0.5.0 open with their tasks in every state.
 
 The tools that tests/data/README.md names wrote them, on a little-endian 64-bit machine. Never regenerate them to make a test pass.
 """
@@ -26,7 +26,9 @@ pytestmark = pytest.mark.usefixtures("forked_nodes")
 
 @pytest.mark.parametrize("source", ["data directory", "backup"])
 @pytest.mark.parametrize(
-    ("files", "more"), [(HERE, {}), (suspects.HERE, suspects.STATES), (stores.HERE, {})], ids=["0.2.0", "0.3.0", "0.4.0"]
+    ("files", "more"),
+    [(HERE, {}), (suspects.HERE, suspects.STATES), (stores.HERE, {}), (stores.TABLES, {})],
+    ids=["0.2.0", "0.3.0", "0.4.0", "0.5.0"],
 )
 def test_tasks_of_an_earlier_release_open_whole_and_run(directory: Path, source: str, files: Path, more: dict[str, str]) -> None:
     """The processes of the running tasks have died. In 0.3.0, that would have failed a suspect that ran alone without retries."""
@@ -77,7 +79,7 @@ def test_tasks_of_an_earlier_release_open_whole_and_run(directory: Path, source:
     with cluster:  # from what this version has stored
         for label in calls:
             assert cluster.task_result(label).result(timeout=30) == expected(label)
-        for part in PARTS if files == stores.HERE else ():
+        for part in PARTS if files in (stores.HERE, stores.TABLES) else ():
             check_store(cluster.store(part, str))
 
 
