@@ -30,6 +30,7 @@ from coterie.actors.runtime import Actor, LightFuture, Ref
 from coterie.actors.runtime.databases import FreshConnections
 from coterie.actors.runtime.overrides import calls_inherited, needs_no_arguments
 from coterie.actors.runtime.registry import InternalEntry
+from coterie.actors.told import Outcome, Told
 from coterie.actors.tracing import TRACING, attributes_of, context_of
 from coterie.proto import record_batch
 from coterie.proto.command_state import chunk_blocks
@@ -47,6 +48,7 @@ METHODS: Final = (
 MAX_FUNCTION: Final = 255  # characters of `RegisterHandler.function`
 MAX_BATCH_TIME: Final = 0.05  # seconds after which a batch ends early, so that the handler actor can process other messages
 FINISH_PAUSE: Final = 0.05  # seconds before a stopping handler returns the records that it gets
+TOLD_PATIENCE: Final = 0.1  # seconds for which a handler waits for its tells, before it turns to its other messages
 ALL_TOPICS: Final = "*"
 REQUEUED: Final = "dead-letter-requeued"  # header of a record that was published again: the number of its dead letter
 # Header of a requeued record: the name of the handler that had failed, unless it was the main one.
@@ -123,6 +125,9 @@ class HandlerActor(Actor[Any]):
         )
         self.__applied: dict[str, int] = {}  # {node id: the last command of this node that the handler has applied since it started}
         self.__finishes = False
+        self.__told = Told()
+        # {(node, topic): (first seq, result)} of batches that have run, but whose tells were not confirmed in time.
+        self.__withheld: dict[tuple[str, str], tuple[int, Delivered]] = {}
         # An `on_receive` that calls ours may surround the node's calls, for example with a lock. Other overrides never see them.
         self.__passes_on = calls_inherited(type(self), HandlerActor, "on_receive")
         self.__dispatched = False  # whether the current message has reached our `on_receive`
@@ -222,8 +227,14 @@ class HandlerActor(Actor[Any]):
             until: Wait for the current record until this monotonic time. None: don't wait.
         """
         self.__finishes = True
-        if until is not None and not self._actor_in_own_thread and self._actor_turn.acquire(timeout=max(0.0, until - time.monotonic())):
+        if until is None or self._actor_in_own_thread:
+            return
+        while self._actor_turn.acquire(timeout=max(0.0, until - time.monotonic())):
+            finished = not self.__withheld or self.actor_stopped.is_set()
             self._actor_turn.release()
+            if finished or time.monotonic() >= until:
+                return
+            time.sleep(FINISH_PAUSE)
 
     @property
     def _actor_concern(self) -> str:
@@ -289,6 +300,34 @@ class HandlerActor(Actor[Any]):
             raise HandlerFailed(f"{type(self).__name__} raised {describe(error)}") from error
 
     def __deliver(self, message: Deliver) -> Delivered:
+        """Handle a batch, and report that once a quorum has what the handler has told.
+
+        Until then we report no progress, and the node offers the batch again. So reads and a stop never wait for a quorum.
+        """
+        if self.__withheld and not self.__confirm():
+            return Delivered(0)
+        place = message.node, message.topic
+        if place in self.__withheld:
+            first, result = self.__withheld.pop(place)
+            if first == message.first_seq:
+                offered = sum(len(batch.records) for batch in message.batches())
+                if result.count + (result.error is not None) <= offered:
+                    return result
+                # A node that has restarted may offer fewer records.
+                self.__withheld[place] = first + offered, Delivered(result.count - offered, result.error)
+                return Delivered(offered)
+        with self.__told:
+            self.__withheld[place] = message.first_seq, self.__handle_batches(message)
+        return self.__withheld.pop(place)[1] if self.__confirm() else Delivered(0)
+
+    def __confirm(self) -> bool:
+        outcome = self.__told.wait(TOLD_PATIENCE)
+        if outcome is Outcome.LOST:
+            self.__withheld.clear()
+            time.sleep(FINISH_PAUSE)  # the records come again at once
+        return outcome is Outcome.SETTLED
+
+    def __handle_batches(self, message: Deliver) -> Delivered:
         plain = message.letters is None and not self.__wants_record and not TRACING.on
         topic, handle, done, until = message.topic, self.handle_sync, 0, time.monotonic() + MAX_BATCH_TIME
         if self.__finishes:
@@ -317,7 +356,7 @@ class HandlerActor(Actor[Any]):
     def __handle_record(self, batch: Deliver, at: int, published: record_batch.Record) -> None:
         data, headers = record_batch.content_of(published)
         seq = batch.first_seq + at if batch.first_seq else 0
-        record = Record(batch.topic, seq, batch.index, batch.time, batch.attempt if at == 0 else 1, headers)
+        record = Record(batch.topic, seq, batch.index, batch.time, batch.attempt if at == 0 else 1, record_batch.visible(headers))
         letter = batch.letters[at] if batch.letters is not None else None
         with TRACING.current(_deliver_span(batch, record)) if TRACING.on else _UNTRACED:
             if letter is not None and self.__wants_letter_record:
@@ -586,6 +625,11 @@ class Deliver:
     letters: list[DeadLetter | None] | None = None
     later: Sequence[tuple[list[record_batch.Record], int, float]] = ()
     token: int = 0
+
+    def without_hidden_headers(self) -> Deliver:
+        """Return a copy for a process whose version would show them to the application."""
+        later = [(list(map(record_batch.without_hidden, records)), index, written) for records, index, written in self.later]
+        return attrs.evolve(self, records=list(map(record_batch.without_hidden, self.records)), later=later)
 
     def batches(self) -> Iterator[Deliver]:
         """Yield this batch, and then each of `later`."""

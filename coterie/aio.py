@@ -52,7 +52,7 @@ from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.futures import AsyncStream, resolved
 from coterie.actors.service.link import Link, R
 from coterie.actors.service.receivers.registration import REGISTER_PATIENCE
-from coterie.actors.service.records import all_to_bytes, to_bytes
+from coterie.actors.service.records import encode_many, encode_value
 from coterie.actors.service.runners.children import role
 from coterie.actors.service.shared.cache_client import CacheClient
 from coterie.actors.service.supervisor import ClusterSupervisor
@@ -251,7 +251,8 @@ class AsyncCluster(ClusterBase):
         """Publish a record to the handlers of all nodes. See `Cluster.publish`."""
         if self._functions.receivers.registering:
             await self._registered()
-        return await self._ask(Publish(topic, to_bytes(data, topic, self._functions), acks, message_id, headers, timeout))
+        content, class_name = encode_value(data, topic, self._functions)
+        return await self._ask(Publish(topic, content, acks, message_id, headers, timeout, class_name))
 
     async def broadcast(self, name: str, message: Any, *, timeout: Duration | None = None) -> None:
         """Send a message to all processes that listen to `name` now.
@@ -291,7 +292,7 @@ class AsyncCluster(ClusterBase):
         """
         if self._functions.receivers.registering:
             await self._registered()
-        return await self._ask(PublishMany(topic, all_to_bytes(data, topic, self._functions), acks, timeout))
+        return await self._ask(encode_many(PublishMany(topic, data, acks, timeout), self._functions))
 
     async def write(self, op: str, data: bytes = b"", *, timeout: Duration | None = None) -> bytes:
         """Run `handle_write(op, data)` on the leader.

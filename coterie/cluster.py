@@ -48,7 +48,7 @@ from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.start import awaits_node
-from coterie.actors.service.records import all_to_bytes, to_bytes
+from coterie.actors.service.records import encode_many, encode_value
 from coterie.actors.service.shared.first_connection import FirstConnection
 from coterie.actors.service.supervisor import ClusterSupervisor, SupervisorRef
 from coterie.deprecated import renamed
@@ -220,7 +220,8 @@ class Cluster(ClusterBase):
             Indeterminate: The record may or may not have been published. Retry only with the same `message_id`.
             NotDelivered: The record was published, but the handlers of some members have not processed it. Only with `acks="all"`.
         """
-        return self.ref.ask(Publish(topic, to_bytes(data, topic, self._functions), acks, message_id, headers, timeout))
+        content, class_name = encode_value(data, topic, self._functions)
+        return self.ref.ask(Publish(topic, content, acks, message_id, headers, timeout, class_name))
 
     def broadcast(self, name: str, message: Any, *, timeout: Duration | None = None) -> None:
         """Send a message to all processes that listen to `name` now.
@@ -301,7 +302,7 @@ class Cluster(ClusterBase):
         Returns:
             The positions of the records, from `first_seq` to `last_seq`.
         """
-        return self.ref.ask(PublishMany(topic, all_to_bytes(data, topic, self._functions), acks, timeout))
+        return self.ref.ask(encode_many(PublishMany(topic, data, acks, timeout), self._functions))
 
     def write(self, op: str, data: bytes = b"", *, timeout: Duration | None = None) -> bytes:
         """Run `handle_write(op, data)` on the leader. You can call this on any node.

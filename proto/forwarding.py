@@ -6,7 +6,7 @@ A forward is a header of 10 bytes (big-endian), followed by a record batch (`rec
 
     format: 1, 3 for commands of the shared state, or 5 for the first ones for tasks, so that a leader of an earlier version refuses them.
     flags: Bit 0 tells the leader to answer as soon as it has appended the records. Bit 1 lets commands of the shared state use the disk
-        reserve. A leader of version 0.1.0 refuses it.
+        reserve. A leader of version 0.1.0 refuses it. Bit 2 marks a batch with a handler's tells, and needs version 0.6.0.
     epoch: After the leader has refused a batch, it refuses all later batches of that topic until the follower increases the epoch. This
         keeps records in order.
     wait: How long the leader may hold the batch if too many records of the topic are unacknowledged.
@@ -34,6 +34,7 @@ MAX_WAIT: Final = 0xFFFF_FFFF  # milliseconds
 _HEAD: Final = struct.Struct(">BBII")
 _EARLY: Final = 1
 _FORCED: Final = 2
+_TOLD: Final = 4
 _QUESTION: Final = b"\x02"  # the format byte of a question
 
 Duplicates = dict[int, tuple[int, int]]  # {position in the batch: (seq, index) of the earlier record with the same message id}
@@ -46,6 +47,7 @@ class Forward(NamedTuple):
     wait: float  # seconds
     forced: bool = False
     newer: bool = False
+    told: bool = False
 
 
 class ForwardAnswer(NamedTuple):
@@ -80,13 +82,11 @@ class Question(NamedTuple):
 
 
 def encode_forward(
-    batch: bytes, early: bool, epoch: int, wait: float, shared: bool = False, forced: bool = False, newer: bool = False
+    batch: bytes, early: bool, epoch: int, wait: float, shared: bool = False, forced: bool = False, newer: bool = False, told: bool = False
 ) -> bytes:
     milliseconds = min(MAX_WAIT, max(0, int(wait * 1000)))
-    return (
-        _HEAD.pack(NEWER if newer else SHARED if shared else FORMAT, _EARLY * early | _FORCED * forced, epoch & 0xFFFF_FFFF, milliseconds)
-        + batch
-    )
+    flags = _EARLY * early | _FORCED * forced | _TOLD * told
+    return _HEAD.pack(NEWER if newer else SHARED if shared else FORMAT, flags, epoch & 0xFFFF_FFFF, milliseconds) + batch
 
 
 def decode_forward(data: bytes) -> Forward:
@@ -94,12 +94,18 @@ def decode_forward(data: bytes) -> Forward:
     if len(data) <= _HEAD.size:
         raise WireError(f"forward: {len(data)} bytes are too few for a batch")
     form, flags, epoch, wait = _HEAD.unpack_from(data)
-    if form not in (FORMAT, SHARED, NEWER) or flags > _EARLY | _FORCED * (form != FORMAT):
+    if form not in (FORMAT, SHARED, NEWER) or flags & ~(_EARLY | (_TOLD if form == FORMAT else _FORCED)):
         raise WireError(
             f"forward: format {form}, flags {flags}; this version supports only the formats {FORMAT}, {SHARED} and {NEWER}, and their flags"
         )
     return Forward(
-        decode_batch(data[_HEAD.size :], MAX_HEADERS), bool(flags & _EARLY), epoch, wait / 1000, bool(flags & _FORCED), form == NEWER
+        decode_batch(data[_HEAD.size :], MAX_HEADERS),
+        bool(flags & _EARLY),
+        epoch,
+        wait / 1000,
+        bool(flags & _FORCED),
+        form == NEWER,
+        bool(flags & _TOLD),
     )
 
 

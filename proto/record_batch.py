@@ -18,6 +18,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator, Sequence
 from itertools import chain
+from operator import itemgetter
 from typing import Any, Final, Literal, NamedTuple
 
 import msgpack
@@ -49,6 +50,7 @@ _READABLE: Final = f"this version can read batches of the formats 1, {TIMED} and
 _ONE_BATCH: Final = bytes((0x92, 1))  # how an entry of format 1 with one batch begins
 _ARRAY16: Final = struct.Struct(">BHB")
 _PLAIN: Final = {bytes}
+_ID: Final = itemgetter(1)
 _BIN32: Final = 0xC6
 _RECORDS: Final = {bytes, list}
 _SLICE: Final = 64 << 10  # bytes to decode in one call
@@ -65,7 +67,7 @@ class Batch(NamedTuple):
 
     Attributes:
         data: The encoded batch.
-        plain: Whether no record has a message id or headers.
+        plain: Whether no record has a message id.
     """
 
     topic: str
@@ -94,6 +96,19 @@ def visible(headers: dict[str, str] | None) -> dict[str, str] | None:
     return {name: value for name, value in headers.items() if name not in HIDDEN_HEADERS}
 
 
+def without_hidden(record: Record) -> Record:
+    """Return a record for a version that would show all its headers."""
+    return record if record.__class__ is bytes else [record[0], record[1], visible(record[2])]
+
+
+def has_ids(records: Sequence[Record]) -> bool:
+    """Return whether a record has a message id."""
+    kinds = set(map(type, records))
+    if bytes not in kinds:
+        return any(map(_ID, records))
+    return len(kinds) > 1 and any(record.__class__ is not bytes and record[1] for record in records)
+
+
 def kind_of(data: bytes) -> EntryKind:
     """Return the kind of an entry from the first bytes of its data."""
     first = data[0] if data else 0
@@ -116,7 +131,7 @@ def encode_batch(topic: str, time: int, records: list[Record]) -> Batch:
     """
     time = min(max(time, 0), MAX_TIME)
     data: bytes = msgpack.packb([topic, time, records], use_bin_type=True)
-    return Batch(topic, time, records, data, set(map(type, records)) <= _PLAIN)
+    return Batch(topic, time, records, data, not has_ids(records))
 
 
 def encode_entry(batches: Sequence[bytes], log_time: int | None = None, shared: bool = False) -> bytes:
@@ -308,11 +323,24 @@ def _checked(value: Any, data: bytes) -> Batch:
     if records.__class__ is not list or not records:
         raise WireError(f"record batch: no records for {topic!r}")
     plain = set(map(type, records)) == _PLAIN
-    if not plain:
-        for record in records:
-            if record.__class__ is not bytes:
-                _check_record(topic, record)
-    return Batch(topic, time, records, data, plain)
+    return Batch(topic, time, records, data, plain or _check_records(topic, records))
+
+
+def _check_records(topic: str, records: list[Any]) -> bool:
+    """Raise WireError for an invalid record. Return whether none has a message id."""
+    plain = True
+    valid = None  # the latest headers. Records of one class repeat them, and a comparison is faster than a check
+    for record in records:
+        if record.__class__ is list and len(record) == 3:
+            data, message_id, headers = record
+            if message_id is None and headers == valid and data.__class__ is bytes:
+                continue
+        elif record.__class__ is bytes:
+            continue
+        _check_record(topic, record)
+        plain = plain and record[1] is None
+        valid = record[2]
+    return plain
 
 
 def _check_record(topic: str, record: Any) -> None:

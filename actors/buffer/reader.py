@@ -13,7 +13,7 @@ from coterie.actors.buffer.contract import UNBOUNDED, Gap, ReplicationBuffer, St
 from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.errors import StorageError
 from coterie.proto.errors import WireError
-from coterie.proto.record_batch import content_of, decode_batch
+from coterie.proto.record_batch import content_of, decode_batch, visible
 
 READ_BYTES: Final = 1 << 20  # a read ends with the batch that reaches this size
 READ_BATCHES: Final = 256
@@ -64,7 +64,7 @@ class Reader:
             batch = decoded(stored)
             for seq in range(max(self.cursor, batch.first_seq), min(last, batch.last_seq) + 1):
                 data, headers = content_of(batch.records[seq - batch.first_seq])
-                found.append(StoredRecord(self.topic, seq, batch.time, headers, data))
+                found.append(StoredRecord(self.topic, seq, batch.time, visible(headers), data))
         if found:
             self.cursor = found[-1].seq + 1
         return found

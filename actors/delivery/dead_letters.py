@@ -25,7 +25,7 @@ from coterie.actors.messages import DeadLetter, DeadLettered, DeadLetters, Faili
 from coterie.actors.replication.publish_queue import check_timeout, check_topic
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, WhenDone
 from coterie.actors.runtime.durations import brief_duration
-from coterie.proto.record_batch import Record, content_of
+from coterie.proto.record_batch import CLASS_HEADER, Record, content_of, visible
 
 PREFIX: Final = "dead-letter-"
 FIELDS: Final = ("topic", "seq", "index", "time", "node", "attempts", "reason")
@@ -52,7 +52,7 @@ def letter_id(topic: str, seq: int, node: str) -> str:
     return PREFIX + hashlib.sha256(name).hexdigest()
 
 
-def write_letter(letters: str, letter: DeadLetter) -> Publish:
+def write_letter(letters: str, letter: DeadLetter, class_name: str = "") -> Publish:
     """Return the `Publish` of a dead letter on the topic `letters`.
 
     Ignores the letter's number and time, which it does not have yet.
@@ -62,7 +62,15 @@ def write_letter(letters: str, letter: DeadLetter) -> Publish:
     if letter.handler:
         own[FOR_HANDLER] = letter.handler
     message_id = letter_id(letter.topic, letter.seq, f"/{letter.handler}" if letter.handler else letter.node)
-    return Publish(letters, letter.data, message_id=message_id, headers={**letter.headers, **own})
+    return Publish(letters, letter.data, message_id=message_id, headers={**letter.headers, **own}, class_name=class_name)
+
+
+def _class_of(record: Record) -> str:
+    return (content_of(record)[1] or {}).get(CLASS_HEADER, "")
+
+
+def _of_application(headers: dict[str, str] | None) -> dict[str, str]:
+    return {name: value for name, value in (visible(headers) or {}).items() if not name.startswith(PREFIX)}
 
 
 def read_letter(seq: int, time: float, record: Record) -> DeadLetter | None:
@@ -87,21 +95,21 @@ def read_letter(seq: int, time: float, record: Record) -> DeadLetter | None:
             attempts=int(attempts),
             reason=reason,
             data=data,
-            headers={name: value for name, value in headers.items() if not name.startswith(PREFIX)},
+            headers=_of_application(headers),
             handler=headers.get(FOR_HANDLER, ""),
         )
     except (KeyError, ValueError):
         return None
 
 
-def requeued(letter: DeadLetter) -> Publish:
+def requeued(letter: DeadLetter, class_name: str = "") -> Publish:
     """Return the `Publish` that sends a letter's record to its topic again.
 
     Its message id depends on the letter, so a second request doesn't publish the record again while the cluster remembers the id.
     """
     message_id = f"{PREFIX}requeued-{letter.letter}"
     own = {REQUEUED: str(letter.letter), **({FOR_HANDLER: letter.handler} if letter.handler else {})}
-    return Publish(letter.topic, letter.data, message_id=message_id, headers={**letter.headers, **own})
+    return Publish(letter.topic, letter.data, message_id=message_id, headers={**letter.headers, **own}, class_name=class_name)
 
 
 # -- writing letters --------------------------------------------------------------------------------------------------------------
@@ -181,10 +189,10 @@ class Letters:
             attempts=queue.failures,
             reason=describe(error),
             data=data,
-            headers={name: value for name, value in (headers or {}).items() if not name.startswith(PREFIX)},
+            headers=_of_application(headers),
             handler=self._handler,
         )
-        self._pending[queue.topic] = _PendingLetter(write_letter(self.topic, letter))
+        self._pending[queue.topic] = _PendingLetter(write_letter(self.topic, letter, _class_of(record)))
         self.resend(time.monotonic())
         return True
 
@@ -296,8 +304,8 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
             end = min(end, _number("before", request.before, MAX_SEQ))
         found: list[DeadLetter] = []
         size = 0
-        for seq, letter, nbytes in self._backwards(first, end):
-            size += nbytes
+        for seq, letter, record in self._backwards(first, end):
+            size += len(content_of(record)[0])
             if letter is not None and request.topic in (None, letter.topic):
                 found.append(letter)
             if len(found) == limit or size >= READ_BYTES:
@@ -332,7 +340,7 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
 
     def _send(self, request: Requeue, reply: LightFuture | None) -> None:
         try:
-            publish = requeued(self._find(request.letter))
+            publish = requeued(*self._find(request.letter))
         except InvalidRequest as error:
             if reply is not None and not reply.done:
                 reply.fail(error)
@@ -340,12 +348,13 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
         publish.timeout = request.timeout
         self._publish(publish).pass_to(reply)
 
-    def _find(self, number: int) -> DeadLetter:
+    def _find(self, number: int) -> tuple[DeadLetter, str]:
+        """Return a letter, and the class of its record."""
         first, end = self._bounds()
         if first <= number < end:
-            for _, letter, _ in self._backwards(number, number + 1):
+            for _, letter, record in self._backwards(number, number + 1):
                 if letter is not None:
-                    return letter
+                    return letter, _class_of(record)
         held = f"{first} to {end - 1}" if end > first else "none"
         raise InvalidRequest(f"letter={number}: this node has no such dead letter; the numbers in {self._topic!r} are: {held}")
 
@@ -354,8 +363,8 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
         state = self._buffer.state(self._topic)
         return max(1, state.first_seq), max(1, state.next_seq)
 
-    def _backwards(self, first: int, end: int) -> Iterator[tuple[int, DeadLetter | None, int]]:
-        """Yield (seq, letter, bytes) for the records from `end` - 1 down to `first`.
+    def _backwards(self, first: int, end: int) -> Iterator[tuple[int, DeadLetter | None, Record]]:
+        """Yield (seq, letter, record) for the records from `end` - 1 down to `first`.
 
         The letter is None for a record that an application published. Stops where retention has removed the older records.
         """
@@ -369,7 +378,7 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
             batch, begin = found[0], found[0].first_seq
             for seq in range(end - 1, max(first, begin) - 1, -1):
                 record = batch.records[seq - begin]
-                yield seq, read_letter(seq, batch.time, record), len(content_of(record)[0])
+                yield seq, read_letter(seq, batch.time, record), record
             end = begin
 
 

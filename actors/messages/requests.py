@@ -68,6 +68,8 @@ class Publish(Request["Published"]):
         message_id: If you retry with the same id on the same topic, the record is published only once, and you get the first `seq`. The
             cluster remembers an id for at least a minute, so a retry after more than 60 s may publish the record twice.
         timeout: Seconds to wait for the answer. None: `Config.request_timeout`.
+        class_name: The class of the value that `data` encodes, which coterie sets.
+        told: The id of a handler's `tell`, which coterie sets.
 
     Raises:
         NoQuorum, Overloaded: The record was not published.
@@ -81,6 +83,8 @@ class Publish(Request["Published"]):
     message_id: str | None = None
     headers: dict[str, str] | None = None
     timeout: float | None = None
+    class_name: str = attrs.field(default="", eq=False, repr=False)
+    told: str = attrs.field(default="", eq=False, repr=False)
 
     def __init__(
         self,
@@ -90,10 +94,14 @@ class Publish(Request["Published"]):
         message_id: str | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: Duration | None = None,
+        class_name: str = "",
+        told: str = "",
     ) -> None:
         # Converters of attrs would cost five calls for each record.
         self.topic = topic if topic.__class__ is str else plain(topic)
         self.data = data
+        self.class_name = class_name
+        self.told = told
         self.acks = acks if acks.__class__ is str else plain(acks)
         self.message_id = None if message_id is None else as_id(message_id)
         self.headers = None if headers is None else as_headers(headers)
@@ -159,7 +167,8 @@ class PublishMany(Request["PublishedMany"]):
     Attributes:
         data: 1 to 65,536 records of up to `Config.max_payload` bytes each. All records together may have 1 MiB, or `max_payload` bytes
             if that is more. Each is a value as for `Publish`.
-        topic, acks, timeout: See `Publish`.
+        topic, acks, timeout, told: See `Publish`.
+        class_names: The class of each record, or one for all, which coterie sets.
         trace: Trace headers, which the node sets.
 
     Raises:
@@ -172,6 +181,8 @@ class PublishMany(Request["PublishedMany"]):
     acks: Acks = attrs.field(default="quorum", converter=as_acks)
     timeout: float | None = attrs.field(default=None, converter=to_seconds)
     trace: dict[str, str] | None = None
+    class_names: Sequence[str] = attrs.field(default=(), kw_only=True, eq=False, repr=False)
+    told: str = attrs.field(default="", kw_only=True, eq=False, repr=False)
 
 
 @attrs.define(frozen=True)

@@ -121,6 +121,11 @@ class ReplicationSeries(ReplicationMetrics):
     def dropped(self, reason: str, n: int) -> None:
         self._count(DROPPED, reason, n)
 
+    def failed_tells(self) -> dict[str, int]:
+        """Return {name of an error: number of tells that have failed with it}."""
+        with self._lock:
+            return {reason.removeprefix("told_"): n for reason, n in self._counts[DROPPED].items() if reason.startswith("told_")}
+
     def commit_seconds(self, seconds: float) -> None:
         self._commit_seconds.observe(seconds)
 

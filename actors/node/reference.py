@@ -142,6 +142,10 @@ class ClusterRef(Ref[SupervisorMessage]):
     def set_handlers_for_children(self, handlers: list[object]) -> None:
         """A node in a thread serves no forked child."""
 
+    def count_failed_tell(self, error: BaseException) -> None:
+        """Show the failure of a `tell` in the node's status and metrics."""
+        self.metrics.dropped(f"told_{type(error).__name__}", 1)
+
     def release(self) -> bool:
         """Return True, since the node releases this process's items when it stops."""
         return True

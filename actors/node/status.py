@@ -330,6 +330,14 @@ class StatusReporter:
             f"spans were dropped on {me}: a span processor of this process blocks; use a BatchSpanProcessor",
             now,
         )
+        failed = self._components.metrics.failed_tells()
+        errors = ", ".join(sorted(filter(str.isidentifier, failed)))  # clients report these names
+        recent.counted(
+            "tells",
+            sum(failed.values()),
+            f"of the messages sent with tell on {me} failed ({errors:.200}); see the log of their process, or use ask to get the error",
+            now,
+        )
         return recent.warnings(now)
 
     def answer(self, message: Status, reply: LightFuture) -> None:

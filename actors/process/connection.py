@@ -70,10 +70,12 @@ class Connection:
         unsent: Bytes of memory in messages that the other side has not taken yet. The sender must limit them.
         local: Whether the other side runs on this machine, so that it may pass files.
         max_frame: The most bytes that the other side may send in one frame.
+        has_classes: See `Hello` and `Welcome`. An older node would close the connection at a publish with more fields.
     """
 
     local: ClassVar[bool] = True
     max_frame = MAX_BYTES
+    has_classes = False
 
     def __init__(
         self,
@@ -152,7 +154,7 @@ class Connection:
             return
         number = next(self._numbers)
         try:  # a value that can't be encoded must raise here
-            item = encode(_request(number, message))
+            item = encode(_request(number, message, self.has_classes))
         except (TypeError, ValueError, OverflowError) as error:
             answer.fail(InvalidRequest(f"{type(message).__name__}: a field has a wrong type or value: {error}"))
             return
@@ -179,6 +181,7 @@ class Connection:
             or message.message_id is not None
             or message.headers is not None
             or message.timeout is not None
+            or message.class_name.__class__ is not str
         ):
             return False
         with self._lock:
@@ -187,10 +190,12 @@ class Connection:
             number, run = next(self._numbers), self._run
             self._asked[number] = message, answer
             if run is None or run[2] != topic or len(run[1]) == RUN_LENGTH:
-                run = self._run = [_RUN, [], topic, []]
+                run = self._run = [_RUN, [], topic, [], []] if self.has_classes else [_RUN, [], topic, []]
                 self._waiting.append(run)
             run[1].append(number)
             run[3].append(data)
+            if self.has_classes:
+                run[4].append(message.class_name)
             self.unsent += len(data) + MESSAGE_BYTES
         return True
 
@@ -375,13 +380,14 @@ class Connection:
             if asked is not None:
                 asked[1].set(Published(topic, seq, index))
 
-    def _run_requested(self, numbers: Sequence[int], topic: str, data: Sequence[bytes]) -> None:
-        if len(numbers) != len(data):
-            raise ValueError(f"{len(numbers)} numbers for {len(data)} publishes")
+    def _run_requested(self, numbers: Sequence[int], topic: str, data: Sequence[bytes], names: Sequence[str] = ()) -> None:
+        if len(numbers) != len(data) or len(names) not in (0, len(data)):
+            raise ValueError(f"{len(names)} classes and {len(numbers)} numbers for {len(data)} publishes")
         self._latest = numbers[-1]
-        if self._respond(PublishRun(topic, numbers, data), _RunReply(self, numbers)) is not LATER:
-            for number, one in zip(numbers, data, strict=True):
-                self._requested(number, Publish(topic, one))
+        run = PublishRun(topic, numbers, data, names)
+        if self._respond(run, _RunReply(self, numbers)) is not LATER:
+            for number, publish in run.each():
+                self._requested(number, publish)
 
     def _requested(self, number: int, message: Any) -> None:
         self._latest = number
@@ -408,14 +414,16 @@ def is_item_of_client(item: Any) -> bool:
         return False
     kind, number, content = item[:3]
     if kind == _RUN:
-        data = item[-1]
-        if len(item) != 4 or number.__class__ is not tuple or data.__class__ is not tuple or not 0 < len(data) <= RUN_LENGTH:
+        if len(item) != 4 and not (len(item) == 5 and item[4].__class__ is tuple):
+            return False
+        data = item[3]
+        if number.__class__ is not tuple or data.__class__ is not tuple or not 0 < len(data) <= RUN_LENGTH:
             return False
         return content.__class__ is str and {*map(type, number)} == {int} and {*map(type, data)} == {bytes}
     if number.__class__ is not int:
         return False
     if kind == _PUBLISH:
-        return len(item) == 8
+        return len(item) in (8, 10)
     return len(item) == 3 and (kind in (_ASK, _REPLY, _DELIVERED) or (kind == _FAILED and isinstance(content, Exception)))
 
 
@@ -439,10 +447,13 @@ def _memory(item: Item) -> int:
     return sum(map(len, item[3])) + len(item[3]) * MESSAGE_BYTES if item[0] == _RUN else MESSAGE_BYTES
 
 
-def _request(number: int, message: Any) -> list[Any]:
+def _request(number: int, message: Any, has_classes: bool) -> list[Any]:
     if message.__class__ is Publish:
         m = message
-        return [_PUBLISH, number, m.topic, m.data, m.acks, m.message_id, m.headers, m.timeout]
+        if has_classes:
+            return [_PUBLISH, number, m.topic, m.data, m.acks, m.message_id, m.headers, m.timeout, m.class_name, m.told]
+        message_id = m.told if m.told and m.message_id is None else m.message_id
+        return [_PUBLISH, number, m.topic, m.data, m.acks, message_id, m.headers, m.timeout]
     if message.__class__ is CallHandler and message.message.__class__ is Deliver and not (message.message.later or message.message.token):
         d: Deliver = message.message
         return [_DELIVER, number, message.number, d.topic, d.first_seq, d.records, d.index, d.time, d.attempt, d.node, d.trace, d.letters]
@@ -509,12 +520,20 @@ class DirectConnection:
     Args:
         closed: Called with this connection and the unanswered request if the connection ends during a request.
         has_cache: The node knows the short form of the cache's requests. An older one would close the connection.
+        has_classes: See `Connection`.
     """
 
     backlog = 0  # requests wait in the threads that send them
 
-    def __init__(self, sock: socket.socket, closed: Callable[[DirectConnection, Unanswered], object], has_cache: bool = False) -> None:
+    def __init__(
+        self,
+        sock: socket.socket,
+        closed: Callable[[DirectConnection, Unanswered], object],
+        has_cache: bool = False,
+        has_classes: bool = False,
+    ) -> None:
         self._sock, self._on_closed, self._has_cache = sock, closed, has_cache
+        self._has_classes = has_classes
         _connections.add(self)
         _prepare(sock)
         self._stream: Any = _reader(sock, DIRECT_BYTES)  # a read returns None after the timeout
@@ -559,7 +578,7 @@ class DirectConnection:
                 if self._has_cache and message.__class__ in (CacheRead, CacheChange) and len(message.data) < DIRECT_BYTES:
                     data = self._pack([_CACHE, self._number, message.__class__ is CacheChange, message.data])
                 else:
-                    data = encode(_request(self._number, message))
+                    data = encode(_request(self._number, message, self._has_classes))
             except (TypeError, ValueError, OverflowError):
                 data = b""
             if not 0 < len(data) <= DIRECT_BYTES:

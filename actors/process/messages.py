@@ -28,6 +28,7 @@ class Hello:
         unit: The result of `attendance.own_unit`. "": that of the node.
         child: It runs the functions of another process, and ends with that one.
         project: The folder of its project, which the node marks as running with `hosts`, or empty.
+        has_classes: It hides the class of a record from the application.
     """
 
     version: str
@@ -42,6 +43,7 @@ class Hello:
     unit: str = ""
     child: bool = False
     project: bytes = b""
+    has_classes: bool = False
 
 
 @attrs.define(eq=False)
@@ -55,6 +57,7 @@ class Welcome:
         settings: The settings of the node, if some differ.
         problem: Why no node can start with the settings of the process, or "".
         has_cache: The node's version has the cache.
+        has_classes: The node takes the class of a publish, and the id of a `tell`.
     """
 
     version: str
@@ -64,6 +67,7 @@ class Welcome:
     settings: dict[str, Any] | None = None
     problem: str = ""
     has_cache: bool = False
+    has_classes: bool = False
 
 
 @attrs.define(eq=False)
@@ -225,6 +229,7 @@ class ClientHello:
         process: The client's name as an owner of items. See `ownership.is_client`.
         token: Gives the client its role, if the node has an `auth_file`.
         data_dir: The directory that the node must have, if the client is another user of its host.
+        has_classes: As in `Hello`.
     """
 
     protocol: int
@@ -232,6 +237,7 @@ class ClientHello:
     process: str
     token: str = attrs.field(default="", repr=False)
     data_dir: str = ""
+    has_classes: bool = False
 
 
 @attrs.define(eq=False)
@@ -242,6 +248,7 @@ class ClientWelcome:
         history: Changes when the cluster is restored or replaced. Revisions and sequence numbers are comparable only within one history.
         index: The index of a command of the shared state that is applied.
         time: The node's clock, in seconds since the epoch.
+        has_classes: As in `Welcome`.
     """
 
     protocol: int
@@ -251,6 +258,7 @@ class ClientWelcome:
     history: str
     index: int
     time: float
+    has_classes: bool = False
 
 
 @attrs.define(eq=False)

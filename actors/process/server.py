@@ -134,6 +134,8 @@ class ServiceProcess:
     def call(self, handler: int, message: Any, answer: LightFuture) -> None:
         """Send a message to a handler of this process."""
         check = 0
+        if message.__class__ is Deliver and not self.connection.has_classes:
+            message = message.without_hidden_headers()
         if isinstance(message, HandleRead) and message.leadership is not None:
             check = next(self._numbers)
             self._checks[check] = message.leadership
@@ -482,6 +484,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
         if not hello.guest:
             self._attendance.expect_until(0.0)
         self._processes[process] = hello
+        process.connection.has_classes = hello.has_classes
         self._end_at = None
         self._inform()
         self.log.info("process %d uses this node", hello.pid)
@@ -492,7 +495,9 @@ class ServiceServer(Actor[ServiceServerMessage]):
             process.connection.tell(event)
         differing, reply = self._differing(hello), self.reply_to
         settings = node_settings(self._config) if differing else None
-        welcome = Welcome(__version__, self._addresses, self._linger is None, differing, settings, problem, has_cache=True)
+        welcome = Welcome(
+            __version__, self._addresses, self._linger is None, differing, settings, problem, has_cache=True, has_classes=True
+        )
         if not hello.process or reply is None:
             return welcome
         # The node must know the process before its first request. Otherwise it would release what the process acquires.

@@ -17,7 +17,7 @@ from coterie.actors.replication.ack_window import AllAcks
 from coterie.actors.replication.formats import NEWER, too_old
 from coterie.actors.replication.message_ids import MIN_REMEMBERED_MS
 from coterie.actors.replication.messages import ForwardedBatch, ForwardReply, LinkClosed
-from coterie.actors.replication.publish_queue import BatchPosition, Chunk, Limits, PublishQueue, Ticket, answer_batch
+from coterie.actors.replication.publish_queue import Backlog, BatchPosition, Chunk, Limits, PublishQueue, Ticket, answer_batch
 from coterie.actors.tracing import TRACING
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.errors import WireError
@@ -163,7 +163,7 @@ class Forwarding:
             if topic is None:
                 topic = self._topics[backlog.topic] = _Topic()
             window = self._limits.window if backlog.topic != STATE_TOPIC else MAX_RECORDS
-            while backlog.chunks and self._may_send(topic, backlog.chunks[0], now):
+            while backlog.chunks and self._may_send(topic, backlog, now):
                 chunks, size = self._queue.take(backlog, min(window, MAX_RECORDS), window, self._limits.entry_bytes, one_level=True)
                 if not self._send(backlog.topic, topic, chunks, size, now):
                     self._queue.put_back(chunks)
@@ -203,7 +203,10 @@ class Forwarding:
             if sent.topic == STATE_TOPIC and "forward: format" in str(error) and not sent.chunks[0].forced:
                 failure = too_old(sorted({self._linked_to, *self.older}), NEWER) if sent.chunks[0].newer else too_old([self._linked_to])
             for chunk in sent.chunks:
-                chunk.fail(failure)
+                if chunk.told and isinstance(failure, Indeterminate):
+                    topic.returned.append(chunk.again())
+                else:
+                    chunk.fail(failure)
         else:
             topic.refusal = None
             self._answer(sent, payload or b"")
@@ -228,7 +231,9 @@ class Forwarding:
             if sent.span is not None:
                 TRACING.finish(sent.span, unknown)
             for chunk in sent.chunks:
-                if chunk.repeatable:
+                if chunk.told:
+                    self._topics[sent.topic].returned.append(chunk.again())
+                elif chunk.repeatable:
                     chunk.maybe_logged = True
                     # After this time, the leader may have forgotten the message ids.
                     chunk.deadline = min(chunk.deadline, chunk.sent_at + MIN_REMEMBERED_MS / 1000)
@@ -264,18 +269,39 @@ class Forwarding:
         self._sent.clear()
         return chunks
 
-    def _may_send(self, topic: _Topic, first: Chunk, now: float) -> bool:
-        if topic.returned or topic.out >= MOST_BATCHES or now < topic.wait_until:
+    def _may_send(self, topic: _Topic, backlog: Backlog, now: float) -> bool:
+        first = backlog.chunks[0]
+        if topic.returned or now < topic.wait_until:
+            return False
+        if topic.out >= MOST_BATCHES and not self._hides_told(backlog):
             return False
         if self._out_bytes >= MOST_BYTES and first.topic != STATE_TOPIC:  # the leader may hold those bytes for a stuck topic
             return False
         return not (first.refused and isinstance(topic.refusal, Overloaded) and first.deadline - now < LAST_TRY)
 
+    def _hides_told(self, backlog: Backlog) -> bool:
+        """Return whether a handler waits for this topic, and the leader can't know it."""
+        return backlog.has_told and not any(
+            chunk.told for sent in self._sent.values() if sent.topic == backlog.topic for chunk in sent.chunks
+        )
+
     def _send(self, name: str, topic: _Topic, chunks: list[Chunk], size: int, now: float) -> bool:
         records = chunks[0].records if len(chunks) == 1 else [record for chunk in chunks for record in chunk.records]
         wait = HOLD * (min(chunk.deadline for chunk in chunks) - now)
+        told = any(chunk.told for chunk in chunks)
+        if told:  # their deadline is far away, and a refusal keeps their order
+            wait = min(wait, self._limits.request_timeout)
         batch = encode_batch(name, int(time.time() * 1000), records).data
-        data = encode_forward(batch, chunks[0].acks == "leader", topic.epoch, wait, name == STATE_TOPIC, chunks[0].forced, chunks[0].newer)
+        data = encode_forward(
+            batch,
+            chunks[0].acks == "leader",
+            topic.epoch,
+            wait,
+            name == STATE_TOPIC,
+            chunks[0].forced,
+            chunks[0].newer,
+            told and self._queue.all_upgraded,
+        )
         self._next_id += 1
         span = spans.forward(self._node, self._linked_to, name, chunks) if TRACING.on else None
         if self._link is None or not self._link.send(self._next_id, data, spans.text_of(span)):
@@ -366,7 +392,7 @@ class Reception:
         if refusal is None:
             try:
                 self._queue.add_forwarded(
-                    topic, forward.batch.records, now + forward.wait, forward.early, ticket, forward.forced, forward.newer
+                    topic, forward.batch.records, now + forward.wait, forward.early, ticket, forward.forced, forward.newer, forward.told
                 )
             except Overloaded as error:
                 refusal = error

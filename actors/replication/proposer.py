@@ -21,7 +21,7 @@ from coterie.actors.replication import spans
 from coterie.actors.replication.ack_window import Window
 from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.messages import ProposeEntry
-from coterie.actors.replication.publish_queue import Chunk, Limits, PublishQueue
+from coterie.actors.replication.publish_queue import Backlog, Chunk, Limits, PublishQueue
 from coterie.actors.replication.spans import EntrySpans
 from coterie.actors.runtime import Ref
 from coterie.actors.tracing import TRACING
@@ -33,6 +33,7 @@ FEW_COMMANDS: Final = 64  # see `Proposer._gathers_state`
 COMPANY: Final = 8  # state commands in one entry, after which as many are expected again
 COMPANY_TIME: Final = 0.01  # seconds after that entry's commit for which fewer wait for the rest
 COMPANY_TIME_ALONE: Final = 0.002  # the same on the only server, whose entries cost no follower anything
+TOLD_PATIENCE: Final = 0.2  # seconds for which the tells of a handler wait for a window that stands still
 MOST_BATCHES: Final = 1024  # in one log entry
 
 
@@ -173,6 +174,8 @@ class Proposer:
             in_flight = self._in_flight.get(topic, 0)
             # The shared state waits for no member. One that falls behind reads the buffer, or gets a snapshot.
             room = MAX_RECORDS if backlog is state else min(self._window.room(topic, in_flight), MAX_RECORDS)
+            if backlog.has_told and self._stands_still(backlog, proposal.began):
+                room = min(max(room, backlog.records_through_told()), MAX_RECORDS)
             if room == 0:
                 continue
             chunks, size = self._queue.take(backlog, room, room if backlog is state else self._limits.window, budget)
@@ -186,6 +189,16 @@ class Proposer:
             if budget <= 0 or len(proposal.batches) == MOST_BATCHES or chunks[0].forced:
                 break
         return proposal
+
+    def _stands_still(self, backlog: Backlog, now: float) -> bool:
+        """Return whether the slowest member has acknowledged nothing for a while.
+
+        Its handler may be waiting for the publishes of this backlog, by itself or through a cycle of handlers.
+        """
+        slowest = self._window.slowest(backlog.topic)
+        if backlog.slowest is None or backlog.slowest[0] != slowest:
+            backlog.slowest = slowest, now
+        return now - backlog.slowest[1] >= TOLD_PATIENCE
 
     def _shares_state(self) -> bool:
         """Return whether the log may get commands of the shared state.
@@ -244,7 +257,13 @@ class Proposer:
 
     def fail(self, proposal: Proposal, error: CoterieError) -> None:
         self.ended(proposal, error)
-        for chunk in proposal.all_chunks():
+        self._give_up(proposal.all_chunks(), error)
+
+    def _give_up(self, chunks: list[Chunk], error: CoterieError) -> None:
+        """Fail chunks. Tells with an unknown outcome go again, before any later ones."""
+        if isinstance(error, Indeterminate):
+            self._queue.put_back([chunk.again() for chunk in chunks if chunk.told and chunk.ticket is None])
+        for chunk in chunks:
             chunk.fail(error)
 
     def ended(self, proposal: Proposal, error: Exception | None = None) -> None:
@@ -271,11 +290,15 @@ class Proposer:
         )
         for proposal in list(self.proposals):
             chunks = proposal.all_chunks()
-            late = [chunk for chunk in chunks if chunk.deadline + (FORWARD_PATIENCE if chunk.ticket is not None else 0.0) <= now]
-            for chunk in late:
-                chunk.fail(unknown)
+            late = [chunk for chunk in chunks if self._deadline(chunk, proposal) <= now]
+            self._give_up(late, unknown)
             if len(late) == len(chunks):
                 self.ended(proposal, unknown)  # later publishes must not wait for an entry that Raft may have dropped
+
+    def _deadline(self, chunk: Chunk, proposal: Proposal) -> float:
+        if chunk.ticket is not None:
+            return chunk.deadline + FORWARD_PATIENCE
+        return proposal.began + self._limits.request_timeout if chunk.told else chunk.deadline
 
     def why_waiting(self, topic: str) -> CoterieError:
         """Return the error for a publish that this leader has not proposed in time."""

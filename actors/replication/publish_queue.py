@@ -5,9 +5,11 @@
 
 from __future__ import annotations
 
+import copy
+import functools
 import time
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import count as counter
 from typing import Any, Final, NamedTuple
 
@@ -32,7 +34,7 @@ from coterie.actors.runtime.durations import LONGEST
 from coterie.proto.command import CHANNELS, MAX_NUMBER, STATE_TOPIC
 from coterie.proto.errors import brief
 from coterie.proto.forwarding import Duplicates, encode_answer
-from coterie.proto.record_batch import MAX_NAME, MAX_RECORDS, Record
+from coterie.proto.record_batch import CLASS_HEADER, MAX_NAME, MAX_RECORDS, Record, has_ids, visible
 from coterie.transport.logs import Log
 
 OVERHEAD: Final = 8  # the most bytes that a record takes in a batch in addition to its data
@@ -43,6 +45,7 @@ LETTER_RECORDS: Final = 1024  # dead letters that are accepted although the queu
 LETTER_BYTES: Final = 64 << 20
 STATE_BYTES: Final = 256 << 20  # of forwarded commands for the shared state; each node admits far fewer
 SPARE_IDS: Final = 1 << 20  # message ids that forwarded batches may add beyond the limit, since the follower has already accepted them
+MAX_MANY_BYTES: Final = 30 << 20  # of a `PublishMany` with all that we add to it, so that it fits into a message between nodes
 LOG_EVERY: Final = 5.0  # seconds between log lines about failures that no caller waits for
 REASONS: Final = {InvalidRequest: "invalid_request", PayloadTooLarge: "payload_too_large", NotLeader: "no_leader"}
 
@@ -169,6 +172,7 @@ class Chunk:
         refused: Whether a leader has refused the chunk.
         forced: See `ProposeCommands`. Such chunks get a log entry of their own.
         newer: See `ProposeCommands`. Such chunks are forwarded apart from others.
+        told: A handler waits for these records, see `actors/told.py`. They keep their place until they are committed.
         maybe_logged: The chunk is sent again, although it may already be in the log.
         settled: The callers have their answer. The records may still enter the log.
     """
@@ -189,6 +193,7 @@ class Chunk:
         "size",
         "statistics",
         "timeout",
+        "told",
         "topic",
     )
 
@@ -205,7 +210,7 @@ class Chunk:
         self.queued_at = time.monotonic()
         self.sent_at = 0.0
         self.timeout: float | None = None
-        self.refused = self.maybe_logged = self.settled = self.forced = self.newer = False
+        self.refused = self.maybe_logged = self.settled = self.forced = self.newer = self.told = False
 
     @property
     def repeatable(self) -> bool:
@@ -217,6 +222,15 @@ class Chunk:
         """Whether no caller waits for an answer."""
         return all(reply is None for reply in self.replies)
 
+    def again(self) -> Chunk:
+        """Move the callers to a copy, which is sent again.
+
+        The first attempt may still be committed, and needs this chunk's records to number those of others.
+        """
+        repeated = copy.copy(self)
+        repeated.maybe_logged = self.settled = True
+        return repeated
+
     def split(self, count: int) -> Chunk:
         """Move the first `count` records to a new chunk, and return it."""
         head = type(self)(self.topic, self.deadline, self.acks, self.statistics, self.order)
@@ -224,6 +238,7 @@ class Chunk:
         head.replies, self.replies = self.replies[:count], self.replies[count:]
         head.queued_at, head.sent_at = self.queued_at, self.sent_at
         head.refused, head.maybe_logged = self.refused, self.maybe_logged
+        head.told = self.told
         head.size = sum(map(record_size, head.records))
         self.size -= head.size
         self.order = self.order[0], self.order[1] + count
@@ -390,14 +405,27 @@ class Backlog:
 
     Attributes:
         filling: The chunk to which the next records are added, if they have the same `timeout` and `acks`.
+        last_told: The order of the last chunk that is `told`, or None.
+        slowest: The topic's slowest member with its position, and since when it has been there. The proposer keeps this.
     """
 
-    __slots__ = ("chunks", "filling", "topic")
+    __slots__ = ("chunks", "filling", "last_told", "slowest", "topic")
 
     def __init__(self, topic: str) -> None:
         self.topic = topic
         self.chunks: deque[Chunk] = deque()
         self.filling: Chunk | None = None
+        self.last_told: int | None = None
+        self.slowest: tuple[tuple[str, int] | None, float] | None = None
+
+    @property
+    def has_told(self) -> bool:
+        """Whether a handler waits for one of the chunks."""
+        return self.last_told is not None and self.chunks[0].order[0] <= self.last_told
+
+    def records_through_told(self) -> int:
+        """Count the records up to the last one for which a handler waits."""
+        return sum(len(chunk.records) for chunk in self.chunks if self.last_told is not None and chunk.order[0] <= self.last_told)
 
 
 class PublishQueue:
@@ -411,6 +439,7 @@ class PublishQueue:
 
     Attributes:
         active: The topics with waiting publishes. The first topic is served next.
+        all_upgraded: Whether no member runs version 0.5.0 or earlier. Its applications would see a record's class, so records get none.
         records, bytes: The size of the queue for all topics together. Commands of the shared state don't count, so neither starves the other.
     """
 
@@ -428,6 +457,7 @@ class PublishQueue:
         self.active: dict[str, Backlog] = {}
         self._filling: list[Backlog] = []
         self._numbers = counter()
+        self.all_upgraded = True
         self.records = 0
         self.bytes = self._state_bytes = 0
 
@@ -445,11 +475,20 @@ class PublishQueue:
             record, size = enriched(message, record)
         if size > self._max_payload:
             raise too_large(topic, size, self._max_payload)
+        if (name := message.class_name) and self.all_upgraded:
+            record = _with_headers(record, _class_header(name))
+            size += len(CLASS_HEADER) + len(name)
+        if told := bool(message.told):
+            self._check_ids(SPARE_IDS)
+            record = _with_id(record, check_name("told", message.told))
+            size = record_size(record)
         if self.records >= self._most_records or self.bytes + size > self._most_bytes:
-            raise self._full()
+            if not told:
+                raise self._full()
+            self._check_room(topic, 1, size, told)
         chunk = backlog.filling if backlog is not None else None
-        if chunk is None or chunk.acks != message.acks or chunk.timeout != message.timeout:
-            chunk = self._begin(topic, message.timeout, message.acks)
+        if chunk is None or chunk.acks != message.acks or chunk.timeout != message.timeout or chunk.told is not told:
+            chunk = self._begin(topic, message.timeout, message.acks, told)
         chunk.records.append(record)
         chunk.replies.append(reply)
         chunk.size += size
@@ -471,7 +510,7 @@ class PublishQueue:
             return False
         chunk = RunChunk(topic, *self._terms(None, "quorum"), self._statistics)
         chunk.run, chunk.replies = reply, list(message.numbers)
-        self._append(chunk, data, size)
+        self._append(chunk, *self._with_classes(data, size, message.class_names))
         return True
 
     def add_own(self, message: Publish, reply: LightFuture | None) -> None:
@@ -479,6 +518,9 @@ class PublishQueue:
         record, size = enriched(message, message.data, MAX_HEADERS + OWN_HEADERS)
         if size > self._max_payload + OWN_BYTES:
             raise too_large(message.topic, size, self._max_payload)
+        if message.class_name and self.all_upgraded:
+            record = _with_headers(record, {CLASS_HEADER: message.class_name})
+            size = record_size(record)
         self._add_one(check_topic(message.topic), record, size, message.timeout, message.acks, reply)
 
     def add_command(self, channel: str, record: Record, timeout: float, reply: Any) -> None:
@@ -503,14 +545,34 @@ class PublishQueue:
         topic = check_topic(message.topic)
         records, size = check_records(topic, message.data, self._max_payload, max(self._limits.entry_bytes, self._max_payload))
         chunk = ManyChunk(topic, *self._terms(message.timeout, message.acks), self._statistics)
-        self._check_room(topic, len(records), size)
+        records, size = self._with_classes(records, size, message.class_names)
+        if message.told:
+            self._check_ids(SPARE_IDS)
+            check_name("told", f"{message.told}.{len(records)}")
+            records = [_with_id(record, f"{message.told}.{at}") for at, record in enumerate(records)]
+            size = sum(map(record_size, records))
+            chunk.told = True
+        if size > MAX_MANY_BYTES:
+            raise PayloadTooLarge(
+                f"{len(records)} records for {topic!r} take {size} bytes with their classes; split them into several calls"
+            )
+        self._check_room(topic, len(records), size, chunk.told)
         if message.trace is not None:
-            records = [[records[0], None, message.trace], *records[1:]]
+            _check_headers(message.trace, MAX_HEADERS)
+            records = [_with_headers(records[0], visible(message.trace) or {}), *records[1:]]
         chunk.replies = [reply]
         self._append(chunk, records, size)
 
     def add_forwarded(
-        self, topic: str, records: list[Record], deadline: float, early: bool, ticket: Ticket, forced: bool = False, newer: bool = False
+        self,
+        topic: str,
+        records: list[Record],
+        deadline: float,
+        early: bool,
+        ticket: Ticket,
+        forced: bool = False,
+        newer: bool = False,
+        told: bool = False,
     ) -> None:
         """Queue a batch that a follower forwarded. Raises Overloaded.
 
@@ -518,11 +580,12 @@ class PublishQueue:
             early: Answer as soon as the batch is on the leader's disk.
         """
         size = sum(map(record_size, records))
-        if any(record.__class__ is not bytes and record[1] is not None for record in records):
+        if has_ids(records):
             self._check_ids(SPARE_IDS)
-        self._check_room(topic, len(records), size)
+        self._check_room(topic, len(records), size, told)
         chunk = ForwardedChunk(topic, deadline, "leader" if early else "quorum")
         chunk.ticket, chunk.forced, chunk.newer = ticket, forced, newer
+        chunk.told = told
         self._append(chunk, records, size)
 
     def end_burst(self) -> None:
@@ -586,6 +649,7 @@ class PublishQueue:
         for topic, found in returned.items():
             backlog = self.active.setdefault(topic, Backlog(topic))
             backlog.chunks = deque(sorted([*found, *backlog.chunks], key=lambda chunk: chunk.order))
+            backlog.last_told = max((chunk.order[0] for chunk in backlog.chunks if chunk.told), default=None)
 
     def remove(self, wanted: Callable[[Chunk], bool]) -> list[Chunk]:
         """Remove and return all chunks for which `wanted(chunk)` is true."""
@@ -602,6 +666,18 @@ class PublishQueue:
             self._count(chunk, -1)
         return removed
 
+    def _with_classes(self, data: list[Record], size: int, names: Sequence[str]) -> tuple[list[Record], int]:
+        """Give bare records their classes, one for each or for all. Also return the size."""
+        if not isinstance(names, list | tuple) or len(names) not in (0, 1, len(data)):
+            raise InvalidRequest(f"class_names={brief(names)}: give one name for each record, or one for all")
+        if not (self.all_upgraded and any(names)):
+            return data, size
+        if names.count(names[0]) == len(names):
+            headers = _class_header(names[0])
+            return [[each, None, headers] for each in data], size + len(data) * (len(CLASS_HEADER) + len(names[0]))
+        records = [[each, None, _class_header(name)] if name else each for each, name in zip(data, names, strict=True)]
+        return records, sum(map(record_size, records))
+
     def _add_one(self, topic: str, record: Record, size: int, timeout: float | None, acks: Acks, reply: Any) -> None:
         self._check_room(topic, 1, size)
         backlog = self.active.get(topic)
@@ -614,9 +690,10 @@ class PublishQueue:
         self.records += 1
         self.bytes += size
 
-    def _begin(self, topic: str, timeout: Any, acks: Any) -> Chunk:
+    def _begin(self, topic: str, timeout: Any, acks: Any, told: bool = False) -> Chunk:
         """Add a chunk at the end of a topic. Later records may be added to it."""
         chunk = Chunk(topic, *self._terms(timeout, acks), self._statistics)
+        chunk.told = told
         backlog = self._append(chunk, [], 0)
         backlog.filling, chunk.timeout = chunk, timeout
         self._filling.append(backlog)
@@ -628,6 +705,8 @@ class PublishQueue:
         if backlog is None:
             backlog = self.active[chunk.topic] = Backlog(chunk.topic)
         backlog.chunks.append(chunk)
+        if chunk.told:
+            backlog.last_told = chunk.order[0]
         backlog.filling = None
         self._count(chunk, 1)
         return backlog
@@ -646,12 +725,14 @@ class PublishQueue:
             self._check_members()
         return deadline, level
 
-    def _check_room(self, topic: str, records: int, size: int) -> None:
+    def _check_room(self, topic: str, records: int, size: int, told: bool = False) -> None:
         if topic == STATE_TOPIC:
             if self._state_bytes + size > STATE_BYTES:
                 raise Overloaded(f"{self._state_bytes} bytes of changes of maps, locks and jobs wait on the leader", reason="queue_full")
             return
         more_records, more_bytes = (LETTER_RECORDS, LETTER_BYTES) if topic == self._dead_letters else (0, 0)
+        if told:  # the publishes that fill the queue may wait for this very handler
+            more_records, more_bytes = self._most_records, self._most_bytes
         if self.records + records > self._most_records + more_records or self.bytes + size > self._most_bytes + more_bytes:
             raise self._full()
 
@@ -664,12 +745,33 @@ class PublishQueue:
 
 
 def record_size(record: Record) -> int:
-    """Return a record's size as the limits count it: data, message id and headers."""
+    """Return a record's size as the queue counts it: data, message id and headers."""
     if record.__class__ is bytes:
         return len(record)
     data, message_id, headers = record
     size = len(data) + (len(message_id) if message_id else 0)
-    return size + sum(len(key) + len(value) for key, value in headers.items()) if headers else size
+    for key in headers or ():
+        size += len(key) + len(headers[key])
+    return size
+
+
+def _class_header(name: str) -> dict[str, str]:
+    """Return the headers that all records of a class share. Raises InvalidRequest."""
+    return _checked_header(name if name.__class__ is str else check_name("class_name", name))
+
+
+@functools.lru_cache(maxsize=1024)
+def _checked_header(name: str) -> dict[str, str]:
+    return {CLASS_HEADER: check_name("class_name", name)}
+
+
+def _with_headers(record: Record, headers: dict[str, str]) -> Record:
+    return [record, None, headers] if record.__class__ is bytes else [record[0], record[1], {**(record[2] or {}), **headers}]
+
+
+def _with_id(record: Record, message_id: str) -> Record:
+    """Give a record this message id, unless it has one."""
+    return [record, message_id, None] if record.__class__ is bytes else [record[0], record[1] or message_id, record[2]]
 
 
 def _fitting(records: list[Record], most: int, budget: int, at_least: int) -> int:
@@ -799,7 +901,7 @@ def enriched(message: Publish, data: bytes, most_headers: int = MAX_HEADERS) -> 
         check_name("message_id", message_id)
     if headers is not None:
         _check_headers(headers, most_headers)
-        headers = dict(headers)
+        headers = visible(dict(headers))  # only the node sets the others
     record = [data, message_id, headers or None] if message_id is not None or headers else data
     return record, record_size(record)
 

@@ -5,8 +5,9 @@ The service's process imports this module too.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
+from coterie.actors.messages import Publish
 from coterie.actors.runtime import LightFuture
 
 
@@ -16,10 +17,16 @@ class PublishRun:
     The sender's future is a `RunReply`, in which `numbers` identify the publishes.
     """
 
-    __slots__ = ("data", "numbers", "topic")
+    __slots__ = ("class_names", "data", "numbers", "topic")
 
-    def __init__(self, topic: str, numbers: Sequence[int], data: Sequence[bytes]) -> None:
+    def __init__(self, topic: str, numbers: Sequence[int], data: Sequence[bytes], class_names: Sequence[str] = ()) -> None:
         self.topic, self.numbers, self.data = topic, numbers, data
+        self.class_names = class_names  # empty from a process of an earlier version
+
+    def each(self) -> Iterator[tuple[int, Publish]]:
+        """Yield the single publishes with their numbers."""
+        for number, data, name in zip(self.numbers, self.data, self.class_names or [""] * len(self.data), strict=True):
+            yield number, Publish(self.topic, data, class_name=name)
 
 
 class RunReply(LightFuture):

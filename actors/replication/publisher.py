@@ -204,10 +204,10 @@ class Publisher(Actor[PublisherMessage]):
                 return LATER
         except CoterieError as error:
             self._refuse(len(message.data), error)
-        for number, data in zip(message.numbers, message.data, strict=True):
+        for number, publish in message.each():
             reply = run.of(number)
             try:
-                self._queue.add(Publish(message.topic, data), reply)
+                self._queue.add(publish, reply)
             except CoterieError as error:
                 self._statistics.ended(1, 0.0, error)
                 reply.fail(error)
@@ -327,6 +327,7 @@ class Publisher(Actor[PublisherMessage]):
         self.formats.set_topology(topology)
         self._proposer.alone = len(topology.servers) == 1
         self._forwarding.older = topology.older
+        self._queue.all_upgraded = not topology.without_actors
         self._forwarding.outdated |= topology.in_quorum != before.in_quorum
         self._subscribers.set_topology(topology)
         self._window.keep(self._subscribers.refs)
@@ -453,10 +454,10 @@ class Publisher(Actor[PublisherMessage]):
         self._queue.end_burst()
         not_done = NoQuorum("the node is stopping; the publish was not carried out", reason="stopping")
         unknown = Indeterminate("the node stopped before the outcome was known: the publish may or may not take effect")
+        for proposal in list(self._proposer.proposals):
+            self._proposer.fail(proposal, unknown)  # first, because tells return to the queue
         for chunk in self._queue.remove(lambda _: True):
             chunk.fail(not_done if chunk.ticket is None else self._topology.not_leader())
-        for proposal in list(self._proposer.proposals):
-            self._proposer.fail(proposal, unknown)
         for chunk in self._forwarding.stop():
             chunk.fail(unknown)
         self._all_acks.stop()

@@ -1,54 +1,71 @@
 """Encodes the values that the application publishes.
 
-That happens in the sender's thread, so a node of any version gets only bytes.
+That happens in the sender's thread, so a node of any version gets only bytes, and the name of their class.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable
 from typing import Any
 
+import attrs
+
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.messages.fields import is_one_record
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.runners.functions import Functions
 
 
-def to_bytes(value: Any, topic: str, functions: Functions) -> bytes:
-    """Return the content of a record: bytes unchanged, everything else as JSON.
+def encode_value(value: Any, topic: str, functions: Functions) -> tuple[bytes, str]:
+    """Return the content of a record, and the name of its class or "".
 
-    Raises InvalidRequest.
+    Bytes stay unchanged, and everything else becomes JSON. Raises InvalidRequest.
     """
-    if value.__class__ is bytes:
-        content: bytes = value
-        return content
+    cls: Any = type(value)
+    if cls is bytes:
+        return value, ""
+    encode, name = _for_class(cls)
     try:
-        return _encoder()(value)
+        return encode(value), name
     except InvalidRequest:
         if not (readers := functions.receivers.types_for(str(topic))):
             raise
     from coterie.actors.service.payloads import encode_for
 
-    return encode_for(value, readers)
+    return encode_for(value, readers), name
 
 
-@functools.cache
-def _encoder() -> Callable[[Any], bytes]:
-    with IMPORTING:
-        from coterie.actors.service.payloads import encode
-    return encode
+def encode_publish(message: Publish, functions: Functions) -> Publish:
+    """Return a copy with bytes as its data. Raises InvalidRequest."""
+    data, name = encode_value(message.data, message.topic, functions)
+    return Publish(message.topic, data, message.acks, message.message_id, message.headers, message.timeout, name or message.class_name)
 
 
-def all_to_bytes(values: Any, topic: str, functions: Functions) -> list[bytes]:
-    """Return the contents of several records.
+def encode_many(message: PublishMany, functions: Functions) -> PublishMany:
+    """Return a copy with bytes as its records.
 
     Raises:
-        InvalidRequest: A value can't be encoded, or `values` is a single value, whose parts would otherwise become records.
+        InvalidRequest: A value can't be encoded, or the data is a single value, whose parts would otherwise become records.
     """
+    values = message.data
     if is_one_record(values):
         raise InvalidRequest(f"data={values!r:.80}: give a list of records, or use publish for a single one")
-    records = list(values)
-    if {bytes}.issuperset(map(type, records)):  # then msgspec is never imported
-        return records
-    return [to_bytes(record, topic, functions) for record in records]
+    classes: set[Any] = set(map(type, values))
+    if classes <= {bytes}:  # then msgspec is never imported
+        return attrs.evolve(message)
+    if len(classes) == 1:
+        encode, name = _for_class(classes.pop())
+        with contextlib.suppress(InvalidRequest):  # the readers of the topic may still take the value
+            return attrs.evolve(message, data=list(map(encode, values)), class_names=(name,))
+    data, names = zip(*[encode_value(value, message.topic, functions) for value in values], strict=True)
+    return attrs.evolve(message, data=data, class_names=names)
+
+
+@functools.lru_cache(maxsize=4096)
+def _for_class(cls: type) -> tuple[Callable[[Any], bytes], str]:
+    with IMPORTING:
+        from coterie.actors.service.payloads import class_name, encoder_of_class
+    return encoder_of_class(cls), class_name(cls)

@@ -16,6 +16,7 @@ import pykka
 from pykka.messages import _ActorStop
 
 import coterie
+from coterie.actors import told
 from coterie.actors.config import Config
 from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, describe
 from coterie.actors.messages import Publish, PublishMany, RegisterHandler, Request, Subscribe
@@ -26,7 +27,7 @@ from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import Link, R
 from coterie.actors.service.link.start import open_link
 from coterie.actors.service.receivers.registration import is_actor_class
-from coterie.actors.service.records import all_to_bytes, to_bytes
+from coterie.actors.service.records import encode_many, encode_publish
 from coterie.actors.service.runners.functions import Functions
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
@@ -245,12 +246,16 @@ class SupervisorRef(pykka.ActorRef[S]):
             raise DeadlineExceeded("RegisterHandler: no answer in time; the request may still take effect") from None
 
     def tell(self, message: Any) -> None:
-        """Send a message without waiting. A request that fails is logged.
+        """Send a message without waiting. The log and the status show a failure.
+
+        If a handler publishes this way, its current record counts as handled only when a quorum has the publish.
 
         Raises:
             pykka.ActorDeadError: The supervisor has stopped.
         """
-        if message.__class__ is Publish and message.data.__class__ is bytes:
+        if (collector := told.current.get()) is not None and message.__class__ in (Publish, PublishMany):
+            self._tell_for_handler(message, collector)
+        elif message.__class__ is Publish and message.data.__class__ is bytes:
             self.link.tell(message)
         elif not _is_for_node(message):
             if not self._forked():  # otherwise no thread reads the inbox
@@ -260,6 +265,14 @@ class SupervisorRef(pykka.ActorRef[S]):
             if isinstance(answer.error, pykka.ActorDeadError):
                 raise answer.error
             answer.on_done(lambda: self._log_failure(message, answer.error))
+        elif (
+            isinstance(message, Request)
+            and message.__class__ not in (Publish, PublishMany)
+            and _is_public(message)
+            and self.link.is_alive()
+        ):
+            reply = self.ask(message, block=False)  # the link itself counts only failed publishes
+            reply.on_done(lambda: self._log_failure(message, reply.error))
         else:
             try:
                 self.link.tell(self._prepare(message))
@@ -282,6 +295,15 @@ class SupervisorRef(pykka.ActorRef[S]):
         with IMPORTING:
             from coterie.actors.service.receivers.classes.address import ActorAddress
         return ActorAddress(lambda: self, name, cls, self._request_timeout)
+
+    def _tell_for_handler(self, message: Publish | PublishMany, collector: told.Told) -> None:
+        try:
+            message = self._prepare(message)
+        except InvalidRequest as error:
+            self._log_failure(message, error)
+            return
+        if not (self.link.is_alive() and collector.publish(self.link, message, self._log_failure)):
+            self.link.tell(message)
 
     def stop(self, *, block: bool = True, timeout: float | None = None) -> Any:
         """Stop the actor, and the node unless other processes use it."""
@@ -316,6 +338,7 @@ class SupervisorRef(pykka.ActorRef[S]):
         def handlers(self) -> list[Ref[Never]]: ...
         def set_handlers_for_children(self, handlers: list[object]) -> None: ...
         def release(self) -> bool: ...
+        def count_failed_tell(self, error: BaseException) -> None: ...
     else:
 
         def __getattr__(self, name: str) -> Any:
@@ -353,10 +376,9 @@ class SupervisorRef(pykka.ActorRef[S]):
     def _prepare(self, message: Any) -> Any:
         """Return a request in the form that the link takes. Raises InvalidRequest."""
         if message.__class__ is Publish:
-            data = to_bytes(message.data, message.topic, self.functions)
-            return Publish(message.topic, data, message.acks, message.message_id, message.headers, message.timeout)
+            return encode_publish(message, self.functions)
         if message.__class__ is PublishMany:
-            return attrs.evolve(message, data=all_to_bytes(message.data, message.topic, self.functions))
+            return encode_many(message, self.functions)
         if isinstance(message, RegisterHandler) and isinstance(ref := _without_proxy(message.ref), Ref):
             self.functions.receivers.add_handler(message, ref)
             return attrs.evolve(message, ref=ref)
@@ -372,7 +394,10 @@ class SupervisorRef(pykka.ActorRef[S]):
             return refused(error)
 
     def _log_failure(self, message: object, error: BaseException | None) -> None:
-        if error is not None and (held := self._failures.held_back((type(message), type(error)))) is not None:
+        if error is None:
+            return
+        self.link.count_failed_tell(error)
+        if (held := self._failures.held_back((type(message), type(error)))) is not None:
             LOG.warning("a %s sent with tell failed: %s%s", type(message).__name__, describe(error), not_logged(held))
 
     def _link_ended(self) -> None:
@@ -403,8 +428,11 @@ def _is_for_node(message: object) -> bool:
     """Return whether a message is a request, or one of the node's internal messages."""
     if isinstance(message, Request | Subscribe):
         return True
-    kind = type(message)
-    return kind.__module__.startswith("coterie.actors.") and getattr(coterie, kind.__name__, None) is not kind
+    return type(message).__module__.startswith("coterie.actors.") and not _is_public(message)
+
+
+def _is_public(message: object) -> bool:
+    return getattr(coterie, type(message).__name__, None) is type(message)
 
 
 def _names_plain_actor(message: object) -> bool:

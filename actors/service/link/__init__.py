@@ -55,6 +55,9 @@ class Link(Protocol):
     def set_handlers_for_children(self, handlers: list[object]) -> None:
         """Replace the `Config.app_handlers` that start in a forked child."""
 
+    def count_failed_tell(self, error: BaseException) -> None:
+        """Show the failure of a `tell` in the node's status and metrics."""
+
     def release(self) -> bool:
         """Give up a client's locks and runs. Returns False if that is not confirmed."""
 

@@ -137,7 +137,7 @@ class Dialler:
             sock.close()
             raise
         answer = LightFuture()
-        connection.ask(ClientHello(PROTOCOL, __version__, self._process, token, self._data_dir), answer, at_once=True)
+        connection.ask(ClientHello(PROTOCOL, __version__, self._process, token, self._data_dir, has_classes=True), answer, at_once=True)
         try:
             welcome = answer.get(timeout=TIMEOUT)
             if not isinstance(welcome, ClientWelcome):
@@ -150,6 +150,7 @@ class Dialler:
                 hint = "" if tls is not None else "; if it uses TLS, give this client its secret or a certificate"
                 raise connection.error or Unreachable(f"it has closed the connection{hint}") from None
             raise
+        connection.has_classes = welcome.has_classes
         return Found(connection, welcome, address, welcome.time - time.time())
 
     def _error(self, problems: dict[str, BaseException]) -> CoterieError:

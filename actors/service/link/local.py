@@ -59,6 +59,7 @@ class LocalRoute:
         self._session, self._config, self._guest = session, session.config, guest
         self._project = project.in_production(self._config)
         self._has_cache = False  # of the latest node
+        self._has_classes = False
         self._launcher = Launcher(self._config, may_start and not guest)
         self._pause, self._connected_at, node = FIRST_PAUSE, 0.0, self._config.node_id
         self.ended, self.absent = f"the process of node {node} ended", f"the node {node} is not running"
@@ -88,6 +89,7 @@ class LocalRoute:
             connection.ask(self._hello(failure), welcome)
             try:
                 self._has_cache = welcome.get(timeout=patience).has_cache
+                self._has_classes = connection.has_classes = welcome.get().has_classes
                 return connection, welcome.get(), self._connect_directly()
             except (Unreachable, pykka.ActorDeadError) as error:
                 connection.close()
@@ -110,6 +112,7 @@ class LocalRoute:
             log_level=logging.getLogger("coterie").getEffectiveLevel(),
             process=self._session.process,
             falls_back=True,
+            has_classes=True,
             failure=failure,
             guest=self._guest or not config.worker,
             reloader=masters.reloader(config.development),
@@ -129,7 +132,7 @@ class LocalRoute:
             sock = connect(Path(self._config.data_dir))
         except (OSError, StorageError):
             return None
-        return DirectConnection(sock, self._session.closed, self._has_cache) if sock is not None else None
+        return DirectConnection(sock, self._session.closed, self._has_cache, self._has_classes) if sock is not None else None
 
     def connected(self, attempt: LightFuture[_Greeted]) -> Connection:
         connection, welcome, direct = attempt.get()

@@ -6,6 +6,7 @@ A `Session` does the work. After a fork, the child gets its own.
 
 from __future__ import annotations
 
+import contextlib
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -121,6 +122,11 @@ class SharedRef(pykka.ActorRef[Session]):
             raise no_answer(message, timeout) from None
         finally:
             del future  # the traceback of its error refers to this frame, which would keep the message in memory
+
+    def count_failed_tell(self, error: BaseException) -> None:
+        """Show the failure of a `tell` in the node's status and metrics."""
+        with contextlib.suppress(pykka.ActorDeadError):
+            self._current().requests.count_failed_tell(error)
 
     def release(self) -> bool:
         """Give up a client's locks and runs. Returns False if that is not confirmed.

@@ -198,11 +198,14 @@ class Requests:
         if answer.error is None:
             return
         if kind in (Publish, PublishMany):
-            reason = f"told_{type(answer.error).__name__}"
-            with self._lock:
-                self._failed_tells[reason] = self._failed_tells.get(reason, 0) + 1
+            self.count_failed_tell(answer.error)
         if (held := self._unheard.held_back((kind, type(answer.error)))) is not None:
             self._owner.log.warning("a %s sent with tell failed: %s%s", kind.__name__, describe(answer.error), not_logged(held))
+
+    def count_failed_tell(self, error: BaseException) -> None:
+        reason = f"told_{type(error).__name__}"
+        with self._lock:
+            self._failed_tells[reason] = self._failed_tells.get(reason, 0) + 1
 
     def failed_tells(self) -> dict[str, int]:
         """Return and forget the numbers of failed publishes, by reason."""
@@ -393,6 +396,7 @@ def _repeatable(message: object) -> bool:
     return (
         _harmless(message)
         or (isinstance(message, Publish) and message.message_id is not None)
+        or (isinstance(message, Publish | PublishMany) and bool(message.told))
         or (isinstance(message, Apply) and message.session is not None)
     )
 

@@ -194,6 +194,8 @@ class Session(Actor[SessionMessage]):
         if self._attempt is not None:
             self._attempt.on_done(partial(self.route.abandon, self._attempt))
         if (connection := self.requests.latest) is not None:
+            if lost := self.requests.failed_tells():
+                connection.tell(telemetry.Losses(publishes=lost), at_once=True)
             self.route.detach(connection)
             connection.close()
         if self.requests.direct is not None:

@@ -29,7 +29,7 @@ from coterie.transport.logs import Log
 from coterie.transport.text_files import exact_text
 
 _BYTE_ORDER_MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-__all__ = ["class_name", "decoder", "encode", "encode_for", "encoder"]
+__all__ = ["class_name", "decoder", "encode", "encode_for", "encoder", "encoder_of_class"]
 
 Encoder = Callable[[Any], bytes]
 
@@ -68,7 +68,12 @@ def class_name(cls: type) -> str:
         return ""
     if issubclass(cls, PurePath):
         return "Path"  # the class of an instance depends on the system
-    return unfrozen(cls).__name__
+    return str(unfrozen(cls).__name__)
+
+
+def encoder_of_class(cls: type) -> Encoder:
+    """Return what `encode` calls for instances of exactly this class."""
+    return _by_class.get(cls) or _for_class(cls)
 
 
 def encode_for(value: Any, readers: Sequence[Any]) -> bytes:

@@ -26,6 +26,7 @@ from coterie.actors.service.receivers.turns import TurnHandler
 from coterie.actors.service.runners.definitions.signatures import name_of
 from coterie.actors.service.runners.loop import EventLoop
 from coterie.actors.service.shared.keeper import Locks
+from coterie.actors.told import delegated_to
 
 CHECK_PAUSE: Final = 0.5  # seconds between checks whether the actor has stopped
 
@@ -77,7 +78,8 @@ class ActorFunction(TopicFunction):
         previous, self.previous = self.previous, None
         if previous is not None and not previous.actor.is_alive():
             previous.await_end()
-        answer = self._send(data)
+        with delegated_to(self.actor):
+            answer = self._send(data)
         timeout = None
         while True:
             alive = self.actor.is_alive()

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import TYPE_CHECKING
 
+from coterie.actors import told
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.runners.interruptions import Began
@@ -62,13 +63,15 @@ class EventLoop:
     def call(self, function: Callable[..., object], *args: object, began: Began = lambda cancel: None) -> object:
         """Call a topic function or a callback in this thread, and return its result.
 
-        The call leaves no context variables and no old database connections behind. Of the caller's variables, it sees only the span.
+        The call leaves no context variables and no old database connections behind. Of the caller's variables, it sees only the span,
+        and the collector of its tells.
         """
         tracing = _tracing()
         self.wait_until_open()
         context = contextvars.Context()  # a copy would share what libraries change in place, such as Sentry's user
         if current := tracing.get_current():
             context.run(tracing.attach, current)
+        context.run(told.current.set, told.current.get())
         return context.run(self._call, function, args, began)
 
     def _call(self, function: Callable[..., object], args: tuple[object, ...], began: Began) -> object:

@@ -1,0 +1,210 @@
+"""Keeps what a handler publishes with `tell` until a quorum has it.
+
+Run the handler's code inside `with told:`, or let an actor run it after `with delegated_to(actor):` there.
+Count its records as handled only when `told.wait` returns `Outcome.SETTLED`. `SupervisorRef.tell` does the rest, through `current`.
+The node keeps such publishes in order through back-pressure and elections, so this module seldom has to repeat one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import os
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar, Token
+from functools import partial
+from typing import Any, Final, Literal, Protocol
+
+import attrs
+import pykka
+from pykka._envelope import Envelope
+from pykka.messages import ProxyGetAttr
+
+from coterie.actors.errors import AccessDenied, CoterieError, InvalidRequest, PayloadTooLarge, VersionMismatch
+from coterie.actors.messages import Publish, PublishMany, Request
+from coterie.actors.runtime import LightFuture, Ref, clock, forks
+
+TIMEOUT: Final = 600.0  # seconds for one attempt. It is long, because later publishes could overtake one that expires
+RETRY_PAUSE: Final = 0.2  # seconds
+# A handler's further publishes wait here, so that no full queue refuses some and takes later ones.
+MAX_SENT: Final = 16_384  # records
+MAX_SENT_BYTES: Final = 32 << 20
+_PERMANENT: Final = (InvalidRequest, PayloadTooLarge, AccessDenied, VersionMismatch)
+
+# The collector of the handler whose code runs. Pass it on to any new context in which that code continues.
+current: Final[ContextVar[Told | None]] = ContextVar("coterie_told", default=None)
+
+
+class Node(Protocol):
+    """The part of a `Link` that this module needs."""
+
+    ended: LightFuture[BaseException | None]
+
+    def ask(self, message: Request[object], *, block: Literal[False]) -> LightFuture[object]: ...
+
+    def restarts_until(self) -> float: ...
+
+    def is_alive(self) -> bool: ...
+
+
+class Outcome(enum.Enum):
+    SETTLED = enum.auto()  # a quorum has each publish, or it is refused for good and reported
+    WAITING = enum.auto()  # call `wait` again
+    LOST = enum.auto()  # a node has stopped for good, so the records must be handled again
+
+
+Report = Callable[[object, BaseException], None]
+
+
+@attrs.define(eq=False)
+class _Pending:
+    node: Node
+    message: Publish | PublishMany
+    report: Report
+    records: int
+    size: int
+
+
+class Told:
+    """The unconfirmed publishes of one handler.
+
+    Any thread may enter it or wait for it, but only one at a time. It can be used again and again.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()  # a report is logged under it, and a log handler may publish
+        self._token: Token[Told | None] | None = None  # set inside the `with` block
+        self._forks = forks.count
+        self._prefix = os.urandom(12).hex()
+        self._count = 0
+        self._sent: deque[tuple[_Pending, LightFuture[object]]] = deque()
+        self._sent_records = 0
+        self._sent_bytes = 0
+        self._failed: list[_Pending] = []  # older than all of `_sent`. They go again when that is empty
+        self._unsent: deque[_Pending] = deque()  # newer than all others
+        self._retry_at = 0.0
+
+    def __enter__(self) -> None:
+        self._token = current.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        with self._lock:
+            assert self._token is not None
+            current.reset(self._token)
+            self._token = None
+
+    def publish(self, node: Node, message: Publish | PublishMany, report: Report) -> bool:
+        """Send an encoded publish, and keep it. Never waits for the node.
+
+        Args:
+            message: A copy that the caller no longer uses.
+            report: Gets the message and its error if it can never succeed.
+
+        Returns:
+            False if the handler has no record now. Nothing is sent then.
+        """
+        forks.notice()
+        if self._forks != forks.count:
+            return False
+        with self._lock:
+            if self._token is None:
+                return False
+            self._count += 1
+            message.told = f"{self._prefix}{self._count:x}"
+            message.timeout = TIMEOUT
+            if message.acks in ("leader", "all"):  # the first could lose the record, and the second would wait for this handler
+                message.acks = "quorum"
+            records = message.data if isinstance(message, PublishMany) else (message.data,)
+            self._unsent.append(_Pending(node, message, report, len(records), sum(map(len, records))))
+            self._advance()
+        return True
+
+    def wait(self, timeout: float) -> Outcome:
+        """Wait up to `timeout` seconds for all publishes, and repeat those that fail."""
+        until = time.monotonic() + timeout
+        while True:
+            with self._lock:
+                self._advance()
+                if self._sent:
+                    oldest, answer = self._sent[0]
+                elif self._unsent:
+                    oldest, answer = self._unsent[0], LightFuture()
+                else:
+                    return Outcome.SETTLED
+                if oldest.node.ended.done or not oldest.node.is_alive():
+                    self._forget()
+                    return Outcome.LOST
+            if (left := until - time.monotonic()) <= 0:
+                return Outcome.WAITING
+            with contextlib.suppress(Exception):  # `_advance` looks at the error
+                answer.get(timeout=min(left, RETRY_PAUSE))
+
+    def _advance(self) -> None:
+        """Take the answers that have arrived, and send what may go now."""
+        while self._sent and self._sent[0][1].done:
+            pending, answer = self._sent.popleft()
+            self._sent_records -= pending.records
+            self._sent_bytes -= pending.size
+            error = answer.error
+            if isinstance(error, CoterieError | pykka.ActorDeadError) and not isinstance(error, _PERMANENT):
+                self._failed.append(pending)
+            elif error is not None:
+                pending.report(pending.message, error)
+        if self._failed and not self._sent:
+            self._unsent.extendleft(reversed(self._failed))
+            self._failed.clear()
+            self._retry_at = time.monotonic() + RETRY_PAUSE
+        while self._unsent and self._may_send(self._unsent[0].node):
+            pending = self._unsent.popleft()
+            self._sent.append((pending, pending.node.ask(pending.message, block=False)))
+            self._sent_records += pending.records
+            self._sent_bytes += pending.size
+
+    def _may_send(self, node: Node) -> bool:
+        if not self._sent:
+            return time.monotonic() >= self._retry_at
+        if self._failed or node.restarts_until() > clock.now():  # a node that stops may still refuse the earlier ones
+            return False
+        return self._sent_records < MAX_SENT and self._sent_bytes < MAX_SENT_BYTES
+
+    def _forget(self) -> None:
+        self._sent.clear()
+        self._failed.clear()
+        self._unsent.clear()
+        self._sent_records = self._sent_bytes = 0
+
+
+class _Delegate:
+    """The collector that an actor's thread will have at the end of its inbox."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()  # several handlers may serve one actor
+        self.told: Told | None = None
+
+
+_delegates: Final[weakref.WeakKeyDictionary[pykka.ActorRef[Any], _Delegate]] = weakref.WeakKeyDictionary()
+
+
+@contextlib.contextmanager
+def delegated_to(actor: pykka.ActorRef[Any]) -> Iterator[None]:
+    """Collect the tells of `actor` too, from the message that this block sends it.
+
+    Wait for its answer after this block, but inside `with told:`.
+    """
+    told = current.get()
+    delegate = _delegates.get(actor) or _delegates.setdefault(actor, _Delegate())
+    with delegate.lock:
+        if delegate.told is not told and actor.is_alive():
+            delegate.told = told
+            question = ProxyGetAttr(("actor_urn",))  # pykka answers it without the application's code
+            answer = LightFuture[str]()
+            answer.on_done(partial(current.set, told))  # runs in the actor's thread
+            if isinstance(actor, Ref):
+                actor.ask_for(question, answer)
+            else:
+                actor.actor_inbox.put(Envelope(question, reply_to=answer))
+        yield
