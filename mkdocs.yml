@@ -71,6 +71,8 @@ nav:
       - Cache invalidation: recipes/cache-invalidation.md
       - WebSocket fan-out: recipes/websockets.md
   - Go deeper:
+      - Actors in detail: actor-details.md
+      - The supervisor: supervisor.md
       - Values: values.md
       - Dead letters: dead-letters.md
       - Handlers: handlers.md

@@ -39,6 +39,7 @@ class Section(NamedTuple):
 MESSAGES = "Messages and replies"  # also gets each public name that no other section has
 SECTIONS = (
     Section("The node", "Cluster AsyncCluster ClusterSupervisor SupervisorRef Config"),
+    Section("Actors", "ClusterActor ActorAddress AsyncActorAddress"),
     Section("Tasks and jobs", "Task TaskResult Run current_run"),
     Section("Maps", "maps.Map maps.View maps.Watch maps.Snapshot maps.Put maps.Deleted maps.Expired maps.Entry maps.AsyncMap"),
     Section(
@@ -55,13 +56,14 @@ SECTIONS = (
     Section("Logging: `coterie.logs`", "logs.configure logs.JsonFormatter logs.TextFormatter logs.BackgroundHandler logs.QuietLibraries"),
     Section(
         "Tests: `coterie.testing`",
-        "testing.in_memory testing.eager testing.wait_for_tasks testing.run_delayed_tasks testing.LocalCluster testing.LocalNode",
+        "testing.in_memory testing.eager testing.wait_for_tasks testing.run_delayed_tasks testing.LocalActor testing.LocalCluster testing.LocalNode",
     ),
 )
 # Classes whose other members are internal, or have a page of their own.
 ONLY = {
     "Config": "from_env",
-    "SupervisorRef": "ask tell stop is_alive addresses failure",
+    "SupervisorRef": "ask tell actor_named stop is_alive addresses failure",
+    "ClusterActor": "migrate_state",
     "maps.View": "age revision copy",
     "maps.Watch": "get close closed on_change",
     "EventStream": "get close missed closed",
@@ -69,7 +71,7 @@ ONLY = {
 }
 # coterie creates the objects of these classes, so their constructors are internal.
 CREATED = re.compile(
-    r"maps\.(Map|View|Watch|AsyncMap)|locks\..*|queues\..*|Task|TaskResult|Run|EventStream|ClusterSupervisor|SupervisorRef|testing\.LocalNode"
+    r"maps\.(Map|View|Watch|AsyncMap)|locks\..*|queues\..*|ClusterActor|.*Address|Task|TaskResult|Run|EventStream|ClusterSupervisor|SupervisorRef|testing\.LocalNode"
 )
 DIFFERENT = "ref start view watch lock"  # for asyncio, these members need a text of their own
 LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
