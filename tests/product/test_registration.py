@@ -11,7 +11,7 @@ from typing import Any
 import pykka
 import pytest
 
-from coterie import Cluster, ClusterSupervisor, Config, HandlerActor, InvalidRequest, RegisterHandler
+from coterie import Cluster, ClusterSupervisor, Config, HandlerActor, InvalidRequest, Publish, RegisterHandler
 from tests.waiting import TIMEOUT
 
 ANY = "127.0.0.1:0"
@@ -125,3 +125,24 @@ def test_the_two_names_of_an_option_must_agree(cluster: Cluster) -> None:
         cluster.on("a", topics="b")
     with pytest.raises(InvalidRequest, match="same option"):
         RegisterHandler(Saver, start="now", start_at="oldest")
+
+
+def test_classes_and_running_actors_of_one_name_replace_each_other(cluster: Cluster, config: Config) -> None:
+    saved = queue.Queue[int]()
+    node = ClusterSupervisor.start(config)
+    options: dict[str, Any] = {"name": "changing", "topics": "changing", "type": int, "each": "cluster"}
+    for number, is_class in enumerate((False, True, True, False, True)):
+        seen = queue.Queue[Any]()
+
+        def save(number: int = number) -> None:
+            node.ask(Publish("saved", number))
+            saved.put(number)
+
+        if is_class:
+            node.ask(RegisterHandler(Saver, args=[seen], kwargs={"save": save}, **options))
+        else:
+            node.ask(RegisterHandler(Saver.start(seen), **options))
+        cluster.publish("changing", number)
+        assert seen.get(timeout=TIMEOUT) == number
+    node.stop()
+    assert list(saved.queue) == [1, 2, 4]
