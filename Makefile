@@ -21,7 +21,7 @@ OWN_RULES := sim histories scenarios guides product/test_isolation.py servers/te
 	replication_publish_many replication_reads state_actor state_leases state_limits task_policies)
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts quick rest alone lowest lowest-install peers integration long sim chaos chaos-tasks chaos-celery chaos-full chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts quick rest alone lowest lowest-install peers integration long sim chaos chaos-actors chaos-tasks chaos-celery chaos-full chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and the quick tests (creates the environment first)"
@@ -34,6 +34,7 @@ help:
 	@echo "make bench      benchmarks, beside similar systems"
 	@echo "make sim        deterministic simulation of clusters with faults (SEEDS=2000)"
 	@echo "make chaos      faults of processes, disks and the network on real nodes under load (ROUNDS=100)"
+	@echo "make chaos-actors  three actors pass 20,000 transfers while their hosts are killed, paused, cut off and deployed (needs root)"
 	@echo "make chaos-tasks  20,000 tasks while workers, nodes and hosts are killed and paused"
 	@echo "make chaos-celery  10,000 tasks of Celery while workers and nodes are killed; then full disks and no quorum (needs root)"
 	@echo "make chaos-full  three nodes with a million messages lose their leader and a disk; a full node of 0.4.0 is upgraded"
@@ -121,6 +122,9 @@ sim: install
 
 chaos: install
 	$(BIN)/python -m tests.chaos --rounds $(ROUNDS)
+
+chaos-actors: install
+	$(BIN)/python -m tests.chaos.bank
 
 chaos-tasks: install
 	$(BIN)/python -m tests.chaos.tasks
