@@ -6,6 +6,7 @@ from typing import Final
 
 PREFIX: Final = "dead-letter-"
 FIELDS: Final = ("topic", "seq", "index", "time", "node", "attempts", "reason")
+PARTIAL: Final = PREFIX + "partial"  # present if the letter lacks some of its data
 
 
 def letter_headers(topic: str, seq: int, index: int, published: float, node: str, attempts: int, reason: str) -> dict[str, str]:

@@ -19,16 +19,18 @@ from coterie.actors.buffer.contract import Gap, ReplicationBuffer
 from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.buffer.reader import Reader, refuse_gap
 from coterie.actors.delivery.topic_queue import TopicQueue
-from coterie.actors.errors import InvalidRequest, NoQuorum, describe
+from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded, describe
 from coterie.actors.handler import FOR_HANDLER, REQUEUED
-from coterie.actors.messages import DeadLetter, DeadLettered, DeadLetters, Failing, LetterPage, Publish, Requeue
+from coterie.actors.messages import DeadLetter, DeadLettered, DeadLetters, Failing, LetterPage, Publish, Published, Requeue
 from coterie.actors.replication.publish_queue import check_timeout, check_topic
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, WhenDone
 from coterie.actors.runtime.durations import brief_duration
+from coterie.actors.runtime.futures import then
+from coterie.actors.state import messages as shared_state
+from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, MAILBOX, Mail, SendMail, ticket_of
+from coterie.actors.state.commands import Declined, Refused, decode_result
+from coterie.proto.dead_letter import FIELDS, PARTIAL, PREFIX, letter_headers
 from coterie.proto.record_batch import CLASS_HEADER, Record, content_of, visible
-
-PREFIX: Final = "dead-letter-"
-FIELDS: Final = ("topic", "seq", "index", "time", "node", "attempts", "reason")
 
 MAX_COUNTED_TOPICS: Final = 1024  # the dead letters of all other topics share one counter
 OTHER_TOPICS: Final = "(further topics)"
@@ -57,8 +59,7 @@ def write_letter(letters: str, letter: DeadLetter, class_name: str = "") -> Publ
 
     Ignores the letter's number and time, which it does not have yet.
     """
-    values = (letter.topic, str(letter.seq), str(letter.index), repr(letter.published), letter.node, str(letter.attempts), letter.reason)
-    own = {PREFIX + name: value for name, value in zip(FIELDS, values, strict=True)}
+    own = letter_headers(letter.topic, letter.seq, letter.index, letter.published, letter.node, letter.attempts, letter.reason)
     if letter.handler:
         own[FOR_HANDLER] = letter.handler
     message_id = letter_id(letter.topic, letter.seq, f"/{letter.handler}" if letter.handler else letter.node)
@@ -275,6 +276,7 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
     Args:
         topic: The dead-letter topic.
         publish: Sends a `Publish` to the publisher.
+        state: Sends a request to the shared state.
     """
 
     concern: ClassVar[str] = "letters"
@@ -285,9 +287,11 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
         buffer: ReplicationBuffer,
         topic: str,
         publish: Callable[[Publish], LightFuture],
+        state: Callable[[shared_state.StateCommand], LightFuture],
         on_crash: Callable[[Crash], None] | None = None,
     ) -> None:
         super().__init__(node, on_crash)
+        self._state = state
         self._buffer, self._topic, self._publish = buffer, topic, publish
         # Requests for letters that are not stored yet, with their deadlines.
         self._waiting: list[tuple[Requeue, LightFuture | None, float]] = []
@@ -346,13 +350,32 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
                 reply.fail(error)
             return
         publish.timeout = request.timeout
-        self._publish(publish).pass_to(reply)
+        send = self._to_mailbox if publish.topic.startswith(MAILBOX) else self._publish
+        send(publish).pass_to(reply)
+
+    def _to_mailbox(self, publish: Publish) -> LightFuture:
+        actor = publish.topic.removeprefix(MAILBOX)
+        headers = (publish.headers or {}) | ({CLASS_HEADER: publish.class_name} if publish.class_name else {})
+        mail = Mail(publish.data, headers, ticket_of(actor, publish.message_id or ""), ID_TIME + ID_MARGIN)
+
+        def published(applied: shared_state.AppliedBatch) -> Published:
+            if isinstance(result := decode_result(applied.result), Refused):
+                raise InvalidRequest(result.text)
+            if isinstance(result, Declined):
+                raise Overloaded(f"the mailbox of the actor {actor!r} is full; requeue the letter later", reason="mailbox_full")
+            return Published(publish.topic, 0, 0)
+
+        return then(self._state(shared_state.request(SendMail(actor, [mail]), publish.timeout)), published)
 
     def _find(self, number: int) -> tuple[DeadLetter, str]:
         """Return a letter, and the class of its record."""
         first, end = self._bounds()
         if first <= number < end:
             for _, letter, record in self._backwards(number, number + 1):
+                if PARTIAL in (content_of(record)[1] or {}):
+                    raise InvalidRequest(
+                        f"letter={number} has only a part of its value; correct the actor, and let it send the value again"
+                    )
                 if letter is not None:
                     return letter, _class_of(record)
         held = f"{first} to {end - 1}" if end > first else "none"

@@ -260,7 +260,9 @@ class Replication:
             dead_letters=delivery.dead_letter_topic,
             **common,
         )
-        self.dead_letters = DeadLetterService.start(node, buffer, delivery.dead_letter_topic, self._publish, self._on_crash)
+        self.dead_letters = DeadLetterService.start(
+            node, buffer, delivery.dead_letter_topic, self._publish, self._ask_state, self._on_crash
+        )
         self.reads = Reads.start(
             node,
             self.read_from,

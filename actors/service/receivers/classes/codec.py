@@ -11,6 +11,7 @@ from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePa
 from coterie.actors.service import payloads
 from coterie.actors.service.payloads.reading import read_json
 from coterie.actors.service.payloads.shapes import Shape, has_fields
+from coterie.actors.service.payloads.writing import write
 from coterie.actors.state.actors.commands import MAX_DATA
 from coterie.proto.record_batch import CLASS_HEADER
 
@@ -98,6 +99,9 @@ class Classes:
         name = headers.get(CLASS_HEADER, "") if headers else ""
         if not self._members and name in ("", BYTES):
             return data if name or from_topic else _ANY_JSON(data)
+        if not name and not from_topic and "" in self._by_name:  # in a mailbox, only plain data has no class
+            with contextlib.suppress(UndecodablePayload):
+                return self._only_fitting(self._by_name[""], data)
         if not name:
             return self._only_fitting([each for each in self._members if from_topic or each.shape.cls is not bytes], data)
         if name not in self._by_name:
@@ -111,6 +115,8 @@ class Classes:
         for member in members:
             with contextlib.suppress(UndecodablePayload):
                 values.append(member.decode(data))
+        if sum(has_fields(member.shape.cls) for member in members) > 1:  # otherwise a class without fields would fit everything
+            values = [value for value in values if not (has_fields(type(value)) and _lost(data, write(value)))]
         if len(values) > 1 and all(type(value) in _SCALARS for value in values):  # JSON tells 1 from 1.0
             values = [value for value in values if type(value) is type(read_json(data))][:1]
         if len(values) != 1:
@@ -140,7 +146,7 @@ class Classes:
         """Like `decode`. A caller that knows no types gets plain JSON."""
         if not self._members:
             return data if headers == {CLASS_HEADER: BYTES} else _ANY_JSON(data)
-        return self.decode(data, headers) if headers else self._only_fitting(self._by_name.get("", self._members), data)
+        return self.decode(data, headers)
 
 
 class StateCodec:
@@ -176,9 +182,14 @@ class StateCodec:
 
     def _whole(self, data: bytes) -> Any:
         state = self.decode(data)
-        if (again := self.encode(state)) != data and (lost := Counter(_paths(_ANY_JSON(data))) - Counter(_paths(read_json(again)))):
-            raise UndecodablePayload(f"it would lose the field {next(iter(lost)).removeprefix('.')!r:.200}")
+        if (again := self.encode(state)) != data and (lost := _lost(data, again)):
+            raise UndecodablePayload(f"it would lose the field {lost[0].removeprefix('.')!r:.200}")
         return state
+
+
+def _lost(before: bytes, after: bytes) -> list[str]:
+    """Return the places in JSON that decoding and encoding have dropped."""
+    return list(Counter(_paths(_ANY_JSON(before))) - Counter(_paths(read_json(after))))
 
 
 def _paths(value: object, path: str = "") -> Iterator[str]:

@@ -17,7 +17,7 @@ from coterie.actors.service.receivers.classes.definition import check_actor_name
 from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, MAILBOX, MAX_DATA, Mail, Output, ticket_of
 from coterie.actors.state.messages import DeliveryRules
 from coterie.actors.tracing import current_context, headers_of
-from coterie.proto.dead_letter import letter_headers
+from coterie.proto.dead_letter import PARTIAL, letter_headers
 from coterie.proto.record_batch import CLASS_HEADER, MAX_NAME
 
 
@@ -68,7 +68,7 @@ def letters_of(sent: Sent, error: InvalidRequest | PayloadTooLarge, actor: str, 
     for value in data if isinstance(sent, PublishMany) and isinstance(data, list) else [data]:
         content, whole = _content(value, min(rules.max_payload, MAX_DATA))
         reason = f"the actor {actor!r} could not send this: {describe(error)}{'' if whole else '. The letter has only a part of the value'}"
-        headers = letter_headers(topic, 0, 0, time.time(), node, 1, reason) | _class_of(value)
+        headers = letter_headers(topic, 0, 0, time.time(), node, 1, reason) | (_class_of(value) if whole else {PARTIAL: "1"})
         letters.append(Output("publish", rules.letters, content, headers))
     return letters
 

@@ -30,11 +30,12 @@ from coterie.actors.service.receivers.classes.actor import ActorNode, Sent
 from coterie.actors.service.receivers.classes.definition import ActorClass
 from coterie.actors.service.receivers.classes.instance import Instance
 from coterie.actors.service.receivers.classes.outputs import letters_of, outputs_of
-from coterie.actors.service.receivers.classes.turn import Effects, Turn
+from coterie.actors.service.receivers.classes.turn import RETRY_PAUSE, Effects, Turn
 from coterie.actors.service.receivers.topics import SCOPES
 from coterie.actors.service.shared.keeper import Confirm, TaskLock
 from coterie.actors.state.actors.commands import MAILBOX, ActorRecord, Condition, Message, Output
 from coterie.actors.state.messages import DeliveryRules
+from coterie.actors.told import Outcome, Told
 from coterie.actors.tracing import TRACING, attributes_of, context_of
 from coterie.proto.record_batch import visible
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
@@ -85,6 +86,7 @@ class Runner:
         self._repeats = Repeats(FAILURES_EVERY)
         self._instance: Instance | None = None
         self._own_thread = 0
+        self._told = Told()  # what the instance publishes through the supervisor itself
         self._local: deque[_Envelope] = deque()  # from the inbox
         self.ended: LightFuture[None] = LightFuture()
         self.gave_up = False
@@ -228,6 +230,8 @@ class Runner:
         record = Record(topic, message.seq, message.entry, message.time, self._turn.attempt, visible(message.headers))
         try:
             with contextlib.ExitStack() as stack:
+                stack.callback(self._await_told)
+                stack.enter_context(self._told)
                 stack.enter_context(FreshConnections())
                 if TRACING.on:
                     stack.enter_context(self._span(record))
@@ -239,6 +243,12 @@ class Runner:
             self._change(self._turn.failed, error)
         else:
             self._change(self._turn.succeeded, effects)
+
+    def _await_told(self) -> None:
+        while (outcome := self._told.wait(RETRY_PAUSE)) is Outcome.WAITING and not self._turn.lost:
+            pass
+        if outcome is Outcome.LOST:
+            self._change(self._turn.lose, "its node has stopped before a quorum had its publishes")
 
     def _receive(self, instance: Instance, message: Message, record: Record) -> Effects:
         if message.topic == self._grant.rules.letters:
