@@ -43,6 +43,7 @@ TRIALS: Final = (
     System("maps", ("benchmarks.maps",)),
     System("cache", ("benchmarks.cache",)),
     System("channels", ("benchmarks.channel_layers",)),
+    System("actors", ("benchmarks.durable_actors",), seconds=600.0, long=True),
     System("celery", ("benchmarks.celery_host",), long=True),
     System("state", ("benchmarks.state",), long=True),
     System("backlog", ("benchmarks.backlog",), seconds=600.0, long=True),

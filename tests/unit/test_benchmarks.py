@@ -50,7 +50,21 @@ def test_benchmark_measures_the_requested_levels(command: tuple[str, ...]) -> No
 @pytest.mark.long
 @pytest.mark.parametrize(
     "name",
-    ["service", "publish-many", "payload", "frozen", "restart", "catchup", "memory", "steady", "isolation", "workers", "tasks", "backlog"],
+    [
+        "service",
+        "publish-many",
+        "payload",
+        "frozen",
+        "restart",
+        "catchup",
+        "memory",
+        "steady",
+        "isolation",
+        "workers",
+        "tasks",
+        "backlog",
+        "actors",
+    ],
 )
 def test_each_trial_reports_its_rows(name: str, tmp_path: Path) -> None:
     file = tmp_path / "figures.json"
