@@ -23,6 +23,7 @@ from tests.sim.cache_bugs import CACHE_BUGS
 from tests.sim.founding_bugs import FOUNDING_BUGS
 from tests.sim.joining_bugs import JOINING_BUGS
 from tests.sim.reads import ReadRequest, ReadRequests
+from tests.sim.state.actor_bugs import ACTOR_BUGS
 from tests.sim.state.bugs import STATE_BUGS, Patch
 from tests.sim.state.task_bugs import TASK_BUGS
 
@@ -394,7 +395,7 @@ BUGS: dict[str, Callable[[], Patch]] = {
 }
 
 
-ALL_BUGS = BUGS | STATE_BUGS | TASK_BUGS | FOUNDING_BUGS | JOINING_BUGS | CACHE_BUGS
+ALL_BUGS = BUGS | STATE_BUGS | TASK_BUGS | ACTOR_BUGS | FOUNDING_BUGS | JOINING_BUGS | CACHE_BUGS
 
 
 @contextmanager

@@ -237,11 +237,19 @@ CACHE: Final = {
     ),
     "calls": ("hits", "evictions", "calls refused for old nodes", *(f"calls with the outcome {name}" for name in ("ok", "no", "unknown"))),
 }
+ACTORS = {
+    "turns": ("turns begun", "turns lost", "turns handed over", "failed starts", "checkpoints stored", "checkpoints without the turn"),
+    "calls": ("messages handled", "records handled", "timers fired", "calls failed", "calls discarded"),
+    "outputs": ("records published", "tells delivered", "dead letters", "entries lost before Raft"),
+    "callers": ("replies", "errors as replies", "unknown outcomes", "messages refused", "messages repeated"),
+    "faults": ("processes killed", "processes paused", "nodes cut off", "locks broken", "leaderships lost", "forwards late"),
+    "storage": ("commits", "crashes during a commit", "tables loaded", "snapshots with rows"),
+}
 
 
 def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Return the features of a world by subject."""
-    own = {"state": STATE, "clients": MOVING, "tasks": TASKS, "founding": FOUNDING, "joining": JOINING, "cache": CACHE}
+    own = {"state": STATE, "clients": MOVING, "tasks": TASKS, "actors": ACTORS, "founding": FOUNDING, "joining": JOINING, "cache": CACHE}
     yield from (own.get(world) or {**COMMON, "clients": CLIENTS[world]}).items()
 
 

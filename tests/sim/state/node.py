@@ -18,7 +18,7 @@ from coterie.actors.raft.messages import Leadership, ReadPoint
 from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import Ready
 from coterie.actors.raft.refusals import Refusal
-from coterie.actors.replication.messages import ProposeCommands, ReadFrom, Topology
+from coterie.actors.replication.messages import ProposeCommands, ProposeEntry, ReadFrom, Topology
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.state.commands import skip_command
 from coterie.actors.state.commits import Commit, stored_state
@@ -113,6 +113,7 @@ class NodeRun:
             when_done=self.thread.when_done,
             in_background=self._in_background,
             propose=self._propose,
+            propose_entry=self._propose_entry,
             read_index=lambda leader, timeout: self._call(leader, timeout, NodeRun._last_command),
             confirm=self._confirm,
             renew=self._renew,
@@ -166,12 +167,15 @@ class NodeRun:
         if buffer.covered > progress.applied and not self.committing:
             self._later(0.3, partial(self._load, buffer.image, buffer.commands[: buffer.covered]))
             return
-        self.core.apply(buffer.commands[progress.applied : progress.applied + SLICE])
+        self._apply_slice(buffer.commands[progress.applied : progress.applied + SLICE])
         if self.core.state.format >= TABLES and not self.committing and self.kernel.chance(COMMITS):
             self.committing = True
             self.thread.after(self.kernel.between(0.0, 0.4), partial(self._write, Commit(self.core, buffer.index)))
         if progress.applied < progress.stored:
             self._later(0.05, lambda: None)
+
+    def _apply_slice(self, records: list[bytes]) -> None:
+        self.core.apply(records)
 
     def _later(self, longest: float, work: Callable[[], object]) -> None:
         def proceed() -> None:
@@ -316,6 +320,21 @@ class NodeRun:
             self._queue.append(Publish(records, self.kernel.now + timeout, forced, partial(_resolve, reply)))
         return True
 
+    def _propose_entry(self, message: ProposeEntry) -> bool:
+        """Pass an entry to Raft, which takes it only in its term. Some get lost."""
+
+        def append() -> None:
+            if node.core.term == message.term:
+                node.attempt(lambda: node.core.propose([encode_entry(batches, shared=True)], [None], node.now()))
+
+        node = self.node
+        batches = [encode_batch(topic, 0, records).data for topic, records in message.records.items()]
+        if self.kernel.chance(self.world.lost_forwards / 2):
+            self.kernel.seen["entries lost before Raft"] += 1
+        else:
+            self.thread.post(append)
+        return True
+
     def _publish(self) -> None:
         topology = self._topology
         waiting, self._queue = self._queue, []
@@ -385,11 +404,13 @@ class NodeRun:
 class Commands(Application):
     """Connects the simulated Raft to the nodes' buffers."""
 
+    run_class = NodeRun
+
     def start(self, node: Any) -> int:
         buffer: Buffer = node.state
         buffer.index, count = buffer.synced
         del buffer.commands[count:]
-        node.reads = node.run = NodeRun(node)
+        node.reads = node.run = self.run_class(node)
         for process in node.processes:
             process.node_started()
         return buffer.index
@@ -436,4 +457,4 @@ def _entry(records: list[bytes]) -> bytes:
 
 @lru_cache(maxsize=256)
 def records_of(data: bytes) -> tuple[bytes, ...]:
-    return tuple(record for batch in decode_timed(data)[1] for record in batch.records)
+    return tuple(record for batch in decode_timed(data)[1] if batch.topic == STATE_TOPIC for record in batch.records)

@@ -41,6 +41,7 @@ class Truth:
 
     Attributes:
         epoch: Counts the restores and recoveries.
+        stamps: The Raft index and the time of each command.
     """
 
     def __init__(self, world: Any) -> None:
@@ -58,6 +59,7 @@ class Truth:
         self.tasks.begin_epoch()
         self.state, self._sessions = SharedState(), StateSessions()
         self._inherited, self._entries, self.commands = inherited, 0, 0
+        self.stamps: list[tuple[int, float]] = []
         self._protected: set[tuple[str, int]] = set()  # the grants of this cluster that no operator has broken
         self._stored_until: dict[tuple[str, str], float] = {}  # the earliest expiry of each entry of a store
         self._keys: dict[str, KeyChanged] = {}
@@ -70,6 +72,7 @@ class Truth:
             return
         self._entries = index
         for record in records:
+            self.stamps.append((index, self._kernel.now))
             self._apply(record, index > self._inherited)
         if records:
             running = self._world.time.clock
@@ -87,6 +90,7 @@ class Truth:
             return
         holders = {name: state.locks.holder(name) for name in state.locks} if command.op == "break_lock" else {}
         decoded = decode(command.op, command.data, state.format)
+        state.actors.entry, state.actors.time = self.stamps[-1]
         result = decode_result(state.apply(self.commands, command.op, command.data))
         kernel.note("log", command.op, (state.revision, decoded, tuple(state.changes)))
         for change in state.changes:
@@ -143,6 +147,7 @@ class Truth:
         sessions = StateSessions()
         for index, command in enumerate(map(decode_command, records), 1):
             if command.session is None or not sessions.decide(index, command.session, command.number).again:
+                state.actors.entry, state.actors.time = self.stamps[index - 1]
                 state.apply(index, command.op, command.data)
         problem = f"stored state: that of {node.id} doesn't match its index {len(records)}"
         try:
