@@ -1,4 +1,4 @@
-"""`make demo`: three processes form a cluster and survive the loss of their leader.
+"""`make demo`: a cluster of three hosts loses its leader, and an actor there keeps its state.
 
 The demonstration starts examples/demo_host.py three times, and connects to them as a client. It checks each result before it prints it.
 """
@@ -25,11 +25,12 @@ from typing import TypeVar
 from rich.console import Console
 
 from coterie import Cluster, CoterieError, Publish, Status
-from examples.demo_host import LAST_ORDER, Order, report
+from examples.demo_host import LAST_ORDER, Billing, GetLedger, Ledger, Order, report
 
 TIMEOUT = 60.0  # seconds; starting three processes can take long on a busy machine
 NAMES = ("n1", "n2", "n3")
 PORTS_PER_NODE = 5
+PRICE = 250  # cents for each order
 
 T = TypeVar("T")
 
@@ -101,6 +102,13 @@ class Host:
             raise Failed(f"{self.name} exited with {self.process.returncode}")
         return [line.removeprefix(word).strip() for line in self.lines if line.startswith(word)]
 
+    def make_leader(self) -> None:
+        """Transfer the leadership to this host's node, as an operator does."""
+        command = [sys.executable, "-m", "coterie", "transfer", self.name]
+        ran = subprocess.run(command, env=self.environment, capture_output=True, text=True, check=False)
+        if ran.returncode:
+            raise Failed(f"{self.name} has not become the leader: {ran.stderr}")
+
     def kill(self) -> None:
         """Kill the process, and the node if it runs in a process of its own."""
         node = int((self.data / "LOCK").read_text())
@@ -131,7 +139,7 @@ def print_result(text: str) -> None:
 def publish_orders(client: Cluster, first: int, last: int) -> None:
     for number in range(first, last + 1):
         # With an id, the client can safely repeat a publish if its node dies.
-        client.ref.ask(Publish("orders.created", Order(number), message_id=str(number)))
+        client.ref.ask(Publish("orders.created", Order(number, PRICE), message_id=str(number)))
 
 
 def check_orders(host: Host, last: int) -> None:
@@ -140,26 +148,45 @@ def check_orders(host: Host, last: int) -> None:
     received = [int(number) for number in host.printed("ORDER")]
     if list(dict.fromkeys(received)) != list(range(1, last + 1)):
         raise Failed(f"{host.name} should have the orders 1 to {last}, but has {received}")
-    print_result(f"The actor on {host.name} has orders 1 to {last}, in order.")
+    print_result(f"Warehouse on {host.name} has orders 1 to {last}, in order.")
     if repeated := len(received) - last:
         print_result(f"It got {repeated} of them twice, because delivery is at least once.")
+
+
+def find_billing(hosts: list[Host]) -> tuple[Host, int]:
+    """Return the host of the latest `Billing`, and the orders in its first state."""
+    starts = wait_until(lambda: [(host, line.split()) for host in hosts for line in host.printed("BILLING")], "Billing has started")
+    by_token = {int(token): (host, int(orders)) for host, (token, orders) in starts}
+    return by_token[max(by_token)]
+
+
+def check_ledger(client: Cluster, hosts: list[Host], orders: int) -> None:
+    """Ask `Billing`, wherever it runs, and check that it has counted each order once."""
+    ledger = client.actor_named("billing", Billing).ask(GetLedger())
+    if ledger != Ledger(orders, orders * PRICE):
+        raise Failed(f"Billing should have {orders} orders of {PRICE} cents, but has {ledger}")
+    host, inherited = find_billing(hosts)
+    if inherited:
+        print_result(f"Billing has moved to {host.name}, with the {inherited} orders in its state.")
+    print_result(f"Billing on {host.name} answers: {ledger.orders} orders, {ledger.cents:,} cents.")
 
 
 def run(client: Cluster, hosts: list[Host]) -> None:
     def leader(other_than: str = "") -> str:
         return wait_until(lambda: {client.ref.ask(Status(local=True)).leader_id} - {"", other_than}, "a leader is elected").pop()
 
-    print_step("1. Start three hosts, each with a node and a pykka actor.")
+    print_step("1. Start three hosts. Each runs the actor Warehouse, and one runs Billing.")
     wait_until(lambda: all(host.printed("READY") for host in hosts), "all hosts are ready")
     task = client.task(report)
     wait_until(lambda: client.status().may_fail == 1, "all three nodes vote")
-    print_result(f"They form a cluster, and elect {leader()} as their leader.")
+    print_result("They form a cluster, in which one host may fail.")
 
     half = LAST_ORDER // 2
     print_step(f"2. Publish {half} orders.")
     publish_orders(client, 1, half)
     for host in hosts:
         check_orders(host, half)
+    check_ledger(client, hosts, half)
 
     print_step(f"3. Enqueue three tasks, which run until order {LAST_ORDER} arrives.")
     reports = {name: task.using(id=name).enqueue() for name in ("report-a", "report-b", "report-c")}
@@ -167,10 +194,12 @@ def run(client: Cluster, hosts: list[Host]) -> None:
     for host in hosts:
         print_result(f"{host.name} runs {host.printed('STARTED')[-1]}.")
 
-    dead = hosts[NAMES.index(leader())]
+    dead, _ = find_billing(hosts)
+    dead.make_leader()  # the worst case: one failure takes both the actor and the leader
+    wait_until(lambda: leader() == dead.name, f"{dead.name} leads")
     survivors = [host for host in hosts if host is not dead]
     interrupted = dead.printed("STARTED")[-1]
-    print_step(f"4. Kill the leader, {dead.name}, and publish {half} more orders.")
+    print_step(f"4. Kill the leader, {dead.name}, which runs Billing. Publish {half} more orders.")
     killed_at = time.monotonic()
     dead.kill()
     successor = leader(other_than=dead.name)
@@ -178,6 +207,7 @@ def run(client: Cluster, hosts: list[Host]) -> None:
     publish_orders(client, half + 1, LAST_ORDER)
     for host in survivors:
         check_orders(host, LAST_ORDER)
+    check_ledger(client, survivors, LAST_ORDER)
 
     def finishers() -> list[str]:
         return [host.name for host in survivors if interrupted in host.printed("FINISHED")]
@@ -217,7 +247,7 @@ def main() -> int:
             return 1
         finally:
             stop_all(hosts)
-    print_step("No order and no task was lost. The hosts' code is in examples/demo_host.py.")
+    print_step("No order, state or task was lost. The hosts' code is in examples/demo_host.py.")
     return 0
 
 

@@ -1,4 +1,4 @@
-"""One host of `make demo`: a node, an actor that gets orders, and a task.
+"""One host of `make demo`: a node, two actors that get orders, and a task.
 
 examples/demo.py starts this program three times, and reads the lines that it prints.
 """
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import pykka
 
-from coterie import Cluster, RegisterHandler, current_run
+from coterie import Cluster, ClusterActor, RegisterHandler, current_run
 from examples.three_node_service import print_line
 
 LAST_ORDER = 200
@@ -22,10 +22,35 @@ complete = threading.Event()  # set when this host has the last order
 @dataclass
 class Order:
     number: int
+    cents: int
+
+
+@dataclass
+class GetLedger:
+    """Asks `Billing` for its state."""
+
+
+@dataclass
+class Ledger:
+    orders: int = 0
+    cents: int = 0
+
+
+class Billing(ClusterActor[Ledger]):
+    """Runs on one host at a time. The cluster stores its state with each message."""
+
+    def on_start(self) -> None:
+        print_line(f"BILLING {self.token} {self.state.orders}")
+
+    def on_receive(self, message: Order | GetLedger) -> Ledger:
+        if isinstance(message, Order):
+            self.state.orders += 1
+            self.state.cents += message.cents
+        return self.state
 
 
 class Warehouse(pykka.ThreadingActor):
-    """A plain pykka actor, which knows nothing of the cluster."""
+    """A plain pykka actor on each host, which knows nothing of the cluster."""
 
     def on_receive(self, message: Order) -> None:
         print_line(f"ORDER {message.number}")
@@ -52,6 +77,7 @@ def main() -> None:
     try:
         with cluster:
             cluster.ref.ask(RegisterHandler(warehouse, name="warehouse", topics="orders.*", type=Order, start_at="oldest"))
+            cluster.ref.ask(RegisterHandler(Billing, name="billing", topics="orders.*"))
             print_line("READY")
             stopping.wait()
             complete.set()  # an interrupted demonstration must not wait for its reports
