@@ -100,7 +100,7 @@ def read() -> None:
         def collect(data: bytes, record: Record) -> None:
             records.put(record)
 
-        assert not (letters := cluster.dead_letters()), letters
+        assert not (letters := cluster.dead_letters().letters), letters
         ends = {HOP: cluster.publish(HOP, Audit()).seq, ENTRIES: cluster.publish(ENTRIES, Audit()).seq}  # these change no account
         while any(end not in found[topic] for topic, end in ends.items()):
             record = records.get(timeout=60)
