@@ -41,6 +41,7 @@ _NAMES = {
     "coterie.actors.event_bus": "EventStream",
     "coterie.actors.handler": "HandlerActor Record",
     "coterie.actors.messages": (
+        "ActorStatus "
         "Applied Apply BroadcastStatus CacheStatus CacheUsage ClusterStatus DeadLetter DeadLettered DeadLetters DeleteTopics ElectionEnd ElectionStart "
         "Event EventsMissed Failing JobRun JobStatus Join Joined "
         "LeaderChanged LeaderInfo Leave Left LetterPage MemberEvent MemberFailed MemberJoin MemberLeave MemberStatus Publish PublishMany Published PublishedMany "

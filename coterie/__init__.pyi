@@ -36,6 +36,7 @@ from coterie.actors.errors import VersionMismatch as VersionMismatch
 from coterie.actors.event_bus import EventStream as EventStream
 from coterie.actors.handler import HandlerActor as HandlerActor
 from coterie.actors.handler import Record as Record
+from coterie.actors.messages import ActorStatus as ActorStatus
 from coterie.actors.messages import Applied as Applied
 from coterie.actors.messages import Apply as Apply
 from coterie.actors.messages import BroadcastStatus as BroadcastStatus

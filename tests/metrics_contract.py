@@ -11,7 +11,7 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from coterie.actors.messages import JobStatus, StoreStatus, TaskQueueStatus
+from coterie.actors.messages import ActorStatus, JobStatus, StoreStatus, TaskQueueStatus
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.runtime import LightFuture
@@ -127,6 +127,12 @@ OURS: dict[str, Shape] = {
     "coterie_job_processes": ("gauge", ("job_name",)),
     "coterie_job_paused": ("gauge", ("job_name",)),
     "coterie_job_runs_total": ("counter", ("job_name", "outcome")),
+    "coterie_named_actor_info": ("gauge", ("name", "host", "condition")),
+    "coterie_named_actor_waiting": ("gauge", ("name",)),
+    "coterie_named_actor_state_bytes": ("gauge", ("name",)),
+    "coterie_named_actor_last_error_timestamp_seconds": ("gauge", ("name",)),
+    "coterie_named_actor_missed_records_total": ("counter", ("name",)),
+    "coterie_named_actor_problem": ("gauge", ("name", "problem")),
     "coterie_lock_oldest_seconds": ("gauge", ()),
     "coterie_problem": ("gauge", ("kind",)),
     "coterie_clock_offset_seconds": ("gauge", ("member",)),
@@ -222,6 +228,7 @@ def full() -> Metrics:
     metrics.certificates.labels("node").set(1.0)
     metrics.certificate_starts.labels("node").set(0.0)
     metrics.tasks.show(TaskReport((TaskQueueStatus("mail", workers=1, progress=0.5),), {"mail": {"started": 1}}, processes={"default": 1}))
+    metrics.named_actors.show((ActorStatus("billing", host="n1", condition="hung", waiting=1, problems=("hung",)),))
     metrics.jobs.show((JobStatus("report"),))
     metrics.inboxes.sample([("events", FakeActor())])
     return metrics
@@ -231,6 +238,7 @@ def full() -> Metrics:
 RARE = {
     *(name for name, (_, labels) in OURS.items() if {"task", "job_name", "queue"} & set(labels)),
     *(name for name in OURS if name.startswith("coterie_store_")),  # test_stores.py checks their values
+    *(name for name in OURS if name.startswith("coterie_named_actor_")),  # see test_operating_actors.py
     "coterie_actor_restarts_total",
     "coterie_clock_offset_seconds",  # only on a leader, after its first comparison; test_warnings.py checks its value
     "coterie_dead_letters_total",

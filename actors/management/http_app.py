@@ -21,6 +21,7 @@ from starlette.routing import Route
 
 from coterie.actors.errors import InvalidRequest, NotLeader, Overloaded, PayloadTooLarge
 from coterie.actors.management.access import Access, NoToken, describe_caller, role_of, shown_error, shown_status
+from coterie.actors.management.actors_api import ACTOR_OPERATIONS, actor_name, state_document
 from coterie.actors.management.audit import log_act
 from coterie.actors.management.cache_api import CACHE_OPERATIONS, CacheRemoval, remove
 from coterie.actors.management.failures import http_status, to_coterie_error
@@ -58,6 +59,8 @@ from coterie.actors.messages import NO_LEADER, Join, Leave, Status, TransferLead
 from coterie.actors.raft.messages import GetRaftReport
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.state.commands import MAX_VALUE
+from coterie.actors.state.messages import StateRead
+from coterie.proto.packing import pack
 from coterie.proto.untrusted import dump_json
 from coterie.transport.http_server import Bodies, BodiesFull, BodyTooLarge, BodyTooSlow
 from coterie.transport.tokens import Role
@@ -89,6 +92,7 @@ def http_app(
     def route(path: str, role: Role, endpoint: Endpoint, method: str = "GET") -> Route:
         return Route(path, _guarded(access, role, endpoint), methods=[method])
 
+    operations = OPERATIONS | STATE_OPERATIONS | TASK_OPERATIONS | JOB_OPERATIONS | CACHE_OPERATIONS | ACTOR_OPERATIONS
     routes = [
         route("/", Role.PROBE, endpoints.page),
         route("/status", Role.READ, endpoints.status),
@@ -106,10 +110,11 @@ def http_app(
         route("/locks", Role.READ, endpoints.locks),
         route("/tasks", Role.READ, endpoints.tasks),
         route("/task", Role.READ, endpoints.task),
+        route("/actor-state", Role.OPERATE, endpoints.actor_state),
         route("/backup", Role.ADMIN, endpoints.backup),
         *(
             route(f"/{name}", operation.role, traced_endpoint(service.node_id, f"/{name}", endpoints.post(name, operation)), "POST")
-            for name, operation in (OPERATIONS | STATE_OPERATIONS | TASK_OPERATIONS | JOB_OPERATIONS | CACHE_OPERATIONS).items()
+            for name, operation in operations.items()
         ),
     ]
     return Starlette(routes=routes, middleware=[Middleware(RefuseWebPages, hosts=hosts)], exception_handlers={HTTPException: _http_error})
@@ -205,6 +210,10 @@ class Endpoints:
         answer = await self._service.answer(read_task(request.query_params))
         return _json(await asyncio.to_thread(task_document, answer, role_of(request)))  # its arguments may have 1 MiB
 
+    async def actor_state(self, request: Request) -> Response:
+        name = actor_name(request.query_params)
+        return _json(state_document(name, await self._service.answer(StateRead("actor", pack([name])))))
+
     async def backup(self, request: Request) -> Response:
         if request.method == "HEAD":  # the caller gets no content, so it must not count as a backup
             return StreamingResponse(iter(()), media_type="application/octet-stream")
@@ -216,6 +225,8 @@ class Endpoints:
     def post(self, name: str, operation: Operation) -> Endpoint:
         if name == "map-put":
             bodies, limit = self._map_bodies, f"a map takes up to {MAX_VALUE} bytes per key"
+        elif name == "replace-actor":
+            bodies, limit = self._map_bodies, "the state of an actor may have 1 MiB"
         else:
             bodies, limit = self._bodies, f"data may have max_payload={self._service.max_payload} bytes"
 

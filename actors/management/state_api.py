@@ -110,8 +110,8 @@ def _item(key: str, value: bytes, revision: int) -> Document:
     return {"key": key, **shown_value, "revision": revision}
 
 
-READ_MAPS: Final = StateRead("maps", pack(()))
-READ_LOCKS: Final = StateRead("locks", pack(()))
+READ_MAPS: Final = StateRead("maps", pack((False,)))
+READ_LOCKS: Final = StateRead("locks", pack((False,)))
 
 
 def maps_document(answer: bytes) -> Document:

@@ -51,6 +51,7 @@ from coterie.actors.messages.requests import (
 )
 from coterie.actors.messages.status import (
     NO_LEADER,
+    ActorStatus,
     BroadcastStatus,
     CacheStatus,
     CacheUsage,
@@ -71,6 +72,7 @@ from coterie.actors.messages.status import (
 __all__ = [
     "NO_LEADER",
     "Acks",
+    "ActorStatus",
     "Applied",
     "Apply",
     "BroadcastStatus",

@@ -305,6 +305,41 @@ class StoreStatus:
 
 
 @attrs.define(frozen=True)
+class ActorStatus:
+    """An actor in the status.
+
+    Attributes:
+        kind: "class", or "function" for a function or a running instance with `each="cluster"`. That has only a host and processes.
+        host: The node or client whose process has the turn, or "".
+        condition: starting, running, retrying (a message fails), hung, failed (it can't start), stopped (it has stopped itself),
+            absent (no process has it), or blocked (only a function or a running instance has its name, and gets no records).
+        processes: Number of processes that have the turn or wait for it.
+        topics: The pattern of its topics, or "".
+        waiting: Messages in its mailbox, and records of its topics that it has not handled. None if that is unknown.
+        state_bytes: The size of its stored state. None if it has none.
+        last_error: Also that of an `ask`. It stays until the next one.
+        last_error_at: Its time, in seconds since the epoch.
+        missed: Records that retention has removed before the actor got them.
+        gap: Describes the latest of those.
+        problems: The kinds of its present warnings: failed, stopped, retrying, hung, absent, blocked, full, gap.
+    """
+
+    name: str
+    kind: str = "class"
+    host: str = ""
+    condition: str = ""
+    processes: int = 0
+    topics: str = ""
+    waiting: int | None = None
+    state_bytes: int | None = None
+    last_error: str = ""
+    last_error_at: float | None = None
+    missed: int = 0
+    gap: str = ""
+    problems: tuple[str, ...] = ()
+
+
+@attrs.define(frozen=True)
 class ClusterStatus:
     """The state of the cluster as the node `answered_by` sees it.
 
@@ -327,6 +362,7 @@ class ClusterStatus:
         cache: The cache. None if a node of an older version has answered.
         broadcasts: The nodes that have used broadcasts. Only the leader knows the others, a second late.
         stores: The 100 largest stores, and then the sum of the rest as "(other stores)". None if a node of an older version has answered.
+        actors: All actors, sorted by name. None if a node of an older version has answered.
     """
 
     healthy: bool
@@ -357,8 +393,10 @@ class ClusterStatus:
     cache: CacheStatus | None = None
     broadcasts: tuple[BroadcastStatus, ...] = ()
     stores: tuple[StoreStatus, ...] | None = None
+    actors: tuple[ActorStatus, ...] | None = None
 
 
+ACTOR_ERROR: Final = "; its error: "  # in a warning. The rest may quote the application's data
 NO_LEADER: Final = "no leader is known"  # the reason why a node without a leader is not ready
 
 

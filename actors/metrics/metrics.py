@@ -21,6 +21,7 @@ from coterie.actors.metrics.broadcasts import BroadcastMetrics
 from coterie.actors.metrics.cache import CacheMetrics
 from coterie.actors.metrics.inboxes import Inboxes
 from coterie.actors.metrics.jobs import JobMetrics
+from coterie.actors.metrics.named_actors import NamedActorMetrics
 from coterie.actors.metrics.peers import MOST_TOPICS
 from coterie.actors.metrics.replication import LATENCY_BUCKETS, ReplicationSeries
 from coterie.actors.metrics.series import Counter, Gauge, Histogram
@@ -67,6 +68,8 @@ class Metrics(ReplicationSeries):
         self.registry.register(self.tasks)
         self.jobs = JobMetrics()
         self.registry.register(self.jobs)
+        self.named_actors = NamedActorMetrics()
+        self.registry.register(self.named_actors)
         self.stores = StoreMetrics()
         self.registry.register(self.stores)
         self.cache = CacheMetrics()

@@ -20,6 +20,7 @@ from coterie.actors.memory.cache_actor import GetCacheStatus
 from coterie.actors.memory.live_actor import GetBroadcasts
 from coterie.actors.messages import ClusterStatus, JobStatus, MemberStatus, Status
 from coterie.actors.node import clocks
+from coterie.actors.node.actor_reports import ActorReporter
 from coterie.actors.node.leader_probe import LeaderProbe, cut_off_members
 from coterie.actors.node.start import Components
 from coterie.actors.node.warnings import REPEAT, Problems, RecentWarnings, WarningSender, prefix_of, with_notices
@@ -29,6 +30,7 @@ from coterie.actors.raft.messages import GetRaftView, RaftView, ServerView
 from coterie.actors.replication.messages import GetReplicationView, ReplicationView
 from coterie.actors.replication.publish_queue import check_timeout
 from coterie.actors.runtime import LightFuture, WhenDone, gather
+from coterie.actors.state.actors.reports import ActorReport
 from coterie.actors.state.jobs.reports import job_warnings
 from coterie.actors.state.messages import GetJobs, GetTasks
 from coterie.actors.state.tasks.reports import TaskReport
@@ -84,6 +86,7 @@ REPORT_TIMEOUT: Final = 2.0  # seconds for sending them
 # The parts of a status, as the warning about an incomplete one names them.
 _RAFT, _MEMBERS, _TOPICS, _HANDLERS, _EVENTS, _JOBS = "Raft state", "members", "topics", "handlers", "missed events", "jobs"
 _TASKS, _CACHE, _BROADCASTS = "tasks", "cache", "broadcasts"
+_ACTORS = "actors"
 
 
 def combine(
@@ -278,6 +281,7 @@ class StatusReporter:
         self.probe = LeaderProbe(observed.me, partial(components.client.ping, timeout=LEADER_PATIENCE), when_done, self._probed)
         self._clocks = clocks.ClockCheck(observed.me, partial(components.client.clock, timeout=LEADER_PATIENCE), when_done, self._compared)
         self._update_meta = update_meta
+        self._actors = ActorReporter(components, observed, when_done)
         self._repeats = Repeats(FAILURES_EVERY)
         self._replication = ReplicationView()  # from the latest check, without topics
         self._failed = False
@@ -296,6 +300,7 @@ class StatusReporter:
             if not self._failed:
                 self.probe.check(self._observed.topology)
                 self._clocks.check(self._observed.topology, self._observed.membership.members, now)
+                self._actors.ask()  # for the metrics, and to notice an actor that stands still
             self._collect({_HANDLERS: self._ask_publisher(0)}, self._report)
 
     def _probed(self) -> None:
@@ -460,6 +465,7 @@ class StatusReporter:
             _EVENTS: components.events.ask(GetMissed(), block=False),
             _JOBS: components.replication.state.ask(GetJobs(), block=False),
             _TASKS: components.replication.state.ask(GetTasks(), block=False),
+            _ACTORS: self._actors.ask(),
             _CACHE: components.cache.ask(GetCacheStatus(), block=False),
             _BROADCASTS: components.live.ask(GetBroadcasts(), block=False),
         }
@@ -488,8 +494,12 @@ class StatusReporter:
             reported = components.peers.warnings.warnings(members, status.warnings, time.monotonic()) if raft.role == "leader" else []
             commits, syncs = components.metrics.commits(), components.metrics.syncs()
             tasks: TaskReport = views.get(_TASKS, TaskReport())
-            warnings, queues = (*status.warnings, *reported, *tasks.warnings), tuple(sorted(tasks.queues, key=lambda queue: queue.name))
+            actors: ActorReport = views.get(_ACTORS, ActorReport())
+            warnings = (*status.warnings, *reported, *tasks.warnings, *actors.warnings)
+            queues = tuple(sorted(tasks.queues, key=lambda queue: queue.name))
             status = attrs.evolve(status, cache=views.get(_CACHE), broadcasts=views.get(_BROADCASTS, ()), stores=tasks.stores)
-            reply.set(with_notices(attrs.evolve(status, warnings=warnings, commits=commits, syncs=syncs, tasks=queues)))
+            reply.set(
+                with_notices(attrs.evolve(status, warnings=warnings, commits=commits, syncs=syncs, tasks=queues, actors=actors.actors))
+            )
 
         self._collect(asks, answer)

@@ -13,7 +13,15 @@ from coterie.actors.errors import CoterieError, InvalidRequest, NoQuorum
 from coterie.actors.messages import DeleteTopics, Retention, RosterMember, SetRetention, TopicStatus
 from coterie.actors.raft.messages import Propose
 from coterie.actors.replication.formats import Formats
-from coterie.actors.replication.messages import DeliveryView, GetDeliveryView, GetReplicationView, GetStalled, ReplicationView, Topology
+from coterie.actors.replication.messages import (
+    DeliveryView,
+    GetDeliveryView,
+    GetReplicationView,
+    GetStalled,
+    GetTopicEnds,
+    ReplicationView,
+    Topology,
+)
 from coterie.actors.replication.publish_queue import check_name, check_timeout, check_topic
 from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.replication.subscriber import MOST_SAID
@@ -22,7 +30,7 @@ from coterie.actors.runtime.durations import LONGEST
 from coterie.proto.errors import brief
 from coterie.proto.topic_command import MAX_RULES, MAX_TOPICS, Rule, TopicCommand, encode_topics
 
-AdminMessage = GetReplicationView | DeleteTopics | SetRetention
+AdminMessage = GetReplicationView | GetTopicEnds | DeleteTopics | SetRetention
 
 
 class Administration:
@@ -45,6 +53,8 @@ class Administration:
     def receive(self, message: AdminMessage, reply: LightFuture) -> None:
         if isinstance(message, GetReplicationView):
             self._report.answer(reply, message.most, self._part())
+        elif isinstance(message, GetTopicEnds):
+            reply.set(dict(self._part().known))
         else:
             now = time.monotonic()
             self._propose(message, reply, now + check_timeout(message.timeout, self._timeout), now)

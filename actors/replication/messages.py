@@ -361,6 +361,11 @@ class ReplicationView:
 
 
 @attrs.define(frozen=True)
+class GetTopicEnds:
+    """Ask the publisher for {topic: its next sequence number}."""
+
+
+@attrs.define(frozen=True)
 class GetReplicationView:
     """Ask the publisher for a `ReplicationView`.
 

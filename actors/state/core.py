@@ -39,6 +39,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.state import queries
 from coterie.actors.state.actors import node as actor_node
+from coterie.actors.state.actors import reports as actor_reports
 from coterie.actors.state.actors.commands import ACTOR_OPS
 from coterie.actors.state.clients import Clients
 from coterie.actors.state.commands import ACQUIRING, ADDING, GATED, GROWING, LOCKING, WINDOWED, Command, decode, encode, format_needed
@@ -52,6 +53,7 @@ from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.messages import (
     AppliedBatch,
     ClientsHeard,
+    GetActors,
     GetJobs,
     GetTasks,
     ProcessEnded,
@@ -98,7 +100,7 @@ CHANNEL: Final = Channel(
     max_read_bytes=64 << 20,
 )
 
-StateCoreMessage = StateRequest | Topology | ReleaseEnded | GetJobs | GetTasks | RenewLease
+StateCoreMessage = StateRequest | Topology | ReleaseEnded | GetActors | GetJobs | GetTasks | RenewLease
 
 
 class StateCore:
@@ -144,6 +146,8 @@ class StateCore:
             self._leading.renew(message, reply)
         elif isinstance(message, ReleaseEnded):
             self._processes.release_ended(message.process).pass_to(reply)
+        elif isinstance(message, GetActors):
+            reply.set(actor_reports.facts_of(self.state))
         elif isinstance(message, GetJobs):
             reply.set(job_reports.jobs_status(self.state, int(self._ports.wall() * 1000)))
         elif isinstance(message, GetTasks):

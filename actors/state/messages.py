@@ -386,6 +386,11 @@ StateRequest = StateCommand | StateRead | WatchMap | WatchOwned | StopWatch | Pr
 
 
 @attrs.define(frozen=True)
+class GetActors:
+    """Return a list of `actors.reports.ActorFacts`."""
+
+
+@attrs.define(frozen=True)
 class GetJobs:
     """Return a tuple with the `JobStatus` of each job."""
 

@@ -6,6 +6,7 @@
     keys    [map, prefix]   [key, …], sorted
     maps    []              {map: number of keys}
     locks   []              {lock: [place, …]}; the first place is the holder's
+                            with [false], these two leave out the maps and locks of registered classes
     lock    [name]          the token of its holder, or 0
     jobs    [now, names]    {job: {…}}, see `job_document`; now: milliseconds since the epoch; names: nil for all jobs
     held    [kind, name, process, number, token, ttl]
@@ -38,6 +39,7 @@ import msgpack
 import msgspec
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.state.actors.reports import belongs_to_class
 from coterie.actors.state.clients import Clients
 from coterie.actors.state.jobs.table import JobRecord
 from coterie.actors.state.maps import sorted_keys
@@ -93,8 +95,12 @@ def _listing(state: SharedState, name: str, prefix: str, values: bool) -> Callab
     return lambda: _packed([(key, entries[key]) if values else key for key in sorted_keys(entries, prefix)])
 
 
-def _locks(state: SharedState) -> Callable[[], bytes]:
-    locks = [(name, list(requests.values())) for name, requests in state.locks.items()]
+def _maps(state: SharedState, of_classes: bool) -> dict[str, int]:
+    return {name: len(entries) for name, entries in state.maps.items() if of_classes or not belongs_to_class(state, name)}
+
+
+def _locks(state: SharedState, of_classes: bool) -> Callable[[], bytes]:
+    locks = [(name, list(requests.values())) for name, requests in state.locks.items() if of_classes or not belongs_to_class(state, name)]
     rows = (pack(name) + _packed([each.without_timeout() for each in requests]) for name, requests in locks)
     return lambda: b"".join([msgpack.Packer().pack_map_header(len(locks)), *rows])
 
@@ -121,8 +127,8 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
     "get": lambda node, name, key: node.state.maps.entry(name, key),
     "items": lambda node, name, prefix="": _listing(node.state, name, prefix, values=True),
     "keys": lambda node, name, prefix="": _listing(node.state, name, prefix, values=False),
-    "maps": lambda node: {name: len(entries) for name, entries in node.state.maps.items()},
-    "locks": lambda node: _locks(node.state),
+    "maps": lambda node, of_classes=True: _maps(node.state, of_classes),
+    "locks": lambda node, of_classes=True: _locks(node.state, of_classes),
     "lock": lambda node, name: holder.token if (holder := node.state.locks.holder(name)) else 0,
     "jobs": lambda node, now, names=None: {
         name: job_document(job, now) for name, job in node.state.jobs.items() if names is None or name in names

@@ -16,7 +16,7 @@ from typing import Any, TextIO
 import click
 
 from coterie import __version__
-from coterie.cli import cache, cluster, data, jobs, maintenance, state, tasks, tls_export, ui
+from coterie.cli import actors, cache, cluster, data, jobs, maintenance, state, tasks, tls_export, ui
 from coterie.cli.choice import ask_node, development_directory, one_secret
 from coterie.cli.flags import LOG, OUTPUT, PATH, PATH_TEXT, SETTINGS, command, examples, flag, typed_flags, variable_of
 from coterie.cli.invocation import Program, hide_secret
@@ -194,6 +194,7 @@ for each in (
     ui.ui,
     *data.COMMANDS,
     *state.COMMANDS,
+    actors.actors,
     tasks.tasks,
     jobs.jobs,
     cache.cache,

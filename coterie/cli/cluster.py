@@ -65,7 +65,7 @@ WATCH: Final = combine(
 @combine(OUTPUT, WATCH)
 @flag(
     "wait",
-    "Wait up to this long for healthy nodes. Warnings about tasks, jobs, maps and stores don't count.",
+    "Wait up to this long for healthy nodes. Warnings about actors, tasks, jobs, maps and stores don't count.",
     variable=False,
     metavar="DURATION",
 )

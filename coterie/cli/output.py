@@ -28,7 +28,7 @@ FAILED: Final = 2  # no quorum, no answer, wrong usage or configuration
 
 # Warnings about the application's work and data. Replacing a node neither mends nor worsens those. Nodes of all versions begin them so.
 _ABOUT_WORK: Final = re.compile(
-    r"(?:\S+ reports: )?(?:task ['\"]|tasks(?::| (?!is a learner|reports:|can't reach))|jobs: "
+    r"(?:\S+ reports: )?(?:task ['\"]|tasks(?::| (?!is a learner|reports:|can't reach))|jobs: |actors: |the actor ['\"]"
     r"|the (?:task queue|maps are|job|limit of|store|open groups) |(?:no process runs|the last .{3,20} of) the job )"
 )
 
@@ -154,7 +154,7 @@ def status_code(document: Document, work: bool = True) -> int:
     """Return the exit code for a status.
 
     Args:
-        work: Whether warnings about tasks, jobs, maps, stores and their limits count.
+        work: Whether warnings about actors, tasks, jobs, maps, stores and their limits count.
     """
     if not document.get("LeaderID"):
         return FAILED

@@ -74,6 +74,9 @@ def status_view(document: Document) -> RenderableType:
     parts: list[RenderableType] = [_heading(document), _members(document)]
     if topics := [topic for topic in document.get("Topics") or () if not topic["Topic"].startswith(_INTERNAL)]:
         parts.append(_delivered(topics, _answered_by(document)))
+    if actors := [actor for actor in document.get("Actors") or () if actor["Kind"] == "class"]:
+        running = sum(actor["Condition"] == "running" for actor in actors)
+        parts.append(Text(f"actors: {running} of {len(actors)} running; see {program()} actors"))
     if jobs := document.get("Jobs"):
         parts.append(_jobs(jobs))
     if queues := document.get("Tasks"):
@@ -140,6 +143,28 @@ def _next(job: Document) -> str:
 
 def _outcome(outcome: str) -> Text:
     return Text(outcome, _RUN_COLOURS.get(outcome, "red"))
+
+
+def actors_view(document: Document) -> RenderableType:
+    """Format the document of `coterie actors`."""
+    if not document["Actors"]:
+        return Text("no actors")
+    table = _table("actor", "kind", "host", "condition", "waiting", "state")
+    lines: list[RenderableType] = []
+    notes: list[RenderableType] = []
+    for actor in document["Actors"]:
+        name = Text(actor["Name"], "bold")
+        condition = Text(actor["Condition"], "red" if actor["Problems"] else "green" if actor["Condition"] == "running" else "yellow")
+        host = actor["Host"] or "-"
+        waiting = "-" if actor["Waiting"] is None else f"{actor['Waiting']}{' (full)' if 'full' in actor['Problems'] else ''}"
+        size = "-" if actor["StateBytes"] is None else _size(actor["StateBytes"])
+        table.add_row(name, actor["Kind"], Text(host), condition, waiting, size)
+        lines.append(Text.assemble(name, "  ", condition, f", host {host}, waiting {waiting}, state {size}"))
+        if actor["LastError"]:
+            notes.append(Text.assemble(name, f"  last error, {_moment(actor['LastErrorAt'])}: {actor['LastError']}"))
+        if actor["Missed"]:
+            notes.append(Text.assemble(name, f"  missed {actor['Missed']} in all, most recently {actor['Gap']}"))
+    return Group(FirstFit(table, Group(*lines)), *([Text(), *notes] if notes else []))
 
 
 def jobs_view(document: Document) -> RenderableType:

@@ -525,6 +525,32 @@ groups:
           description: "A process that hangs keeps its locks, because its node renews them."
           runbook: docs/monitoring.md#coterielockheldlong
 
+  - name: coterie-named-actors
+    rules:
+      - alert: CoterieNamedActorStandsStill
+        expr: >-
+          group by (job, name) (coterie_named_actor_problem{problem=~"failed|hung|absent|blocked"}
+          and on (job, instance) go_cluster_is_leader == 1)
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The actor {{ $labels.name }} stands still"
+          description: "For 15 minutes it has hung, has been unable to start, or has had no process with its class."
+          runbook: docs/monitoring.md#coterienamedactorstandsstill
+
+      - alert: CoterieNamedActorProblem
+        expr: >-
+          group by (job, name, problem) (coterie_named_actor_problem
+          and on (job, instance) go_cluster_is_leader == 1)
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The actor {{ $labels.name }} has a problem: {{ $labels.problem }}"
+          description: "The warning in `coterie status` has the cause and the remedy."
+          runbook: docs/monitoring.md#coterienamedactorproblem
+
   - name: coterie-jobs
     rules:
       - alert: CoterieJobStandsStill

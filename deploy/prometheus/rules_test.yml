@@ -1443,3 +1443,32 @@ tests:
       - expr: count by (alertname, task) (ALERTS{alertstate="firing", alertname=~"CoterieResults.*"})
         eval_time: 18m
         exp_samples: []
+
+  - name: an actor hangs, and another one stops itself once
+    interval: 15s
+    input_series:
+      - series: 'go_cluster_is_leader{job="orders", instance="n1:17946"}'
+        values: "1x99"
+      - series: 'coterie_named_actor_problem{job="orders", instance="n1:17946", name="billing", problem="hung"}'
+        values: "1x70 stale"
+      - series: 'coterie_named_actor_problem{job="orders", instance="n1:17946", name="mailer", problem="stopped"}'
+        values: "1x4 stale"
+    promql_expr_test:
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing", alertname=~"CoterieNamedActor.*"})
+        eval_time: 1m
+        exp_samples: []
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing", alertname=~"CoterieNamedActor.*"})
+        eval_time: 3m
+        exp_samples:
+          - labels: '{alertname="CoterieNamedActorProblem", name="billing"}'
+            value: 1
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing", alertname=~"CoterieNamedActor.*"})
+        eval_time: 16m
+        exp_samples:
+          - labels: '{alertname="CoterieNamedActorProblem", name="billing"}'
+            value: 1
+          - labels: '{alertname="CoterieNamedActorStandsStill", name="billing"}'
+            value: 1
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing", alertname=~"CoterieNamedActor.*"})
+        eval_time: 19m
+        exp_samples: []

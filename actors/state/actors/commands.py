@@ -81,6 +81,15 @@ class Output(NamedTuple):
     keep: Seconds = 0
 
 
+class GaveUp(NamedTuple):
+    """An instance that could not start, or has stopped itself."""
+
+    condition: Condition
+    node: str
+    time: float
+    error: str
+
+
 class ActorRecord(msgspec.Struct, array_like=True):
     """All about an actor that each node has in memory. Times are Unix seconds."""
 
@@ -103,6 +112,10 @@ class ActorRecord(msgspec.Struct, array_like=True):
     error_at: float = 0.0
     missed: int = 0  # records that retention has removed before the actor got them
     gap: str = ""  # describes the latest of those
+    gap_at: float = 0.0
+    gave_up: GaveUp | None = None  # the latest one
+    refused_on: str = ""  # the node of a function with this name whose positions were refused after the latest checkpoint
+    refused_at: float = 0.0
 
 
 class RegisterActor(NamedTuple):

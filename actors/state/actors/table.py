@@ -17,6 +17,7 @@ from coterie.actors.state.actors.commands import (
     ActorRecord,
     Checkpoint,
     DeleteActor,
+    GaveUp,
     Mail,
     Message,
     Output,
@@ -215,10 +216,15 @@ class ActorTable(dict[str, ActorRecord]):
         actor.topics = command.topics
         actor.condition = command.condition
         actor.missed = min(actor.missed + command.missed, 1 << 62)
-        actor.gap = command.gap or actor.gap
+        actor.refused_on = ""
+        if command.gap:
+            actor.gap = command.gap
+            actor.gap_at = self.time
         if command.error:
             actor.error = command.error
             actor.error_at = self.time
+        if command.condition in ("failed", "stopped"):
+            actor.gave_up = GaveUp(command.condition, actor.node, self.time, actor.error)
 
     def _store(self, actor: ActorRecord, state: bytes) -> None:
         self._states.replace(text_key(actor.name), state)
@@ -228,6 +234,9 @@ class ActorTable(dict[str, ActorRecord]):
         """Move the positions of a function, unless an actor with state has its name."""
         actor = self.get(command.lock.removeprefix(PREFIX))
         if command.token and actor is not None and actor.state_bytes is not None:
+            if (holder := self.holder(actor.name)) is not None and holder.token == command.token:
+                actor.refused_on = holder.node
+                actor.refused_at = self.time
             return Taken()  # the state would lack these records
         return positions.move(self._maps, self._locks, command, index)
 
@@ -282,6 +291,7 @@ class ActorTable(dict[str, ActorRecord]):
         self._store(actor, command.state)
         actor.revision = index  # an instance that is starting has loaded the old state, and must store nothing
         actor.token = 0
+        actor.gave_up = None
         return Done(index)
 
     def delete(self, command: DeleteActor, index: int) -> Result:

@@ -1,0 +1,41 @@
+"""Turns the latest status of the application's actors into metrics for a scrape."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from prometheus_client.core import Metric
+from prometheus_client.registry import Collector
+
+from coterie.actors.messages import ActorStatus
+from coterie.actors.metrics.views import counter_family, gauge_family
+
+PREFIX: Final = "coterie_named_actor_"  # `coterie_actor_` is about the node's own components
+
+
+class NamedActorMetrics(Collector):
+    """The metrics of actors. Any thread may call the methods."""
+
+    def __init__(self) -> None:
+        self._actors: tuple[ActorStatus, ...] = ()
+
+    def show(self, actors: tuple[ActorStatus, ...]) -> None:
+        self._actors = actors
+
+    def collect(self) -> Iterable[Metric]:
+        actors = self._actors
+        classes = [actor for actor in actors if actor.waiting is not None]
+
+        def gauge(name: str, text: str, value: Callable[[ActorStatus], float | None]) -> Metric:
+            return gauge_family(PREFIX + name, text, ["name"], {actor.name: value(actor) or 0 for actor in classes})
+
+        places = {(actor.name, actor.host, actor.condition): 1 for actor in actors}
+        yield gauge_family(PREFIX + "info", "1, with the host that has the turn", ["name", "host", "condition"], places)
+        yield gauge("waiting", "Messages in the mailbox, and unhandled records of its topics", lambda actor: actor.waiting)
+        yield gauge("state_bytes", "Size of the stored state", lambda actor: actor.state_bytes)
+        yield gauge("last_error_timestamp_seconds", "Time of the last error; 0 if none", lambda actor: actor.last_error_at)
+        missed = {actor.name: actor.missed for actor in classes}
+        yield counter_family(PREFIX + "missed_records", "Records that retention removed before the actor got them", ["name"], missed)
+        problems = {(actor.name, problem): 1 for actor in actors for problem in actor.problems}
+        yield gauge_family(PREFIX + "problem", "1 while the status has this warning", ["name", "problem"], problems)

@@ -1,0 +1,202 @@
+"""Reports on actors for operators: the status of each, and the warnings. Pure code."""
+
+from __future__ import annotations
+
+import copy
+import shlex
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+import attrs
+
+from coterie.actors.buffer.patterns import PatternIndex
+from coterie.actors.messages import ActorStatus
+from coterie.actors.messages.status import ACTOR_ERROR
+from coterie.actors.state.actors.commands import ActorRecord, SendMail
+from coterie.actors.state.actors.table import DELETED
+from coterie.actors.state.locks import LockRequest
+from coterie.actors.state.maps import StoredValue
+from coterie.actors.state.positions import BEGUN, NEXT, PREFIX, TOKEN, number
+from coterie.actors.state.state import SharedState
+from coterie.proto.command import CHANNELS
+
+PATIENCE: Final = 30.0  # seconds for which messages may wait without progress. A deploy or a takeover takes less
+GAVE_UP_FOR: Final = 60.0  # seconds of the warning, since the next instance may start at once
+REFUSED_FOR: Final = 10.0  # seconds. A refused function tries again several times a second
+GAP_FOR: Final = 900.0  # seconds of the warning
+MOST_WARNINGS: Final = 20
+MAX_ERROR: Final = 500  # characters, so that the status of many actors stays small
+_LIMITS: Final = SendMail("", [])
+
+
+class ActorFacts(NamedTuple):
+    """A copy of what the shared state knows about a name. Any thread may read it."""
+
+    name: str
+    record: ActorRecord | None  # None: a function or a running instance
+    holder: LockRequest | None
+    processes: int
+    positions: Mapping[str, StoredValue]
+
+    def stored(self, key: str) -> int:
+        return number(self.positions[key].value) if key in self.positions else 0
+
+    @property
+    def is_function(self) -> bool:
+        """Whether a function or a running instance has the turn, as after a rollback."""
+        if (record := self.record) is None:
+            return True
+        return record.state_bytes is None and self.holder is not None and record.token != self.holder.token == self.stored(TOKEN)
+
+    @property
+    def topics(self) -> str:
+        """The pattern of the records that can wait for the class, or ""."""
+        return self.record.topics if self.record is not None and BEGUN in self.positions and not self.is_function else ""
+
+
+class Backlog(NamedTuple):
+    """For each actor: the records beyond its positions, and the sum of those positions."""
+
+    waiting: Counter[str]
+    passed: Counter[str]
+
+
+class ActorReport(NamedTuple):
+    actors: tuple[ActorStatus, ...] | None = None
+    warnings: tuple[str, ...] = ()
+
+
+def facts_of(state: SharedState) -> list[ActorFacts]:
+    names = {*state.actors, *(lock.removeprefix(PREFIX) for lock in state.locks if lock.startswith(PREFIX))}
+    return [
+        ActorFacts(
+            name,
+            copy.copy(state.actors.get(name)),
+            state.actors.holder(name),
+            len({(each.node, each.process) for each in state.locks.get(PREFIX + name, {}).values()}),
+            dict(state.maps.get(PREFIX + name, {})) if name in state.actors else {},
+        )
+        for name in sorted(names)
+    ]
+
+
+def belongs_to_class(state: SharedState, name: str) -> bool:
+    """Return whether a lock or a map is that of a registered or deleted class."""
+    if not name.startswith(PREFIX):
+        return False
+    return name.removeprefix(PREFIX) in state.actors or (name not in state.locks and DELETED in state.maps.get(name, ()))
+
+
+def backlog_of(actors: Sequence[ActorFacts], ends: Mapping[str, int]) -> Backlog:
+    """Count the records that wait, given {topic: its next sequence number}."""
+    index: PatternIndex[int] = PatternIndex()
+    for place, actor in enumerate(actors):
+        if actor.topics:
+            index.set(place, actor.topics)
+    backlog = Backlog(Counter(), Counter())
+    for topic, end in ends.items():
+        for place in index.matching(topic) if topic not in CHANNELS else ():
+            actor = actors[place]
+            position = actor.stored(NEXT + topic)
+            backlog.waiting[actor.name] += max(0, end - (position or 1))
+            backlog.passed[actor.name] += position
+    return backlog
+
+
+class ActorMonitor:
+    """Compares successive facts, because a frozen process can't report itself."""
+
+    def __init__(self) -> None:
+        self._since: dict[tuple[str, int, int], float] = {}  # {(name, token, progress): since when messages have waited so}
+
+    def forget(self) -> None:
+        """Don't count the time so far against any actor."""
+        self._since = {}
+
+    def report(self, actors: Sequence[ActorFacts], backlog: Backlog, now: float, wall: float) -> ActorReport:
+        """Return the report. `now` is monotonic, and `wall` is in Unix seconds."""
+        before = self._since
+        self._since = {}
+        rows = []
+        warnings: list[str] = []
+        for facts in actors:
+            host = facts.holder.node if facts.holder is not None else ""
+            if (record := facts.record) is None:
+                rows.append(ActorStatus(facts.name, "function", host, "running", facts.processes))
+                continue
+            waiting = record.received - record.handled + backlog.waiting[facts.name]
+            key = facts.name, facts.holder.token if facts.holder is not None else 0, record.handled + backlog.passed[facts.name]
+            if waiting:
+                self._since[key] = before.get(key, now)
+            stalled = now - self._since.get(key, now) >= PATIENCE
+            row = ActorStatus(
+                name=facts.name,
+                kind="function" if facts.is_function else "class",
+                host=host,
+                condition=_condition(facts, record, stalled, wall),
+                processes=facts.processes,
+                topics=record.topics,
+                waiting=waiting,
+                state_bytes=record.state_bytes,
+                last_error=_short(record.error),
+                last_error_at=record.error_at or None,
+                missed=record.missed,
+                gap=record.gap,
+            )
+            problems = dict(_problems(row, record, stalled, wall))
+            rows.append(attrs.evolve(row, problems=tuple(problems)))
+            warnings += (f"the actor {facts.name!r} {text}" for text in problems.values())
+        if len(warnings) > MOST_WARNINGS:
+            warnings[MOST_WARNINGS:] = [f"actors: {len(warnings) - MOST_WARNINGS:,} more warnings; see `coterie actors`"]
+        return ActorReport(tuple(rows), tuple(warnings))
+
+
+def _condition(facts: ActorFacts, record: ActorRecord, stalled: bool, wall: float) -> str:
+    if record.refused_on and wall < record.refused_at + REFUSED_FOR:
+        return "blocked"
+    if facts.holder is None:
+        return "absent"
+    if facts.is_function:
+        return "running"
+    began = facts.holder.token == record.token
+    if stalled and not (began and record.condition == "retrying"):  # the pause between attempts may be long
+        return "hung"
+    return record.condition if began or record.condition in ("failed", "stopped") else "starting"
+
+
+def _problems(actor: ActorStatus, record: ActorRecord, stalled: bool, wall: float) -> Iterator[tuple[str, str]]:
+    """Yield the kind and the text of each warning. Errors follow `ACTOR_ERROR`."""
+    name = shlex.quote(actor.name)
+    ended = record.gave_up
+    if ended is not None and (actor.condition == ended.condition or wall < ended.time + GAVE_UP_FOR):
+        if ended.condition == "failed":
+            text = f"can't start on {ended.node}; correct its code, or its state with `coterie actors replace {name} FILE`"
+        else:
+            text = (
+                f"has stopped itself on {ended.node}, and the next instance takes over; see the log of that process, and correct its code"
+            )
+        yield ended.condition, text + ACTOR_ERROR + _short(ended.error)
+    if actor.condition == "retrying":
+        text = f"keeps failing on a message on {actor.host}, and later ones wait; correct the cause, or raise RejectRecord to skip it"
+        yield "retrying", text + ACTOR_ERROR + actor.last_error
+    elif actor.condition == "hung":
+        why = f"it has handled no waiting message for {PATIENCE:g} s, so its process may be frozen"
+        if record.condition == "hung":
+            why = "a call does not return"
+        yield "hung", f"hangs on {actor.host}: {why}; end that process, or run `coterie locks break {shlex.quote(PREFIX + actor.name)}`"
+    elif actor.condition == "blocked":
+        remedy = f"register its class, or stop that process and run `coterie actors delete {name}`"
+        yield "blocked", f"has a state, so the running instance or function with its name on {record.refused_on} gets no records; {remedy}"
+    elif stalled:
+        remedy = f"start one that registers it, or run `coterie actors delete {name}`"
+        yield "absent", f"has waiting messages ({actor.waiting:,}), but no process has its class; {remedy}"
+    if (count := record.received - record.handled) >= _LIMITS.most or record.mail_bytes >= _LIMITS.most_bytes:
+        size = f"{count:,} messages, {record.mail_bytes:,} bytes"
+        yield "full", f"has a full mailbox ({size}), which refuses senders; check that it runs, make it faster, or send less"
+    if record.gap and wall < record.gap_at + GAP_FOR:
+        yield "gap", f"has missed {record.gap}, which retention had removed; check its state, and keep more with `coterie topics retain`"
+
+
+def _short(error: str) -> str:
+    return error if len(error) <= MAX_ERROR else error[: MAX_ERROR - 1] + "…"

@@ -1,0 +1,98 @@
+"""The commands for actors."""
+
+from __future__ import annotations
+
+import base64
+from typing import BinaryIO, Final
+
+import click
+
+from coterie.cli.answers import print_answer
+from coterie.cli.client import Target
+from coterie.cli.cluster import fetch_status, refusal
+from coterie.cli.data import MAX_INPUT
+from coterie.cli.flags import OUTPUT, examples, target_options
+from coterie.cli.output import REFUSED, CommandError, Document, print_result
+from coterie.transport.escaping import escaped_json
+
+MAX_STATE: Final = 1 << 20  # as in `actors.state.actors.commands`, whose import would slow down every command
+NAME: Final = click.argument("name")
+AVAILABLE: Final = "actors are available"
+
+
+@click.group("actors", invoke_without_command=True, epilog=examples("actors", "", "--output json", "state billing"))
+@target_options("3s")
+@OUTPUT
+def actors(target: Target, output: str | None) -> None:
+    """Show the actors of a cluster, and act on them.
+
+    For each actor, shows its host, its waiting messages, the size of its state, and its last error.
+    """
+    found = fetch_status(target.require_http(AVAILABLE)).get("Actors")
+    if found is None:
+        raise CommandError("the status lacks the actors, because a node is too busy or older than 0.6.0; see `coterie status`", REFUSED)
+    print_answer({"Actors": found}, "actors_view", output)
+
+
+@actors.command("state", epilog=examples("actors state", "billing"))
+@NAME
+@target_options("15s")
+def print_state(target: Target, name: str) -> None:
+    """Print the stored state of an actor, as JSON. Exit code 1: it has none."""
+    from urllib.parse import quote
+
+    answer = target.require_http(AVAILABLE).get(f"/actor-state?actor={quote(name, errors='replace')}")
+    if "error" in answer:
+        raise refusal(f"actor {name}", answer)
+    if answer["data"] is None:
+        raise CommandError(f"actor {name}: it has stored no state; only a ClusterActor that has started has one", REFUSED)
+    text = base64.b64decode(answer["data"]).decode(errors="backslashreplace")
+    click.echo(escaped_json(text).encode())  # UTF-8 in any locale
+
+
+@actors.command("replace", epilog=examples("actors replace", "billing state.json", "billing -"))
+@NAME
+@click.argument("file", type=click.File("rb"))
+@target_options("15s")
+@OUTPUT
+def replace_state(target: Target, name: str, file: BinaryIO, output: str | None) -> None:
+    """Replace the state of an actor that doesn't run.
+
+    FILE has the JSON, and - is standard input. The JSON may have 1 MiB without the spaces between its parts.
+    """
+    answer = _post(target, "replace", name, data=base64.b64encode(_read_state(file)).decode())
+    print_result(answer, f"{name}: state replaced", output)
+
+
+def _read_state(file: BinaryIO) -> bytes:
+    from coterie.transport.json_text import compact_json
+
+    too_large = f"an actor takes up to {MAX_STATE} bytes; make the state smaller"
+    if len(raw := file.read(MAX_INPUT + 1)) > MAX_INPUT:
+        raise CommandError(f"the file has more than {MAX_INPUT} bytes, but {too_large}", REFUSED)
+    try:
+        state = compact_json(raw)
+    except ValueError as error:
+        raise CommandError(f"the file is not valid JSON: {error}; correct it, and repeat the command") from None
+    if len(state) > MAX_STATE:
+        raise CommandError(f"the state has {len(state)} bytes, but {too_large}", REFUSED)
+    return state
+
+
+@actors.command("delete", epilog=examples("actors delete", "old_billing"))
+@NAME
+@target_options("15s")
+@OUTPUT
+def delete_actor(target: Target, name: str, output: str | None) -> None:
+    """Delete an actor that no process has, with its state and its messages."""
+    answer = _post(target, "delete", name)
+    while answer["left"]:  # a large mailbox takes several requests
+        answer = _post(target, "delete", name)
+    print_result(answer, f"{name}: deleted", output)
+
+
+def _post(target: Target, action: str, name: str, **fields: str) -> Document:
+    answer = target.require_http(AVAILABLE).post(f"{action}-actor", {"actor": name, **fields})
+    if "error" in answer:
+        raise refusal(f"{action} {name}", answer)
+    return answer

@@ -1,0 +1,50 @@
+"""The warnings about actors that depend on time or on limits."""
+
+from __future__ import annotations
+
+import pytest
+
+from coterie.actors.state.actors.commands import ActorRecord
+from coterie.actors.state.actors.reports import ActorFacts, ActorMonitor, ActorReport, backlog_of
+from coterie.actors.state.locks import LockRequest
+from coterie.cli.output import OK, REFUSED, status_code
+
+
+def report(monitor: ActorMonitor, now: float, token: int = 7, names: int = 1, **fields: object) -> ActorReport:
+    holder = LockRequest("n1", "p", 1, 10.0, 1, token) if token else None
+    facts = [ActorFacts(f"a{n}", ActorRecord(f"a{n}", 1, token=7, state_bytes=2, **fields), holder, 1, {}) for n in range(names)]
+    return monitor.report(facts, backlog_of(facts, {}), now, now)
+
+
+@pytest.mark.parametrize(("token", "problem"), [(7, "hung"), (8, "hung"), (0, "absent")])
+def test_messages_that_stand_still_cause_a_warning(token: int, problem: str) -> None:
+    monitor = ActorMonitor()
+    assert report(monitor, 0, token).warnings == ()
+    assert report(monitor, 100, token, received=1).warnings == ()  # the idle time doesn't count
+    assert report(monitor, 129, token, received=2).warnings == ()
+    assert report(monitor, 130, token, received=3).actors[0].problems == (problem,)
+    assert report(monitor, 131, 9, received=3).warnings == ()  # another process has the turn
+
+
+def test_a_slow_actor_does_not_hang() -> None:
+    monitor = ActorMonitor()
+    assert [report(monitor, 40 * n, received=100, handled=n).warnings for n in range(3)] == [(), (), ()]
+
+
+@pytest.mark.parametrize("fields", [{"received": 100_000}, {"received": 300, "mail_bytes": 256 << 20}])
+def test_a_full_mailbox_warns_at_once(fields: dict[str, int]) -> None:
+    assert report(ActorMonitor(), 0, **fields).actors[0].problems == ("full",)
+
+
+def test_a_gap_stays_after_its_warning() -> None:
+    gap = {"gap": "records 1 to 4 of 'orders'", "missed": 4, "gap_at": 100}
+    assert "has missed records 1 to 4 of 'orders'" in report(ActorMonitor(), 999, **gap).warnings[0]
+    later = report(ActorMonitor(), 1000, **gap)
+    assert (later.warnings, later.actors[0].missed, later.actors[0].gap) == ((), 4, gap["gap"])
+
+
+def test_warnings_are_limited_and_block_no_deploy() -> None:
+    warnings = report(ActorMonitor(), 0, names=50, condition="hung").warnings
+    assert warnings[20:] == ("actors: 30 more warnings; see `coterie actors`",)
+    status = {"LeaderID": "n1", "Healthy": True, "Warnings": warnings}
+    assert (status_code(status), status_code(status, work=False)) == (REFUSED, OK)

@@ -1,0 +1,33 @@
+"""Checks JSON that people have saved, and keeps each of its values as written."""
+
+from __future__ import annotations
+
+import json
+
+import msgspec
+
+from coterie.transport.text_files import exact_text
+
+
+def compact_json(data: bytes) -> bytes:
+    """Return JSON in UTF-8, without the spaces between its parts. Raises ValueError."""
+    text = exact_text(data)
+    try:
+        json.loads(text, parse_int=str, parse_float=str, parse_constant=_refuse, object_pairs_hook=_check_keys)  # its errors name the line
+        return msgspec.json.format(text.encode(), indent=-1)
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+    except msgspec.DecodeError as error:
+        raise ValueError(str(error)) from None
+
+
+def _refuse(constant: str) -> None:
+    raise ValueError(f"JSON has no {constant}")
+
+
+def _check_keys(pairs: list[tuple[str, object]]) -> None:
+    seen = set()
+    for key, _ in pairs:
+        if key in seen:
+            raise ValueError(f"an object has the key {key!r:.80} twice")
+        seen.add(key)
