@@ -14,11 +14,14 @@ from pathlib import Path
 
 import pytest
 
+from coterie import Cluster, ClusterActor, RegisterHandler, VersionMismatch
 from tests.authority import Authority, Files
 from tests.chaos.campaign import Campaign
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.histories import read_operations
 from tests.chaos.hosts import Host
+from tests.ports import free_address
+from tests.product.commands import Program
 from tests.product.failover import first_write
 from tests.product.nodes import CommandFailed, Node
 from tests.waiting import eventually
@@ -291,3 +294,30 @@ def test_a_worker_shares_the_node_of_another_version(tmp_path: Path, released: P
         cluster.close()
     outcomes = Counter((operation.kind, operation.outcome) for operation in read_operations([guest.history_path]))
     assert outcomes["append", "ok"] > 10 and outcomes["put", "ok"] > 3, outcomes
+
+
+def test_a_class_waits_until_the_last_node_of_0_5_0_is_upgraded(tmp_path: Path) -> None:
+    class Counter(ClusterActor[int]):
+        def on_receive(self, message: int) -> int:
+            self.state += message
+            return self.state
+
+    gossip = free_address()
+    flags = ["--id", "n1", "--data", str(tmp_path / "n1"), "--bootstrap", "--auto-join", "--mem-bind", gossip]
+    command = (sys.executable, "-m", "coterie", "run", *flags, "--raft-addr", free_address(), "--mgmt-addr", free_address())
+    addresses = {name: free_address() for name in ("raft_addr", "mem_bind", "mgmt_addr")}
+    n1 = Program(*command, cwd=checkout("14081bf0", tmp_path / "old"))
+    try:
+        n1.wait_line("is running", 60)
+        with Cluster(node_id="n2", data_dir=tmp_path / "n2", seeds_csv=gossip, request_timeout=60, **addresses) as n2:
+            n2.store("ready", int).put("ready", 1)
+            assert n2.ref.ask(RegisterHandler(Counter, name="counter", topics="numbers", start_at="oldest"))
+            n2.publish("numbers", 40)
+            with pytest.raises(VersionMismatch, match="n1"):
+                n2.actor_named("counter").tell(100)
+            assert n1.stop() == 0
+            n1 = Program(*command)
+            eventually(lambda: any(actor.state_bytes for actor in n2.status(local=True).actors), within=60)
+            assert n2.actor_named("counter").ask(2) == 42
+    finally:
+        n1.kill()

@@ -522,7 +522,7 @@ def test_requeue_waits_until_the_buffer_has_stored_the_letter():
         future.set(message.topic)
         return future
 
-    service = DeadLetterService.start("n1", buffer, LETTERS, answer)
+    service = DeadLetterService.start("n1", buffer, LETTERS, answer, answer)
     requeue = service.ask(Requeue(2), block=False)
     assert service.ask(DeadLetters(), timeout=WAIT).letters == ()
     data = encode_batch(LETTERS, 0, [[letter.data, letter.message_id, letter.headers]]).data

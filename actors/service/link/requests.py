@@ -44,7 +44,7 @@ from coterie.actors.process.messages import (
 )
 from coterie.actors.runtime import Actor, LightFuture, gather
 from coterie.actors.runtime.durations import LONGEST
-from coterie.actors.state.messages import StateCommand
+from coterie.actors.state.messages import FetchMessages, StateCommand, StateRead
 from coterie.actors.tracing import TRACING, Traced, current_context
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
@@ -120,7 +120,9 @@ class Requests:
     def stalled(self) -> bool:
         """Whether there is no node, or it has owed an answer since the last check."""
         connection = self._connection
-        return connection is None or not self._ages.keys().isdisjoint(connection.unanswered())
+        if connection is None:
+            return True
+        return any(number in self._ages and not _waits_for_news(message) for number, (message, _) in connection.unanswered().items())
 
     def request(self, message: object, answer: LightFuture, at_once: bool = False) -> None:
         """Send a request to the node, or keep it until there is one."""
@@ -313,7 +315,7 @@ class Requests:
         connection, direct = self.latest, self.direct
         requests = [*connection.unanswered().values()] if connection is not None else []
         requests += direct.unanswered() if direct is not None else ()
-        return gather([answer for _, answer in requests])
+        return gather([answer for message, answer in requests if not _waits_for_news(message)])
 
     def expire_waiting(self, now: float, failure: BaseException | None) -> None:
         """Fail the requests that have waited too long for a node."""
@@ -389,6 +391,12 @@ def _too_many(message: object, node: str) -> Overloaded:
 
 def _harmless(message: object) -> bool:
     return isinstance(message, Request) and message.harmless
+
+
+def _waits_for_news(message: object) -> bool:
+    """Return whether a healthy node keeps a read open until something happens."""
+    request = _untraced(message)
+    return isinstance(request, FetchMessages) or (isinstance(request, StateRead) and request.op in ("mail", "outcomes"))
 
 
 def _repeatable(message: object) -> bool:
