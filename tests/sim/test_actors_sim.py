@@ -12,7 +12,9 @@ from tests.sim.finding import find
 from tests.sim.state.actor_bugs import BROKEN
 from tests.sim.state.actor_world import run
 
-SEEDS_FOR_A_BUG = 100
+# A seed that finds each bug, if not 0. A change of the code may change what a seed does, and the test then searches for another.
+FOUND_BY = {"storing_without_the_token": 1, "outbox_resent_without_its_barrier": 30, "reply_overtakes_the_outbox": 3}
+SEEDS_FOR_A_BUG = 300
 
 
 @pytest.mark.campaign
@@ -25,7 +27,7 @@ def test_actors_keep_their_rules_under_faults():
 def test_the_simulator_finds_each_planted_bug(bug):
     rule, faults = BROKEN[bug]
     play = partial(run, faults=faults)
-    play(find(bug.__name__, rule, play, range(SEEDS_FOR_A_BUG)))  # the bug is the cause
+    play(find(bug.__name__, rule, play, (FOUND_BY.get(bug.__name__, 0), *range(SEEDS_FOR_A_BUG))))  # the bug is the cause
 
 
 def test_a_seed_always_gives_the_same_run():

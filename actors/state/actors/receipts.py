@@ -28,7 +28,7 @@ class Counters(msgspec.Struct, array_like=True):
     time: int = 0  # of the log, when `clock` last moved
     replies: int = 0
     size: int = 0  # of the replies
-    budget: int = 0  # for `size`
+    budget: int = 256 << 20  # for `size`. Each checkpoint sets it, but a deletion may answer callers before the first one
 
 
 class Receipts:

@@ -42,6 +42,7 @@ ACTOR_ROWS: Final = frozenset({"actors", "actor", "actor_row"})
 PAGE_MESSAGES: Final = 1024
 PAGE_BYTES: Final = 1 << 20  # a page ends with the message that exceeds this
 DELETED: Final = "deleted"  # a key in the map of positions
+TELL_HEADERS: Final = 64  # so that an `Output` has room for those of a dead letter
 
 
 class _Waiting(NamedTuple):
@@ -179,7 +180,7 @@ class ActorTable(dict[str, ActorRecord]):
     def checkpoint(self, command: Checkpoint, index: int) -> Result:
         if (actor := self.get(command.actor)) is None:
             return Taken()
-        if (command.token, command.follows) == (actor.token, actor.follows):  # a repeat
+        if actor.token and (command.token, command.follows) == (actor.token, actor.follows):  # a repeat
             return Done(actor.revision)
         if not self._may_store(actor, command):
             return Taken()
@@ -345,6 +346,7 @@ def _is_valid(command: Checkpoint) -> bool:
     return (
         all(is_name(topic) and topic not in RESERVED_TOPICS for topic in topics)
         and all(output.kind in ("publish", "tell") for output in command.outputs)
+        and all(len(output.headers or ()) <= TELL_HEADERS for output in command.outputs if output.kind == "tell")
         and all(output.message_id is None or is_name(output.message_id) for output in command.outputs)
         and all(reply.kind in ("reply", "error") for reply in command.replies.values())
     )
