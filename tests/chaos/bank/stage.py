@@ -75,13 +75,9 @@ class Bank(Stage):
             self.kill_node(machine)
         self.end(signal.SIGKILL, workers)
 
-    def deploy(self, first: str) -> None:
-        """Stop and start each machine in turn."""
-        for machine in sorted(MACHINES, key=lambda each: each != first):
-            self.measure()
-            assert self.end(signal.SIGTERM, [machine]) == [0], f"{machine} has failed to stop"
-            self.start(machine)
-            self.wait_progress()
+    def deploy(self, machine: str) -> None:
+        assert self.end(signal.SIGTERM, [machine]) == [0], f"{machine} has failed to stop"
+        self.start(machine)
 
     def repair(self) -> None:
         self.network.repair()
