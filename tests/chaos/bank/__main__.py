@@ -22,7 +22,7 @@ from typing import Final, Literal, NamedTuple
 import coterie
 from coterie.actors.service.receivers.turns import TTL
 from tests.chaos.__main__ import tell
-from tests.chaos.bank.accounts import ACCOUNTS, ENTRIES, FIRST, HOP, Entry, Transfer
+from tests.chaos.bank.accounts import ACCOUNTS, ENTRIES, HOP, Entry, Transfer
 from tests.chaos.bank.checks import check
 from tests.chaos.bank.program import SENDERS
 from tests.chaos.bank.stage import MACHINES, Bank
@@ -79,7 +79,7 @@ def play_round(bank: Bank, fault: Fault, allowed: int, rng: random.Random) -> st
 
 def finish(bank: Bank, transfers: int) -> dict[str, int]:
     """Wait for the last transfer, and check everything. Returns the figures."""
-    eventually(lambda: bank.books()[FIRST].entries >= 2 * transfers, "all transfers return", PATIENCE)
+    bank.wait_returned(transfers)
     eventually(lambda: len(bank.history()["sent"]) == transfers, "all senders have their answers", PATIENCE)
     topics, *copies = map(bank.topics, NODES)
     assert all(copy == topics for copy in copies), "the nodes have different records"
@@ -114,6 +114,7 @@ def run(directory: Path, transfers: int, rounds: int, seed: int) -> dict[str, in
             bank.wait_progress()
             for number, fault in enumerate(faults, 1):
                 tell(f"round {number} of {rounds}: {play_round(bank, fault, share * number // rounds, rng)}")
+                bank.wait_returned(ALL_SENDERS * (share * (number - 1) // rounds))  # or a slow machine would send most after the faults
             bank.allow(share)
             return finish(bank, share * ALL_SENDERS)
         finally:

@@ -24,9 +24,9 @@ from coterie import Cluster, CoterieError, Indeterminate, NoQuorum, Overloaded, 
 from tests.chaos.bank.accounts import ACCOUNTS, ENTRIES, FIRST, HOP, THIRD, Account, Audit, Transfer
 from tests.chaos.remote_checks import read_history
 
-SENDERS: Final = 4  # threads of a worker. Each waits for one transfer before it sends the next
+SENDERS: Final = 50  # threads of a worker. Each waits for one transfer before it sends the next
 ALLOWED: Final = "allowed"  # a file with the number of transfers that each sender may have sent
-PACE: Final = 0.03  # seconds between two transfers of a sender
+PACE: Final = (0.1, 0.7)  # seconds between two transfers of a sender
 TIMEOUTS: Final = (2.0, 60.0)  # one ends during a takeover, and the other continues through it
 TEMPORARY: Final = (Indeterminate, NoQuorum, Overloaded)
 
@@ -47,7 +47,7 @@ class Worker:
         """Send transfers. Repeat one whose outcome is unknown, also if an earlier process began it."""
         first = self.cluster.actor_named(FIRST, Account)
         number = sum(each.startswith(f"{sender}/") for each in done)
-        while not self.stopping.wait(PACE):
+        while not self.stopping.wait(random.uniform(*PACE)):
             if number >= int((self.directory / ALLOWED).read_text()):
                 continue
             name = f"{sender}/{number}"

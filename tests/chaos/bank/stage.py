@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from benchmarks.hosts import kill_node, mebibytes
-from tests.chaos.bank.accounts import ACCOUNTS, Book
+from tests.chaos.bank.accounts import ACCOUNTS, FIRST, Book
 from tests.chaos.bank.program import ALLOWED
 from tests.chaos.network import Network
 from tests.chaos.remote import NODES, PATIENCE, Stage
@@ -119,6 +119,13 @@ class Bank(Stage):
             return not waiting
 
         eventually(answered, "all accounts answer all workers", PATIENCE)
+
+    def wait_returned(self, transfers: int) -> None:
+        def returned() -> bool:
+            row = self.latest(CLIENT, f"audit {FIRST}")
+            return row is not None and Book(**row[0]).entries >= 2 * transfers
+
+        eventually(returned, f"{transfers} transfers return", PATIENCE)
 
     def books(self) -> dict[str, Book]:
         self.wait_progress()
