@@ -1,6 +1,6 @@
 """Keeps what a handler publishes with `tell` until a quorum has it.
 
-Run the handler's code inside `with told:`, or let an actor run it after `with delegated_to(actor):` there.
+Run the handler's code inside `with told:`, or send an actor its message there, inside `with delegated_to(actor):`.
 Count its records as handled only when `told.wait` returns `Outcome.SETTLED`. `SupervisorRef.tell` does the rest, through `current`.
 The node keeps such publishes in order through back-pressure and elections, so this module seldom has to repeat one.
 """

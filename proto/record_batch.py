@@ -96,9 +96,9 @@ def visible(headers: dict[str, str] | None) -> dict[str, str] | None:
     return {name: value for name, value in headers.items() if name not in HIDDEN_HEADERS}
 
 
-def without_hidden(record: Record) -> Record:
-    """Return a record for a version that would show all its headers."""
-    return record if record.__class__ is bytes else [record[0], record[1], visible(record[2])]
+def without_hidden(records: list[Record]) -> list[Record]:
+    """Return records with only what a handler sees: data and visible headers."""
+    return [each if each.__class__ is bytes else [each[0], None, shown] if (shown := visible(each[2])) else each[0] for each in records]
 
 
 def has_ids(records: Sequence[Record]) -> bool:

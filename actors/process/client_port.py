@@ -319,7 +319,6 @@ class ClientPort(Actor[ClientPortMessage]):
             client.process = hello.process
             self._limit.prove(client.slot)
             self._new.remove(client.slot)
-            client.connection.has_classes = hello.has_classes is True
             client.connection.trust()
             reply.set(ClientWelcome(PROTOCOL, __version__, self.node, dict(self._components.addresses), history, index, time.time(), True))
 

@@ -70,7 +70,7 @@ class Connection:
         unsent: Bytes of memory in messages that the other side has not taken yet. The sender must limit them.
         local: Whether the other side runs on this machine, so that it may pass files.
         max_frame: The most bytes that the other side may send in one frame.
-        has_classes: See `Hello` and `Welcome`. An older node would close the connection at a publish with more fields.
+        has_classes: See `Welcome`. An older node would close the connection at a publish with more fields.
     """
 
     local: ClassVar[bool] = True

@@ -28,7 +28,6 @@ class Hello:
         unit: The result of `attendance.own_unit`. "": that of the node.
         child: It runs the functions of another process, and ends with that one.
         project: The folder of its project, which the node marks as running with `hosts`, or empty.
-        has_classes: It hides the class of a record from the application.
     """
 
     version: str
@@ -43,7 +42,6 @@ class Hello:
     unit: str = ""
     child: bool = False
     project: bytes = b""
-    has_classes: bool = False
 
 
 @attrs.define(eq=False)
@@ -229,7 +227,6 @@ class ClientHello:
         process: The client's name as an owner of items. See `ownership.is_client`.
         token: Gives the client its role, if the node has an `auth_file`.
         data_dir: The directory that the node must have, if the client is another user of its host.
-        has_classes: As in `Hello`.
     """
 
     protocol: int
@@ -237,7 +234,6 @@ class ClientHello:
     process: str
     token: str = attrs.field(default="", repr=False)
     data_dir: str = ""
-    has_classes: bool = False
 
 
 @attrs.define(eq=False)

@@ -134,7 +134,7 @@ class ServiceProcess:
     def call(self, handler: int, message: Any, answer: LightFuture) -> None:
         """Send a message to a handler of this process."""
         check = 0
-        if message.__class__ is Deliver and not self.connection.has_classes:
+        if message.__class__ is Deliver:
             message = message.without_hidden_headers()
         if isinstance(message, HandleRead) and message.leadership is not None:
             check = next(self._numbers)
@@ -484,7 +484,6 @@ class ServiceServer(Actor[ServiceServerMessage]):
         if not hello.guest:
             self._attendance.expect_until(0.0)
         self._processes[process] = hello
-        process.connection.has_classes = hello.has_classes
         self._end_at = None
         self._inform()
         self.log.info("process %d uses this node", hello.pid)

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any, Generic, TypedDict, TypeVar
 
 import pydantic
+import pykka
 import pytest
 
 from coterie import AsyncCluster, Cluster, HandlerActor, Publish, Record, RejectRecord
-from coterie.actors.handler import Deliver
 from coterie.actors.service.payloads import class_name
-from coterie.proto.record_batch import CLASS_HEADER, ORDER_HEADER, content_of
+from coterie.proto.record_batch import CLASS_HEADER, ORDER_HEADER
 from tests.product.services import ANY
 from tests.waiting import eventually
 
@@ -40,29 +40,31 @@ class Row(TypedDict):
     text: str
 
 
-class Watcher(HandlerActor):
-    def __init__(self) -> None:
-        super().__init__()
-        self.classes: list[str] = []
+@dataclass
+class Memo:
+    text: str = ""  # the same JSON as a Note
+
+
+class Watcher:
+    def __init__(self, cluster: Cluster) -> None:
+        self.classes = classes = list[str]()
         self.headers: list[dict[str, str] | None] = []
 
-    def on_receive(self, message: Any) -> Any:
-        result = super().on_receive(message)
-        if isinstance(message, Deliver) and message.topic == "t":
-            records = [record for batch in message.batches() for record in batch.records]
-            self.classes += [(content_of(record)[1] or {}).get(CLASS_HEADER, "") for record in records[: result.count]]
-        return result
+        class Reader(pykka.ThreadingActor):
+            def on_receive(self, message: Note | Memo | int) -> None:
+                classes.append(type(message).__name__)
 
-    def handle_sync(self, topic: str, data: bytes, record: Record) -> None:  # type: ignore[override]
-        self.headers.append(record.headers)
+        @cluster.on("t")
+        def note_headers(data: bytes, record: Record) -> None:
+            self.headers.append(record.headers)
+
+        cluster.register(Reader, name="reader", topics="t")
 
 
 @pytest.fixture
 def watched(directory: Path) -> Iterator[tuple[Cluster, Watcher]]:
-    ref = Watcher.start()
-    with Cluster(data_dir=directory, handler=ref, **SETTINGS) as cluster:
-        yield cluster, ref.actor
-    ref.stop()
+    with Cluster(data_dir=directory, **SETTINGS) as cluster:
+        yield cluster, Watcher(cluster)
 
 
 def test_only_classes_of_their_own_have_names() -> None:
@@ -73,7 +75,7 @@ def test_only_classes_of_their_own_have_names() -> None:
 
 def test_every_way_to_publish_carries_the_class(watched: tuple[Cluster, Watcher], directory: Path) -> None:
     cluster, watcher = watched
-    values, names = [Note(), b"", Box[int](item=1), {}], ["Note", "", "Box", ""]
+    values, names = [Note(), b"1", Memo(), 2], ["Note", "int", "Memo", "int"]
 
     async def publish() -> None:
         async with AsyncCluster(data_dir=directory, **SETTINGS) as other:
@@ -83,10 +85,11 @@ def test_every_way_to_publish_carries_the_class(watched: tuple[Cluster, Watcher]
     for value in values * 100:
         cluster.ref.tell(Publish("t", value))
     cluster.publish_many("t", values)
-    cluster.publish("t", b"", headers={CLASS_HEADER: "Note", ORDER_HEADER: "1"})
+    cluster.publish("t", b"3", headers={CLASS_HEADER: "Note", ORDER_HEADER: "1"})
     cluster.publish("t", Note("x" * 1013))  # exactly max_payload
     asyncio.run(publish())
-    assert watcher.classes == [*names * 101, "", *["Note"] * 4]
+    eventually(lambda: len(watcher.classes) >= 409)
+    assert watcher.classes == [*names * 101, "int", *["Note"] * 4]
     assert watcher.headers == [None] * 409
 
 
@@ -94,12 +97,20 @@ def test_the_class_survives_a_dead_letter(watched: tuple[Cluster, Watcher]) -> N
     cluster, watcher = watched
     headers = {str(number): "" for number in range(64)}
 
-    @cluster.on("t")
-    def refuse(data: bytes) -> None:
-        raise RejectRecord("not today")
+    class Later(pykka.ThreadingActor):
+        def on_receive(self, message: Note | Memo) -> None:
+            watcher.classes.append(type(message).__name__)
 
-    cluster.publish("t", Note(), headers=headers, acks="all")
+    class Refuser(HandlerActor):
+        def handle_sync(self, topic: str, data: bytes) -> None:
+            raise RejectRecord("not today")
+
+    refuser = Refuser.start()
+    cluster.register(refuser, name="later", topics="u")
+    cluster.publish("u", Memo(), headers=headers, acks="all")
+    refuser.stop()
+    cluster.register(Later, name="later", topics="u")
     (letter,) = eventually(lambda: cluster.dead_letters().letters)
-    assert letter.headers == watcher.headers[0] == headers
+    assert letter.headers == headers
     cluster.requeue(letter.letter)
-    eventually(lambda: watcher.classes == ["Note", "Note"])
+    eventually(lambda: watcher.classes == ["Memo"])

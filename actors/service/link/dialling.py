@@ -137,7 +137,7 @@ class Dialler:
             sock.close()
             raise
         answer = LightFuture()
-        connection.ask(ClientHello(PROTOCOL, __version__, self._process, token, self._data_dir, has_classes=True), answer, at_once=True)
+        connection.ask(ClientHello(PROTOCOL, __version__, self._process, token, self._data_dir), answer, at_once=True)
         try:
             welcome = answer.get(timeout=TIMEOUT)
             if not isinstance(welcome, ClientWelcome):

@@ -112,7 +112,6 @@ class LocalRoute:
             log_level=logging.getLogger("coterie").getEffectiveLevel(),
             process=self._session.process,
             falls_back=True,
-            has_classes=True,
             failure=failure,
             guest=self._guest or not config.worker,
             reloader=masters.reloader(config.development),

@@ -80,6 +80,8 @@ class EventLoop:
 
     def resolve(self, result: object, began: Began) -> object:
         """Return the result of a call. Wait for an awaitable, even if it is cancelled."""
+        if result is None:  # the usual case, for which `isawaitable` is slow
+            return None
         return self.coroutines().run(like_a_request(result), began) if inspect.isawaitable(result) else result
 
     def coroutines(self) -> CoroutineRunner:
