@@ -19,7 +19,9 @@ STATES: Final = ("alive", "suspect", "failed", "left")
 LEVEL: Final = " now"  # a counter whose name ends with this text is a gauge
 HEALTH: Final = "health"  # a gauge of gossip that has its own metric
 
-Values = Mapping[str, float] | Mapping[tuple[str, str], float]  # {value of the label, or of both labels: value of the series}
+Values = (
+    Mapping[str, float] | Mapping[tuple[str, str], float] | Mapping[tuple[str, str, str], float]
+)  # {value of the label, or of both labels: value of the series}
 
 
 class Views(Collector):

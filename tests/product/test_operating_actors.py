@@ -181,8 +181,8 @@ def test_the_command_in_the_warning_frees_a_hung_actor(cluster: LocalCluster, mo
 
 
 def test_a_gap_shows_in_the_status(cluster: LocalCluster) -> None:
+    cluster.leader.set_retention("orders.*", records=1)
     node = stop_its_host(cluster)
-    node.set_retention("orders.*", records=1)
     for _ in range(10):
         node.publish("orders.new", 1)
     eventually(lambda: [topic.retained_from for topic in node.status(local=True).topics if topic.topic == "orders.new"] == [10])

@@ -21,9 +21,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import pykka
 import pytest
 
-from coterie import Cluster, HandlerActor, RejectRecord
+from coterie import Cluster, HandlerActor, RegisterHandler, RejectRecord
 from coterie.actors.state.commands import Acquire, RegisterJob, UnregisterJob
 from coterie.actors.state.messages import request
 from coterie.actors.state.tasks.commands import Enqueue
@@ -444,6 +445,23 @@ def test_alerts_for_jobs_in_trouble(watched: Watched) -> Iterator[None]:
         watched.prometheus.wait_quiet("service", alert)
     for name in ("fails", "hangs"):
         clusterctl(watched, "jobs", "pause", name)
+
+
+@fires("service", "CoterieNamedActorStandsStill", "CoterieNamedActorProblem")
+def test_alerts_for_an_actor_that_hangs(watched: Watched) -> Iterator[None]:
+    release = threading.Event()
+
+    class Hangs(pykka.ThreadingActor):
+        def on_receive(self, message: int) -> None:
+            release.wait(300)
+
+    watched.worker.ref.ask(RegisterHandler(Hangs, name="hangs"))
+    watched.worker.actor_named("hangs").tell(1)
+    try:
+        yield
+    finally:
+        release.set()
+    watched.prometheus.wait_quiet("service", "CoterieNamedActorProblem")
 
 
 @fires("service", "CoterieTaskQueueNearlyFull", "CoterieTasksFailed", "CoterieTasksDropped")
