@@ -92,19 +92,19 @@ class Worker:
 
 def read() -> None:
     """Print all values that this host's node has in the two topics."""
-    records: queue.SimpleQueue[Record] = queue.SimpleQueue()
+    records: queue.SimpleQueue[tuple[Record, bytes]] = queue.SimpleQueue()
     found: dict[str, dict[int, bytes]] = {HOP: {}, ENTRIES: {}}  # by sequence number, since a function may get a record twice
     with Cluster.from_env() as cluster:
 
         @cluster.on("bank.*", each="process", start="oldest")
         def collect(data: bytes, record: Record) -> None:
-            records.put(record)
+            records.put((record, data))
 
         assert not (letters := cluster.dead_letters().letters), letters
         ends = {HOP: cluster.publish(HOP, Audit()).seq, ENTRIES: cluster.publish(ENTRIES, Audit()).seq}  # these change no account
         while any(end not in found[topic] for topic, end in ends.items()):
-            record = records.get(timeout=60)
-            found[record.topic][record.seq] = record.data
+            record, data = records.get(timeout=60)
+            found[record.topic][record.seq] = data
     print(json.dumps({topic: [value for data in each.values() if (value := json.loads(data))] for topic, each in found.items()}))
 
 
