@@ -123,7 +123,7 @@ def run(directory: Path, transfers: int, rounds: int, seed: int) -> dict[str, in
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos.bank", description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--transfers", type=int, default=20_000, help="in all (%(default)s)")
+    parser.add_argument("--transfers", type=int, default=20_000, help="in all (%(default)s); the nodes retain the records of 24,000")
     parser.add_argument("--rounds", type=int, default=len(FAULTS), help="of faults (%(default)s, one of each kind)")
     parser.add_argument("--seed", type=int, default=int(time.time()), help="of the faults")
     parser.add_argument("--keep", action="store_true", help="the logs and histories, also without a violation")
