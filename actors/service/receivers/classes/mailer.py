@@ -40,7 +40,7 @@ RETRY_PAUSE: Final = 0.1  # seconds
 TICK: Final = 0.02  # least seconds between two searches for late calls
 MAX_CALLS: Final = 65_536  # without an answer
 MAX_BYTES: Final = 256 << 20
-PASSING: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, SessionExpired)
+PASSING: Final = (NoQuorum, Indeterminate, Overloaded, SessionExpired)
 
 
 @attrs.define(eq=False)
@@ -142,6 +142,8 @@ class Mailer:
         self._send_at[actor] = -math.inf
         if isinstance(result, Refused):
             result = NoQuorum(f"the actor {actor!r} is not registered yet; nothing was sent") if expected else InvalidRequest(result.text)
+        if isinstance(result, NotLeader):  # a caller of an address can't choose another node
+            result = NoQuorum("no leader is known, so the latest attempt was not sent; retry when one is elected")
         if isinstance(result, BaseException):
             self._not_stored(actor, calls, result)
             return
