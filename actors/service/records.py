@@ -28,6 +28,8 @@ def encode_value(value: Any, topic: str, functions: Functions) -> tuple[bytes, s
     if cls is bytes:
         return value, ""
     encode, name = _for_class(cls)
+    if not isinstance(name, str):
+        name = name(value)
     try:
         return encode(value), name
     except InvalidRequest:
@@ -59,13 +61,15 @@ def encode_many(message: PublishMany, functions: Functions) -> PublishMany:
     if len(classes) == 1:
         encode, name = _for_class(classes.pop())
         with contextlib.suppress(InvalidRequest):  # the readers of the topic may still take the value
-            return attrs.evolve(message, data=list(map(encode, values)), class_names=(name,))
+            names = (name,) if isinstance(name, str) else tuple(map(name, values))
+            return attrs.evolve(message, data=list(map(encode, values)), class_names=names)
     data, names = zip(*[encode_value(value, message.topic, functions) for value in values], strict=True)
     return attrs.evolve(message, data=data, class_names=names)
 
 
 @functools.lru_cache(maxsize=4096)
-def _for_class(cls: type) -> tuple[Callable[[Any], bytes], str]:
+def _for_class(cls: type) -> tuple[Callable[[Any], bytes], str | Callable[[Any], str]]:
+    """Return the encoder, and the name or a function that finds it in a value."""
     with IMPORTING:
-        from coterie.actors.service.payloads import class_name, encoder_of_class
-    return encoder_of_class(cls), class_name(cls)
+        from coterie.actors.service.payloads import COLLECTIONS, class_name, encoder_of_class, name_of
+    return encoder_of_class(cls), name_of if cls in COLLECTIONS else class_name(cls)

@@ -208,11 +208,13 @@ def test_a_message_that_raises_has_no_effect_and_can_be_requeued(cluster, host, 
 def test_an_unlisted_class_and_an_ambiguous_value_never_reach_the_actor(cluster, host):
     host("strict", topics="strict.*")
     cluster.publish("strict.class", Cancellation(1))
+    cluster.publish("strict.list", [Cancellation(1)])
     cluster.publish("strict.plain", {"number": 2})
     with pytest.raises(HandlerFailed, match="Cancellation"):
         cluster.actor_named("strict").ask(Cancellation(3))
     assert notes(cluster, "strict") == []
     assert "Cancellation" in letters(cluster, "strict.class")[0].reason
+    assert "[Cancellation]" in letters(cluster, "strict.list")[0].reason
     assert "fits 2" in letters(cluster, "strict.plain")[0].reason
 
 

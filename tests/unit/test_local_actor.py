@@ -1,5 +1,7 @@
 """The values of an actor: its messages, its replies and the versions of its state."""
 
+import uuid
+from collections import defaultdict
 from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Generic, Literal, TypeVar
@@ -54,6 +56,7 @@ def echo(takes, gives=None, state=None):
         (Purchase | Rush, Order(1), Purchase(1)),
         (Order | str, {"cents": 1}, Order(1)),
         (Order | Ledger, {"cents": 1}, Order(1)),
+        (list[Order] | list[str], [], []),
         (int | float, 1, 1),
         (int | float, 1.0, 1.0),
         (bytes | int, b"1", b"1"),
@@ -73,7 +76,15 @@ def test_a_value_arrives_and_returns_as_its_class(takes, sent, got):
 
 @pytest.mark.parametrize(
     ("takes", "sent"),
-    [(Order, Rush(1)), (Order | Rush, {"cents": 1}), (Order | Ledger, {"cents": "x"}), (int, "1"), (bytes, "a"), (object, Order(1))],
+    [
+        (Order, Rush(1)),
+        (Order | Rush, {"cents": 1}),
+        (Order | Ledger, {"cents": "x"}),
+        (int, "1"),
+        (list[Order], [Rush(1)]),
+        (bytes, "a"),
+        (object, Order(1)),
+    ],
 )
 def test_other_values_are_rejected(takes, sent):
     with pytest.raises(RejectRecord):
@@ -136,7 +147,7 @@ class Keys(ClusterActor[dict]):
         self.state[message] = message
         self.node.tell(Publish("state", self.state))
         self.node.actor_named("audit").tell(message)
-        if message == "again":
+        if message != "timer":
             self.actor_ref.tell("timer")
         if message == "flood":
             self.node.tell(PublishMany("many", [bytes(1 << 20)] * 13))
@@ -165,3 +176,57 @@ def test_a_state_over_its_limit_fails_its_message():
     with pytest.raises(PayloadTooLarge, match="the state has"):
         actor.tell(1 << 20)
     assert actor.state == "a"
+
+
+@dataclass
+class Awkward:
+    undeclared = 0
+    counts: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
+    names: dict[str, int] = field(default_factory=dict)
+    ids: set[str] = field(default_factory=set)
+    orders: list[Order] = field(default_factory=lambda: [Order(1)])
+
+
+class Changer(ClusterActor[Awkward]):
+    def __init__(self, *changes):
+        super().__init__()
+        self.changes = changes
+
+    def on_receive(self, message: int) -> None:
+        self.changes[message](self.state)
+
+
+@pytest.mark.parametrize(
+    ("place", "change"),
+    [
+        ("undeclared", lambda state: setattr(state, "undeclared", 5)),
+        ("fee", lambda state: setattr(state.orders[0], "fee", 5)),
+        ("counts", lambda state: setattr(state, "counts", defaultdict(lambda: 100))),
+        ("names", lambda state: setattr(state, "names", defaultdict(int))),
+        ("names", lambda state: state.names.update({1: 1})),
+        ("ids", lambda state: state.ids.add(uuid.UUID(int=1))),
+    ],
+)
+def test_a_state_that_a_successor_would_see_differently_fails_its_message(place, change):
+    actor = LocalActor(Changer, args=[change])
+    with pytest.raises(InvalidRequest, match=place):
+        actor.tell(0)
+    assert vars(actor.state) == vars(Awkward())
+
+
+def test_an_object_in_two_places_becomes_two_as_for_a_successor():
+    actor = LocalActor(
+        Changer, args=[lambda state: state.orders.append(state.orders[0]), lambda state: setattr(state.orders[0], "cents", 2)]
+    )
+    actor.tell(0)
+    actor.tell(1)
+    assert actor.state.orders == [Order(2), Order(1)]
+
+
+def test_an_optional_state_begins_as_none():
+    assert LocalActor(echo(int, state=Order | None)).state is None
+
+
+def test_a_message_with_a_field_of_another_class_is_not_sent():
+    with pytest.raises(InvalidRequest, match="orders"):
+        LocalActor(echo(Ledger)).tell(Ledger([Purchase(1)]))

@@ -29,12 +29,13 @@ from coterie.transport.logs import Log
 from coterie.transport.text_files import exact_text
 
 _BYTE_ORDER_MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-__all__ = ["class_name", "decoder", "encode", "encode_for", "encoder", "encoder_of_class"]
+__all__ = ["class_name", "decoder", "encode", "encode_for", "encoder", "encoder_of_class", "name_of"]
 
 Encoder = Callable[[Any], bytes]
 
 _BYTES: Final = (bytes, bytearray, memoryview)
 _LEAVES: Final[frozenset[type]] = JSON_LEAVES | {dt.datetime, dt.date, uuid.UUID, Decimal}  # untyped values that need no check
+COLLECTIONS: Final = (list, tuple, set, frozenset)
 _MAX_CLASSES: Final = 4096  # an application may create classes without end
 _log: Final = Log("coterie.payloads")
 _by_class: Final[dict[type, Encoder]] = {}
@@ -74,6 +75,16 @@ def class_name(cls: type) -> str:
 def encoder_of_class(cls: type) -> Encoder:
     """Return what `encode` calls for instances of exactly this class."""
     return _by_class.get(cls) or _for_class(cls)
+
+
+def name_of(value: object) -> str:
+    """Like `class_name`, but a list, tuple or set of instances gives "[A B]"."""
+    cls: Any = type(value)
+    if cls not in COLLECTIONS:
+        return class_name(cls)
+    items: Any = value
+    names = " ".join(sorted({class_name(each) for each in set(map(type, items)) - JSON_LEAVES if has_fields(each)}))
+    return f"[{names}]" if 0 < len(names.encode()) < 250 else ""
 
 
 def encode_for(value: Any, readers: Sequence[Any]) -> bytes:

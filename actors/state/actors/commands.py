@@ -81,6 +81,14 @@ class Output(NamedTuple):
     keep: Seconds = 0
 
 
+class Attempt(NamedTuple):
+    """A call that is stored before it begins, because it may end its process."""
+
+    topic: Text
+    seq: Number
+    number: Number
+
+
 class GaveUp(NamedTuple):
     """An instance that could not start, or has stopped itself."""
 
@@ -116,6 +124,8 @@ class ActorRecord(msgspec.Struct, array_like=True):
     gave_up: GaveUp | None = None  # the latest one
     refused_on: str = ""  # the node of a function with this name whose positions were refused after the latest checkpoint
     refused_at: float = 0.0
+    fruitless: int = 0  # turns that have begun since a message was last handled
+    attempt: Attempt | None = None
 
 
 class RegisterActor(NamedTuple):
@@ -156,6 +166,7 @@ class Checkpoint(NamedTuple):
     missed: Number = 0
     gap: Text = ""
     reply_bytes: Number = 256 << 20  # of all actors. Beyond it, the oldest replies are dropped
+    attempt: Attempt | None = None
 
 
 class SentOutbox(NamedTuple):

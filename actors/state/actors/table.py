@@ -210,6 +210,9 @@ class ActorTable(dict[str, ActorRecord]):
     def _note(self, actor: ActorRecord, command: Checkpoint, index: int) -> None:
         holder = self.holder(actor.name)
         actor.node = holder.node if holder is not None else ""
+        moved = command.handled > actor.handled or bool(command.positions)
+        actor.fruitless = 0 if moved else actor.fruitless + (command.token != actor.token)
+        actor.attempt = command.attempt
         actor.revision = index
         actor.token = command.token
         actor.follows = command.follows
@@ -305,7 +308,10 @@ class ActorTable(dict[str, ActorRecord]):
         while actor.handled < actor.received:
             if actor.mail_bytes < after_step:
                 return Counted(actor.received - actor.handled)
-            _, ticket, keep = self._pop(actor)
+            message, ticket, keep = self._pop(actor)
+            if ticket and not message.asks:  # a repeat must reach the next actor of this name
+                self.receipts.tickets.remove(ticket)
+                continue
             self._settle(ticket, keep, Output("error", "", b"an operator has deleted the actor before it handled the message"))
         self._states.remove(text_key(name))
         del self[name], self._mailboxes[name]

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import queue
+import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Never, Protocol, TypeVar, overload
 
 import pykka
+from pykka.messages import _ActorStop
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.handler import Record
@@ -41,6 +44,34 @@ class Told(NamedTuple):
 Sent = Publish | PublishMany | Told
 
 
+class _Inbox(queue.Queue[Any]):
+    """Keeps what a call sends to its own actor, until that call has succeeded."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._caller = 0  # the thread, during a call
+        self._held: list[Any] = []
+
+    def put(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
+        if threading.get_ident() == self._caller:
+            self._held.append(item)
+        else:
+            super().put(item)
+
+    def hold(self) -> None:
+        self._caller = threading.get_ident()
+
+    def release(self, error: BaseException | None) -> None:
+        """End a call. After an error, only a request to stop passes."""
+        self._caller = 0
+        for envelope in self._held:
+            if error is None or isinstance(envelope.message, _ActorStop):
+                super().put(envelope)
+            elif envelope.reply_to is not None:
+                envelope.reply_to.set_exception((type(error), error, error.__traceback__))
+        self._held.clear()
+
+
 class ClusterActor(pykka.ThreadingActor, Generic[S]):
     """An actor whose state survives its host. Register the class, with a name.
 
@@ -59,6 +90,10 @@ class ClusterActor(pykka.ThreadingActor, Generic[S]):
     node: ActorNode
     token: int
     record: Record | None
+
+    @staticmethod
+    def _create_actor_inbox() -> Any:
+        return _Inbox()
 
     @classmethod
     def start(cls, *args: Any, **kwargs: Any) -> Never:

@@ -1,10 +1,11 @@
-"""Encodes the messages, the replies and the state of an actor."""
+"""Encodes the messages and the replies of an actor."""
 
 from __future__ import annotations
 
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
@@ -18,8 +19,7 @@ from coterie.proto.record_batch import CLASS_HEADER
 BYTES: Final = "bytes"  # the class of bytes in a mailbox. On a topic they have none, because Go and HTTP send JSON as bytes
 _BINARY: Final = (bytes, bytearray, memoryview)
 _SCALARS: Final = (bool, int, float, str)
-_CONTAINERS: Final = (dict, list, tuple, set, frozenset)
-_ANY_JSON: Final = payloads.decoder()
+ANY_JSON: Final = payloads.decoder()
 
 
 class Encoded(NamedTuple):
@@ -28,10 +28,10 @@ class Encoded(NamedTuple):
 
 
 def _name_of(value: object) -> str:
-    return BYTES if isinstance(value, _BINARY) else payloads.class_name(type(value))
+    return BYTES if isinstance(value, _BINARY) else payloads.name_of(value)
 
 
-def _limited(what: str, data: bytes) -> bytes:
+def limited(what: str, data: bytes) -> bytes:
     if len(data) > MAX_DATA:
         raise PayloadTooLarge(
             f"the {what} has {len(data):,} bytes, and the limit is {MAX_DATA:,}; keep large data in a store or a database"
@@ -39,10 +39,24 @@ def _limited(what: str, data: bytes) -> bytes:
     return data
 
 
+@lru_cache(maxsize=4096)
+def _encoder(cls: Any) -> Callable[[Any], bytes]:
+    """Return an encoder for a reader of the same class, which `publish` can't assume."""
+    return payloads.encoder(cls) if has_fields(cls) and not getattr(cls, "__parameters__", ()) else payloads.encode
+
+
 def encode_message(value: object) -> Encoded:
     """Encode a message for a mailbox. Raises InvalidRequest or PayloadTooLarge."""
     name = _name_of(value)
-    return Encoded(_limited("message", payloads.encode(value)), {CLASS_HEADER: name} if name else None)
+    cls: Any = type(value)
+    return Encoded(limited("message", _encoder(cls)(value)), {CLASS_HEADER: name} if name else None)
+
+
+def _names_of(cls: Any) -> set[str]:
+    if not isinstance(cls, type):
+        return set()
+    former = vars(cls).get("__former_names__", ())  # a subclass doesn't inherit them
+    return {BYTES if cls is bytes else payloads.class_name(cls), *([former] if isinstance(former, str) else former)}
 
 
 class _Member:
@@ -58,9 +72,12 @@ class _Member:
         """The classes that this type takes."""
         if self.shape.choices:
             return {_name_of(choice) for choice in self.shape.choices}
-        cls = self.shape.cls
-        former = vars(cls).get("__former_names__", ())  # a subclass doesn't inherit them
-        return {BYTES if cls is bytes else payloads.class_name(cls), *([former] if isinstance(former, str) else former)}
+        return _names_of(self.shape.cls)
+
+    def holds(self, names: list[str]) -> bool:
+        """Return whether this type is a container for all these classes."""
+        inside = {name for part in self.shape.args for each in part.members for name in _names_of(each.cls)}
+        return inside.issuperset(names)
 
     def decode(self, data: bytes) -> Any:
         try:
@@ -98,15 +115,20 @@ class Classes:
         """Return a value as the class that was sent. Raises UndecodablePayload."""
         name = headers.get(CLASS_HEADER, "") if headers else ""
         if not self._members and name in ("", BYTES):
-            return data if name or from_topic else _ANY_JSON(data)
+            return data if name or from_topic else ANY_JSON(data)
         if not name and not from_topic and "" in self._by_name:  # in a mailbox, only plain data has no class
             with contextlib.suppress(UndecodablePayload):
                 return self._only_fitting(self._by_name[""], data)
         if not name:
             return self._only_fitting([each for each in self._members if from_topic or each.shape.cls is not bytes], data)
-        if name not in self._by_name:
+        if not (members := self._taking(name)):
             raise UndecodablePayload(f"its class is {name!r:.80}, but on_receive lists {self}; add the class to that annotation")
-        return self._only_fitting(self._by_name[name], data)
+        return self._only_fitting(members, data)
+
+    def _taking(self, name: str) -> list[_Member]:
+        if name.startswith("["):
+            return [member for member in self._by_name.get("", ()) if member.holds(name[1:-1].split())]
+        return self._by_name.get(name, [])
 
     def _only_fitting(self, members: list[_Member], data: bytes) -> Any:
         if len(members) == 1:
@@ -116,10 +138,10 @@ class Classes:
             with contextlib.suppress(UndecodablePayload):
                 values.append(member.decode(data))
         if sum(has_fields(member.shape.cls) for member in members) > 1:  # otherwise a class without fields would fit everything
-            values = [value for value in values if not (has_fields(type(value)) and _lost(data, write(value)))]
+            values = [value for value in values if not (has_fields(type(value)) and lost_paths(data, write(value)))]
         if len(values) > 1 and all(type(value) in _SCALARS for value in values):  # JSON tells 1 from 1.0
             values = [value for value in values if type(value) is type(read_json(data))][:1]
-        if len(values) != 1:
+        if not values or any(value != values[0] for value in values[1:]):
             raise UndecodablePayload(f"it has no class, and fits {len(values) or 'none'} of the types {self}; send an instance of one")
         return values[0]
 
@@ -128,68 +150,33 @@ class Classes:
 
         Raises InvalidRequest or PayloadTooLarge.
         """
-        name = _name_of(value)
+        name = _name_of(value).partition("[")[0]  # its own annotation checks the items of a container
         headers = {CLASS_HEADER: name} if name else None
         if not self._members and name in ("", BYTES):
             data = payloads.encode(value)
-            if name or _ANY_JSON(data) == value:
-                return Encoded(_limited("reply", data), headers)
+            if name or ANY_JSON(data) == value:
+                return Encoded(limited("reply", data), headers)
         problem = "correct the value, or the annotation of its result"
         for member in self._by_name.get(name, ()):
             try:
-                return Encoded(_limited("reply", member.encode(value)), headers)
-            except InvalidRequest as error:
+                data = limited("reply", member.encode(value))
+                if len(self._members) > 1:  # the caller must be able to choose one
+                    self.decode(data, headers)
+                return Encoded(data, headers)
+            except (InvalidRequest, UndecodablePayload) as error:
                 problem = str(error)
         raise InvalidRequest(f"on_receive returned a {type(value).__name__}, but its result lists {self}: {problem}")
 
     def decode_reply(self, data: bytes, headers: dict[str, str] | None) -> Any:
         """Like `decode`. A caller that knows no types gets plain JSON."""
         if not self._members:
-            return data if headers == {CLASS_HEADER: BYTES} else _ANY_JSON(data)
+            return data if headers == {CLASS_HEADER: BYTES} else ANY_JSON(data)
         return self.decode(data, headers)
 
 
-class StateCodec:
-    """Encodes a state, and reads it back only as a whole. Raises InvalidRequest."""
-
-    def __init__(self, hint: object) -> None:
-        self.shape = Shape(hint)
-        self._encode = payloads.encoder(hint)
-        self.decode = payloads.decoder(hint)
-        # Other features only warn if an untyped part comes back as plain JSON. An actor would find other keys after a takeover.
-        parts = list(self.shape.walk())
-        untyped = any(each.cls is object or (each.cls in _CONTAINERS and not each.args) for each in parts)
-        self._compares = untyped and not any(has_fields(each.cls) and each.cls.__eq__ is object.__eq__ for each in parts)
-
-    def encode(self, state: object) -> bytes:
-        """Raises InvalidRequest or PayloadTooLarge."""
-        data = _limited("state", self._encode(state))
-        if self._compares and self.decode(data) != state:
-            raise InvalidRequest(f"the state would not come back equal from JSON; declare all types in {self.shape}, as in dict[int, str]")
-        return data
-
-    def load(self, data: bytes, migrate: Callable[[Any], Any]) -> Any:
-        """Read a stored state. Raises UndecodablePayload, and the errors of `migrate`."""
-        with contextlib.suppress(UndecodablePayload):
-            return self._whole(data)
-        migrated = payloads.encode(migrate(_ANY_JSON(data)))
-        try:
-            return self._whole(migrated)
-        except UndecodablePayload as error:
-            raise UndecodablePayload(
-                f"the stored state doesn't fit {self.shape}: {error}; deploy the code that wrote it, or convert it in migrate_state"
-            ) from None
-
-    def _whole(self, data: bytes) -> Any:
-        state = self.decode(data)
-        if (again := self.encode(state)) != data and (lost := _lost(data, again)):
-            raise UndecodablePayload(f"it would lose the field {lost[0].removeprefix('.')!r:.200}")
-        return state
-
-
-def _lost(before: bytes, after: bytes) -> list[str]:
+def lost_paths(before: bytes, after: bytes) -> list[str]:
     """Return the places in JSON that decoding and encoding have dropped."""
-    return list(Counter(_paths(_ANY_JSON(before))) - Counter(_paths(read_json(after))))
+    return list(Counter(_paths(ANY_JSON(before))) - Counter(_paths(read_json(after))))
 
 
 def _paths(value: object, path: str = "") -> Iterator[str]:

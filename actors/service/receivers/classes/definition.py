@@ -13,7 +13,8 @@ import pykka
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.service.receivers.classes.actor import ClusterActor
-from coterie.actors.service.receivers.classes.codec import Classes, StateCodec
+from coterie.actors.service.receivers.classes.codec import Classes
+from coterie.actors.service.receivers.classes.state import StateCodec
 from coterie.actors.service.receivers.topics import MAX_CLUSTER_NAME
 
 

@@ -12,8 +12,8 @@ from typing import Any, Final
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, RejectRecord, UndecodablePayload
 from coterie.actors.handler import Record
 from coterie.actors.service.receivers.classes.actor import ActorNode, ClusterActor
-from coterie.actors.service.receivers.classes.codec import StateCodec
 from coterie.actors.service.receivers.classes.definition import ActorClass
+from coterie.actors.service.receivers.classes.state import StateCodec
 from coterie.actors.service.receivers.classes.turn import Effects
 from coterie.actors.state.actors.commands import Output, size_of
 
@@ -48,14 +48,9 @@ class Instance:
         if stored is not None:
             actor.state = codec.load(stored, actor.migrate_state)
         elif not hasattr(actor, "state"):
-            try:
-                actor.state = codec.shape.cls()
-            except (TypeError, ValueError) as error:
-                raise InvalidRequest(
-                    f"{codec.shape}() gives no first state: {error}; give each field a default, or set self.state in the constructor"
-                ) from None
-        self._state = codec.encode(actor.state)
-        actor.state = codec.decode(self._state)  # so the first instance has the same kind of objects as its successors
+            actor.state = codec.first()
+        self._state, _ = codec.encode(actor.state)
+        actor.state = codec.decode(self._state)  # the constructor may give each instance the same object
 
     def send(self, outputs: list[Output]) -> None:
         """Add outputs to the current call."""
@@ -83,18 +78,21 @@ class Instance:
             result = function()
             return result, Effects(reply=self._reply(result) if asks else None)
         self.actor.record = record
+        self.actor.actor_inbox.hold()
         try:
             result = function()
             reply = self._reply(result) if asks else None
-            state = codec.encode(self.actor.state)
+            state, self.actor.state = codec.encode(self.actor.state)
             if (size := sum(map(size_of, self._outputs))) > MAX_SENT:
                 raise PayloadTooLarge(f"one call has sent {size:,} bytes, and the limit is {MAX_SENT:,}; divide the work among messages")
-        except BaseException:
+        except BaseException as error:
+            self.actor.actor_inbox.release(error)
             vars(self.actor).pop("state", None)  # if it can't be decoded, later calls must fail rather than store the half-changed one
             self.actor.state = codec.decode(self._state)
             raise
         finally:
             self.actor.record = None
+        self.actor.actor_inbox.release(None)
         changed = state != self._state or not self._is_stored
         self._state = state
         self._is_stored = True

@@ -51,7 +51,7 @@ def _published(message: Publish, rules: DeliveryRules) -> Output:
 
 
 def _class_of(value: object) -> dict[str, str]:
-    return {CLASS_HEADER: name} if (name := payloads.class_name(type(value))) else {}
+    return {CLASS_HEADER: name} if (name := payloads.name_of(value)) else {}
 
 
 def _traced(headers: dict[str, str] | None) -> dict[str, str] | None:

@@ -18,7 +18,7 @@ from coterie.actors.handler import FOR_HANDLER, REQUEUED
 from coterie.actors.messages import Request
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import MAILBOX, ActorRecord, Checkpoint, Condition, Message, Output, decode_page, size_of
+from coterie.actors.state.actors.commands import MAILBOX, ActorRecord, Attempt, Checkpoint, Condition, Message, Output, decode_page, size_of
 from coterie.actors.state.commands import Done, Refused, decode_result
 from coterie.actors.state.messages import DeliveryRules, FetchMessages, StateRead, outcomes_of, request
 from coterie.proto.dead_letter import PREFIX, letter_headers
@@ -30,6 +30,7 @@ BATCH_BYTES: Final = 1 << 20  # of outputs and replies. With so many unsent, the
 RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster could not answer
 MAIL_WAIT: Final = 5.0  # seconds that a fetch waits in the node
 TIMEOUT: Final = 10.0  # seconds for one request
+SUSPICIOUS: Final = 2  # turns without progress, after which a message may be what ends them
 HUNG: Final = 10.0  # seconds after which the status reports a call
 
 
@@ -95,6 +96,11 @@ class Turn:
         self._called_at: float | None = None  # None between calls
         self._current: Message | None = None  # None also during a call without a stored message
 
+        # For the first page after such turns, each attempt is stored before it begins. So it counts even if the process dies.
+        self._careful = record.fruitless >= SUSPICIOUS or record.attempt is not None
+        self._announced = record.attempt
+        self._allowed: Attempt | None = None  # the stored one
+
         self._revision = record.revision  # of the last stored checkpoint
         self._moved = 0  # the revision of the last one that changed the map of positions. The first one does, with its token
         self._batch: _Batch | None = None
@@ -111,7 +117,7 @@ class Turn:
 
     @property
     def has_message(self) -> bool:
-        return bool(self._messages) and self._retry_at == -math.inf
+        return bool(self._messages) and self._retry_at == -math.inf and self._announced in (None, self._allowed)
 
     def begin(self) -> None:
         """Begin a call without a stored message."""
@@ -140,18 +146,20 @@ class Turn:
     def failed(self, error: BaseException) -> None:
         """End a call that has had no effect."""
         text = self.note(describe(error))
-        if (message := self._current) is None:
-            pass
-        elif message.asks:
-            self._pass(Output("error", "", text.encode()))
-        elif isinstance(meaning(error), RejectRecord) or self.attempt == self._rules.attempts:
-            if message.topic != self._rules.letters:  # otherwise each dead letter would cause another one
-                self._send([self._letter(message, text)])
-            self._pass()
-        else:
+        if (message := self._current) is not None:
+            self._retry(message, text, final=message.asks or isinstance(meaning(error), RejectRecord))
+        self._end_call()
+
+    def _retry(self, message: Message, reason: str, final: bool) -> None:
+        if not final and not 0 < self._rules.attempts <= self.attempt:
             self.attempt += 1
             self._retry_at = self._ports.now() + self._rules.retry
-        self._end_call()
+        elif message.asks:
+            self._pass(Output("error", "", reason.encode()))
+        else:
+            if message.topic != self._rules.letters:  # otherwise each dead letter would cause another one
+                self._send([self._letter(message, reason)])
+            self._pass()
 
     def note(self, error: str) -> str:
         """Store the actor's last error, and return it."""
@@ -162,6 +170,22 @@ class Turn:
         self._called_at = self._current = None
         self._report("retrying" if self.attempt > 1 else "running")
         self._skip()
+        self._announce()
+
+    def _announce(self) -> None:
+        if self._careful and self._messages:
+            attempt = None if self._closing else Attempt(self._messages[0].topic, self._messages[0].seq, self.attempt)
+            if attempt != self._announced:
+                self._announced = attempt
+                self._open()
+
+    def _blame(self, message: Message, earlier: Attempt) -> None:
+        """Count the attempt during which the previous turn has ended."""
+        if (earlier.topic, earlier.seq) == (message.topic, message.seq):
+            self.attempt = earlier.number
+            place = f"{message.topic or MAILBOX + self._name!r} seq {message.seq}"
+            self._retry(message, self.note(f"the process ended or lost its turn during attempt {self.attempt} at {place}"), final=False)
+            self._report("retrying" if self.attempt > 1 else "running")
 
     def _send(self, outputs: Sequence[Output]) -> None:
         batch = self._open()
@@ -173,6 +197,8 @@ class Turn:
         message = self._messages.popleft()
         batch = self._open()
         self.attempt = 1
+        self._announced = None
+        self._careful &= bool(self._messages)
         if message.topic:
             batch.positions[message.topic] = message.seq + 1
         else:
@@ -299,6 +325,7 @@ class Turn:
             error=batch.error,
             missed=batch.missed,
             gap=batch.gap,
+            attempt=self._announced,
         )
 
     def _stored(self, answer: LightFuture) -> None:
@@ -312,7 +339,8 @@ class Turn:
         if not isinstance(result := decode_result(outcome), Done):
             self.lose(result.text if isinstance(result, Refused) else "another process has the turn, or an operator has replaced the state")
             return
-        _, batch = self._storing
+        checkpoint, batch = self._storing
+        self._allowed = checkpoint.attempt
         self._storing = None
         self.obstacle = ""
         self._revision = result.revision
@@ -332,4 +360,7 @@ class Turn:
             self._fetch_at = self._ports.now() + RETRY_PAUSE
         elif not self.ending:
             self._messages.extend(decode_page(answer.get()).messages)
+            if self._messages and self._announced is not None:
+                self._blame(self._messages[0], self._announced)
             self._skip()
+            self._announce()
