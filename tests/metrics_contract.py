@@ -127,7 +127,7 @@ OURS: dict[str, Shape] = {
     "coterie_job_processes": ("gauge", ("job_name",)),
     "coterie_job_paused": ("gauge", ("job_name",)),
     "coterie_job_runs_total": ("counter", ("job_name", "outcome")),
-    "coterie_named_actor_info": ("gauge", ("name", "host", "condition")),
+    "coterie_named_actor_info": ("gauge", ("condition", "host", "name")),
     "coterie_named_actor_waiting": ("gauge", ("name",)),
     "coterie_named_actor_state_bytes": ("gauge", ("name",)),
     "coterie_named_actor_last_error_timestamp_seconds": ("gauge", ("name",)),

@@ -1,4 +1,4 @@
-"""Logs what operators do to actors, tasks, jobs and locks over HTTP, and who they are."""
+"""Logs what operators do to the shared state over HTTP, and who they are."""
 
 from __future__ import annotations
 

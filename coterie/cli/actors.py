@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from typing import BinaryIO, Final
+from typing import Final
 
 import click
 
@@ -52,10 +52,10 @@ def print_state(target: Target, name: str) -> None:
 
 @actors.command("replace", epilog=examples("actors replace", "billing state.json", "billing -"))
 @NAME
-@click.argument("file", type=click.File("rb"))
+@click.argument("file", type=click.Path(allow_dash=True))
 @target_options("15s")
 @OUTPUT
-def replace_state(target: Target, name: str, file: BinaryIO, output: str | None) -> None:
+def replace_state(target: Target, name: str, file: str, output: str | None) -> None:
     """Replace the state of an actor that doesn't run.
 
     FILE has the JSON, and - is standard input. The JSON may have 1 MiB without the spaces between its parts.
@@ -64,11 +64,16 @@ def replace_state(target: Target, name: str, file: BinaryIO, output: str | None)
     print_result(answer, f"{name}: state replaced", output)
 
 
-def _read_state(file: BinaryIO) -> bytes:
+def _read_state(path: str) -> bytes:
     from coterie.transport.json_text import compact_json
 
     too_large = f"an actor takes up to {MAX_STATE} bytes; make the state smaller"
-    if len(raw := file.read(MAX_INPUT + 1)) > MAX_INPUT:
+    try:
+        with click.open_file(path, "rb") as file:
+            raw = file.read(MAX_INPUT + 1)
+    except OSError as error:
+        raise CommandError(f"{path!r} can't be read: {error.strerror}; name a file with JSON, or - for standard input") from None
+    if len(raw) > MAX_INPUT:
         raise CommandError(f"the file has more than {MAX_INPUT} bytes, but {too_large}", REFUSED)
     try:
         state = compact_json(raw)

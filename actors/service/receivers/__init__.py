@@ -1,1 +1,1 @@
-"""All that receives records in a process: topic functions, actors, and their turns."""
+"""The receivers of records: topic functions, actors, and their turns."""

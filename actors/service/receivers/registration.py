@@ -1,4 +1,4 @@
-"""Registers all that receives records in a process, and stops it in the right order.
+"""Registers the receivers of a process, and stops them in the right order.
 
 These are topic functions, running actors, classes of actors, and handlers. A process has one of them for each name.
 Their modules are imported on demand, so that a program without receivers starts quickly.

@@ -1,4 +1,4 @@
-"""Manages the application's jobs and tasks, and starts and stops its receivers with them.
+"""Manages jobs and tasks, and starts and stops the receivers with them.
 
 `Cluster` and `AsyncCluster` share this code. Decorators register the functions, usually while a module is imported.
 They become active in each process that starts the cluster. Topic functions also start by themselves in a forked child.

@@ -47,7 +47,7 @@ class _Waiter:
 
 
 class ActorReads:
-    """Call `applied` after commands, and `check` at `wake_at`. Only that reads tables."""
+    """Call `applied` after commands, and `check` at `wake_at`."""
 
     def __init__(self, state: SharedState, ports: Ports, progress: CommandProgress) -> None:
         self._state = state

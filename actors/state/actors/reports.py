@@ -1,4 +1,4 @@
-"""Reports on actors for operators: the status of each, and the warnings. Pure code."""
+"""Reports the status of each actor, and the warnings. Pure code."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class ActorFacts(NamedTuple):
 
 
 class Backlog(NamedTuple):
-    """For each actor: the records beyond its positions, and the sum of those positions."""
+    """For each actor: the records beyond its positions, and the sum of those."""
 
     waiting: Counter[str]
     passed: Counter[str]

@@ -58,7 +58,7 @@ class _Address(Generic[M_contra, R_co]):
 
 
 class ActorAddress(_Address[M_contra, R_co]):
-    """Sends messages to the actor with a name, wherever it runs. Any thread may use it."""
+    """Sends messages to a named actor, wherever it runs. Any thread may use it."""
 
     def tell(self, message: M_contra, *, timeout: Duration | None = None, message_id: str | UUID | None = None) -> None:
         """Send a message, and return when a quorum has it.

@@ -57,7 +57,7 @@ class Call:
 
 
 class Mailer:
-    """Call `flush` after other calls, after each callback of the ports, and at `wake_at`.
+    """Call `flush` after other calls, after each callback, and at `wake_at`.
 
     Attributes:
         expected: The actors that this process is still registering. Their messages wait for that.

@@ -1,4 +1,4 @@
-"""Turns what an actor sends into outputs. One that can't be sent is a dead letter."""
+"""Turns what an actor sends into outputs, or else into dead letters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Encodes the state of an actor, so that a successor can't tell it from the original.
+"""Encodes the state of an actor, so that a successor gets exactly the same.
 
 Other features convert a value with a warning, and leave out attributes that are no fields. An actor would notice that only after a
 takeover. So each state is read back, and any difference fails the message that made it.

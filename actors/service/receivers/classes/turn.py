@@ -59,7 +59,7 @@ class _Batch:
 
 
 class Turn:
-    """Call `flush` after other calls, after each callback of the ports, and at `wake_at`.
+    """Call `flush` after other calls, after each callback, and at `wake_at`.
 
     Each call of the actor begins with `take` or `begin`, and ends with `succeeded` or `failed`. The first one is `on_start`.
 
