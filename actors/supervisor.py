@@ -23,7 +23,7 @@ import pykka
 import coterie.actors.gocluster  # noqa: F401 - plugs in support for nodes of go-cluster
 from coterie import deprecated
 from coterie.actors.config import Config
-from coterie.actors.disk.disk_watch import DiskWatch
+from coterie.actors.disk.disk_watch import STORES_NOTHING, DiskWatch
 from coterie.actors.disk.lmdb_env import DATA_FILE, Damaged
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.presence import OpenFiles, RunningFile
@@ -64,6 +64,7 @@ from coterie.actors.messages import (
 from coterie.actors.metrics.interpreter import InterpreterWatch
 from coterie.actors.node.catch_up import CatchUp
 from coterie.actors.node.events import Elections, Journal
+from coterie.actors.node.fitness import Cause, Signs, judge
 from coterie.actors.node.messages import (
     CheckTracer,
     GetReadiness,
@@ -159,6 +160,7 @@ class Supervisor(Actor[SupervisorMessage]):
         self._missing: frozenset[str] = frozenset()  # actors that had stopped at the last check, by urn
         self._stopping = False
         self._stalled = ""  # why Raft is stalled, "" if it is not
+        self._unreachable = ""  # why a majority can't call this node, "" if it can
         self._tracer_at = 0.0
         self._interpreter: InterpreterWatch | None = None
         self._interpreter_logs = Repeats(INTERPRETER_LOG_PAUSE)
@@ -333,20 +335,27 @@ class Supervisor(Actor[SupervisorMessage]):
 
     def condition(self) -> Condition:
         """Return the node's condition. Any thread may call this at any time."""
+        return judge(self._signs()).condition
+
+    def _signs(self) -> Signs:
         if self._stopping:
-            return Condition("stopping", "this node is stopping")
+            return Signs(stopping="this node is stopping")
         fatal = self._fatal or self._ended
         if fatal is not None:
-            return Condition("failed", str(fatal))
+            return Signs(failed=str(fatal))
         if not self._thread.is_alive():
-            return Condition("failed", f"the supervisor of {self.config.node_id} has ended")
+            return Signs(failed=f"the supervisor of {self.config.node_id} has ended")
         if not self.started.done:
-            return Condition("starting", "this node is starting")
-        if self._stalled:
-            return Condition("stalled", self._stalled)
-        if reason := self._waits_for():
-            return Condition("waiting", reason)
-        return Condition("running", self._disks.lacks_room)
+            return Signs(starting="this node is starting")
+        return Signs(
+            disk_full="" if self._components.can_store() else STORES_NOTHING,
+            disk_stalled=self._stalled,
+            unreachable=self._unreachable,
+            cut_off=self._status.probe.warning(),
+            behind=self._waits_for(),
+            no_leader="" if self._observed.topology.leader_id else NO_LEADER,
+            low_disk=self._disks.lacks_room,
+        )
 
     def _waits_for(self) -> str:
         founding = self._notes.get("founding") if self.config.hosts else ""
@@ -419,10 +428,10 @@ class Supervisor(Actor[SupervisorMessage]):
             respond(message, reply)
 
     def _readiness(self) -> str:
-        condition = self.condition()
-        if not self._observed.topology.leader_id:
+        fitness = judge(self._signs())
+        if not self._observed.topology.leader_id and not fitness.sickness:
             return self._notes.get("founding", NO_LEADER) if self.config.hosts else NO_LEADER
-        return condition.reason if condition.state != "running" else ""
+        return fitness.reason
 
     def flush(self) -> None:
         times = [
@@ -442,6 +451,7 @@ class Supervisor(Actor[SupervisorMessage]):
         self._status.on_wake(now)
         if now >= self._disks.next_time:
             self._check_disks(now)
+            self._update_health()
         if self._fatal is None:
             self._quorum.on_wake(now)
             if now >= self._tracer_at:
@@ -571,12 +581,20 @@ class Supervisor(Actor[SupervisorMessage]):
             self._router.topology_changed(now)
 
     def _update_health(self) -> None:
-        self._components.health.waits(bool(self._observed.raft.waits_for) or not self._catch_up.done or bool(self._quorum.waits_for()))
+        """Judge this node's fitness, and pass it to all that depend on it."""
+        components = self._components
+        before = components.fitness
+        fitness = components.fitness = judge(self._signs())
+        components.health.waits(fitness.cause not in (None, Cause.NO_LEADER, Cause.STOPPING))
+        if fitness.sickness != before.sickness:
+            components.metrics.unfit(fitness.sickness)
+            self._update_meta(self._observed.topology.leads)
+            self._status.report_soon()
 
     def _update_meta(self, leads: bool) -> None:
         """Publish this node's metadata in gossip, if it has changed."""
         meta = own_meta(self._components.addresses, self._observed.raft.term if leads else None) | self._quorum.meta()
-        meta |= self._status.probe.meta()
+        meta |= self._status.probe.meta() | self._components.fitness.meta()
         if meta != self._meta:
             self._meta = meta
             self._components.membership.send(SetMeta(meta))

@@ -29,6 +29,7 @@ MAKE_ROOM: Final = (
     "free space on that file system, enlarge it, drain or purge the backlog, delete keys of stores, "
     "delete topics or lower the retention; the node continues by itself"
 )
+STORES_NOTHING: Final = "this node stores no new entries, because its disk is full; it continues by itself when there is space again"
 SHARE: Final = 8  # the reserve is at most 1/8 of the file system; a follower stores nothing more when only 1/8 of the reserve is free
 BURST: Final = 4 << 20  # bytes that one transaction may need; a follower keeps this much free, but at most half of its reserve
 ENOUGH: Final = 1.25  # a disk that was below its reserve has enough space again when this many times the reserve is free

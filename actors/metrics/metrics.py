@@ -42,6 +42,7 @@ PROBLEMS: Final = (
     "leader_unreachable",
     "clock_skew",
 )  # the kinds of `coterie_problem`
+UNFIT: Final = ("disk_full", "disk_stalled", "unreachable", "cut_off")  # the causes of `coterie_unfit`
 
 
 class Metrics(ReplicationSeries):
@@ -106,6 +107,8 @@ class Metrics(ReplicationSeries):
         self._problems = gauge("problem", "1 while the status of this node warns of this kind of problem", "kind")
         for kind in PROBLEMS:
             self._problems.labels(kind)
+        self._unfit = gauge("unfit", "1 while this fault of its host keeps this node from serving", "cause")
+        self.unfit("")
         self._clocks = gauge("clock_offset_seconds", "Time by which the clock of a member is ahead of the others", "member")
         self._compared: set[str] = set()
         self._maps_bytes = gauge("maps_bytes", "Size of all shared maps, as their limit counts it")
@@ -169,6 +172,11 @@ class Metrics(ReplicationSeries):
         self._in_quorum.set(1 if member else 0)
         self._voters.set(voters)
         self._voters_live.set(live)
+
+    def unfit(self, cause: str) -> None:
+        """Set which of `UNFIT` keeps this node from serving, or "" for none."""
+        for each in UNFIT:
+            self._unfit.labels(each).set(each == cause)
 
     def problem(self, kind: str, present: bool) -> None:
         """Set whether this node has one of the `PROBLEMS`."""

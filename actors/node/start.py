@@ -44,6 +44,7 @@ from coterie.actors.memory.live_actor import LiveActor, LiveActorMessage
 from coterie.actors.memory.mesh import Mesh
 from coterie.actors.messages import Condition, Here, Read, Subscribe, TransferLeadership
 from coterie.actors.metrics.metrics import Metrics
+from coterie.actors.node.fitness import Fitness
 from coterie.actors.node.interop import Interop
 from coterie.actors.node.messages import LeaderReported, MembershipChanged, QuorumFileFailed, RaftChanged
 from coterie.actors.node.peers import Peers
@@ -134,6 +135,7 @@ class Components:
         self._others: dict[str, Ref[Any]] = {}  # {concern: actor}, for actors without an attribute of their own
         self._closing: list[Callable[[], object]] = []  # functions that close the open components, in the order of opening
         self._closing_since = 0.0
+        self.fitness = Fitness()  # the supervisor replaces it, and any thread may read it
         self.saves_cache = True
         self._saved_cache: SavedCache | None = None
         self._cache_actor: CacheActor | None = None

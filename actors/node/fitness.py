@@ -1,0 +1,132 @@
+"""Decides whether a node can serve, and why not. Pure code.
+
+The supervisor collects the `Signs`. Requests, readiness, leadership, the status and the metrics all use the resulting `Fitness`.
+A sick node announces its cause in gossip, which needs neither its disk nor an incoming connection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import Enum
+from typing import Final, NamedTuple
+
+from coterie.actors.errors import CoterieError, DiskFull, NoQuorum
+from coterie.actors.membership.messages import Member
+from coterie.actors.messages import Condition
+from coterie.actors.quorum.topology import LIVE
+
+META_UNFIT: Final = "unfit"
+
+
+class Cause(Enum):
+    """Why a node can't serve. A cause comes before those that can follow from it.
+
+    The values name the fields of `Signs`, and appear in gossip and in metrics.
+    """
+
+    STOPPING = "stopping"
+    FAILED = "failed"
+    STARTING = "starting"
+    DISK_FULL = "disk_full"
+    DISK_STALLED = "disk_stalled"
+    UNREACHABLE = "unreachable"
+    CUT_OFF = "cut_off"
+    BEHIND = "behind"
+    NO_LEADER = "no_leader"
+
+
+# The faults of a host, as other nodes describe them. A deploy or an election causes none of these.
+SICKNESSES: Final = {
+    Cause.DISK_FULL: "its disk is full; free space on it",
+    Cause.DISK_STALLED: "its disk does not answer; check that disk and the kernel's log",
+    Cause.UNREACHABLE: "the other nodes can't connect to it; check the firewall for its incoming connections",
+    Cause.CUT_OFF: "it can't reach the gRPC port of the leader; check the firewall, the leader's grpc_addr and the certificates",
+}
+
+
+class Signs(NamedTuple):
+    """A node's observations of itself. Each is a text for operators, or "" if absent.
+
+    Attributes:
+        disk_full: It stores no entries.
+        disk_stalled: A write to its Raft log hangs.
+        unreachable: A majority can't call it.
+        cut_off: It can't call the leader.
+        behind: It has not yet joined or caught up.
+        low_disk: It is below its reserve. It still serves, so that a cluster without space can drain its backlog.
+    """
+
+    stopping: str = ""
+    failed: str = ""
+    starting: str = ""
+    disk_full: str = ""
+    disk_stalled: str = ""
+    unreachable: str = ""
+    cut_off: str = ""
+    behind: str = ""
+    no_leader: str = ""
+    low_disk: str = ""
+
+
+class Fitness(NamedTuple):
+    """The decision about a node.
+
+    Attributes:
+        cause: None if the node can serve, and so is ready.
+        reason: The text of that cause.
+    """
+
+    cause: Cause | None = None
+    reason: str = ""
+    signs: Signs = Signs()
+
+    @property
+    def sickness(self) -> str:
+        """The name of the cause if it is a fault of this host, or else ""."""
+        return self.cause.value if self.cause is not None and self.cause in SICKNESSES else ""
+
+    @property
+    def may_lead(self) -> bool:
+        """Whether the other nodes could work with this one as their leader."""
+        return not (self.signs.disk_full or self.signs.disk_stalled or self.signs.unreachable)
+
+    @property
+    def condition(self) -> Condition:
+        """The state for probes. A node keeps running during an election."""
+        if self.cause is None or self.cause is Cause.NO_LEADER:
+            return Condition("running", self.signs.low_disk)
+        if self.cause in (Cause.STOPPING, Cause.FAILED, Cause.STARTING):
+            return Condition(self.cause.value, self.reason)
+        if self.signs.disk_stalled:
+            return Condition("stalled", self.signs.disk_stalled)
+        return Condition("waiting", self.reason)
+
+    def refusal(self, node: str) -> CoterieError | None:
+        """Return the error for new work, if this node could not apply it."""
+        if self.cause is Cause.DISK_FULL:
+            return DiskFull(f"the disk of {node} is full, so it takes no new work, and nothing was changed; free space on it")
+        if self.cause is Cause.DISK_STALLED:
+            return NoQuorum(f"{node} takes no new work, and nothing was changed: {self.reason}")
+        return None
+
+    def meta(self) -> dict[str, str]:
+        """Return what this node announces in gossip."""
+        return {META_UNFIT: self.sickness} if self.sickness else {}
+
+
+def judge(signs: Signs) -> Fitness:
+    """Decide whether a node with these signs can serve."""
+    for cause in Cause:
+        if reason := getattr(signs, cause.value):
+            return Fitness(cause, reason, signs)
+    return Fitness(signs=signs)
+
+
+def sick_members(members: Iterable[Member]) -> dict[str, str]:
+    """Return {member: cause and remedy} for the live members that can't serve."""
+    texts = {cause.value: text for cause, text in SICKNESSES.items()}
+    return {
+        member.id: texts.get(member.meta[META_UNFIT], "see the status at its own address")  # a later version may know more causes
+        for member in members
+        if member.state in LIVE and META_UNFIT in member.meta
+    }
