@@ -27,7 +27,7 @@ from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Combiner
 from coterie.actors.service.queues.inbox import Demand, Held, Inbox
-from coterie.actors.service.queues.pipeline import Pipeline
+from coterie.actors.service.queues.pipeline import Pipeline, enqueuing
 from coterie.actors.service.queues.receiver import ENDED, Close, Confirm, Flush, Holdings, Receiver, ReceiverMessage, Settle, Want
 from coterie.actors.service.runners.definitions.deferred import Deferred, defer, refusal
 from coterie.actors.state import commands
@@ -113,7 +113,7 @@ class Queue:
             pipeline._add(command, self._node)
             return command.id
         # Accepted work gets a request of its own, which new work can't join.
-        outcome = self._node().ask(request(command)).result if standing == CONTINUES else self._combiner.apply(command)
+        outcome = enqueuing(self._node, request(command)).answer().result if standing == CONTINUES else self._combiner.apply(command)
         if (error := refusal(label or self.name, command.id, outcome, self.name)) is not None:
             raise error
         return command.id

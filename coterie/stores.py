@@ -34,6 +34,7 @@ from coterie.actors.errors import (
 from coterie.actors.runtime import LightFuture, arguments, green
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import Duration, seconds
+from coterie.actors.service.accepted import Write
 from coterie.actors.service.futures import resolved, waker
 from coterie.actors.service.link import Link
 from coterie.actors.service.payloads import decoder, encoder
@@ -229,7 +230,7 @@ class Store(_Requests[T]):
         return _open_groups(self._node().ask(self._read("groups")))
 
     def _apply(self, command: commands.Command) -> commands.Result:
-        return _result(self._node().ask(request(command)).result)
+        return _result(Write(self._node, request(command)).answer().result)
 
 
 class AsyncStore(_Requests[T]):
@@ -484,7 +485,7 @@ class Group(Generic[T]):
             return self.add(name, part)
         both = request_encoded([commands.encode(put), commands.encode(self._requests.add(name, part))], None)
         both.continues = standing.continues()
-        for outcome in cast(AppliedBatch, store._node().ask(both)).outcomes:
+        for outcome in cast(AppliedBatch, Write(store._node, both).answer()).outcomes:
             if isinstance(outcome, BaseException):
                 raise outcome
             result = _result(outcome)

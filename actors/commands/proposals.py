@@ -15,6 +15,7 @@ from typing import Final
 from coterie.actors.commands.channel import Channel
 from coterie.actors.commands.reads import CurrentReads
 from coterie.actors.commands.sessions import Result, Row, Sessions
+from coterie.actors.commands.tracking import COMMITTED, FORGOTTEN, RESULT_LOST, Tracker
 from coterie.actors.errors import (
     RESERVE_SPENT,
     AlreadyApplied,
@@ -65,7 +66,8 @@ class Request:
         again: An earlier attempt got no answer, for example because the node's process ended.
         moves: The sender is a client. If this node takes long, the client sends the request to another node too.
         growing: Its ops that need room. The others free or maintain something.
-        continues: Accepted work needs it, so its growing ops may use half of the reserve.
+        continues: Accepted work needs it, so its growing ops may use half of the reserve, and the node tracks its outcome.
+        has_room: No limit refuses its tasks, so its commit proves that they are stored.
         windowed: It passes the window.
         batch: Makes the answer from the last index and all outcomes. None: the request has one command, and gets Applied.
         headers: The trace headers of its record.
@@ -78,7 +80,7 @@ class Request:
     """
 
     done = False  # for the publisher: every error is of interest
-    proposed = forced = newer = checked = moves = continues = windowed = False
+    proposed = forced = newer = checked = moves = continues = has_room = windowed = False
     last = ticket = 0
     batch: Callable[[int, list[bytes | CoterieError]], object] | None = None
     headers: dict[str, str] | None = None
@@ -131,6 +133,7 @@ class Proposals:
 
     Attributes:
         wake_at: When to call `expire`.
+        tracker: It needs each applied row and each snapshot, if a request `continues`.
     """
 
     def __init__(
@@ -149,6 +152,7 @@ class Proposals:
         self._ready: list[Request] = []  # for the publisher
         self._loads = {False: _Load(), True: _Load()}  # by `Request.windowed`
         self._window = _Load()
+        self.tracker = Tracker()
         self.wake_at = math.inf
 
     def add(self, request: Request) -> None:
@@ -163,6 +167,11 @@ class Proposals:
         load.add(request)
         self._pending[request.ticket] = request
         self.wake_at = min(self.wake_at, request.deadline + EXPIRY_DELAY)
+        if request.continues and request.session is not None:
+            numbers = range(request.first, request.first + len(request.commands))
+            self.tracker.track(request.session, numbers, request.after, self._sessions())
+            if request.again and self._answer_from_sessions(request):
+                return
         if request.again:
             self._refused(request, Indeterminate(f"an earlier attempt got no answer: the {self._channel.noun} may or may not take effect"))
         elif full:
@@ -239,6 +248,8 @@ class Proposals:
         self._loads[request.windowed].add(request, -1)
         if request.proposed:
             self._window.add(request, -1)
+        if request.continues:
+            error = self._track_end(request, error)
         if request.reply.done:
             return
         if error is not None:
@@ -249,6 +260,17 @@ class Proposals:
             request.reply.set(Applied(request.outcomes[0][0], result))
         else:
             request.reply.fail(result)
+
+    def _track_end(self, request: Request, error: CoterieError | None) -> CoterieError | None:
+        """Keep what the sender may ask for. Returns the error with all that is known."""
+        if not isinstance(error, Indeterminate):
+            if not request.again and self._ports.now() < request.deadline:  # otherwise the sender may miss this answer
+                self.tracker.forget(request.session)
+        elif (tracked := self.tracker.get(request.session)) is not None:
+            tracked.committed |= request.has_room and request.last > 0
+            if tracked.committed:
+                return Indeterminate(str(error), reason=RESULT_LOST if error.reason == FORGOTTEN else COMMITTED)
+        return error
 
     def _refuse(self, request: Request, error: CoterieError) -> None:
         """Answer a request that was not carried out for lack of room."""
@@ -293,11 +315,11 @@ class Proposals:
         """
         if read.error is not None or request.ticket not in self._pending or self._answer_from_sessions(request):
             return  # after an error, the caller gets Indeterminate at its deadline
-        if request.first <= 1 and not self._sessions().remembers(request.after):  # a forgotten session refuses the other numbers
-            self._end(
-                request,
-                request.unknown or Indeterminate(f"the {self._channel.noun} waited too long for a quorum: it may or may not take effect"),
-            )
+        tracked = self.tracker.get(request.session)
+        would_know = (tracked is not None and tracked.gapless) or self._sessions().remembers(request.after)
+        if request.first <= 1 and not would_know:  # a forgotten session refuses the other numbers
+            cause = request.unknown or f"the {self._channel.noun} waited too long for a quorum: it may or may not take effect"
+            self._end(request, Indeterminate(f"{cause}. The cluster no longer remembers the outcome", reason=FORGOTTEN))
         elif request.deadline - self._ports.now() > RETRY_MARGIN:
             request.checked = True
             self._ready.append(request)
@@ -305,6 +327,8 @@ class Proposals:
     def _answer_from_sessions(self, request: Request) -> bool:
         find = self._sessions().find
         rows = [find(request.session or "", request.first + offset) for offset in range(len(request.commands))]
+        if (tracked := self.tracker.get(request.session)) is not None:
+            rows = [row or tracked.rows.get(number) for number, row in enumerate(rows, request.first)]
         if any(row is None or row.index > self._progress.applied for row in rows):  # a handler may not have returned the result yet
             return False
         request.outcomes = [outcome_of(row.index, row.result) for row in rows if row is not None]

@@ -257,6 +257,7 @@ class StateCore:
         request = request or _request(message, reply)
         request.newer = not self.state.tasks.used and not request.ops.isdisjoint(NEWER_OPS)
         request.newer |= not self.state.maps.has_positions and "move_positions" in request.ops
+        request.has_room = self.state.format >= TABLES and len(self.state.tasks.queues) < self.state.tasks.limits.task_names
         if request.ops == {"work"} and all(_leaves(data) for _, data in request.commands):
             request.ops = {"leave"}  # it acquires nothing, so a full disk must not refuse it
         if not message.again:  # otherwise an error would wrongly say that nothing was changed
@@ -360,6 +361,7 @@ class StateCore:
         before, result = len(changes), self._result(index, command.op, command.data)
         if row is not None:
             row.settle(result)
+            self._proposals.tracker.applied(row)
         if own:
             self._processes.settle()
             self._tasks.knows_from = min(self._tasks.knows_from, self.state.revision)
@@ -383,6 +385,7 @@ class StateCore:
         """Continue with a snapshot as of the command `index`."""
         self.state = self._processes.state = self._clients.state = self._format.state = state
         self.sessions, self.progress.error = sessions, None
+        self._proposals.tracker.skipped(self.progress.applied, sessions)
         self.uncommitted = ""
         self.progress.advance(index, self._ports.now())
         self._processes.wake_at = -math.inf

@@ -241,6 +241,8 @@ class Channel(virtual.Channel):
             for number, name in enumerate(queues):
                 if not name:
                     raise InvalidRequest("the message has neither an exchange nor a routing key; name a queue")
+                if name in outgoing.stored_in:  # only a later queue has refused it
+                    continue
                 self.stored_queue(name).put(
                     outgoing.data,
                     id=f"{message_id}.{number}" if number else message_id,
@@ -250,6 +252,7 @@ class Channel(virtual.Channel):
                     expires=outgoing.expires,
                     pipeline=batches.pipeline_of(self.connection and self.connection.client),
                 )
+                outgoing.stored_in.add(name)
 
     # -- consuming --------------------------------------------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 from celery import current_app
 
 from coterie.actors.errors import describe
+from coterie.actors.service.accepted import awaiting_outcomes
 from coterie.actors.state import standing
 from coterie.celery import time_limits
 from coterie.celery.process import UNAVAILABLE
@@ -100,7 +101,7 @@ def call(write: Callable[[], T], otherwise: Callable[[Callable[[], T]], T] | Non
     """Call `write`. If accepted work needs it, repeat it until the cluster takes it.
 
     Args:
-        write: It must be safe to repeat.
+        write: It is called again after a refusal. Inside it, a write to a queue or a store waits until its outcome is known.
         otherwise: Calls `write` if it is new work. The default calls it once.
         of_state: It changes the result backend. A running task needs every such write.
     """
@@ -110,7 +111,11 @@ def call(write: Callable[[], T], otherwise: Callable[[Callable[[], T]], T] | Non
     if occasion is None:
         return write() if otherwise is None else otherwise(write)
     shields = occasion is _Occasion.OUTCOME and not standing.continues()  # a chord's callback is sent inside another write
-    with time_limits.suspended() if shields else contextlib.nullcontext(), standing.continuing():
+    with (
+        time_limits.suspended() if shields else contextlib.nullcontext(),
+        standing.continuing(),
+        awaiting_outcomes(lambda attempt: _until_taken(attempt, occasion)),
+    ):
         return _until_taken(write, occasion)
 
 

@@ -20,7 +20,7 @@ from coterie.actors.errors import Indeterminate, SessionExpired, VersionMismatch
 from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.service.link import Link
 from coterie.actors.state.commands import Command, encode
-from coterie.actors.state.messages import MAX_BATCH, MAX_BATCH_BYTES, outcomes_of, request_encoded
+from coterie.actors.state.messages import MAX_BATCH, MAX_BATCH_BYTES, StateCommand, outcomes_of, request_encoded
 from coterie.transport.interruptions import is_interruption
 
 if TYPE_CHECKING:
@@ -47,6 +47,7 @@ class Batch(Generic[Waiter]):
     def __init__(self, timeout: float | None = None) -> None:
         self.timeout, self.full, self._size = timeout, False, 0
         self.commands: list[Encoded] = []
+        self.sent: StateCommand | None = None
         self._waiters: list[Waiter] = []
 
     def add(self, command: Encoded, waiter: Waiter) -> None:
@@ -60,7 +61,7 @@ class Batch(Generic[Waiter]):
         answer = LightFuture()
         answer.on_done(partial(answered, answer))
         try:
-            message = request_encoded(self.commands, self.timeout)
+            message = self.sent = request_encoded(self.commands, self.timeout)
             message.continues = continues
             node().ask(message, block=False).pass_to(answer)
         except BaseException as error:

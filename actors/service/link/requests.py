@@ -180,7 +180,7 @@ class Requests:
         shared = isinstance(command, StateCommand)
         if self._moves and isinstance(command, StateCommand):
             command.moves = True
-        if shared or not command.again:
+        if not command.again:
             command.after = self.last_command if shared else self._last_applied
         answer.on_done(partial(self._command_answered, shared, answer))
 
@@ -274,7 +274,7 @@ class Requests:
                     return
             for request in waiting:
                 answer, inner = request.answer, _untraced(request.message)
-                if request.new and isinstance(inner, StateCommand):
+                if request.new and isinstance(inner, StateCommand) and not inner.again:
                     inner.after = self.last_command
                 # The node keeps the outcome of a `StateCommand` open itself. An older node may refuse a `StateBatch`.
                 if request.sent and inner.__class__ is not StateCommand:

@@ -11,17 +11,24 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from coterie.actors.errors import Indeterminate
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
+from coterie.actors.service.accepted import Write
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Batch, Encoded, Outcome
 from coterie.actors.service.runners.definitions.deferred import refusal
 from coterie.actors.state import standing
-from coterie.actors.state.commands import encode
-from coterie.actors.state.messages import request
+from coterie.actors.state.commands import NOTHING, encode, encode_result
+from coterie.actors.state.messages import AppliedBatch, StateCommand, request
 from coterie.actors.state.tasks.commands import Enqueue
 
 MAX_AHEAD: Final = 4 << 20  # bytes after which the sender waits for the cluster
+
+
+def enqueuing(node: Callable[[], Link], message: StateCommand, count: int = 1) -> Write:
+    """Return the write for a request with `count` messages."""
+    return Write(node, message, AppliedBatch(0, [encode_result(NOTHING)] * count))
 
 
 class _Entry(NamedTuple):
@@ -53,6 +60,7 @@ class Pipeline:
         self._ahead = 0  # bytes since the last flush
         self._error: BaseException | None = None  # that the caller has not got yet
         self._failed = False  # from now on, only the caller's thread sends
+        self._in_doubt: tuple[Batch[_Entry], Write] | None = None  # accepted work that the log may have
 
     def _add(self, command: Enqueue, node: Callable[[], Link]) -> None:
         entry = _Entry(command, encode(command), node, standing.continues())
@@ -87,16 +95,23 @@ class Pipeline:
             while self._unsent and not batch.full and self._unsent[0].may_join(first):
                 entry = self._unsent.popleft()
                 batch.add(entry.encoded, entry)
-        batch.send(first.node, partial(self._answered, batch), continues=first.continues)
+        batch.send(first.node, partial(self._answered, batch, first.node), continues=first.continues)
 
-    def _answered(self, batch: Batch[_Entry], answer: LightFuture) -> None:
+    def _answered(self, batch: Batch[_Entry], node: Callable[[], Link], answer: LightFuture) -> None:
+        if isinstance(answer.error, Indeterminate) and batch.sent is not None and batch.sent.continues:
+            write = enqueuing(node, batch.sent, len(batch.commands))
+            write.unanswered(answer.error)
+            self._in_doubt = batch, write
+        self._confirm(batch, answer)
+        self._send_next()
+
+    def _confirm(self, batch: Batch[_Entry], answer: LightFuture) -> None:
         for entry, outcome in batch.outcomes(answer):
             if (error := entry.error(outcome)) is None:
                 self._unconfirmed.pop(entry.command.id, None)
             elif not self._failed:
                 self._error = error
                 self._failed = True
-        self._send_next()
 
     def wait(self) -> None:
         """Wait until no message is under way. Unlike `flush`, this reports no error."""
@@ -108,8 +123,12 @@ class Pipeline:
         error, self._error = self._error, None
         if error is not None:
             raise error
+        if self._in_doubt is not None:
+            batch, write = self._in_doubt
+            self._confirm(batch, succeeded(write.answer()))
+            self._in_doubt = None
         for entry in list(self._unconfirmed.values()):
-            if (error := entry.error(entry.node().ask(request(entry.command)).result)) is not None:
+            if (error := entry.error(enqueuing(entry.node, request(entry.command)).answer().result)) is not None:
                 raise error
             self._unconfirmed.pop(entry.command.id, None)
         self._ahead = 0

@@ -1,0 +1,71 @@
+"""Keeps the outcomes of accepted work's writes for senders that ask late.
+
+The cluster forgets a session after some thousand others. So a node notes these outcomes while it applies the log.
+They are not replicated, and end with the node's process.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final
+
+import attrs
+
+from coterie.actors.commands.sessions import Row, Sessions
+
+MAX_TRACKED: Final = 4096  # requests. A sender asks every few seconds, so the oldest ones have no sender
+
+# Values of `Indeterminate.reason`.
+COMMITTED: Final = "committed"  # the log has the request, but this node has not applied it
+FORGOTTEN: Final = "forgotten"  # this node will never know whether the log has it
+RESULT_LOST: Final = "result_lost"  # the log has it, but this node will never know its result
+
+
+@attrs.define(eq=False)
+class Tracked:
+    """This node's knowledge about all attempts of one request."""
+
+    numbers: range  # of its commands in the session
+    after: int  # none of them has this index, or a lower one
+    gapless: bool  # `rows` has each of them that this node's copy contains
+    rows: dict[int, Row] = attrs.field(factory=dict)  # by number
+    committed: bool = False
+
+    def search(self, session: str, sessions: Sessions) -> None:
+        for number in self.numbers:
+            if (row := sessions.find(session, number)) is not None:
+                self.rows[number] = row
+
+
+class Tracker:
+    """The tracked requests, by their sessions."""
+
+    def __init__(self) -> None:
+        self._requests: OrderedDict[str | None, Tracked] = OrderedDict()
+
+    def get(self, session: str | None) -> Tracked | None:
+        return self._requests.get(session)
+
+    def track(self, session: str, numbers: range, after: int, sessions: Sessions) -> None:
+        """Begin or continue to track a request."""
+        if session in self._requests:
+            self._requests.move_to_end(session)
+            return
+        tracked = self._requests[session] = Tracked(numbers, after, sessions.remembers(after))
+        tracked.search(session, sessions)
+        if len(self._requests) > MAX_TRACKED:
+            self._requests.popitem(last=False)
+
+    def forget(self, session: str | None) -> None:
+        self._requests.pop(session, None)
+
+    def applied(self, row: Row) -> None:
+        """Note a command, whichever node has proposed it."""
+        if (tracked := self._requests.get(row.session)) is not None and row.number in tracked.numbers:
+            tracked.rows[row.number] = row
+
+    def skipped(self, applied: int, sessions: Sessions) -> None:
+        """Note that a snapshot with `sessions` replaces the commands after `applied`."""
+        for session, tracked in self._requests.items():
+            tracked.search(session or "", sessions)
+            tracked.gapless &= sessions.remembers(max(applied, tracked.after))

@@ -1,0 +1,117 @@
+"""Finds out what became of a write of accepted work, instead of writing it anew.
+
+After an unknown outcome, the same request goes to the node with `again`. The node catches up, and proposes it only if the log lacks it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from typing import Final
+
+import attrs
+import pykka
+
+from coterie.actors.commands.tracking import COMMITTED, FORGOTTEN, RESULT_LOST
+from coterie.actors.errors import CoterieError, Indeterminate, describe
+from coterie.actors.messages import Applied
+from coterie.actors.service.link import Link
+from coterie.actors.state.messages import AppliedBatch, StateCommand, random_id
+from coterie.transport.logs import Log
+
+INQUIRY: Final = 5.0  # seconds for one question about an earlier attempt
+# A node before 0.6.0 gives no reason. It sends this text before the deadline only if it has forgotten the outcome.
+_OLD_TEXT: Final = "an earlier attempt got no answer"
+
+Answer = Applied | AppliedBatch
+Ending = Answer | Exception
+Retry = Callable[[Callable[[], Ending]], Ending]
+
+_LOG: Final = Log("coterie.queues")
+_retry: Final[ContextVar[Retry | None]] = ContextVar("coterie_retry", default=None)
+
+
+@contextlib.contextmanager
+def awaiting_outcomes(retry: Retry) -> Iterator[None]:
+    """Let the block's writes to queues and stores wait until their outcome is known.
+
+    Args:
+        retry: Calls a function until that returns. It decides on pauses, and on giving up.
+    """
+    before = _retry.get()
+    try:
+        _retry.set(retry)
+        yield
+    finally:
+        _retry.set(before)
+
+
+class Write:
+    """One request, through all its attempts.
+
+    Args:
+        if_committed: The answer if the log has the request, but its result is lost. None: the caller needs the real one.
+    """
+
+    def __init__(self, node: Callable[[], Link], message: StateCommand, if_committed: Answer | None = None) -> None:
+        self._node = node
+        self._message = message
+        self._if_committed = if_committed
+        self._in_doubt = False  # the log may have it
+        self._committed = False  # the log has it. The node forgets that if it restarts
+
+    def unanswered(self, error: Indeterminate) -> None:
+        """Note an attempt with an unknown outcome."""
+        self._in_doubt = True
+        self._committed |= error.reason in (COMMITTED, RESULT_LOST)
+
+    def answer(self) -> Answer:
+        """Return the answer. Outside `awaiting_outcomes`, make only one attempt."""
+        retry = _retry.get()
+        ending = self._attempt() if retry is None else retry(self._attempt)
+        if isinstance(ending, Exception):
+            try:
+                raise ending
+            finally:
+                del ending  # a cycle through the traceback would keep the message in memory
+        return ending
+
+    def _attempt(self) -> Ending:
+        """Return the answer or the final error. Raises while the outcome is open."""
+        return self._inquire() if self._in_doubt else self._send()
+
+    def _send(self) -> Ending:
+        try:
+            node = self._node()
+            self._in_doubt = True  # already now, because a signal handler may raise
+            return node.ask(self._message)
+        except Indeterminate as error:
+            self.unanswered(error)
+            raise
+        except (CoterieError, pykka.ActorDeadError) as refusal:
+            self._in_doubt = False
+            return refusal
+
+    def _inquire(self) -> Ending:
+        deadline = time.monotonic() + INQUIRY
+        try:
+            return self._node().ask(attrs.evolve(self._message, again=True, timeout=INQUIRY))
+        except pykka.ActorDeadError as error:  # the caller may continue with another cluster object
+            return self._unknowable(error) or error
+        except Indeterminate as error:
+            self.unanswered(error)
+            old_node_forgot = str(error).startswith(_OLD_TEXT) and time.monotonic() < deadline
+            if error.reason not in (FORGOTTEN, RESULT_LOST) and not old_node_forgot:
+                raise
+            return self._unknowable(error) or self._send()
+
+    def _unknowable(self, cause: Exception) -> Answer | None:
+        """Return the answer if the commit is enough. Otherwise prepare a new request."""
+        if self._committed and self._if_committed is not None:
+            return self._if_committed
+        _LOG.warning("a task's state or next step is written again, so that step may run twice: %s", describe(cause))
+        self._message = attrs.evolve(self._message, session=random_id(8), again=False)
+        self._in_doubt = self._committed = False
+        return None
