@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import threading
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -63,7 +64,7 @@ from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.publisher import PublisherMessage
 from coterie.actors.reserve import keep_free
 from coterie.actors.runtime import Actor, Crash, Message, Ref, run_in_thread
-from coterie.actors.state.messages import ReleaseEnded
+from coterie.actors.state.messages import ReleaseEnded, StoreState
 from coterie.actors.tracing import Traced
 from coterie.commit import commit
 from coterie.proto.gossip_security import Security
@@ -496,7 +497,7 @@ class Components:
     # -- closing --------------------------------------------------------------------------------------------------------------
 
     def leave_gracefully(self, raft: RaftView, returns: bool) -> None:
-        """Release the locks of ended processes, and transfer the leadership.
+        """Release the locks of ended processes, hand over, and commit the state.
 
         If `leave_on_stop` is set, also leave the quorum and gossip, unless the node `returns` at once. If a step fails, continue with the
         next one.
@@ -514,6 +515,13 @@ class Components:
             if others:
                 self._try(self._leave_quorum, "leaving the quorum")
             self._try(lambda: self.membership.ask(LeaveGossip(), timeout=STOP_PATIENCE), "leaving gossip")
+        self._try(self._commit_state, "committing the state")
+
+    def _commit_state(self) -> None:
+        """Store the shared state, so that the next start has little to replay."""
+        # A commit needs a thread. Since Python 3.12, an interpreter that is exiting starts none.
+        if self.stores and self.saves_cache and threading.main_thread().is_alive():
+            self.replication.state.ask(StoreState(applied_only=True), timeout=STOP_PATIENCE)
 
     def _take_over_late(self) -> bool:
         """Return whether this node leads, and let the cache know if that is news.

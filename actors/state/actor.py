@@ -173,7 +173,8 @@ class StateActor(Actor[StateMessage]):
             self._awaited.append((message.commands, self.reply_to or LightFuture()))
             return LATER
         elif isinstance(message, StoreState):
-            self._to_store.append((self._progress.stored, self.reply_to or LightFuture()))
+            last = self._progress.applied if message.applied_only else self._progress.stored
+            self._to_store.append((last, self.reply_to or LightFuture()))
             self._report_at = -math.inf
             return LATER
         elif isinstance(message, Traced):

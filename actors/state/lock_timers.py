@@ -21,6 +21,7 @@ class LockTimers(Timers):
         # {revision: the latest time at which it can have been written}
         self._starts = {each.revision: self._written_at(each.revision) for each in locks.expiries.values()}
         self._retry_at: dict[ExpireLock, float] = {}
+        self._missed: dict[tuple[str, str], int] = {}  # {(lock, node): the last token that a waiter there failed to claim in time}
         self.wake_at = math.inf
 
     @property
@@ -32,13 +33,28 @@ class LockTimers(Timers):
         expiries = self._locks.expiries.values()
         self._starts = {each.revision: self._starts.get(each.revision, now) for each in expiries}
         self._retry_at = {each: when for each, when in self._retry_at.items() if when > now}
+        self._missed = {key: token for key, token in self._missed.items() if key[0] in self._locks}
         self.wake_at = math.inf
         due: list[ExpireLock] = []
         for each in expiries:
             self._note_ttl(each.seconds, now)
-            when = self._retry_at.get(each, self._starts[each.revision] + each.seconds)
+            when = self._retry_at.get(each, self._end(each, now))
             if when <= now and len(due) < MAX_EXPIRIES:
                 due.append(each)
                 when = self._retry_at[each] = now + RETRY
             self.wake_at = min(self.wake_at, max(when, now + EXPIRY_PAUSE))
         return due
+
+    def _end(self, expiry: ExpireLock, now: float) -> float:
+        """Return when a grant ends.
+
+        All waiters of a vanished host together delay a lock only once. If one of them is alive after all, it queues again.
+        """
+        end = self._starts[expiry.revision] + expiry.seconds
+        holder = self._locks.holder(expiry.lock)
+        if holder is None or not holder.unclaimed:
+            return end
+        key = expiry.lock, holder.node
+        if end <= now:
+            self._missed[key] = holder.token
+        return now if holder.revision < self._missed.get(key, 0) else end

@@ -23,7 +23,7 @@ from coterie.actors.state.commands import (
     Taken,
 )
 from coterie.actors.state.limits import BEFORE_FORMAT_8
-from coterie.actors.state.ownership import Owned, Ownership
+from coterie.actors.state.ownership import CLAIM_WITHIN, UNTIMED_TTL, Owned, Ownership
 
 
 class LockRequest(NamedTuple):
@@ -52,6 +52,12 @@ class LockRequest(NamedTuple):
 
     def without_timeout(self) -> tuple[object, ...]:
         return self[:-2]
+
+    @property
+    def unclaimed(self) -> bool:
+        """Whether this is a waiter's short grant, on which nobody relies yet."""
+        must_claim = self.ttl >= UNTIMED_TTL and self.timeout == CLAIM_WITHIN  # a process of version 0.5.0 has a short lease
+        return must_claim and self.token > self.revision and not self.restarted
 
     @property
     def owner(self) -> Owner:

@@ -402,7 +402,13 @@ class GetTasks:
 
 @attrs.define(frozen=True)
 class StoreState:
-    """Store a snapshot with all commands so far. Returns whether that was possible."""
+    """Store a snapshot with all commands so far. Returns whether that was possible.
+
+    Attributes:
+        applied_only: Don't wait for the commands that this node has yet to apply.
+    """
+
+    applied_only: bool = False
 
 
 @attrs.define(frozen=True)

@@ -14,6 +14,11 @@ ASK_BEFORE: Final = 0.3  # of the time to live: how long before the end of its l
 CLIENTS_ASK_BEFORE: Final = 0.55  # the same for a client, which needs the time to find another node
 CLIENT_MARK: Final = "@"  # in the name of a client's process, before the name of its machine
 
+# For `cache.lock`, in seconds:
+TIMED_TTL: Final = 1e8  # three years, so that the timeout ends the lock, however far it is extended
+UNTIMED_TTL: Final = 2100.0  # a holder always has `ASK_BEFORE` of this left, which must exceed ten minutes
+CLAIM_WITHIN: Final = 5.0  # the timeout of a waiter's grant. The waiter relies on the lock only after it has replaced this timeout
+
 
 def is_client(process: str) -> bool:
     """Return whether a process is a client, which belongs to no node."""

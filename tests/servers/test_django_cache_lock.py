@@ -122,6 +122,58 @@ eventually(lambda: cache.get("node"))
 assert free.acquire(blocking=False)  # the refused calls have left no request
 """
 
+SILENCE = """
+import os, signal
+from contextlib import suppress
+from pathlib import Path
+from coterie import LockLost
+from coterie.django import cluster
+from tests.product.nodes import node_of, pause_process
+
+timed, endless, extended, released = (cache.lock(str(timeout), timeout=timeout) for timeout in (600, None, 8, 500))
+queued = [cache.lock(f"queued {timeout}", timeout=timeout) for timeout in (600, None)]
+assert all(cache.lock(f"queued {timeout}", timeout=0.3).acquire() and lock.acquire() for timeout, lock in zip((600, None), queued))
+assert all(lock.acquire() for lock in (timed, endless, released, extended)) and extended.extend(600)
+with suppress(LockLost), cluster.lock("leased", ttl=13) as leased:
+    pause_process(node := node_of(Path("data")))
+    try:
+        released.release()
+        assert leased.lost.wait(30)
+    finally:
+        os.kill(node, signal.SIGKILL)
+with cluster.lock("leased"):
+    assert released.acquire(blocking_timeout=30)
+for lock in timed, endless, extended, *queued:
+    assert lock.owned(), lock.name
+    lock.release()
+"""
+
+VANISHED = """
+import os, signal
+from coterie.actors.management.state_api import READ_LOCKS, locks_document
+from coterie.django import cluster
+from tests.waiting import eventually
+
+def waiters():
+    return locks_document(cluster.ref.ask(READ_LOCKS))["locks"][0]["queue"]
+
+first = cache.lock("l", timeout=600)
+assert first.acquire()
+if not (child := os.fork()):
+    with cache.lock("l", timeout=600):
+        code = 0 if cache.get("second") == "has left" else 1
+    os._exit(code)
+eventually(waiters)
+os.kill(child, signal.SIGSTOP)
+os.waitpid(child, os.WUNTRACED)
+first.release()
+with cache.lock("l", timeout=600, blocking_timeout=30):
+    os.kill(child, signal.SIGCONT)
+    eventually(waiters)
+    cache.set("second", "has left")
+assert os.waitpid(child, 0)[1] == 0
+"""
+
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
 def test_random_calls_get_the_answers_of_redis(tmp_path):
@@ -140,3 +192,13 @@ def test_locks_share_the_wait_of_the_cache_in_an_outage(tmp_path):
 @pytest.mark.long
 def test_a_lock_and_its_timeout_survive_the_leader(tmp_path):
     output_of(tmp_path, PROJECT + ELECTION)
+
+
+@pytest.mark.long
+def test_locks_outlast_an_outage_that_ends_a_lease(tmp_path):
+    output_of(tmp_path, PROJECT + SILENCE, PYTHONPATH=str(Path(__file__).parents[2]))
+
+
+@pytest.mark.long
+def test_a_silent_waiter_loses_its_turn_and_queues_again(tmp_path):
+    output_of(tmp_path, PROJECT + VANISHED, PYTHONPATH=str(Path(__file__).parents[2]))

@@ -8,6 +8,7 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.replication.messages import Topology
 from coterie.actors.state.commands import NOTHING, Acquire, AcquireTimed, ExpireLock, ExtendLock, Granted
 from coterie.actors.state.messages import BatchOfFormat8, ProcessStarted, request
+from coterie.actors.state.ownership import CLAIM_WITHIN, TIMED_TTL
 from coterie.actors.state.state import SharedState
 from tests.unit.state_cores import Driven
 
@@ -62,3 +63,21 @@ def test_a_timeout_is_refused_until_the_last_node_is_upgraded(leader):
     assert not leader.proposed
     leader.ask(Topology(term=1, leader_id="n1", leads=True))
     assert isinstance(leader.do(timed(1, 5)), Granted)
+
+
+def waiter(node, number, ttl=TIMED_TTL):
+    return AcquireTimed("l", node, "p", number, ttl, True, 0, CLAIM_WITHIN)
+
+
+def test_the_waiters_of_a_vanished_host_delay_a_lock_only_once(leader):
+    leader.do(timed(1, 20))
+    leader.apply(*(waiter("n2", number) for number in range(2, 8)), waiter("n1", 8))
+    assert [holder_after(leader, seconds) for seconds in (24.9, 2)] == [2, 8]
+    leader.apply(waiter("n2", 9))  # the host is back
+    assert holder_after(leader, 7) == 9
+
+
+def test_a_missed_turn_does_not_shorten_a_lock_on_which_somebody_relies(leader):
+    leader.do(timed(1, 1))
+    leader.apply(waiter("n1", 2), waiter("n1", 3, ttl=10.0))  # as version 0.5.0 asks
+    assert holder_after(leader, 9) == 3

@@ -1,25 +1,28 @@
 """Locks that are taken and released by calls, and that may have a timeout.
 
-Unlike a lease, a timeout ends a lock without warning its holder first.
+Their holders never check for a loss, so their leases are long enough to outlast an outage.
+A waiter that has vanished must not get such a lock. So the queue grants it only briefly, and the waiter then claims it.
 """
 
 from __future__ import annotations
 
+import contextlib
+import math
 from collections.abc import Callable
 from functools import partial
-from typing import Final
 
 import msgpack
 
-from coterie.actors.errors import LockTimeout, NoQuorum
-from coterie.actors.runtime import forks
+from coterie.actors.errors import InvalidRequest, LockTimeout, NoQuorum, VersionMismatch
+from coterie.actors.runtime import clock, forks
+from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.service.link import Link
 from coterie.actors.service.shared.keeper import LeaveLock, Locks, Take, TaskLock
+from coterie.actors.service.shared.lock_requests import RETRYABLE
 from coterie.actors.state.commands import Done, ExtendLock, decode_result
 from coterie.actors.state.messages import StateRead, request
+from coterie.actors.state.ownership import CLAIM_WITHIN, TIMED_TTL, UNTIMED_TTL
 from coterie.proto.packing import pack
-
-TTL: Final = 10.0  # seconds of the lease
 
 
 class TimedLocks:
@@ -35,7 +38,23 @@ class TimedLocks:
         Raises:
             NoQuorum: The cluster has not said whether the lock is free.
         """
-        item = self._locks.request(name, wait, TTL, object())  # a thread may wait for the timeout of its own lock
+        ttl = TIMED_TTL if timeout else UNTIMED_TTL
+        limit = math.inf if wait is None else wait
+        deadline = clock.now() + limit
+        item = self._request(name, 0.0, ttl, timeout, max(patience, limit))
+        while item is None and (left := deadline - clock.now()) > 0:
+            try:
+                item = self._request(name, left, ttl, CLAIM_WITHIN, patience)
+            except (InvalidRequest, VersionMismatch):
+                if timeout:
+                    raise
+                return self._request(name, left, ttl, 0.0, patience)  # before format 8, no grant can have a timeout
+            if item is not None and not self._claim(item, timeout, patience):
+                item = None
+        return item
+
+    def _request(self, name: str, wait: float, ttl: float, timeout: float, patience: float) -> TaskLock | None:
+        item = self._locks.request(name, wait, ttl, object())  # a thread may wait for the timeout of its own lock
         item.timeout = timeout
         item.patience = patience
         try:
@@ -50,6 +69,18 @@ class TimedLocks:
             raise
         return item
 
+    def _claim(self, item: TaskLock, timeout: float, patience: float) -> bool:
+        """Give a waiter's short grant its real timeout, or else give it up."""
+        claimed = False
+        try:
+            with contextlib.suppress(*RETRYABLE):
+                claimed = self.extend(item, timeout or LONGEST, replace=True, patience=min(patience, CLAIM_WITHIN))
+            item.timeout = timeout
+        finally:
+            if not claimed:
+                _abandon(item)
+        return claimed
+
     def release(self, item: TaskLock) -> bool:
         """Release a lock. Returns whether this process held it until now."""
         if _has_ended(item):
@@ -60,11 +91,11 @@ class TimedLocks:
             _abandon(item)
             raise
 
-    def extend(self, item: TaskLock, seconds: float, replace: bool) -> bool:
+    def extend(self, item: TaskLock, seconds: float, replace: bool, patience: float | None = None) -> bool:
         """Add to the timeout, or replace it. Returns False if the lock has ended."""
         if _has_ended(item):
             return False
-        result = decode_result(self._link().ask(request(ExtendLock(item.name, item.token, seconds, replace))).result)
+        result = decode_result(self._link().ask(request(ExtendLock(item.name, item.token, seconds, replace), patience)).result)
         return isinstance(result, Done) and result.revision > 0
 
     def holds(self, item: TaskLock) -> bool:
