@@ -24,15 +24,17 @@ import pykka
 from pykka._envelope import Envelope
 from pykka.messages import ProxyGetAttr
 
-from coterie.actors.errors import AccessDenied, CoterieError, InvalidRequest, PayloadTooLarge, VersionMismatch
+from coterie.actors.errors import AccessDenied, CoterieError, Indeterminate, InvalidRequest, PayloadTooLarge, VersionMismatch
 from coterie.actors.messages import Publish, PublishMany, Request
 from coterie.actors.runtime import LightFuture, Ref, clock, forks
+from coterie.transport.logs import Log
 
 TIMEOUT: Final = 600.0  # seconds for one attempt. It is long, because later publishes could overtake one that expires
 RETRY_PAUSE: Final = 0.2  # seconds
 # A handler's further publishes wait here, so that no full queue refuses some and takes later ones.
 MAX_SENT: Final = 16_384  # records
 MAX_SENT_BYTES: Final = 32 << 20
+_LOG: Final = Log("coterie.handler")
 _PERMANENT: Final = (InvalidRequest, PayloadTooLarge, AccessDenied, VersionMismatch)
 
 # The collector of the handler whose code runs. Pass it on to any new context in which that code continues.
@@ -86,6 +88,7 @@ class Told:
         self._sent_bytes = 0
         self._failed: list[_Pending] = []  # older than all of `_sent`. They go again when that is empty
         self._unsent: deque[_Pending] = deque()  # newer than all others
+        self._in_doubt = False  # the log may have one of `_failed`
         self._retry_at = 0.0
 
     def __enter__(self) -> None:
@@ -152,12 +155,16 @@ class Told:
             error = answer.error
             if isinstance(error, CoterieError | pykka.ActorDeadError) and not isinstance(error, _PERMANENT):
                 self._failed.append(pending)
+                self._in_doubt |= isinstance(error, Indeterminate)
             elif error is not None:
                 pending.report(pending.message, error)
         if self._failed and not self._sent:
             self._unsent.extendleft(reversed(self._failed))
             self._failed.clear()
             self._retry_at = time.monotonic() + RETRY_PAUSE
+            if self._in_doubt:
+                self._in_doubt = False
+                _LOG.warning("a handler's publishes got no answer and are sent again; after a long outage, their topic may have them twice")
         while self._unsent and self._may_send(self._unsent[0].node):
             pending = self._unsent.popleft()
             self._sent.append((pending, pending.node.ask(pending.message, block=False)))

@@ -15,7 +15,7 @@ from typing import Final
 from coterie.actors.commands.channel import Channel
 from coterie.actors.commands.reads import CurrentReads
 from coterie.actors.commands.sessions import Result, Row, Sessions
-from coterie.actors.commands.tracking import COMMITTED, FORGOTTEN, RESULT_LOST, Tracker
+from coterie.actors.commands.tracking import COMMITTED, FORGOTTEN, RESULT_LOST, UNSETTLED, Tracker
 from coterie.actors.errors import (
     RESERVE_SPENT,
     AlreadyApplied,
@@ -173,7 +173,8 @@ class Proposals:
             if request.again and self._answer_from_sessions(request):
                 return
         if request.again:
-            self._refused(request, Indeterminate(f"an earlier attempt got no answer: the {self._channel.noun} may or may not take effect"))
+            text = f"an earlier attempt got no answer: the {self._channel.noun} may or may not take effect"
+            self._refused(request, Indeterminate(text, reason=UNSETTLED))
         elif full:
             text = f"{load.commands} changes ({load.size} bytes) of maps, locks, jobs and tasks wait on this node, which is the limit"
             self._refuse(request, Overloaded(f"{text}; nothing was changed. Send fewer at once", reason="queue_full"))

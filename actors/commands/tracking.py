@@ -16,6 +16,7 @@ from coterie.actors.commands.sessions import Row, Sessions
 MAX_TRACKED: Final = 4096  # requests. A sender asks every few seconds, so the oldest ones have no sender
 
 # Values of `Indeterminate.reason`.
+UNSETTLED: Final = "unsettled"  # this node may still find out whether the log has the request
 COMMITTED: Final = "committed"  # the log has the request, but this node has not applied it
 FORGOTTEN: Final = "forgotten"  # this node will never know whether the log has it
 RESULT_LOST: Final = "result_lost"  # the log has it, but this node will never know its result

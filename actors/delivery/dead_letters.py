@@ -19,7 +19,7 @@ from coterie.actors.buffer.contract import Gap, ReplicationBuffer
 from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.buffer.reader import Reader, refuse_gap
 from coterie.actors.delivery.topic_queue import TopicQueue
-from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded, describe
+from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, Overloaded, describe
 from coterie.actors.handler import FOR_HANDLER, REQUEUED
 from coterie.actors.messages import DeadLetter, DeadLettered, DeadLetters, Failing, LetterPage, Publish, Published, Requeue
 from coterie.actors.replication.publish_queue import check_timeout, check_topic
@@ -31,6 +31,9 @@ from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, MAILBOX, Ma
 from coterie.actors.state.commands import Declined, Refused, decode_result
 from coterie.proto.dead_letter import FIELDS, PARTIAL, PREFIX, letter_headers
 from coterie.proto.record_batch import CLASS_HEADER, Record, content_of, visible
+from coterie.transport.logs import Log
+
+_LOG: Final = Log("coterie.handler")
 
 MAX_COUNTED_TOPICS: Final = 1024  # the dead letters of all other topics share one counter
 OTHER_TOPICS: Final = "(further topics)"
@@ -124,6 +127,7 @@ class _PendingLetter:
     future: LightFuture | None = None  # the result of the current publish, None while the letter waits for the next attempt
     due: float = 0.0  # when the next attempt begins, in monotonic seconds
     refused: str = ""  # why the last attempt failed
+    in_doubt: bool = False  # the log may have it
 
 
 class Letters:
@@ -214,6 +218,9 @@ class Letters:
             self._written(topic, future.get().seq)
         else:
             letter.refused, letter.due = describe(future.error), time.monotonic() + self._retry
+            if isinstance(future.error, Indeterminate) and not letter.in_doubt:
+                letter.in_doubt = True
+                _LOG.warning("a dead letter for %r got no answer and is sent again; after a long outage, it may be listed twice", topic)
 
     def next_time(self) -> float | None:
         """Return when to call `resend`, None if no letter waits."""

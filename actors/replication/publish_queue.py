@@ -27,6 +27,7 @@ from coterie.actors.errors import (
     loggable,
 )
 from coterie.actors.messages import Acks, Apply, Publish, Published, PublishedMany, PublishMany
+from coterie.actors.replication.message_ids import MIN_REMEMBERED_MS
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_run import PublishRun, RunReply
 from coterie.actors.runtime import LightFuture
@@ -82,7 +83,7 @@ class PublishStatistics:
     def __init__(self, metrics: ReplicationMetrics, log: Log) -> None:
         self.counters: dict[str, int] = {}
         self._metrics, self._log = metrics, log
-        self._logged_at = 0.0
+        self._logged_at = self._repeat_logged_at = 0.0
 
     def count(self, reason: str, n: int) -> None:
         if n:
@@ -101,6 +102,13 @@ class PublishStatistics:
             self._metrics.publish_ended("refused", seconds, n)
             reason = "disk_full" if isinstance(error, DiskFull) else error.reason
             self._metrics.publish_refused(reason or REASONS.get(type(error), "other"), n)
+
+    def repeated(self, topic: str, queued_at: float) -> None:
+        """Warn if a second attempt was stored after its ids may have expired."""
+        now = time.monotonic()
+        if now - queued_at > MIN_REMEMBERED_MS / 1000 and now - self._repeat_logged_at >= LOG_EVERY:
+            self._repeat_logged_at = now
+            self._log.warning("publishes were sent again after %.0f s without an answer, so %r may have them twice", now - queued_at, topic)
 
     def unheard(self, n: int, error: CoterieError) -> None:
         """Count `n` failed publishes whose callers used `tell` and so get no answer."""
@@ -391,6 +399,8 @@ def answer_batch(chunks: list[Chunk], place: BatchPosition, hold: Hold) -> None:
         if known:
             duplicates = {at - position: first for at, first in known.items() if position <= at < position + count}
         if not chunk.settled:
+            if chunk.maybe_logged and not duplicates and chunk.statistics is not None:
+                chunk.statistics.repeated(topic, chunk.queued_at)
             found = BatchPosition(topic, index, seq, count, duplicates)
             if chunk.acks == "all":
                 hold(chunk, found)

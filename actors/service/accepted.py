@@ -102,7 +102,7 @@ class Write:
             return self._unknowable(error) or error
         except Indeterminate as error:
             self.unanswered(error)
-            old_node_forgot = str(error).startswith(_OLD_TEXT) and time.monotonic() < deadline
+            old_node_forgot = not error.reason and str(error).startswith(_OLD_TEXT) and time.monotonic() < deadline
             if error.reason not in (FORGOTTEN, RESULT_LOST) and not old_node_forgot:
                 raise
             return self._unknowable(error) or self._send()

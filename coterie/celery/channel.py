@@ -210,7 +210,7 @@ class Channel(virtual.Channel):
         elif exchange.endswith(MAILBOX):
             outages.prepare(lambda: self._command(message, route, outgoing))
         else:
-            continuing.call(lambda: live.send(self._cluster, route, outgoing.data), outages.send)
+            continuing.call(lambda: live.send(self._cluster, route, outgoing.data, outgoing.nonce), outages.send)
 
     def _command(self, message: dict[str, Any], route: Route, outgoing: Outgoing) -> None:
         self._revokes.remember(message)
@@ -220,7 +220,7 @@ class Channel(virtual.Channel):
         if not exchange:
             self._store(outgoing, [routing_key or self.deadletter_queue])
         elif "fanout" in (bindings := self._bindings.of_exchange(exchange)).values():
-            live.send(self._cluster, Route(self._options.prefix + exchange, routing_key or "", True), outgoing.data)
+            live.send(self._cluster, Route(self._options.prefix + exchange, routing_key or "", True), outgoing.data, outgoing.nonce)
         elif queues := self._bound_queues(bindings, routing_key or ""):
             self._store(outgoing, queues)
         else:

@@ -47,6 +47,7 @@ class Outgoing:
     def __init__(self, message: dict[str, Any], exchange: str, routing_key: str) -> None:
         self._headers: dict[str, Any] = message["headers"]
         self._properties: dict[str, Any] = message["properties"]
+        self.nonce = random_id(8)  # the same for each attempt to broadcast it
         self.stored_in: set[str] = set()  # the queues that have taken it
         self.label = _printable(self._headers.get("task") or "")
         body = message["body"]

@@ -9,7 +9,7 @@ import atexit
 import contextlib
 import hashlib
 import struct
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from fnmatch import fnmatchcase
 from functools import partial
@@ -31,6 +31,7 @@ from coterie.transport.logs import Log
 LOG: Final = Log("coterie.celery")
 FLUSH_PATIENCE: Final = 0.5  # seconds for the last events, when a worker or a process ends
 CAPACITY: Final = 10_000  # messages that wait for one queue. Beyond that, the oldest are dropped
+MAX_RECENT: Final = 4096  # messages whose repeats a receiver recognizes
 MAX_INCOMPLETE: Final = 8  # large messages of which parts are missing
 OF_WORKERS: Final = "worker."  # begins the routing key of a worker's own events
 MAILBOX: Final = ".pidbox"  # ends the names of the exchanges and queues of remote control
@@ -78,9 +79,13 @@ class Route(NamedTuple):
         return not self.fanout or "*" not in pattern or fnmatchcase(key, pattern)
 
 
-def send(cluster: Cluster, route: Route, data: bytes) -> None:
-    """Broadcast a message, in several parts if it is large."""
-    for part in _parts(data):
+def send(cluster: Cluster, route: Route, data: bytes, nonce: str = "") -> None:
+    """Broadcast a message, in several parts if it is large.
+
+    Args:
+        nonce: 16 characters. Receivers skip a message if a recent one had the same.
+    """
+    for part in _parts(data, nonce):
         cluster.broadcast(route.name, part)
 
 
@@ -105,8 +110,8 @@ def flush(**_: object) -> None:
         _last_posted.pop().get(timeout=FLUSH_PATIENCE)
 
 
-def _parts(data: bytes) -> Iterator[bytes]:
-    message_id = random_id(8).encode()
+def _parts(data: bytes, nonce: str = "") -> Iterator[bytes]:
+    message_id = (nonce or random_id(8)).encode()
     starts = range(0, len(data), _PART)
     for number, start in enumerate(starts):
         yield _HEAD.pack(message_id, number, len(starts)) + data[start : start + _PART]
@@ -156,9 +161,15 @@ class LiveQueue:
 
     def _read(self, listener: Listener[bytes]) -> None:
         incomplete: dict[bytes, list[bytes]] = {}
+        recent: OrderedDict[bytes, None] = OrderedDict()  # a node that was frozen delivers each attempt of a sender
         with contextlib.suppress(CoterieError):  # see `broken`
             for part in listener:
-                if len(part) >= _HEAD.size and (data := _assembled(part, incomplete)) is not None:
+                if len(part) < _HEAD.size or (message_id := _HEAD.unpack_from(part)[0]) in recent:
+                    continue
+                if (data := _assembled(part, incomplete)) is not None:
+                    recent[message_id] = None
+                    if len(recent) > MAX_RECENT:
+                        recent.popitem(last=False)
                     self._messages.append((data, False))
                     self._on_ready()
         self._on_ready()
@@ -182,6 +193,8 @@ def _assembled(part: bytes, incomplete: dict[bytes, list[bytes]]) -> bytes | Non
     """Return the message that a part completes, or None. A gap drops it."""
     message_id, number, count = _HEAD.unpack_from(part)
     parts = incomplete.pop(message_id, [])
+    if number == 0:  # a repeat begins again
+        parts = []
     if number != len(parts):
         return None
     parts.append(part[_HEAD.size :])

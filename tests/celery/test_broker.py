@@ -24,7 +24,7 @@ from kombu.exceptions import OperationalError
 
 from coterie import Cluster, Indeterminate, PayloadTooLarge, adapters, queues, stores
 from coterie.actors.runtime.downtime import Downtime
-from coterie.celery import process
+from coterie.celery import continuing, process
 from coterie.entry_points import celery_command as command
 from coterie.testing import LocalCluster
 from coterie.transport.secret import new_secret
@@ -380,6 +380,32 @@ def test_a_publish_whose_answer_is_lost_is_retried_and_enqueues_once(shop, monke
     losses.append(Indeterminate("the answer is lost"))
     with pytest.raises(OperationalError, match="the answer is lost"):
         shop.tasks["note"].apply_async(["unsure"], retry=False)
+
+
+def test_a_broadcast_step_whose_answer_is_lost_arrives_once(shop, monkeypatch):
+    broadcast = Cluster.broadcast
+    losses = [Indeterminate("the answer is lost")] * 2
+
+    def lossy(*args, **kwargs):
+        broadcast(*args, **kwargs)
+        if losses:
+            raise losses.pop()
+
+    exchange = Exchange("steps", "fanout")
+    bodies = []
+    with (
+        shop.app.connection() as connection,
+        connection.Consumer([Queue("mine", exchange)], callbacks=[lambda body, _: bodies.append(body)]),
+    ):
+        monkeypatch.setattr(Cluster, "broadcast", lossy)
+        monkeypatch.setattr(continuing, "_occasion", lambda: continuing._Occasion.OUTCOME)
+        monkeypatch.setattr(continuing, "_has_worker", lambda: True)
+        monkeypatch.setattr(continuing, "_must_stop", lambda _: False)
+        for body in ("first", "last"):
+            connection.Producer().publish(body, exchange=exchange)
+        while "last" not in bodies:
+            connection.drain_events(timeout=30)
+    assert (bodies, losses) == (["first", "last"], [])
 
 
 def test_a_message_beyond_the_limit_names_its_task_and_the_setting(new_shop):
