@@ -62,6 +62,7 @@ from coterie.actors.messages import (
     Write,
 )
 from coterie.actors.metrics.interpreter import InterpreterWatch
+from coterie.actors.node.call_back import CallBacks
 from coterie.actors.node.catch_up import CatchUp
 from coterie.actors.node.events import Elections, Journal
 from coterie.actors.node.fitness import Cause, Signs, judge
@@ -86,7 +87,7 @@ from coterie.actors.node.warnings import RECENT, RecentWarnings
 from coterie.actors.quorum.manager import QuorumManager
 from coterie.actors.quorum.topology import Observed, own_meta
 from coterie.actors.raft.doubt import Outgrown
-from coterie.actors.raft.messages import GetRaftReport, GetRaftView, PeerSeen, RaftView
+from coterie.actors.raft.messages import GetRaftReport, GetRaftView, PeerSeen, RaftView, SetMayLead
 from coterie.actors.raft.ready import ElectionStarted
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, presence, run_in_thread
 from coterie.actors.runtime.futures import then
@@ -129,6 +130,7 @@ class Supervisor(Actor[SupervisorMessage]):
 
     _quorum: QuorumManager
     _catch_up: CatchUp
+    _call_backs: CallBacks
     _requests: Requests
     _disks: DiskWatch
     _status: StatusReporter
@@ -221,6 +223,8 @@ class Supervisor(Actor[SupervisorMessage]):
             components, observed, self._notes, self.when_done, self.log, self._give_up, requested, self._refresh_topology
         )
         self._catch_up = CatchUp(components, observed, self.when_done, self._update_health)
+        self._call_backs = CallBacks(components, observed, self.when_done, requested)
+        components.peers.call_back = self._call_backs.answer
         self._requests = Requests(components, observed, self._router, self.when_done, self._quorum.left, requested)
         self._disks = DiskWatch(
             components.stores,
@@ -451,7 +455,9 @@ class Supervisor(Actor[SupervisorMessage]):
         self._status.on_wake(now)
         if now >= self._disks.next_time:
             self._check_disks(now)
+            self._check_reachability(now)
             self._update_health()
+            self._call_backs.change_leader(self._components.fitness.may_lead, now)
         if self._fatal is None:
             self._quorum.on_wake(now)
             if now >= self._tracer_at:
@@ -484,6 +490,14 @@ class Supervisor(Actor[SupervisorMessage]):
             asked = components.raft.ask(GetRaftView(), block=False)  # ask, because Raft sends no new view if it still leads
             self.when_done(asked, lambda asked: None if asked.error is not None else self._raft_changed(RaftChanged(asked.get(), [])))
         self._refresh_topology()
+
+    def _check_reachability(self, now: float) -> None:
+        before = self._call_backs.verdict
+        if self._fatal is None:
+            self._call_backs.check(now)
+        if (verdict := self._call_backs.verdict) != before:
+            self._unreachable = verdict.warning if verdict.heirs else ""
+            self._set_problem(SetProblem("ports_closed", verdict.warning))
 
     def _lose_data(self, loss: str) -> None:
         """Stop serving, because the next start would not find what this node stores."""
@@ -586,6 +600,8 @@ class Supervisor(Actor[SupervisorMessage]):
         before = components.fitness
         fitness = components.fitness = judge(self._signs())
         components.health.waits(fitness.cause not in (None, Cause.NO_LEADER, Cause.STOPPING))
+        if fitness.may_lead != before.may_lead:
+            components.raft.send(SetMayLead(fitness.may_lead))
         if fitness.sickness != before.sickness:
             components.metrics.unfit(fitness.sickness)
             self._update_meta(self._observed.topology.leads)

@@ -244,6 +244,15 @@ class NodeClient:
         """Ask another node for its wall clock. Returns seconds since the epoch."""
         return self._call(address, _NODE + "Clock", node.ClockRequest(), timeout, node.ClockReply, lambda r: r.time, repeatable=True)
 
+    def call_back(self, address: str, raft_addr: str, grpc_addr: str, timeout: float) -> LightFuture:
+        """Ask another node to connect to this one. Returns the fields of the reply."""
+        request = node.CallBackRequest(node_id=self._node_id, raft_addr=raft_addr, grpc_addr=grpc_addr)
+
+        def result(reply: node.CallBackReply) -> tuple[tuple[str, ...], bool]:
+            return tuple(own for own in (raft_addr, grpc_addr) if own in reply.closed), reply.suspect
+
+        return self._call(address, _NODE + "CallBack", request, timeout, node.CallBackReply, result, repeatable=True)
+
     def ping(self, address: str, timeout: float) -> LightFuture:
         """Check that a node's gRPC port answers. Returns True."""
         return self._call(address, "/grpc.health.v1.Health/Check", Empty(), timeout, Empty, lambda _: True, repeatable=True)

@@ -111,6 +111,7 @@ class NodePorts:
         keep_positions(node_id, {topic: next record}): Stores the position of that member's handler. Returns whether none was stored before.
         positions(node_id, ends): Returns the stored position as `StoredPosition`. If there is none and `ends` is set, returns the ends of the topics.
         warnings(node_id, texts, failed): Replaces that member's warnings.
+        call_back(node_id, raft_addr, grpc_addr): Connects to that member, and returns the fields of `CallBackReply`. Only this one blocks.
     """
 
     forwarded: Callable[[Hashable, int, bytes, Reply, str], object] = lambda _, forward_id, batch, reply, trace: reply(
@@ -127,6 +128,7 @@ class NodePorts:
     keep_positions: Callable[[str, dict[str, int]], bool] = lambda node_id, cursors: False
     positions: Callable[[str, bool], StoredPosition] = lambda node_id, ends: StoredPosition({}, known=False)
     warnings: Callable[[str, Sequence[str], bool], object] = lambda node_id, texts, failed: None
+    call_back: Callable[[str, str, str], tuple[Sequence[str], bool]] = refuse
 
 
 def encode_reply(forward_id: int, payload: bytes | None, error: Exception | None) -> bytes:
@@ -195,6 +197,7 @@ def node_service(service: ClusterService, ports: NodePorts, refusal: Refusal | N
         "KeepPositions": Method("work", api.keep_positions, role=Role.NODE),
         "Positions": Method("work", api.positions, role=Role.NODE),
         "Clock": Method("control", lambda body, call: node.ClockReply(time=time.time()).SerializeToString(), role=Role.NODE),
+        "CallBack": Method("work", api.call_back, role=Role.NODE),
         "ReportWarnings": Method("control", api.report_warnings, role=Role.NODE),
         "Forward": Method("bidi", api.forward, between_nodes=True, role=Role.NODE),
         "Acks": Method("client_stream", api.acks, between_nodes=True, role=Role.NODE),
@@ -281,6 +284,13 @@ class _Node:
             self._check_caller(call, request.node_id)
             kept = self._ports.positions(check_id(request.node_id), request.ends)
         return node.HandlerPositions(node_id=request.node_id, cursors=encode_cursors(kept.cursors), known=kept.known).SerializeToString()
+
+    def call_back(self, body: bytes, call: Call) -> bytes:
+        with refuse_errors():
+            request = decode(node.CallBackRequest, body)
+            self._check_caller(call, request.node_id)
+            closed, suspect = self._ports.call_back(check_id(request.node_id), request.raft_addr, request.grpc_addr)
+        return node.CallBackReply(closed=closed, suspect=suspect).SerializeToString()
 
     def report_warnings(self, body: bytes, call: Call) -> bytes:
         with refuse_errors():

@@ -40,6 +40,7 @@ PROBLEMS: Final = (
     "handler_ended",
     "settings_refused",
     "leader_unreachable",
+    "ports_closed",
     "clock_skew",
 )  # the kinds of `coterie_problem`
 UNFIT: Final = ("disk_full", "disk_stalled", "unreachable", "cut_off")  # the causes of `coterie_unfit`

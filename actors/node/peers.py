@@ -20,7 +20,7 @@ from coterie.actors.handler import StateFile
 from coterie.actors.management.client import AckStream, ForwardLink, NodeClient
 from coterie.actors.management.direct import DirectClient, DirectService, Questions
 from coterie.actors.management.messages import StateReach, WholeState
-from coterie.actors.management.node_api import NodePorts, State, StoredPosition
+from coterie.actors.management.node_api import NodePorts, State, StoredPosition, refuse
 from coterie.actors.management.subscriptions import ReplicationPorts, Subscription, Tail
 from coterie.actors.node.replication import PeerLinks, Replication
 from coterie.actors.node.warnings import MemberWarnings
@@ -57,6 +57,7 @@ class Peers:
         topology: The latest topology.
         replication: None until publishing has started. Until then, other nodes get NotLeader.
         warnings: The warnings of other members.
+        call_back: See `NodePorts`. The supervisor sets it.
         direct: Serves the direct streams of other voters.
     """
 
@@ -64,6 +65,7 @@ class Peers:
         self.topology = Topology()
         self.replication: Replication | None = None
         self.warnings = MemberWarnings()
+        self.call_back: Callable[[str, str, str], tuple[Sequence[str], bool]] = refuse
         self._node_id, self._client, self._directory = node_id, client, directory
         self.direct = DirectService(
             node_id, NodePorts(self._forwarded, self._session_closed, self._acks_arrived, read_from=self._read_from)
@@ -249,6 +251,7 @@ class Peers:
             whole=state.whole,
             keep_positions=self._kept.keep,
             positions=self._positions,
+            call_back=lambda *request: self.call_back(*request),  # noqa: PLW0108 - the attribute changes
             warnings=lambda member, texts, failed: self.warnings.take(member, texts, failed, time.monotonic()),
         )
 

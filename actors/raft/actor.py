@@ -49,6 +49,7 @@ from coterie.actors.raft.messages import (
     RaftView,
     ReadIndex,
     ReadPoint,
+    SetMayLead,
     SetSink,
     SnapshotArrived,
     SnapshotSent,
@@ -292,8 +293,11 @@ class RaftActor(Actor[_Message]):
             return self._links.seen(message.id)
         if type(message) is SetSink:
             return self._sink.attach(message.ref)
+        if type(message) is SetMayLead:
+            self.core.may_lead = message.may_lead
+            return None
         if type(message) is TakeOver:
-            self._counts["take-overs"] += self.core.take_over(message.leader_id, time.monotonic())
+            self._counts["take-overs"] += self.core.take_over(message.leader_id, time.monotonic(), message.reason)
             return None
         if type(message) is TransferLeadership:
             assert self.reply_to is not None

@@ -331,14 +331,14 @@ class RaftCore(Node):
         self._must_lead()
         leader.begin_transfer(self, target)
 
-    def take_over(self, leader_id: str, now: float) -> bool:
+    def take_over(self, leader_id: str, now: float, reason: str = "was replaced") -> bool:
         """Campaign against the leader `leader_id`, although it is alive.
 
         Returns:
             False if this server does not campaign: see `election.take_over`.
         """
         self.now = now
-        return election.take_over(self, leader_id)
+        return election.take_over(self, leader_id, reason)
 
     def read_index(self, context: object, now: float, lease: bool = False) -> None:
         """Request the index to apply before a linearizable read (Raft thesis, 6.4).

@@ -41,6 +41,9 @@ NO_TERM: Final = 0
 # For this many heartbeat timeouts after this server last heard a leader, a candidate must be a voter in our configuration.
 PATIENCE: Final = 4
 
+# For this many timeouts, a server that is unfit to lead leaves the election to the others. Each of them tries within two.
+DEFERENCE: Final = 4
+
 
 # -- candidates --------------------------------------------------------------------------------------------------------------------------
 
@@ -124,7 +127,7 @@ def ask(node: Node, peer: Server) -> None:
         node.after.append(Send(peer.id, peer.address, vote, VoteToken(link, node.term, pre_vote=False)))
 
 
-def take_over(node: Node, leader_id: str) -> bool:
+def take_over(node: Node, leader_id: str, reason: str) -> bool:
     """Campaign against a live leader. Returns False if this server does not campaign.
 
     A go-cluster leader accepts no publishes from coterie nodes, so one of these takes over (see `gocluster/quorum`). The vote request has
@@ -137,7 +140,7 @@ def take_over(node: Node, leader_id: str) -> bool:
     behind = node.log.last_index < node.leader_end or node.log.has_unsaved or bool(node.storing)
     if behind or not node.is_voter or node.quorum == 1 or node.disk_is_stuck() or node.doubt is not None:
         return False
-    node.lost_leader("is a node of go-cluster, and publishes waited")
+    node.lost_leader(reason)
     campaign(node, transfer=True)
     return True
 
@@ -150,7 +153,7 @@ def on_timeout_now(node: Node, request: TimeoutNowRequest) -> TimeoutNowResponse
     version of coterie.
     """
     hands_over = _leads(node, node.server_of(request.header)) and request.term in (0, node.term)
-    able = node.is_voter and node.doubt is None and not node.disk_is_stuck()
+    able = node.is_voter and node.may_lead and node.doubt is None and not node.disk_is_stuck()
     if hands_over and able and node.role is not RaftRole.LEADER:
         node.lost_leader(f"handed leadership over to {node.me.id}")
         campaign(node, transfer=True)
@@ -239,10 +242,25 @@ def count_votes(node: Node) -> None:
     if granted < node.quorum:
         return
     if node.role is RaftRole.PRE_CANDIDATE:
-        campaign(node)
+        if node.may_lead or _is_last_resort(node):
+            campaign(node)
     elif node.role is RaftRole.CANDIDATE and node.votes.get(node.me.id, False):
         node.events.append(ElectionEnded(node.term, node.me))
         become_leader(node)
+
+
+def _is_last_resort(node: Node) -> bool:
+    """Note a won pre-vote, and return whether the others have had their time.
+
+    An unfit leader is better than none, and its log may be the only one that can win. Behind a firewall, a server hears no leader even if
+    there is one. So the time counts from its first won pre-vote, which shows that a quorum has none.
+    """
+    patience = DEFERENCE * max(node.settings.election_timeout, node.settings.heartbeat_timeout)
+    first, latest = node.vacancy
+    if node.leader_seen > latest or node.now - latest >= patience:
+        first = node.now
+    node.vacancy = (first, node.now)
+    return node.now - first >= patience
 
 
 # -- voters ------------------------------------------------------------------------------------------------------------------------------
@@ -309,7 +327,7 @@ def _goes_first(node: Node, candidate: Server, request: PreVoteRequest) -> bool:
     """
     asked = node.role is RaftRole.PRE_CANDIDATE and node.now - node.pre_vote_asked.get(candidate.id, -math.inf) < SOON
     same_log = (request.last_term, request.last_index) == (node.log.last_term, node.log.last_index)
-    return asked and same_log and node.me.id > candidate.id
+    return node.may_lead and asked and same_log and node.me.id > candidate.id
 
 
 def _log_suffices(node: Node, request: VoteRequest | PreVoteRequest) -> bool:

@@ -106,12 +106,20 @@ class ChangeQuorum:
 
 @attrs.define(frozen=True)
 class TakeOver:
-    """Tell the Raft actor to replace a go-cluster leader, which accepts no publishes.
+    """Tell the Raft actor to replace a live leader that does not serve this node.
 
     Has no effect if this node must not campaign.
     """
 
     leader_id: str
+    reason: str = "is a node of go-cluster, and publishes waited"  # follows the leader's id in the log
+
+
+@attrs.define(frozen=True)
+class SetMayLead:
+    """Tell the Raft actor whether this node is fit to lead. See `Node.may_lead`."""
+
+    may_lead: bool
 
 
 @attrs.define(frozen=True)
@@ -480,6 +488,7 @@ RaftMessage = (
     | FoundingAgreed
     | PeersElsewhere
     | PeerSeen
+    | SetMayLead
     | SetSink
     | SnapshotArrived
     | SnapshotSent

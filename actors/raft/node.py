@@ -271,6 +271,8 @@ class Node:
 
         # Elections
         self.election_deadline = now
+        self.may_lead = True  # False: this server refuses transfers, and campaigns only if no other server wins
+        self.vacancy = (float("-inf"), float("-inf"))  # when it won the first and the latest pre-vote in a row without campaigning
         self.votes: dict[str, bool] = {}
         self.transferring_to_me = False
         self.pre_vote_asked: dict[str, float] = {}  # when we last asked each voter

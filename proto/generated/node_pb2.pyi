@@ -245,6 +245,24 @@ class WarningsTaken(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class CallBackRequest(_message.Message):
+    __slots__ = ("node_id", "raft_addr", "grpc_addr")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    RAFT_ADDR_FIELD_NUMBER: _ClassVar[int]
+    GRPC_ADDR_FIELD_NUMBER: _ClassVar[int]
+    node_id: str
+    raft_addr: str
+    grpc_addr: str
+    def __init__(self, node_id: _Optional[str] = ..., raft_addr: _Optional[str] = ..., grpc_addr: _Optional[str] = ...) -> None: ...
+
+class CallBackReply(_message.Message):
+    __slots__ = ("closed", "suspect")
+    CLOSED_FIELD_NUMBER: _ClassVar[int]
+    SUSPECT_FIELD_NUMBER: _ClassVar[int]
+    closed: _containers.RepeatedScalarFieldContainer[str]
+    suspect: bool
+    def __init__(self, closed: _Optional[_Iterable[str]] = ..., suspect: bool = ...) -> None: ...
+
 class ClockRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

@@ -110,6 +110,7 @@ GRPC = {
     "coterie.v1.Node/KeepPositions": NODE,
     "coterie.v1.Node/Positions": NODE,
     "coterie.v1.Node/ReportWarnings": NODE,
+    "coterie.v1.Node/CallBack": NODE,
     "coterie.v1.Node/Clock": NODE,
 }
 # caller: (certificate, token, highest role over HTTP, over gRPC) on a node with an auth_file. Nodes call each other over gRPC only.
@@ -268,6 +269,7 @@ def test_a_node_cannot_act_for_another_node(nodes: Nodes) -> None:
         "State": node_pb2.StateRequest(node_id="n2", at_least=1 << 40),
         "KeepPositions": node_pb2.HandlerPositions(node_id="n2"),
         "Positions": node_pb2.PositionsRequest(node_id="n2"),
+        "CallBack": node_pb2.CallBackRequest(node_id="n2"),
         "ReportWarnings": node_pb2.WarningReport(node_id="n2"),
     }
     for node in (nodes.guarded, nodes.open):
