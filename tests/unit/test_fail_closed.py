@@ -28,8 +28,12 @@ def node(tmp_path):
 
 def test_node_with_a_full_disk_refuses_requests_and_reports_the_reason(node, monkeypatch):
     assert node.ask(Publish("t", b"1")).seq == 1
+    eventually(lambda: node.ask(Status()).roster, "the leader has written its own entry, which would otherwise fail first")
+    write = LmdbEnvironment.write
 
     def full(environment, work):
+        if not threading.current_thread().name.endswith("/raft"):  # the buffer stores the first record later
+            return write(environment, work)
         raise StorageError("no space left on device")
 
     monkeypatch.setattr(LmdbEnvironment, "write", full)
