@@ -134,6 +134,7 @@ OURS: dict[str, Shape] = {
     "coterie_named_actor_missed_records_total": ("counter", ("name",)),
     "coterie_named_actor_problem": ("gauge", ("name", "problem")),
     "coterie_lock_oldest_seconds": ("gauge", ()),
+    "coterie_unfit": ("gauge", ("cause",)),
     "coterie_problem": ("gauge", ("kind",)),
     "coterie_clock_offset_seconds": ("gauge", ("member",)),
     "coterie_incomplete_statuses_total": ("counter", ()),

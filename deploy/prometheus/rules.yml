@@ -44,6 +44,33 @@ groups:
           description: "The management API of {{ $labels.instance }} has not answered for a minute. The process has ended, hangs, or is unreachable."
           runbook: docs/monitoring.md#coterienodedown
 
+      # A node that has stopped for a deploy refuses the connection at once. These scrapes end at their timeout.
+      - alert: CoterieNodeSilent
+        expr: up == 0 and scrape_duration_seconds > 0.4 and on (job) group by (job) (count_over_time(coterie_build_info[1d]))
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: "Node {{ $labels.instance }} is frozen, or its incoming connections are dropped"
+          description: "For 30 seconds each scrape of {{ $labels.instance }} has timed out. Check its process, its host and its firewall."
+          runbook: docs/monitoring.md#coterienodesilent
+
+      # Healthy followers are cut off too, until an unreachable leader has handed over. So that cause must last longer.
+      - alert: CoterieNodeUnfit
+        expr: coterie_unfit{cause!="cut_off"} == 1 or min_over_time(coterie_unfit{cause="cut_off"}[45s]) == 1
+        for: 15s
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            Node {{ $labels.instance }} can't serve:
+            {{ if eq $labels.cause "disk_full" }}its disk is full
+            {{- else if eq $labels.cause "disk_stalled" }}its disk does not answer
+            {{- else if eq $labels.cause "unreachable" }}its incoming connections are dropped or refused
+            {{- else }}it can't reach the leader{{ end }}
+          description: "The node is not ready, and can't replace a voter that fails. It continues by itself after the repair."
+          runbook: docs/monitoring.md#coterienodeunfit
+
       - alert: CoterieNoTargets
         expr: >-
           group by (job) (count_over_time(coterie_build_info[1d])) unless on (job) up
@@ -115,7 +142,7 @@ groups:
           severity: warning
         annotations:
           summary: "Node {{ $labels.instance }} knows no leader"
-          description: "For a minute {{ $labels.instance }} has known no leader. If other nodes have one, this node is cut off from them."
+          description: "For a minute {{ $labels.instance }} has known no leader. If other nodes have one, a firewall or the network cuts this node off from them."
           runbook: docs/monitoring.md#coterieleaderunknown
 
       - alert: CoterieLeadershipFlaps

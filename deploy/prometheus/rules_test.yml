@@ -261,6 +261,49 @@ tests:
           - labels: '{alertname="CoterieNodeDown"}'
             value: 1
 
+  - name: "a frozen node fires an alert, and one that restarts for as long does not"
+    interval: 15s
+    input_series:
+      - series: 'coterie_build_info{job="orders",instance="n1:17946"}'
+        values: "1x3 stale"
+      - series: 'up{job="orders",instance="n1:17946"}'
+        values: "1x3 0x3"
+      - series: 'scrape_duration_seconds{job="orders",instance="n1:17946"}'
+        values: "0.01x3 10x3"
+      - series: 'up{job="orders",instance="n2:17946"}'
+        values: "1x3 0x3"
+      - series: 'scrape_duration_seconds{job="orders",instance="n2:17946"}'
+        values: "0.01x7"
+    promql_expr_test:
+      - expr: sum by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 1m30s
+        exp_samples:
+          - labels: '{alertname="CoterieNodeSilent", instance="n1:17946"}'
+            value: 1
+
+  - name: "an unreachable leader is named, and the follower that it has cut off is not"
+    interval: 15s
+    input_series:
+      - series: 'coterie_unfit{job="orders",instance="n1:17946",cause="unreachable"}'
+        values: "0x3 1x3"
+      - series: 'coterie_unfit{job="orders",instance="n2:17946",cause="cut_off"}'
+        values: "0x3 1 1 0 0"
+    promql_expr_test:
+      - expr: sum by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 1m15s
+        exp_samples:
+          - labels: '{alertname="CoterieNodeUnfit", instance="n1:17946"}'
+            value: 1
+    alert_rule_test:
+      - alertname: CoterieNodeUnfit
+        eval_time: 1m15s
+        exp_alerts:
+          - exp_labels: {job: orders, instance: "n1:17946", cause: unreachable, severity: critical}
+            exp_annotations:
+              summary: "Node n1:17946 can't serve: its incoming connections are dropped or refused"
+              description: "The node is not ready, and can't replace a voter that fails. It continues by itself after the repair."
+              runbook: docs/monitoring.md#coterienodeunfit
+
   - name: "the targets of a job disappear; another job stays"
     interval: 15s
     input_series:

@@ -642,7 +642,7 @@ def test_alerts_for_a_slow_disk(watched: Watched) -> Iterator[None]:
         brake.join()
 
 
-@fires("small", "CoterieDiskStalled", "CoterieActorStalled")
+@fires("small", "CoterieDiskStalled", "CoterieActorStalled", "CoterieNodeUnfit")
 def test_alerts_for_a_hanging_disk(watched: Watched) -> Iterator[None]:
     watched.disk.freeze()
     try:
@@ -685,7 +685,7 @@ def test_alerts_for_a_stopped_voter(watched: Watched) -> Iterator[None]:
     yield
 
 
-@fires("orders", "CoterieNoLeader", "CoterieNoQuorum", "CoterieLeaderUnknown", "CoterieGossipUnhealthy")
+@fires("orders", "CoterieNoLeader", "CoterieNoQuorum", "CoterieLeaderUnknown", "CoterieGossipUnhealthy", "CoterieNodeSilent")
 def test_alerts_for_a_lost_quorum(watched: Watched) -> Iterator[None]:
     (gone,) = watched.cluster.followers()
     gone.signal(signal.SIGSTOP)
