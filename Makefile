@@ -36,7 +36,7 @@ help:
 	@echo "make chaos      faults of processes, disks and the network on real nodes under load (ROUNDS=100)"
 	@echo "make chaos-actors  three actors pass 20,000 transfers while their hosts are killed, paused, cut off and deployed (needs root)"
 	@echo "make chaos-tasks  20,000 tasks while workers, nodes and hosts are killed and paused"
-	@echo "make chaos-celery  10,000 tasks of Celery while workers and nodes are killed; then full disks and no quorum (needs root)"
+	@echo "make chaos-celery  10,000 tasks of Celery while workers and nodes are killed; then full disks, no quorum and one sick host (needs root)"
 	@echo "make chaos-full  three nodes with a million messages lose their leader and a disk; a full node of 0.4.0 is upgraded"
 	@echo "make chaos-replicas  identical replicas found one cluster, and are all replaced under load (needs root)"
 	@echo "make chaos-clients  five clients work while their nodes are killed, paused and cut off (needs root)"
@@ -132,6 +132,7 @@ chaos-tasks: install
 chaos-celery: install
 	$(BIN)/python -m tests.chaos.celery_tasks
 	$(BIN)/python -m tests.chaos.celery_tasks.bad_days
+	$(BIN)/python -m tests.chaos.celery_tasks.sick_host
 
 chaos-full: install
 	$(BIN)/python -m tests.chaos.full
