@@ -110,6 +110,7 @@ class Overloaded(CoterieError):
     """
 
 
+UNFIT = "unfit"  # the reason of an error from a node that can't apply the log
 RESERVE_SPENT = "reserve_spent"  # the reason of a `DiskFull` once less than half of the reserve is left
 
 

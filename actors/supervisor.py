@@ -604,6 +604,7 @@ class Supervisor(Actor[SupervisorMessage]):
             components.raft.send(SetMayLead(fitness.may_lead))
         if fitness.sickness != before.sickness:
             components.metrics.unfit(fitness.sickness)
+            components.replication.state.send(self._observed.topology)  # so that it stands aside
             self._update_meta(self._observed.topology.leads)
             self._status.report_soon()
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import attrs
 
+from coterie.actors.errors import CoterieError
 from coterie.actors.runtime import LightFuture, WhenDone
 
 
@@ -39,8 +40,10 @@ class ChannelPorts:
         now: See `runtime.clock`.
         when_done: Calls a function as part of the actor, once a future is resolved.
         read_index(leader, timeout): Asks a leader, which may be this node, for its last command. Returns a future of ReadFrom.
+        refusal: Returns the error for new work while this node can't apply the log. See `node.fitness`.
     """
 
     now: Callable[[], float]
     when_done: WhenDone
     read_index: Callable[[str, float], LightFuture]
+    refusal: Callable[[], CoterieError | None] = lambda: None

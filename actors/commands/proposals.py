@@ -107,6 +107,11 @@ class Request:
     def fail(self, error: CoterieError) -> None:
         self.refused(self, error)
 
+    @property
+    def is_new_work(self) -> bool:
+        """Whether an unfit node refuses it. A client goes to another node instead."""
+        return bool(self.growing) and not (self.continues or self.moves)
+
     def may_use_reserve(self, refusal: DiskFull) -> bool:
         return not self.growing or (self.continues and refusal.reason != RESERVE_SPENT)
 
@@ -175,6 +180,8 @@ class Proposals:
         if request.again:
             text = f"an earlier attempt got no answer: the {self._channel.noun} may or may not take effect"
             self._refused(request, Indeterminate(text, reason=UNSETTLED))
+        elif request.is_new_work and (refusal := self._ports.refusal()) is not None:
+            self._refuse(request, refusal)
         elif full:
             text = f"{load.commands} changes ({load.size} bytes) of maps, locks, jobs and tasks wait on this node, which is the limit"
             self._refuse(request, Overloaded(f"{text}; nothing was changed. Send fewer at once", reason="queue_full"))

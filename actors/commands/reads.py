@@ -14,15 +14,17 @@ from typing import Final, NamedTuple
 
 from coterie.actors.commands.channel import Channel, ChannelPorts
 from coterie.actors.commands.progress import CommandProgress
-from coterie.actors.errors import CoterieError, NoQuorum, NotLeader, Overloaded
+from coterie.actors.errors import UNFIT, CoterieError, NoQuorum, NotLeader, Overloaded
 from coterie.actors.raft.messages import ReadIndex, ReadPoint
 from coterie.actors.replication.messages import CommandsUpTo, ReadFrom, Topology
 from coterie.actors.runtime import LightFuture, Ref
 
 TICK: Final = 0.05  # least seconds between two searches for late reads
+UNFIT_TICK: Final = 0.25  # most seconds between them while the node can't apply the log
 RETRY_PAUSE: Final = 0.05  # seconds before the node asks again after the leader could not answer
 LEADER_TIMEOUT: Final = 2.0  # seconds to wait for the leader's answer
 INTERVAL: Final = 0.5  # seconds between questions that only keep the age of views low
+CATCH_UP: Final = "catch up"  # the op of a read that looks for the outcome of a command
 MAX_ROUNDS: Final = 16  # answered questions without reads that may wait for their commands
 
 
@@ -81,13 +83,15 @@ class CurrentReads:
         self._count += 1
         self._size += read.size
         self._expire_at = min(self._expire_at, read.deadline)
+        if self.ports.refusal() is not None:
+            self._expire_at = min(self._expire_at, self.ports.now() + TICK)
         self._unasked.append(read)
 
     def catch_up(self, timeout: float) -> LightFuture:
         """Return a future that is resolved when the copy has all that is committed now."""
         reply = LightFuture()
         try:
-            self.add(WaitingRead("catch up", 0, reply, self.ports.now() + timeout, reply.set))
+            self.add(WaitingRead(CATCH_UP, 0, reply, self.ports.now() + timeout, reply.set))
         except Overloaded as error:
             reply.fail(error)
         return reply
@@ -158,6 +162,8 @@ class CurrentReads:
         if now < self._expire_at:
             return 0
         before = self._count
+        if (refusal := self.ports.refusal()) is not None:
+            self._refuse_hopeless(refusal, now)
         behind = f"within the deadline (last applied: {self.progress.applied}); {self.channel.if_behind}"
         trouble = f": {self._trouble}" if self._trouble is not None else ""
         places: list[tuple[list[WaitingRead], type[CoterieError], str]] = [
@@ -170,7 +176,22 @@ class CurrentReads:
             for read in late:
                 self._end([read], kind(f"read {read.op!r}: {text}"))
         self._expire_at = max(now + TICK, min((read.deadline for reads, _, _ in places for read in reads), default=math.inf))
+        if refusal is not None and self._count:
+            self._expire_at = min(self._expire_at, now + UNFIT_TICK)
         return before - self._count
+
+    def _refuse_hopeless(self, refusal: CoterieError, now: float) -> None:
+        """Fail the reads that an unfit node can't answer, as their deadlines would."""
+        places: list[tuple[list[WaitingRead], type[CoterieError]]] = []
+        if self.progress.stalled(now):
+            places += [(each.reads, Overloaded) for each in self._rounds if each.command > self.progress.applied]
+        if isinstance(refusal, NoQuorum) and not self._topology.leader_id:
+            places.append((self._unasked, NoQuorum))
+        for reads, kind in places:
+            hopeless = [read for read in reads if read.op != CATCH_UP]
+            reads[:] = [read for read in reads if read.op == CATCH_UP]
+            for read in hopeless:
+                self._end([read], kind(f"read {read.op!r}: {refusal}", reason=UNFIT))
 
     def fail_all(self, error: CoterieError) -> None:
         for reads in (self._unasked, self._asked, *(each.reads for each in self._rounds)):

@@ -87,6 +87,7 @@ class Commands(Actor[CommandsMessage]):
         *,
         read_index: Callable[[str, float], LightFuture],
         metrics: ReplicationMetrics,
+        refusal: Callable[[], CoterieError | None] = lambda: None,
         on_crash: Callable[[Crash], None] | None = None,
     ) -> None:
         super().__init__(node, on_crash)
@@ -95,7 +96,8 @@ class Commands(Actor[CommandsMessage]):
         self._statistics = PublishStatistics(self._metrics, self.log)
         origin = os.urandom(ORIGIN_BYTES)  # marks the commands that this node proposes until it stops
         self._progress = CommandProgress(clock.now())
-        self._reads = CurrentReads(CHANNEL, ChannelPorts(now=clock.now, when_done=self.when_done, read_index=read_index), self._progress)
+        ports = ChannelPorts(now=clock.now, when_done=self.when_done, read_index=read_index, refusal=refusal)
+        self._reads = CurrentReads(CHANNEL, ports, self._progress)
         self._proposals = Proposals(origin, settings.limits.request_timeout, publisher, self._reads, lambda: self._log.sessions)
         self._topology = Topology()
         # The log, and the handler's position in the log.

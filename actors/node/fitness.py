@@ -10,12 +10,10 @@ from collections.abc import Iterable
 from enum import Enum
 from typing import Final, NamedTuple
 
-from coterie.actors.errors import CoterieError, DiskFull, NoQuorum
+from coterie.actors.errors import UNFIT, CoterieError, DiskFull, NoQuorum
 from coterie.actors.membership.messages import Member
 from coterie.actors.messages import Condition
-from coterie.actors.quorum.topology import LIVE
-
-META_UNFIT: Final = "unfit"
+from coterie.actors.quorum.topology import LIVE, META_UNFIT
 
 
 class Cause(Enum):
@@ -104,9 +102,12 @@ class Fitness(NamedTuple):
     def refusal(self, node: str) -> CoterieError | None:
         """Return the error for new work, if this node could not apply it."""
         if self.cause is Cause.DISK_FULL:
-            return DiskFull(f"the disk of {node} is full, so it takes no new work, and nothing was changed; free space on it")
-        if self.cause is Cause.DISK_STALLED:
-            return NoQuorum(f"{node} takes no new work, and nothing was changed: {self.reason}")
+            return DiskFull(f"the disk of {node} is full, so it takes no new work; free space on it, or use another host", reason=UNFIT)
+        # Without a leader, nothing is proposed, so a request can safely wait for a slow disk.
+        left_behind = self.cause is Cause.DISK_STALLED and not self.signs.no_leader
+        gets_no_log = self.cause is Cause.UNREACHABLE and self.signs.no_leader
+        if left_behind or gets_no_log:
+            return NoQuorum(f"{node} takes no new work: {self.reason}", reason=UNFIT)
         return None
 
     def meta(self) -> dict[str, str]:

@@ -28,7 +28,7 @@ from coterie.actors.delivery.positions import KeptPositions
 from coterie.actors.delivery.reads import Reads
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.disk.data_dir import HANDLERS_FILE
-from coterie.actors.errors import StorageError
+from coterie.actors.errors import CoterieError, StorageError
 from coterie.actors.handler import AwaitCommands, CommandSupport, SetHandler
 from coterie.actors.maintenance.backup_header import BackupPositions
 from coterie.actors.management.subscriptions import Subscriptions
@@ -130,7 +130,7 @@ class Replication:
         emit: Receives events for the application.
         past: Returns the entries of the Raft log up to an index. Needed for a buffer that an older version wrote.
         lacks_room: Returns whether the buffer's disk has less free space than the reserve.
-        can_store: Returns False while a disk is too full for the log.
+        refusal: See `ChannelPorts`.
     """
 
     publisher: Ref[PublisherMessage]
@@ -152,14 +152,15 @@ class Replication:
         *,
         past: Past = lambda index: (),
         lacks_room: Callable[[], bool] = lambda: False,
-        can_store: Callable[[], bool] = lambda: True,
+        refusal: Callable[[], CoterieError | None] = lambda: None,
         metrics: ReplicationMetrics | None = None,
         on_crash: Callable[[Crash], None] | None = None,
     ) -> None:
         self._node, self._buffer, self._links, self._emit = node, buffer, links, emit
         self._settings = settings = settings or ReplicationSettings()
         self._lacks_room, self._metrics, self._on_crash = lacks_room, metrics or ReplicationMetrics(), on_crash
-        self._can_store, self._state_position = can_store, 0
+        self._refusal = refusal
+        self._state_position = 0
         self._actors: dict[str, Ref[Any]] = {}  # {concern: actor}, in the order in which the actors stop
         self._started = threading.Event()  # an actor may call for another one that starts later, and must wait for it
         directory = settings.delivery.directory
@@ -244,6 +245,7 @@ class Replication:
             self._emit,
             delivery,
             fetch,
+            refusal=self._refusal,
             read_index=partial(self._last_command, COMMANDS_TOPIC),
             **common,
         )
@@ -302,7 +304,7 @@ class Replication:
             confirm=lambda: self._raft.ask(ReadIndex(), block=False),
             renew=links.renew,
             all_read=self._all_read,
-            can_store=self._can_store,
+            refusal=self._refusal,
             fetch_state=partial(links.fetch_state, STATE_TOPIC) if links.fetch_state is not None else None,
             report=self._state_moved,
         )

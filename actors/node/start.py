@@ -321,7 +321,7 @@ class Components:
             ReplicationSettings.of(config, self.data_path),
             past=lambda last: read_entries(log, log.first_index, last),
             lacks_room=lambda: self.reserve.lacks_room("buffer"),
-            can_store=self.can_store,
+            refusal=self.refusal,
             metrics=self.metrics,
             on_crash=self.on_crash,
         )
@@ -418,6 +418,10 @@ class Components:
         """Add the port for clients, which opens last."""
         self._others["clients"], self.addresses["client"], self.send_clients_away = port, address, send_away
         self._closing.append(partial(port.stop, timeout=STOP_PATIENCE))
+
+    def refusal(self) -> CoterieError | None:
+        """Return the error for new work, if this node could not apply it."""
+        return self.fitness.refusal(self.config.node_id)
 
     def can_store(self) -> bool:
         """Return False while a disk is too full for the log. Thread-safe."""

@@ -21,11 +21,12 @@ from coterie.actors.memory.live_actor import GetBroadcasts
 from coterie.actors.messages import ClusterStatus, JobStatus, MemberStatus, Status
 from coterie.actors.node import clocks
 from coterie.actors.node.actor_reports import ActorReporter
+from coterie.actors.node.fitness import SICKNESSES, Cause, sick_members
 from coterie.actors.node.leader_probe import LeaderProbe, cut_off_members
 from coterie.actors.node.start import Components
 from coterie.actors.node.warnings import REPEAT, Problems, RecentWarnings, WarningSender, prefix_of, with_notices
 from coterie.actors.quorum.manager import TWO_CLUSTERS, wanted_voters
-from coterie.actors.quorum.topology import LIVE, META_RAFT, META_WANTS, Observed
+from coterie.actors.quorum.topology import LIVE, META_RAFT, META_UNFIT, META_WANTS, Observed
 from coterie.actors.raft.messages import GetRaftView, RaftView, ServerView
 from coterie.actors.replication.messages import GetReplicationView, ReplicationView
 from coterie.actors.replication.publish_queue import check_timeout
@@ -125,6 +126,7 @@ def combine(
     voters, living = living_voters(me, raft, membership)
     needed = len(voters) // 2 + 1
     healthy = bool(raft.leader_id) and bool(voters) and len(set(living) - raft.doubtful) >= needed and not two_clusters and not raft.refuses
+    sick = sick_members(membership.members)
     return ClusterStatus(
         healthy=healthy,
         term=raft.term,
@@ -132,9 +134,10 @@ def combine(
         leader_addr=mgmt_addr.get(raft.leader_id, ""),
         members=rows,
         warnings=(
+            *(f"{name} can't serve: {why}" for name, why in sorted(sick.items()) if why != SICKNESSES[Cause.CUT_OFF]),
+            *cut_off_members(me, raft.term, membership.members),
             *notes,
             *_warnings(me, raft, voters, living, needed, rows, max_voters),
-            *cut_off_members(me, raft.term, membership.members),
             *membership.warnings,
             *membership.discovery,
             *replication.warnings,
@@ -159,7 +162,7 @@ def combine(
         failing=replication.failing,
         dead_letters=replication.dead_letters,
         silent=tuple(server.id for server in voters if server.id not in living),
-        may_fail=max(0, len(set(living) - raft.doubtful) - needed) if healthy else 0,
+        may_fail=max(0, len(set(living) - raft.doubtful - sick.keys()) - needed) if healthy else 0,
         jobs=jobs,
     )
 
@@ -214,7 +217,8 @@ def _warnings(
         )
     elif len(living) < needed:
         found.append(
-            f"no quorum: {len(living)} of {len(voters)} voters are alive ({', '.join(living) or 'none'}), {needed} are needed; start the others"
+            f"no quorum: {len(living)} of {len(voters)} voters are alive ({', '.join(living) or 'none'}), {needed} are needed; "
+            "if the others run, a firewall or the network cuts this node off from them, and otherwise they must be started"
         )
     others = sorted(raft.doubtful - {me})
     if others:
@@ -226,7 +230,8 @@ def _warnings(
         found.append("no leader is known")
     dead = [server.id for server in voters if server.id not in living]
     if dead and len(living) >= needed:
-        spare = len(living) - needed
+        unfit = {row.id for row in rows if META_UNFIT in row.meta}
+        spare = max(0, len(set(living) - unfit) - needed)
         found.append(
             f"voters that do not answer: {', '.join(dead)}; " + (f"{spare} more may fail" if spare else "one more failure stops all writes")
         )

@@ -401,7 +401,7 @@ class ClientPort(Actor[ClientPortMessage]):
         self._report_heard()
         if self._probe is None or self._probe.done:
             self._probe = self._read_progress()
-        serving = now < self._confirmed_at + QUORUM_PATIENCE and self._components.can_store()
+        serving = now < self._confirmed_at + QUORUM_PATIENCE and self._components.refusal() is None
         if now >= self._beat_at or serving != self._serving:
             self._beat_at, self._serving = now + HEARTBEAT - TICK / 2, serving
             beats = {heard: encode_tell(Heartbeat(serving and heard, self._index)) for heard in (False, True)}

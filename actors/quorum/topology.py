@@ -26,6 +26,7 @@ META_RAFT = "raft"
 META_READS = "reads"  # the newest format of the log that this member reads; missing up to version 0.1.0
 META_CACHE = "cache"  # this member has the cache and broadcasts. META_READS doesn't tell, because they need no log
 META_LEADS = "leads"  # the term in which this member leads; missing if it does not lead
+META_UNFIT = "unfit"  # the fault of its host that keeps this member from serving
 META_DIRECTORY = "dir"  # the id of the data directory
 META_CLUSTER = "cluster"  # the cluster of this member's log: NO_CLUSTER, SOME_CLUSTER, or an id
 META_WANTS = "wants"  # this member wants to join the quorum; the value is a random token that it chooses when it starts
@@ -39,7 +40,7 @@ NO_CLUSTER = "new"
 SOME_CLUSTER = "?"
 # Metadata that the roster does not contain.
 TRANSIENT = frozenset(
-    {META_READS, META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES, META_CUT_OFF}
+    {META_UNFIT, META_READS, META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES, META_CUT_OFF}
     | {META_GROUP, META_SAW, META_CACHE}
 )
 LIVE = ("alive", "suspect")
@@ -89,6 +90,7 @@ def topology(
         },
         live=frozenset(live) | {me},
         silent=raft.silent,
+        unfit=frozenset(name for name, meta in live.items() if META_UNFIT in meta),
         foreign=frozenset(name for name, meta in live.items() if is_foreign(meta)),
         older=frozenset(name for name, meta in live.items() if META_GRPC in meta and META_READS not in meta),
         behind=frozenset(m.id for m in others if _lacks(POLICIES, m.meta)),

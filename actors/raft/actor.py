@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from coterie.actors.disk.disk_watch import MAKE_ROOM
+from coterie.actors.disk.disk_watch import MAKE_ROOM, STORES_NOTHING
 from coterie.actors.errors import RESERVE_SPENT, BindFailed, CoterieError, DiskFull, Indeterminate, NotLeader, StorageError, Unreachable
 from coterie.actors.messages import TransferLeadership
 from coterie.actors.raft import doubt, refusals
@@ -602,7 +602,7 @@ class RaftActor(Actor[_Message]):
 
     def _waits_for(self) -> str:
         if self.core.room == FULL:
-            return "this node stores no new entries, because its disk is full; it continues by itself when there is space again"
+            return STORES_NOTHING
         return self._snapshots.waits_for or (self.core.waits_to_vote() if self.core.doubt is not None else "")
 
 

@@ -285,6 +285,7 @@ class Topology:
     mgmt_addr: dict[str, str] = attrs.field(factory=dict)
     live: frozenset[str] = frozenset()
     silent: frozenset[str] = frozenset()  # peers that do not answer this leader's Raft requests. Raft notices that long before gossip
+    unfit: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # live members that announce that they can't serve
     foreign: frozenset[str] = frozenset()
     older: frozenset[str] = frozenset()
     behind: frozenset[str] = frozenset()

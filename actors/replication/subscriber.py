@@ -140,6 +140,7 @@ class Subscriber(Actor[SubscriberMessage]):
         self.peer = peer
         self._progress, self._ends, self._to_publisher, self._metrics = progress, ends, to_publisher, metrics
         self._leads = False
+        self._gets_records = True  # if not, the status names that cause, and the handler is not to blame
         self._reads = 1
         self._troubles: dict[str, HandlerTrouble] = {}
         self._news: dict[str, int] = {}  # changes for the publisher: seq by topic
@@ -156,6 +157,7 @@ class Subscriber(Actor[SubscriberMessage]):
             if message.leads and not self._leads:
                 self._show_soon(tuple(self._ends()))  # the metrics drop values from before this leadership
             self._leads = message.leads
+            self._gets_records = self.peer not in message.unfit
         elif type(message) is GetStalled:
             return self._stalled()
         else:
@@ -218,7 +220,7 @@ class Subscriber(Actor[SubscriberMessage]):
         self._show_at = now + PAUSE
 
     def _stalled(self) -> Stalled:
-        slow = self._progress.slow
+        slow = self._progress.slow if self._gets_records else ()
         return Stalled(len(slow), tuple((topic, self.peer, self._why(topic)) for topic in nsmallest(MOST_SAID, slow)))
 
     def _why(self, topic: str) -> str:

@@ -85,7 +85,7 @@ class Neighbours:
     confirm: Callable[[], LightFuture]
     renew: Callable[[str, tuple[str, ...], float], LightFuture]
     all_read: Callable[[int], bool]
-    can_store: Callable[[], bool]
+    refusal: Callable[[], CoterieError | None]
     fetch_state: FetchState | None
     report: Callable[[int, int, tuple[str, ...], dict[str, int]], object]
 
@@ -116,7 +116,7 @@ class StateActor(Actor[StateMessage]):
             confirm=others.confirm,
             renew=self._renew,
             all_read=others.all_read,
-            can_store=others.can_store,
+            refusal=others.refusal,
             has_ended=partial(presence.has_ended, settings.directory),
             has_begun=partial(presence.has_begun, settings.directory),
             may_block=lambda: self.may_block,

@@ -24,7 +24,6 @@ from coterie.actors.commands.reads import CurrentReads, WaitingRead
 from coterie.actors.commands.sessions import Result, Sessions, StateSessions
 from coterie.actors.errors import (
     CoterieError,
-    DiskFull,
     HandlerFailed,
     Indeterminate,
     InvalidRequest,
@@ -72,6 +71,7 @@ from coterie.actors.state.messages import (
 )
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Processes
+from coterie.actors.state.standing_aside import StandingAside
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.stores import node as store_node
 from coterie.actors.state.stores import reports as store_reports
@@ -132,6 +132,7 @@ class StateCore:
         self._format = TaskFormat(node, self.state, ports, self._propose, self._admit, limits or SetLimits())
         self._stores = store_node.StoreNode(self.state, ports)
         self._actors = actor_node.ActorReads(self.state, ports, self.progress)
+        self._aside = StandingAside(node, ports, self._propose, self.progress)
         self._bulk_reads: deque[tuple[StateRead, LightFuture]] = deque()  # the first one is being answered
 
     # -- messages ---------------------------------------------------------------------------------------------------------------
@@ -164,6 +165,7 @@ class StateCore:
             self._reads.set_topology(message)
             self._leading.set_topology(message)
             self._format.set_topology(message)
+            self._aside.set_topology(message)
             self._actors.sender.set_topology(message)
             self._processes.set_leader(message.leader_id)
             self._clients.set_leader(message.leader_id)
@@ -201,7 +203,7 @@ class StateCore:
     @property
     def wake_at(self) -> float:
         parts = self._proposals, self._reads, self._processes, self._clients, self._leading, self._watches, self._tasks, self._format
-        return min(self._stores.wake_at, self._actors.wake_at, self._tasks.list_at, *[part.wake_at for part in parts])
+        return min(self._stores.wake_at, self._actors.wake_at, self._aside.wake_at, self._tasks.list_at, *[part.wake_at for part in parts])
 
     def wake(self) -> None:
         """Do the timed work. Call `flush` next."""
@@ -210,6 +212,9 @@ class StateCore:
         self._reads.expire(now)
         if now >= self._leading.wake_at:
             self._leading.check(now)
+        if now >= self._aside.wake_at:
+            self._proposals.note_commits(now)
+            self._aside.check(self.state, now)
         if now >= self._format.wake_at:
             self._format.check(now)
         if now >= self._tasks.wake_at:
@@ -253,12 +258,12 @@ class StateCore:
         self._tasks.passing(request.commands)
         self._admit(message, reply, request)
 
-    def _admit(self, message: StateCommand, reply: LightFuture, request: Request | None = None) -> None:
+    def _admit(self, message: StateCommand, reply: LightFuture, request: Request | None = None, of_node: bool = False) -> None:
         request = request or _request(message, reply)
         request.newer = not self.state.tasks.used and not request.ops.isdisjoint(NEWER_OPS)
         request.newer |= not self.state.maps.has_positions and "move_positions" in request.ops
         request.has_room = self.state.format >= TABLES and len(self.state.tasks.queues) < self.state.tasks.limits.task_names
-        if request.ops == {"work"} and all(_leaves(data) for _, data in request.commands):
+        if request.ops == {"work"} and (of_node or all(_leaves(data) for _, data in request.commands)):
             request.ops = {"leave"}  # it acquires nothing, so a full disk must not refuse it
         if not message.again:  # otherwise an error would wrongly say that nothing was changed
             if self.progress.error is not None:
@@ -273,8 +278,8 @@ class StateCore:
         """Raise an error if a process could not learn of its item, or keep it."""
         now = self._ports.now()
         self._proposals.note_commits(now)
-        if not self._ports.can_store():
-            raise DiskFull(f"the disk of {self._node} is full, so its processes can't take locks or run jobs; free disk space")
+        if (refusal := self._ports.refusal()) is not None:
+            raise refusal
         if self.progress.stalled(now):
             raise NoQuorum(f"{self._node} does not follow the log, so its processes can't take locks or run jobs; see `coterie status`")
         if self._processes.releases_attached:
@@ -286,7 +291,8 @@ class StateCore:
         try:
             if format_needed(command) > self.state.format:  # a node of an earlier version would stop at it
                 raise InvalidRequest(f"{type(command).__name__} needs a format of the log that has not begun")
-            self._admit(StateCommand(*encode(command), session=session, number=1 if session else None, timeout=PROPOSAL_TIMEOUT), reply)
+            message = StateCommand(*encode(command), session=session, number=1 if session else None, timeout=PROPOSAL_TIMEOUT)
+            self._admit(message, reply, of_node=True)
         except CoterieError as error:
             reply.fail(error)
         return reply
@@ -364,6 +370,8 @@ class StateCore:
             self._proposals.tracker.applied(row)
         if own:
             self._processes.settle()
+            if command.op == "work" and command.session is None:  # from `StandingAside`
+                self._watches.list_tasks()
             self._tasks.knows_from = min(self._tasks.knows_from, self.state.revision)
             waits = self._proposals.applied(command.ticket, outcome_of(index, result))
             if waits and command.op in LOCKING and len(changes) > before and isinstance(changes[-1], LockGranted):

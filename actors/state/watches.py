@@ -417,6 +417,13 @@ class StateWatches:
                 watch.begin()
                 self._due[watch] = None
 
+    def list_tasks(self) -> None:
+        """Send each worker a snapshot, so that it registers its slots again."""
+        for watch in self._all:
+            if isinstance(watch, TaskWatch):
+                watch.begin()
+                self._due[watch] = None
+
     def take(self, changes: list[Change]) -> None:
         """Queue the changes of newly applied commands."""
         if self.state.skipped != self._skipped:  # the cluster was restored, so what the processes know may be wrong

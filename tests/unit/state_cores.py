@@ -6,6 +6,7 @@ import threading
 import time
 from functools import partial
 
+from coterie.actors.node.fitness import Signs, judge
 from coterie.actors.raft.messages import Leadership, ReadPoint
 from coterie.actors.replication.messages import ReadFrom, Topology
 from coterie.actors.runtime import LightFuture, presence
@@ -67,7 +68,7 @@ class Driven:
             confirm=lambda: resolved(ReadPoint(0, False, Leadership(1))),
             renew=self._renew,
             all_read=lambda form: self.all_read,
-            can_store=lambda: self.can_store,
+            refusal=lambda: judge(Signs(disk_full="" if self.can_store else "full")).refusal("n1"),
             has_ended=self.dead.__contains__,
             has_begun=partial(presence.has_begun, directory),
             may_block=lambda: self.may_block,

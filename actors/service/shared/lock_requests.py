@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final
 
 from coterie.actors.errors import (
+    UNFIT,
     CoterieError,
     DiskFull,
     Indeterminate,
@@ -43,6 +44,7 @@ class LockItem(Item):
         wait: Seconds that the caller waits. None: without a limit.
         timeout: Seconds from the grant until the leader ends the lock. 0: never.
         patience: Least seconds that the caller waits for the first answer.
+        awaits_repair: Whether the caller keeps waiting while its node can't serve.
     """
 
     def __init__(self, name: str, process: str, number: int, wait: float | None, ttl: float, now: Callable[[], float]) -> None:
@@ -50,6 +52,7 @@ class LockItem(Item):
         self.name, self.number, self.wait, self.began = name, number, wait, now()
         self.timeout = 0.0
         self.patience = FIRST_ANSWER
+        self.awaits_repair = True
         # Only for `LockRequests`:
         self.entered: LightFuture | None = None  # the caller's future, until it has the lock
         self.asking = False  # whether an `Acquire` is under way
@@ -154,7 +157,7 @@ class LockRequests:
                 self._release(item.number, item.name)
         elif item.token:  # the stream has brought the lock already
             return
-        elif isinstance(outcome, RETRYABLE):
+        elif isinstance(outcome, RETRYABLE) and (item.awaits_repair or outcome.reason != UNFIT):
             item.why, item.retry_at = str(outcome), self._ports.now() + RETRY_PAUSE
         elif isinstance(outcome, BaseException):
             self._give_up(item, outcome)

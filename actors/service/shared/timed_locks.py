@@ -19,9 +19,10 @@ from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.service.link import Link
 from coterie.actors.service.shared.keeper import LeaveLock, Locks, Take, TaskLock
 from coterie.actors.service.shared.lock_requests import RETRYABLE
+from coterie.actors.state import standing
 from coterie.actors.state.commands import Done, ExtendLock, decode_result
 from coterie.actors.state.messages import StateRead, request
-from coterie.actors.state.ownership import CLAIM_WITHIN, TIMED_TTL, UNTIMED_TTL
+from coterie.actors.state.ownership import CLAIM_WITHIN, TIMED_TTL, UNTIMED_TTL, is_client
 from coterie.proto.packing import pack
 
 
@@ -37,6 +38,7 @@ class TimedLocks:
 
         Raises:
             NoQuorum: The cluster has not said whether the lock is free.
+            DiskFull: The disk of this host is full.
         """
         ttl = TIMED_TTL if timeout else UNTIMED_TTL
         limit = math.inf if wait is None else wait
@@ -57,6 +59,8 @@ class TimedLocks:
         item = self._locks.request(name, wait, ttl, object())  # a thread may wait for the timeout of its own lock
         item.timeout = timeout
         item.patience = patience
+        # An error would break a task's workflow, and a client moves to another node.
+        item.awaits_repair = standing.of_caller() != standing.NEW or is_client(item.owned.process)
         try:
             item.keeper.ask(Take(item))
             item.gone.on_done(partial(_abandon, item))  # a holder that relies on the timeout never releases

@@ -13,6 +13,7 @@ from coterie.actors.buffer.contract import StateHead
 from coterie.actors.buffer.storage import Storage
 from coterie.actors.errors import CoterieError, DiskFull, Indeterminate, NoQuorum, NotLeader
 from coterie.actors.messages import PublishedMany
+from coterie.actors.node.fitness import Signs, judge
 from coterie.actors.raft.log import FORCED_TERMS
 from coterie.actors.raft.messages import Leadership, ReadPoint
 from coterie.actors.raft.node import RaftRole
@@ -118,7 +119,7 @@ class NodeRun:
             confirm=self._confirm,
             renew=self._renew,
             all_read=lambda form: True,
-            can_store=lambda: not node.full,
+            refusal=lambda: judge(Signs(disk_full="full")).refusal(node.id) if node.full else None,
             has_ended=node.proven_dead.__contains__,
             has_begun=lambda process, *attempt: node.has_file(process) and (process, *attempt) in self.world.begun,
         )

@@ -1,0 +1,79 @@
+"""Moves tasks and turns away from a node that can't apply the log.
+
+Such a node can still propose. It takes all slots from its workers, since tasks would otherwise wait for them until their lease ends.
+Any command also stops its renewals from counting. So its turns pass on with their leases, even if only topics are in use.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Final
+
+from coterie.actors.commands.progress import CommandProgress
+from coterie.actors.replication.messages import Topology
+from coterie.actors.state.commands import BeginTerm, Command
+from coterie.actors.state.ports import Ports
+from coterie.actors.state.positions import PREFIX
+from coterie.actors.state.processes import Propose
+from coterie.actors.state.state import SharedState
+from coterie.actors.state.tasks.commands import Work
+from coterie.proto.record_batch import TABLES
+
+DELAY: Final = 1.0  # seconds in which gossip shows whether the other disks have filled up too
+REPEAT: Final = 3.0  # seconds between two checks while the node is unfit
+
+
+class StandingAside:
+    """Call `set_topology` also when the fitness changes, and `check` at `wake_at`."""
+
+    def __init__(self, node: str, ports: Ports, propose: Propose, progress: CommandProgress) -> None:
+        self._node = node
+        self._ports = ports
+        self._propose = propose
+        self._progress = progress
+        self._others_serve = False
+        self._proposed_after = -1  # the last applied command at the latest proposal
+        self.wake_at = math.inf
+
+    def set_topology(self, topology: Topology) -> None:
+        fit = ({voter.id for voter in topology.voters} & topology.live) - topology.unfit - {self._node}
+        self._others_serve = topology.leader_id in fit and len(fit) > len(topology.voters) // 2
+        if self._ports.refusal() is not None:
+            self.wake_at = min(self.wake_at, self._ports.now() + DELAY)
+
+    def check(self, state: SharedState, now: float) -> None:
+        if self._ports.refusal() is None:
+            self.wake_at = math.inf
+            return
+        self.wake_at = now + REPEAT
+        progress = self._progress
+        done = self._proposed_after == progress.applied < progress.committed
+        if self._others_serve and not done and not progress.replaying(now):
+            self._proposed_after = progress.applied
+            for command in dict.fromkeys(self._commands(state)):
+                self._propose(command, None)
+
+    def _commands(self, state: SharedState) -> Iterator[Command]:
+        for process in state.ownership.processes(self._node):
+            for owned in state.ownership.of_process(self._node, process):
+                if owned.kind == "lock" and owned.name.startswith(PREFIX):
+                    yield BeginTerm(0)  # has no effect but to raise the revision
+                elif owned.kind == "worker" and state.format >= TABLES:
+                    worker = state.tasks.queues[owned.name].workers[self._node, process]
+                    if worker.slots + worker.lent > 0:
+                        yield Work(
+                            owned.name,
+                            self._node,
+                            process,
+                            slots=0,
+                            ttl=worker.ttl,
+                            timeout=worker.timeout,
+                            limit=worker.limit,
+                            retries=worker.retries,
+                            keep=worker.keep,
+                            time=int(self._ports.wall() * 1000),
+                            function=worker.function,
+                            queue=worker.queue,
+                            hooks=tuple(worker.hooks),
+                        )
