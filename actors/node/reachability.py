@@ -1,4 +1,4 @@
-"""Decides from the reports of other voters whether they can call this node. Pure code.
+"""Decides from their reports whether other voters can call this node. Pure code.
 
 Raft can't tell, because a leader opens its connections itself. Only answers count as evidence. A voter that is dead, paused or
 overloaded gives none, so it accuses nobody.
