@@ -43,6 +43,7 @@ nav:
       - Maps: maps.md
       - Testing: testing.md
       - Guarantees: guarantees.md
+      - Outages: outages.md
       - Deployment: deployment.md
       - Operations: operations.md
   - Set up:

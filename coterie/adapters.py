@@ -8,7 +8,7 @@ from typing import Final
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.service.shared.cache_client import CacheClient
-from coterie.cluster import Cluster
+from coterie.cluster import Cluster, connector_of
 
 __all__ = ["cluster", "use"]
 
@@ -53,9 +53,9 @@ def _has_django_app() -> bool:
     return "coterie.django" in settings.INSTALLED_APPS or "coterie.django.apps.CoterieConfig" in settings.INSTALLED_APPS
 
 
-def cache_client() -> CacheClient:
+def cache_client(timeout: float | None = None) -> CacheClient:
     """Return a client for the caches of `cluster()`. This starts nothing."""
-    return CacheClient(lambda: cluster().ref, lambda: cluster().config.request_timeout, lambda wait: cluster()._started_for_cache(wait))
+    return CacheClient(lambda: cluster().ref, lambda: timeout or cluster().config.request_timeout, lambda: connector_of(cluster()))
 
 
 def cache_name(adapter: str, url: str) -> str:

@@ -16,6 +16,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import plain, whole
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
 from coterie.actors.service.futures import resolved
+from coterie.actors.service.link import first_call
 from coterie.actors.service.payloads import decoder, encode
 from coterie.actors.service.shared.listeners import Hubs, Inbox, positive
 from coterie.proto.record_batch import MAX_NAME
@@ -49,7 +50,7 @@ class Broadcasts(Hubs):
         if len(data) > MAX_MESSAGE:
             raise PayloadTooLarge(f"the message has {len(data)} bytes, and the limit is {MAX_MESSAGE}; send a key instead of the data")
         limit = None if timeout is None else positive("timeout", timeout, seconds)
-        return self.current().broadcast(name, data, limit)
+        return first_call.within(limit, self.current).broadcast(name, data, limit)
 
     def listen(self, name: str, kind: Any, capacity: int, max_age: Duration) -> Listener[Any]:
         return Listener(self, name, kind, capacity, max_age)

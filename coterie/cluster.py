@@ -41,15 +41,14 @@ from coterie.actors.messages import (
     Write,
 )
 from coterie.actors.runtime import preloading
-from coterie.actors.runtime.downtime import Downtime
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.base import ClusterBase
-from coterie.actors.service.link import Link
+from coterie.actors.service.link import Link, first_call
+from coterie.actors.service.link.connector import Connector
 from coterie.actors.service.link.start import awaits_node
 from coterie.actors.service.records import encode_many, encode_value
-from coterie.actors.service.shared.first_connection import FirstConnection
 from coterie.actors.service.supervisor import ClusterSupervisor, SupervisorRef
 from coterie.deprecated import renamed
 
@@ -98,7 +97,7 @@ class Cluster(ClusterBase):
         self.__broadcasts: Broadcasts | None = None
         self.__queues: Queues | None = None
         self.__starting = ProcessLock()
-        self.__first_connection = FirstConnection(self.__connect)
+        self._link_connector = Connector(self._node_config, lambda: self._ref, self.__start_once, self._awaits_node)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Let `multiprocessing` pass this object to a process that shares the node."""
@@ -111,14 +110,24 @@ class Cluster(ClusterBase):
         The first use starts the node. The type of a message gives the type of its reply, so type checkers find mistakes in both.
         """
         while (ref := self._ref) is None:
-            self.start()
-            if self._ref is None:  # the `start` of a subclass may be older than ours, and start something else
-                Cluster.start(self)
+            self._link_connector.connect(first_call.timeout())
         return ref
 
     @ref.setter
     def ref(self, ref: Link) -> None:
         self._ref = ref
+
+    def __link(self, timeout: Duration | None) -> Link:
+        return self.ref if self._ref is not None else first_call.within(timeout, lambda: self.ref)
+
+    def _awaits_node(self) -> bool:
+        return awaits_node(self._node_config())
+
+    def __start_once(self) -> None:
+        if self._ref is None:
+            self.start()
+        if self._ref is None:  # the `start` of a subclass may be older than ours, and start something else
+            Cluster.start(self)
 
     def start(self) -> Self:
         """Start the node, or connect to the one that serves the data directory.
@@ -221,7 +230,7 @@ class Cluster(ClusterBase):
             NotDelivered: The record was published, but the handlers of some members have not processed it. Only with `acks="all"`.
         """
         content, class_name = encode_value(data, topic, self._functions)
-        return self.ref.ask(Publish(topic, content, acks, message_id, headers, timeout, class_name))
+        return self.__link(timeout).ask(Publish(topic, content, acks, message_id, headers, timeout, class_name))
 
     def broadcast(self, name: str, message: Any, *, timeout: Duration | None = None) -> None:
         """Send a message to all processes that listen to `name` now.
@@ -289,7 +298,7 @@ class Cluster(ClusterBase):
             Indeterminate: The command may or may not have been applied. Retry only with the same `session` and `number`.
             SessionExpired, AlreadyApplied: The command is a retry, and the result of the earlier attempt is no longer known.
         """
-        return self.ref.ask(Apply(op, data, session, number, timeout))
+        return self.__link(timeout).ask(Apply(op, data, session, number, timeout))
 
     def publish_many(self, topic: str, data: Sequence[Any], *, acks: Acks = "quorum", timeout: Duration | None = None) -> PublishedMany:
         """Publish several records with consecutive sequence numbers.
@@ -302,7 +311,7 @@ class Cluster(ClusterBase):
         Returns:
             The positions of the records, from `first_seq` to `last_seq`.
         """
-        return self.ref.ask(encode_many(PublishMany(topic, data, acks, timeout), self._functions))
+        return self.__link(timeout).ask(encode_many(PublishMany(topic, data, acks, timeout), self._functions))
 
     def write(self, op: str, data: bytes = b"", *, timeout: Duration | None = None) -> bytes:
         """Run `handle_write(op, data)` on the leader. You can call this on any node.
@@ -315,7 +324,7 @@ class Cluster(ClusterBase):
             NoQuorum: The handler did not run.
             Indeterminate: The handler may or may not have run.
         """
-        return self.ref.ask(Write(op, data, timeout))
+        return self.__link(timeout).ask(Write(op, data, timeout))
 
     def read(self, op: str, data: bytes = b"", *, timeout: Duration | None = None, consistency: Consistency | None = None) -> bytes:
         """Run `handle_read(op, data)`. You can safely repeat a read.
@@ -333,7 +342,7 @@ class Cluster(ClusterBase):
             HandlerFailed: The handler raised an exception.
             NoQuorum, Overloaded: The handler did not run.
         """
-        return self.ref.ask(Read(op, data, timeout, consistency))
+        return self.__link(timeout).ask(Read(op, data, timeout, consistency))
 
     def status(self, *, local: bool = False, timeout: Duration | None = None) -> ClusterStatus:
         """Return the state of the cluster, as the leader sees it.
@@ -343,7 +352,7 @@ class Cluster(ClusterBase):
         Args:
             local: Whether to return this node's own view, without asking the leader.
         """
-        return self.ref.ask(Status(local, timeout))
+        return self.__link(timeout).ask(Status(local, timeout))
 
     def join(self, member_id: str, raft_addr: str = "", *, timeout: Duration | None = None) -> Joined:
         """Add a server to the quorum, once it has caught up. Only the leader can do this.
@@ -358,7 +367,7 @@ class Cluster(ClusterBase):
             AlreadyMember: The id or the address belongs to another server.
             Unreachable, NoQuorum: The server has not become a voter yet.
         """
-        return self.ref.ask(Join(member_id, raft_addr, timeout))
+        return self.__link(timeout).ask(Join(member_id, raft_addr, timeout))
 
     def leave(self, member_id: str, *, timeout: Duration | None = None) -> Left:
         """Remove a server from the quorum. Only the leader can do this.
@@ -368,7 +377,7 @@ class Cluster(ClusterBase):
             UnknownMember: No server of the quorum has this id.
             NoQuorum: No quorum answered.
         """
-        return self.ref.ask(Leave(member_id, timeout))
+        return self.__link(timeout).ask(Leave(member_id, timeout))
 
     def transfer(self, member_id: str | None = None, *, timeout: Duration | None = None) -> None:
         """Transfer leadership to another voter. Only the leader can do this.
@@ -381,7 +390,7 @@ class Cluster(ClusterBase):
             UnknownMember: No other voter has this id.
             Unreachable: The voter did not become the leader. This node still leads.
         """
-        self.ref.ask(TransferLeadership(member_id, timeout))
+        self.__link(timeout).ask(TransferLeadership(member_id, timeout))
 
     transfer_leadership = renamed(transfer, "transfer_leadership")
 
@@ -395,7 +404,7 @@ class Cluster(ClusterBase):
             InvalidRequest: An argument is invalid, or a server runs an old version that does not support this.
             NoQuorum: No quorum answered.
         """
-        self.ref.ask(DeleteTopics(topics, timeout))
+        self.__link(timeout).ask(DeleteTopics(topics, timeout))
 
     def set_retention(
         self,
@@ -423,7 +432,7 @@ class Cluster(ClusterBase):
             InvalidRequest: An argument is invalid, or a server runs an old version that does not support this.
             NoQuorum: No quorum answered.
         """
-        self.ref.ask(SetRetention(Retention(pattern, records, size, age), timeout))
+        self.__link(timeout).ask(SetRetention(Retention(pattern, records, size, age), timeout))
 
     def dead_letters(
         self, topic: str | None = None, limit: int = 100, *, before: int | None = None, timeout: Duration | None = None
@@ -438,7 +447,7 @@ class Cluster(ClusterBase):
         Raises:
             InvalidRequest: `limit` is out of range.
         """
-        return self.ref.ask(DeadLetters(topic, limit, before, timeout))
+        return self.__link(timeout).ask(DeadLetters(topic, limit, before, timeout))
 
     def requeue(self, letter: int, *, timeout: Duration | None = None) -> Published:
         """Publish the record of a dead letter to its topic again.
@@ -448,7 +457,7 @@ class Cluster(ClusterBase):
         Raises:
             InvalidRequest: There is no dead letter with this number. The other errors are the same as for `publish`.
         """
-        return self.ref.ask(Requeue(letter, timeout))
+        return self.__link(timeout).ask(Requeue(letter, timeout))
 
     def events(self, capacity: int = 1024, *, replay: bool = True) -> EventStream:
         """Subscribe to events of the cluster.
@@ -519,33 +528,9 @@ class Cluster(ClusterBase):
                 from coterie.actors.service.shared.cache_client import CacheClient
                 from coterie.caches import Cache, Caches
 
-                client = CacheClient(lambda: self.ref, lambda: self._node_config().request_timeout, self._started_for_cache)
+                client = CacheClient(lambda: self.ref, lambda: self._node_config().request_timeout, lambda: self._link_connector)
                 self.__caches = self.__caches or Caches(client, Cache)
         return self.__caches.get(name, type)
-
-    def _started_for_cache(self, patience: float | None) -> bool:
-        """Await an absent or silent node, as `FirstConnection.wait` does."""
-        if self._ref is not None:
-            return True
-        config = self._node_config()
-        if not self.__first_connection.under_way and not awaits_node(config):
-            return True
-        if not config.data_dir:
-            return self.__first_connection.wait(patience)
-        if patience is not None:  # the node of this host may be restarting, and a miss would end a session
-            patience = max(patience, config.request_timeout)
-        return self.__first_connection.wait(patience, config.request_timeout)
-
-    def __connect(self) -> Link:
-        with IMPORTING:
-            from coterie.actors.service.link.session import greeting_within
-        with greeting_within(self._node_config().request_timeout):
-            return self.ref
-
-    def _downtime(self) -> Downtime:
-        """Return the waits of this process in the current outage. It starts no node."""
-        ref = self._ref
-        return self.__first_connection.downtime if ref is None else ref.downtime
 
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> Lock:
         """Return a lock that only one process of the cluster holds at a time.
@@ -602,7 +587,7 @@ class Cluster(ClusterBase):
         If other processes use the node, it keeps running for them. You can safely call this twice.
         """
         self._expect_no_start()
-        self.__first_connection.finish()
+        self._link_connector.finish()
         if self.__queues is not None:
             self.__queues.close()
         if self._ref is not None:
@@ -623,7 +608,7 @@ class Cluster(ClusterBase):
                 if used is not None:
                     used.close()
 
-        self.__first_connection.finish()
+        self._link_connector.finish()
         if isinstance(self._ref, SupervisorRef):
             self._ref._pause(close_others)
 
@@ -634,7 +619,17 @@ class Cluster(ClusterBase):
 
     def __enter__(self) -> Self:
         self.start()
-        return Cluster.start(self) if self._ref is None else self  # see `ref`
+        return Cluster.start(self) if self._ref is None else self  # see `__start_once`
 
     def __exit__(self, *_: object) -> None:
         self.stop()
+
+
+def connector_of(cluster: Cluster) -> Connector:
+    """Return the object through which coterie's adapters wait in an outage."""
+    return cluster._link_connector
+
+
+def broadcasts_of(cluster: Cluster) -> Broadcasts:
+    """Return the object through which coterie's adapters broadcast without waiting."""
+    return cluster._live()

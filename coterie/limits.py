@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 import time
-from typing import Final
 
 import pykka
 from limits.errors import ConfigurationError
@@ -17,13 +16,11 @@ from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.memory.cache_calls import READ_TIMEOUT, checked_name
 from coterie.actors.memory.cache_messages import MAX_KEY
 from coterie.actors.runtime.arguments import warn_once
-from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.runtime.durations import LONGEST, Duration, seconds
 from coterie.actors.service.shared.names import shortened
 from coterie.adapters import cache_client, cache_name, cluster
 
 __all__ = ["FixedWindowStorage"]
-
-_client: Final = cache_client()
 
 
 class FixedWindowStorage(Storage):
@@ -32,19 +29,36 @@ class FixedWindowStorage(Storage):
     Args:
         uri: `coterie://`, or `coterie:///name` to keep applications apart.
         key_prefix: Keeps them apart too.
+        socket_timeout: Maximum seconds for each call. None means `Config.request_timeout`.
     """
 
     STORAGE_SCHEME = ["coterie"]  # noqa: RUF012 - as in the base class
 
-    def __init__(self, uri: str | None = None, wrap_exceptions: bool = False, key_prefix: str = "", **others: object) -> None:
+    def __init__(
+        self,
+        uri: str | None = None,
+        wrap_exceptions: bool = False,
+        key_prefix: str = "",
+        socket_timeout: Duration | None = None,
+        **others: object,
+    ) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
         try:
             application = cache_name("limits", uri or "coterie://")
         except InvalidRequest as error:
             raise ConfigurationError(str(error)) from None
         self._name = checked_name(f"{application}:{key_prefix}" if key_prefix else application)
+        try:
+            self._timeout = min(seconds(socket_timeout), LONGEST) if socket_timeout else None
+        except ValueError as error:
+            raise ConfigurationError(f"socket_timeout={socket_timeout!r}: {error}") from None
+        self._client = cache_client(self._timeout)
+        if self._timeout:
+            others.pop("socket_connect_timeout", None)  # the timeout covers the connection too
         if others:
-            warn_once(f"the storage coterie:// ignores the options {sorted(others)}; its own are key_prefix and wrap_exceptions")
+            warn_once(
+                f"the storage coterie:// ignores the options {sorted(others)}; its own are key_prefix, socket_timeout and wrap_exceptions"
+            )
 
     @property
     def base_exceptions(self) -> tuple[type[Exception], ...]:
@@ -53,36 +67,36 @@ class FixedWindowStorage(Storage):
     def incr(self, key: str, expiry: float, amount: int = 1, elastic_expiry: bool = False) -> int:
         """Add to a count, and return it. Only `limits` before 5 has `elastic_expiry`."""
         ttl = min(float(expiry), LONGEST)
-        count = _client.run(_client.incr(self._name, _key(key), amount, ttl))
+        count = self._client.run(self._client.incr(self._name, _key(key), amount, ttl))
         if elastic_expiry:
-            _client.run(_client.touch(self._name, _key(key), ttl))
+            self._client.run(self._client.touch(self._name, _key(key), ttl))
         return count
 
     def get(self, key: str) -> int:
         """Return a count."""
         # Without a quorum, a read would miss and silently lift the limit. A change raises.
-        return _client.run(_client.incr_existing(self._name, _key(key), 0)) or 0
+        return self._client.run(self._client.incr_existing(self._name, _key(key), 0)) or 0
 
     def get_expiry(self, key: str) -> float:
         """Return when the window of a count ends, in seconds since the epoch."""
-        left = cluster().cache(self._name, int).ttl(_key(key).decode())
+        left = cluster().cache(self._name, int).ttl(_key(key).decode(), timeout=self._timeout or None)
         return time.time() + (0 if left is None or left == math.inf else left)
 
     def check(self) -> bool:
         """Return whether the cluster can count now."""
         try:
-            _client.run(_client.delete(self._name, [b"coterie.check"], READ_TIMEOUT))
+            self._client.run(self._client.delete(self._name, [b"coterie.check"], min(READ_TIMEOUT, self._timeout or math.inf)))
         except self.base_exceptions:
             return False
         return True
 
     def reset(self) -> None:
         """Remove all counts of this storage."""
-        _client.run(_client.clear(self._name))
+        self._client.run(self._client.clear(self._name))
 
     def clear(self, key: str) -> None:
         """Remove one count."""
-        _client.run(_client.delete(self._name, [_key(key)]))
+        self._client.run(self._client.delete(self._name, [_key(key)]))
 
 
 def _key(key: str) -> bytes:

@@ -20,6 +20,7 @@ from coterie.actors.runtime.arguments import if_valid, plain, whole
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.runtime.forks import ProcessLock, reset_after_fork
 from coterie.actors.service.futures import AsyncStream, resolved
+from coterie.actors.service.link import first_call
 from coterie.actors.service.link.batching import Batcher
 from coterie.actors.service.payloads import decoder, encoder
 from coterie.actors.service.shared.map_copy import PATIENCE, Load, MapCopies, MapCopy, undecodable
@@ -164,7 +165,7 @@ class Map(_Requests[T]):
 
     def entry(self, key: str, *, timeout: Duration | None = None) -> Entry[T] | None:
         """Return the value of a key with its revision, or None."""
-        return self._entry(key, self._node().ask(self._read("get", key, timeout)))
+        return self._entry(key, first_call.within(timeout, self._node).ask(self._read("get", key, timeout)))
 
     def put(self, key: str, value: T, if_revision: int | None = None, ttl: Any = None, *, timeout: Duration | None = None) -> int:
         """Set a key, and return the new revision.
@@ -188,19 +189,19 @@ class Map(_Requests[T]):
 
     def keys(self, prefix: str = "", *, timeout: Duration | None = None) -> list[str]:
         """Return all keys that begin with `prefix`, sorted."""
-        found: list[str] = msgpack.unpackb(self._node().ask(self._read("keys", prefix, timeout)))
+        found: list[str] = msgpack.unpackb(first_call.within(timeout, self._node).ask(self._read("keys", prefix, timeout)))
         return found
 
     def items(self, prefix: str = "", *, timeout: Duration | None = None) -> list[tuple[str, T]]:
         """Return (key, value) for all keys that begin with `prefix`, sorted."""
-        return self._items(self._node().ask(self._read("items", prefix, timeout)))
+        return self._items(first_call.within(timeout, self._node).ask(self._read("items", prefix, timeout)))
 
     def watch(self) -> Watch[T]:
         """Return the map and then its changes, as an iterator. See `Watch`."""
         return Watch(self._copied())
 
     def _change(self, command: commands.PutKey | commands.Delete, timeout: Duration | None) -> int:
-        revision = self._revision(command.key, self._node().ask(request(command, to_seconds(timeout))).result)
+        revision = self._revision(command.key, first_call.within(timeout, self._node).ask(request(command, to_seconds(timeout))).result)
         for seen in self._behind(revision, timeout):
             seen.get()
         return revision

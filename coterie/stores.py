@@ -36,7 +36,7 @@ from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.accepted import Write
 from coterie.actors.service.futures import resolved, waker
-from coterie.actors.service.link import Link
+from coterie.actors.service.link import Link, first_call
 from coterie.actors.service.payloads import decoder, encoder
 from coterie.actors.state import commands, standing
 from coterie.actors.state.limits import UNLIMITED
@@ -56,6 +56,10 @@ PAUSE: Final = 0.1  # seconds before a read that has failed is repeated
 _COMPLETE: Final = commands.Counted(0)  # no part of a group is missing
 # The errors of a request while nodes start, stop, hang or elect a leader.
 _PASSING: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, Unreachable, StorageError)
+
+
+class _Unanswered(NoQuorum, TimeoutError):
+    """A wait has ended while the cluster did not answer."""
 
 
 class OpenGroup(NamedTuple):
@@ -109,11 +113,11 @@ class _Requests(Generic[T]):
     def _put(self, key: str, value: T, ttl: Duration | None, final: bool) -> PutStored:
         return PutStored(self.name, plain(key), self._content(value), self.budget, _ttl(ttl), bool(final))
 
-    def _read(self, op: str, *fields: object) -> StateRead:
-        return StateRead(op, pack((self.name, *fields)))
+    def _read(self, op: str, *fields: object, timeout: Duration | None = None) -> StateRead:
+        return StateRead(op, pack((self.name, *fields)), timeout)
 
-    def _read_values(self, keys: list[str]) -> StateRead:
-        return self._read("stored", dict.fromkeys(keys, 0), 0.0, False)
+    def _read_values(self, keys: list[str], timeout: Duration | None) -> StateRead:
+        return self._read("stored", dict.fromkeys(keys, 0), 0.0, False, timeout=timeout)
 
     def _take_values(self, answer: bytes, wanted: list[str], found: dict[str, T]) -> list[str]:
         """Add the values of an answer to `found`. Returns the keys to ask for again."""
@@ -131,6 +135,13 @@ class _Requests(Generic[T]):
             if content:
                 raise
             return []
+
+    @contextlib.contextmanager
+    def _in_time(self, key: str, timeout: Duration | None) -> Iterator[None]:
+        try:
+            yield
+        except (NoQuorum, Indeterminate) as error:
+            raise _Unanswered(f"{self._timed_out(key, timeout)}. The cluster did not answer: {error}") from error
 
     def _timed_out(self, key: str, timeout: Duration | None) -> TimeoutError:
         return TimeoutError(f"store {self.name!r}: the key {key!r} had no value within {timeout}; wait longer")
@@ -173,12 +184,12 @@ class Store(_Requests[T]):
         """Return the value of a key, or None."""
         return self.get_many([key]).get(key)
 
-    def get_many(self, keys: Iterable[str]) -> dict[str, T]:
+    def get_many(self, keys: Iterable[str], *, timeout: Duration | None = None) -> dict[str, T]:
         """Return {key: value} for those of the keys that have a value."""
         found: dict[str, T] = {}
         for wanted in _slices(self._checked(keys)):
             while wanted:
-                wanted = self._take_values(self._node().ask(self._read_values(wanted)), wanted, found)
+                wanted = self._take_values(first_call.within(timeout, self._node).ask(self._read_values(wanted, timeout)), wanted, found)
         return found
 
     def delete(self, key: str) -> bool:
@@ -204,8 +215,9 @@ class Store(_Requests[T]):
         """
         if found := self.watch([key]).get(timeout):
             return found[-1][1]
-        if late := self.get_many([key]):  # a short timeout may end before the first answer
-            return late[key]
+        with self._in_time(key, timeout):
+            if late := self.get_many([key], timeout=LEADER_PATIENCE):  # a short timeout may end before the first answer
+                return late[key]
         raise self._timed_out(key, timeout)
 
     def watch(self, keys: Iterable[str] = (), *, every: bool = False) -> StoreWatch[T]:
@@ -253,12 +265,12 @@ class AsyncStore(_Requests[T]):
         """Return the value of a key, or None."""
         return (await self.get_many([key])).get(key)
 
-    async def get_many(self, keys: Iterable[str]) -> dict[str, T]:
+    async def get_many(self, keys: Iterable[str], *, timeout: Duration | None = None) -> dict[str, T]:
         """Return {key: value} for those of the keys that have a value."""
         found: dict[str, T] = {}
         for wanted in _slices(self._checked(keys)):
             while wanted:
-                wanted = self._take_values(await self._ask(self._read_values(wanted)), wanted, found)
+                wanted = self._take_values(await self._ask(self._read_values(wanted, timeout)), wanted, found)
         return found
 
     async def delete(self, key: str) -> bool:
@@ -277,8 +289,9 @@ class AsyncStore(_Requests[T]):
         """Return the value of a key as soon as it has one. See `Store.wait`."""
         if found := await self.watch([key]).get(timeout):
             return found[-1][1]
-        if late := await self.get_many([key]):
-            return late[key]
+        with self._in_time(key, timeout):
+            if late := await self.get_many([key], timeout=LEADER_PATIENCE):
+                return late[key]
         raise self._timed_out(key, timeout)
 
     def watch(self, keys: Iterable[str] = (), *, every: bool = False) -> AsyncStoreWatch[T]:
@@ -347,7 +360,8 @@ class StoreWatch(Generic[T]):
         """Send the requests that are due. Returns the seconds to wait for an event."""
         now = time.monotonic()
         if self._unasked and now >= self._ask_at and self._events.empty():
-            self._ask()
+            first_call.within_wait(until - now, self._ask)
+            now = time.monotonic()
         wake_at = min(until, self._ask_at if self._unasked else now + LONGEST_WAIT)
         return max(0.0, wake_at - now)
 

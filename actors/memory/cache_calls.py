@@ -30,7 +30,7 @@ from coterie.actors.memory.cache_messages import (
     Operation,
 )
 from coterie.actors.runtime.arguments import plain
-from coterie.actors.runtime.downtime import Downtime
+from coterie.actors.runtime.outage import Outage
 from coterie.proto.packing import pack
 
 T = TypeVar("T")
@@ -38,10 +38,7 @@ Steps = Generator[CacheRead | CacheChange | float, bytes | Exception | None, T]
 
 READ_TIMEOUT: Final = 3.0  # seconds
 READ_OUTAGE: Final = 1.5  # seconds without a leader after which reads miss at once
-PROBE_TIMEOUT: Final = 0.25  # seconds for a read while the node itself does not answer
-PROBING: Final = 30.0  # seconds after which a read waits in full again, since the node may only be slower than a probe
 SCAN_PATIENCE: Final = 60.0  # seconds for which a step of a scan waits for a handover
-OUTAGE_GAP: Final = 10.0  # a failure that comes more seconds after the previous one begins a new outage
 FIRST_PAUSE, LONGEST_PAUSE = 0.005, 0.1  # seconds between two attempts
 SLOWER: Final = 0.9  # the leader's clock runs at least at this share of the speed of ours, as Raft's lease assumes
 FASTER: Final = 1.25  # and at most at this multiple
@@ -61,7 +58,8 @@ class Caller:
         name: A random number of 63 bits.
         restarts_until: Returns the time by which this process's node should be back from a clean stop.
         is_patient: Returns whether a change should wait in full, although an earlier one has waited in vain.
-        downtime: Shared with the other callers of this process.
+        outage: Shared with the other callers of this process.
+        reconnect: See `Link.reconnect`.
     """
 
     def __init__(
@@ -70,15 +68,15 @@ class Caller:
         clock: Callable[[], float],
         restarts_until: Callable[[], float] = lambda: -math.inf,
         is_patient: Callable[[], bool] = lambda: True,
-        downtime: Downtime | None = None,
+        outage: Outage | None = None,
+        reconnect: Callable[[], None] = lambda: None,
     ) -> None:
         self._name, self._clock = name, clock
         self._restarts_until = restarts_until
         self._is_patient = is_patient
-        self._downtime = downtime or Downtime()
+        self._outage = outage or Outage()
+        self._reconnect = reconnect
         self._stamp = (0, 0.0, 0.0)  # the leader's epoch, a time of its clock, and a time of ours at which that one had passed
-        self._outage = (0.0, -math.inf, False)  # the first and the latest failure since an answer, and whether that was a timeout
-        self._probing_until = -math.inf
         self._lock = threading.RLock()  # guards the fields below; a signal handler may make a call
         self._number = 0
         self._open: OrderedDict[int, float] = OrderedDict()  # {number: when its call ends}
@@ -117,7 +115,7 @@ class Caller:
 
     def _read_or_raise(self, operation: Operation, timeout: float) -> Steps[Any]:
         """Read for a caller to whom a miss would be a wrong answer."""
-        if self._downtime.waited:
+        if self._outage.waited:
             yield from self.await_leader(operation, timeout)
         data = pack((operation,))
         pause = FIRST_PAUSE
@@ -127,7 +125,7 @@ class Caller:
             outcome, value = _for_kind(operation, *self._outcome((yield CacheRead(data, end - now)), began))
             if outcome == DONE:
                 return value
-            if outcome in (INVALID, OLD_NODES, _REFUSED) or self._outage_exceeds(timeout):
+            if outcome in (INVALID, OLD_NODES, _REFUSED) or self._outage.has_lasted(timeout):
                 break
             if outcome == BUSY and operation.kind == wire.SCAN:
                 end = max(end, began + SCAN_PATIENCE)
@@ -150,7 +148,7 @@ class Caller:
                 raise _error(outcome, value, operation)
             if not given and self._clock() < (back := self._restarts_until()):  # the entries return, and a miss would end a session
                 end = max(end, back)
-            elif self._outage_exceeds(READ_OUTAGE):
+            elif self._outage.has_lasted(READ_OUTAGE):
                 break
             yield max(0.0, min(pause, end - self._clock()))
             now, pause = self._clock(), min(2 * pause, LONGEST_PAUSE)
@@ -158,14 +156,9 @@ class Caller:
 
     def _longest_read(self, now: float) -> float:
         """Return the limit of a read's wait, which is short while the node is silent."""
-        self._downtime.hurry(now)
-        _, failed_at, was_silent = self._outage
-        long_wait_at = self._downtime.long_wait_at
-        silent_at = max(long_wait_at, failed_at if was_silent else -math.inf)
-        if now < min(silent_at + OUTAGE_GAP, max(self._probing_until, long_wait_at + PROBING)):
-            return PROBE_TIMEOUT
-        self._probing_until = now + PROBING
-        return math.inf
+        if self._outage.begin_reconnect(now):
+            self._reconnect()
+        return self._outage.begin_read(now)
 
     def change(self, operation: Operation, timeout: float) -> Steps[Any]:
         """Carry out a change once, and return its result.
@@ -175,7 +168,7 @@ class Caller:
             NoQuorum, Overloaded, InvalidRequest, VersionMismatch, AccessDenied: It had no effect.
         """
         timeout = min(timeout, wire.LONGEST_CALL)
-        if self._downtime.waited:
+        if self._outage.waited:
             yield from self.await_leader(operation, timeout)
         began = now = self._clock()
         pause = FIRST_PAUSE
@@ -197,7 +190,7 @@ class Caller:
                 if outcome == UNKNOWN:
                     unknown, doubted = True, doubted or fence.epoch
                 under_way = unknown
-                if not unknown and (outcome in (OLD_NODES, _REFUSED) or self._outage_exceeds(timeout)):
+                if not unknown and (outcome in (OLD_NODES, _REFUSED) or self._outage.has_lasted(timeout)):
                     break
                 if outcome == INVALID:
                     raise _error(outcome, value, operation)
@@ -207,8 +200,8 @@ class Caller:
                 if (now := self._clock()) >= end:
                     break
             under_way = False
-            if now >= end and self._outage[2]:
-                self._probing_until = now + PROBING
+            if now >= end:
+                self._outage.timed_out(now)
             if unknown:
                 raise Indeterminate(
                     f"cache {operation.cache!r}: no answer within {timeout:g} s, and the change may have taken effect: {value}"
@@ -226,7 +219,7 @@ class Caller:
             return
         data = pack((Operation(wire.GET, operation.cache, [b"coterie.probe"]),))
         began = self._clock()
-        end = began + self._downtime.left(timeout, began)
+        end = began + self._outage.left(timeout, began)
         least = min(timeout, READ_TIMEOUT, self._longest_read(began))
         pause = FIRST_PAUSE
         while True:
@@ -270,17 +263,10 @@ class Caller:
         else:
             return _REFUSED, answer
         if outcome in (NO_LEADER, UNKNOWN):
-            began, latest, _ = self._outage
-            self._outage = began if now < latest + OUTAGE_GAP else now, now, isinstance(answer, Exception)
-            self._downtime.add(called_at, now, value)
+            self._outage.failed(called_at, now, value, is_silent=isinstance(answer, Exception))
         else:
-            self._downtime.end(now)
-            self._outage = 0.0, -math.inf, False
+            self._outage.answered(now)
         return outcome, value
-
-    def _outage_exceeds(self, seconds: float) -> bool:
-        began, latest, _ = self._outage
-        return latest - began >= seconds
 
 
 def _for_kind(operation: Operation, outcome: int, value: Any) -> tuple[int, Any]:

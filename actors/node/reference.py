@@ -22,8 +22,8 @@ from coterie.actors.messages import Apply, GetAddresses, GetFailure, Publish, Pu
 from coterie.actors.node.messages import SupervisorMessage
 from coterie.actors.replication.publisher import PublisherMessage
 from coterie.actors.runtime import LightFuture, Ref, forks
-from coterie.actors.runtime.downtime import Downtime
 from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.runtime.outage import Outage
 from coterie.actors.state.actor import StateMessage
 from coterie.actors.state.messages import STATE_COMMANDS, StateRead
 from coterie.actors.tracing import TRACING, Traced, TracedPublisher, ask_traced, tell_traced
@@ -151,9 +151,12 @@ class ClusterRef(Ref[SupervisorMessage]):
         return True
 
     @cached_property
-    def downtime(self) -> Downtime:
+    def outage(self) -> Outage:
         """The waits of this process in the current outage."""
-        return Downtime()
+        return Outage()
+
+    def reconnect(self) -> None:
+        """A node in a thread needs no connection."""
 
     def restarts_until(self) -> float:
         """Return 0, because a node in a thread doesn't restart."""

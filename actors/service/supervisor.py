@@ -21,9 +21,9 @@ from coterie.actors.config import Config
 from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, describe
 from coterie.actors.messages import Publish, PublishMany, RegisterHandler, Request, Subscribe
 from coterie.actors.runtime import LightFuture, Ref, forks, green, run_in_thread
-from coterie.actors.runtime.downtime import Downtime
 from coterie.actors.runtime.futures import refused
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.runtime.outage import Outage
 from coterie.actors.service.link import Link, R
 from coterie.actors.service.link.start import open_link
 from coterie.actors.service.receivers.registration import is_actor_class
@@ -331,9 +331,10 @@ class SupervisorRef(pykka.ActorRef[S]):
 
     if TYPE_CHECKING:  # the rest of `Link`
         process: str
-        downtime: Downtime
+        outage: Outage
         ended: LightFuture[BaseException | None]
 
+        def reconnect(self) -> None: ...
         def restarts_until(self) -> float: ...
         def handlers(self) -> list[Ref[Never]]: ...
         def set_handlers_for_children(self, handlers: list[object]) -> None: ...

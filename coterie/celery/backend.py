@@ -14,6 +14,7 @@ from celery import states
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import AsyncResult, ResultSet
 
+from coterie.actors.service.link.first_call import LEAST_WAIT
 from coterie.actors.service.runners.definitions import deferred
 from coterie.celery import chords, outages
 from coterie.celery.callbacks import Callbacks
@@ -81,7 +82,7 @@ class Backend(Storage):
             waiting.setdefault(self.task_key(result.id), []).append(result)
         if not waiting:
             return
-        outages.start()
+        outages.start(timeout)
         deferred.send_all()  # a batch may still hold the message
         watch = self.store().watch(waiting, every=on_message is not None)
         for found in self._news(watch, waiting, timeout, interval or 0.5, on_interval):
@@ -120,7 +121,7 @@ class Backend(Storage):
                     on_interval()
             now = time.monotonic()
         if timeout is not None and timeout < BRIEF:
-            yield outages.call(lambda: self.store().get_many(keys)).items()
+            yield outages.call(lambda: self.store().get_many(keys, timeout=LEAST_WAIT)).items()
 
     def add_pending_result(self, result: AsyncResult, weak: bool = False, start_drainer: bool = True) -> AsyncResult:
         self._callbacks.add(result, weak)

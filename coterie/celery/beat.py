@@ -184,7 +184,7 @@ class SingleActive:
 
     def _await_node(self) -> None:
         """Wait in short steps, because a signal doesn't always interrupt a wait."""
-        link = run_in_thread("coterie/beat", lambda: cluster().ref)
+        link = run_in_thread("coterie/beat", cluster().start)
         while not link.done:
             with contextlib.suppress(pykka.Timeout):
                 link.get(timeout=PAUSE)

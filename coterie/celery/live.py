@@ -24,7 +24,7 @@ from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.state.messages import random_id
 from coterie.broadcasts import Listener
 from coterie.celery.envelope import Incoming
-from coterie.cluster import Cluster
+from coterie.cluster import Cluster, broadcasts_of
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
 
@@ -92,7 +92,7 @@ def send(cluster: Cluster, route: Route, data: bytes, nonce: str = "") -> None:
 def post(cluster: Cluster, route: Route, data: bytes) -> None:
     """Like `send`, but don't wait for the node, and only log a failure."""
     for part in _parts(data):
-        answer = cluster._live().send(route.name, part, None)
+        answer = broadcasts_of(cluster).send(route.name, part, None)
         answer.on_done(partial(_log_failure, answer))
         _last_posted.append(answer)
 

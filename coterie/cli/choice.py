@@ -76,13 +76,14 @@ class Choice(NamedTuple):
         """
         if "--addr" in self.typed:
             return None
+        timeout = parse_duration("--timeout", self.timeout)
         if self.directory is not None:
-            return self.directory, _access(self.directory)
+            return self.directory, _access(self.directory, timeout)
         if "--hosts" in self.typed or self.addr is not None:
             return None
         if directory := _directory_of_variable():
             try:
-                return directory, _access(directory, "COTERIE_DATA")
+                return directory, _access(directory, timeout, "COTERIE_DATA")
             except NoNode as error:
                 if self.hosts and not any_replica:
                     raise
@@ -92,7 +93,7 @@ class Choice(NamedTuple):
         if self.hosts or self.secret or self.secret_file or (directory := development_directory()) is None:
             return None
         try:
-            return directory, _access(directory)
+            return directory, _access(directory, timeout)
         except NoNode:
             raise NoNode(f"the development node in {directory} is not running; start your application, or give --hosts or --addr") from None
 
@@ -150,29 +151,29 @@ def _directory_of_variable() -> Path | None:
     return Path(found) if (found := path(text)) else None
 
 
-def ask_node(directory: Path, message: Any, source: str = "--data") -> Any:
+def ask_node(directory: Path, message: Any, source: str = "--data", timeout: float = LOCAL_TIMEOUT) -> Any:
     """Ask the node that serves a data directory on this machine. Raises CommandError."""
     from coterie.actors.errors import CoterieError, StorageError, Unreachable
     from coterie.actors.service.link import asking
 
     try:
-        return asking.ask_node(directory, message, LOCAL_TIMEOUT)
+        return asking.ask_node(directory, message, timeout)
     except (Unreachable, StorageError, OSError) as error:
         raise NoNode(f"{source}: {error}", REFUSED) from None
     except CoterieError as error:
         raise CommandError(f"{source}: {error}", REFUSED) from None
 
 
-def _access(directory: Path, source: str = "--data") -> Access:
+def _access(directory: Path, timeout: float, source: str = "--data") -> Access:
     from coterie.actors.messages import GetAddresses
     from coterie.actors.process.messages import Access, GetAccess
 
     try:
-        access: Access = ask_node(directory, GetAccess(), source)
+        access: Access = ask_node(directory, GetAccess(), source, timeout)
     except NoNode:
         raise
     except CommandError:  # an older node doesn't know the request
-        return Access(ask_node(directory, GetAddresses(), source), None)
+        return Access(ask_node(directory, GetAddresses(), source, timeout), None)
     return access
 
 

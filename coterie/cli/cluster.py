@@ -322,7 +322,7 @@ def _stream_lines(target: Target, path: str, until: float | None) -> Iterator[Do
     with contextlib.ExitStack() as stack:
 
         def listen(addr: Address) -> StreamedAnswer:
-            return stack.enter_context(stream(target, addr, path, EVENT_TIMEOUT, lambda text: NoAnswer(text, sent=True)))
+            return stack.enter_context(stream(target, addr, path, target.timeout, lambda text: NoAnswer(text, sent=True)))
 
         answer = target.first_answer(listen, repeatable=True)
         listening = False

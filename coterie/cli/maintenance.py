@@ -19,7 +19,7 @@ import click
 from coterie.cli.addresses import Address
 from coterie.cli.answers import print_answer
 from coterie.cli.choice import Choice
-from coterie.cli.client import Target, stream
+from coterie.cli.client import Target, exchange, stream
 from coterie.cli.flags import OUTPUT, PATH, command, flag, target_options
 from coterie.cli.output import (
     FAILED,
@@ -269,6 +269,7 @@ def _from_node(target: Target, out: IO[bytes]) -> None:
     def download(addr: Address) -> None:
         out.seek(0)
         out.truncate()
+        exchange(target, addr, "GET", "/healthz")  # only a node that answers gets the long time for a backup
         with stream(target, addr, "/backup", BACKUP_TIMEOUT, refused) as answer:
             while piece := answer.read(CHUNK, BACKUP_TIMEOUT):
                 out.write(piece)

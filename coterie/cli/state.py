@@ -253,12 +253,14 @@ def lock(name: str, command: Sequence[str], wait: str | None, ttl: str, **flags:
     no node.
     """
     from coterie.actors.errors import CoterieError, LockLost, LockTimeout
+    from coterie.actors.service.link.first_call import LEAST_WAIT
     from coterie.locks import Lock, Locks
 
     seconds_to_wait = None if wait is None else parse_duration("--wait", wait, zero=True)
     ttl_seconds = parse_duration("--ttl", ttl)
+    patience = LOCAL_TIMEOUT if seconds_to_wait is None else min(LOCAL_TIMEOUT, max(seconds_to_wait, LEAST_WAIT))
     try:
-        ref = _connect(take_choice(flags))
+        ref = _connect(take_choice(flags)._replace(timeout=str(patience)), patience)
     except CommandError as error:
         raise CommandError(error.message, NOT_RUN) from None
     except CoterieError as error:
@@ -278,7 +280,7 @@ def lock(name: str, command: Sequence[str], wait: str | None, ttl: str, **flags:
         ref.stop()
 
 
-def _connect(choice: Choice) -> Any:
+def _connect(choice: Choice, timeout: float) -> Any:
     """Return the reference of a node. Raises CommandError, CoterieError."""
     from coterie.actors.config import Config
     from coterie.actors.messages import Status
@@ -286,7 +288,7 @@ def _connect(choice: Choice) -> Any:
     from coterie.actors.service.supervisor import ClusterSupervisor
 
     if local := choice.local_node():
-        node = ask_node(local[0], Status(local=True, timeout=LOCAL_TIMEOUT)).answered_by
+        node = ask_node(local[0], Status(local=True, timeout=timeout), timeout=timeout).answered_by
         return SharedRef(Config(node_id=node, data_dir=str(local[0]), worker=False), guest=True)
     if not choice.hosts:
         raise CommandError(
@@ -294,7 +296,9 @@ def _connect(choice: Choice) -> Any:
         )
     secret, secret_file = one_secret(choice.secret, choice.secret_file, choice.typed)
     more = {name: value for name, value in {**choice.tls, "token_file": choice.token_file}.items() if value}
-    return ClusterSupervisor.start(Config(hosts=choice.hosts, secret=secret, secret_file=secret_file, worker=False, **more))
+    return ClusterSupervisor.start(
+        Config(hosts=choice.hosts, secret=secret, secret_file=secret_file, worker=False, request_timeout=timeout, **more)
+    )
 
 
 def _run(command: Sequence[str], held: Any, ttl: float) -> int:

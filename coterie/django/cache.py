@@ -20,15 +20,15 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from coterie.actors.errors import ConfigError, CoterieError, InvalidRequest, PayloadTooLarge, Unreachable, VersionMismatch, describe
-from coterie.actors.memory.cache_calls import PROBE_TIMEOUT, Steps, checked_name
+from coterie.actors.errors import ConfigError, CoterieError, InvalidRequest, PayloadTooLarge, VersionMismatch, describe
+from coterie.actors.memory.cache_calls import Steps, checked_name
 from coterie.actors.memory.cache_commands import Command
 from coterie.actors.memory.cache_messages import COUNTS
-from coterie.actors.runtime import clock
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.shared.cache_client import CacheClient, too_large
+from coterie.cluster import connector_of
 from coterie.django.cache_keys import Pattern, escaped, is_shortened, stored_key
 from coterie.django.project import cluster
 from coterie.transport.interruptions import raise_if_interrupted
@@ -40,22 +40,14 @@ if TYPE_CHECKING:
 
 LOG: Final = Log("coterie.django")
 DEFAULT_NAME: Final = "django"
-OUTAGE: Final = 60.0  # seconds after an ignored error in which changes only probe, unless one succeeds
 _ABSENT: Final = object()
 _UNLOADABLE: Final = object()
 _RAISE: Final = object()  # in place of an answer while old nodes run: a leader of 0.4.0 has keys, so none would be true
 _IGNORED: Final = object()  # the result of a call whose error was ignored
 
 
-def _started_for_probe(_: float | None) -> bool:
-    if not cluster._started_for_cache(PROBE_TIMEOUT):
-        raise Unreachable("this client has reached no node with a quorum yet; see `coterie status`")
-    return True
-
-
 # Django creates a backend for each thread, so these belong to the module.
-_client: Final = CacheClient(lambda: cluster.ref, lambda: cluster.config.request_timeout, cluster._started_for_cache)
-_probing_client: Final = CacheClient(lambda: cluster.ref, lambda: PROBE_TIMEOUT, _started_for_probe)
+_client: Final = CacheClient(lambda: cluster.ref, lambda: cluster.config.request_timeout, lambda: connector_of(cluster))
 _warnings: Final = Repeats(FAILURES_EVERY)
 
 
@@ -110,8 +102,6 @@ class Connections(NamedTuple):
 class Cache(BaseCache):
     """Keeps Django's cache in the cluster. `LOCATION` is its name, or a URL with it."""
 
-    _outage_until = -math.inf  # of the whole process
-
     def __init__(self, location: str, params: Mapping[str, Any]) -> None:
         super().__init__(params)
         options = params.get("OPTIONS", {})
@@ -130,10 +120,10 @@ class Cache(BaseCache):
     def _key(self, key: object, version: int | None) -> bytes:
         return stored_key(self.make_and_validate_key(key, version).encode(errors="surrogatepass"))
 
-    def _call(self, call: Callable[[CacheClient], Steps[Any]], client: CacheClient, while_old: object) -> Any:
+    def _call(self, call: Callable[[CacheClient], Steps[Any]], while_old: object, is_optional: bool = False) -> Any:
         """Run a call. While old nodes keep the cache empty, answer as `DummyCache` does."""
         try:
-            return client.run(call(client))
+            return _client.run_optional(call) if is_optional else _client.run(call(_client))
         except (InvalidRequest, PayloadTooLarge, ConfigError):  # mistakes, which no outage explains
             raise
         except (CoterieError, pykka.ActorDeadError) as error:
@@ -147,20 +137,13 @@ class Cache(BaseCache):
 
     def _change(self, call: Callable[[CacheClient], Steps[Any]], while_old: object = None, ignored: object = None) -> Any:
         """Run a change. Returns `ignored` in place of an error that the options ignore."""
-        # A page that waits for the full timeout at each change fails too, only later.
-        probes = self._ignores_errors and clock.now() < Cache._outage_until
-        result = self._call(call, _probing_client if probes else _client, while_old)
-        if result is not _IGNORED:
-            Cache._outage_until = -math.inf
-            return result
-        if not probes:
-            Cache._outage_until = clock.now() + OUTAGE
-        return ignored
+        result = self._call(call, while_old, is_optional=self._ignores_errors)
+        return ignored if result is _IGNORED else result
 
     def _get(self, keys: list[object], version: int | None) -> list[object]:
         """Return the value of each key, or `_ABSENT`, or `_UNLOADABLE`."""
         encoded = [self._key(key, version) for key in keys]
-        found = self._call(lambda client: client.get(self._name, encoded), _client, _IGNORED)
+        found = self._call(lambda client: client.get(self._name, encoded), _IGNORED)
         if found is _IGNORED:
             return [_ABSENT] * len(keys)
         return [_ABSENT if data is None else self._loads(data) for data in found]
@@ -285,7 +268,7 @@ class Cache(BaseCache):
 
     def ttl(self, key: object, version: int | None = None) -> int | None:
         """Return the seconds left: 0 for an absent key, and None without an expiry."""
-        left = self._call(lambda client: client.ttl(self._name, self._key(key, version)), _client, _RAISE)
+        left = self._call(lambda client: client.ttl(self._name, self._key(key, version)), _RAISE)
         if left is None or left is _IGNORED:
             return 0
         return None if left == math.inf else round(left)

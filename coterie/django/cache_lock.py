@@ -15,7 +15,7 @@ from coterie.actors.service.shared.cache_client import CacheClient
 from coterie.actors.service.shared.keeper import TaskLock
 from coterie.actors.service.shared.names import shortened
 from coterie.actors.service.shared.timed_locks import TimedLocks
-from coterie.django.project import cluster
+from coterie.django.project import cluster, locks_of_project
 from coterie.proto.record_batch import MAX_NAME
 
 __all__ = ["CacheLock", "LockError", "LockNotOwnedError"]
@@ -33,7 +33,7 @@ if not TYPE_CHECKING:
     with contextlib.suppress(ImportError):
         from redis.exceptions import LockError, LockNotOwnedError
 
-_locks: Final = TimedLocks(lambda: cluster.ref, cluster._locks)
+_locks: Final = TimedLocks(lambda: cluster.ref, locks_of_project())
 
 
 class CacheLock:

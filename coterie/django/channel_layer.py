@@ -29,6 +29,7 @@ from coterie.actors.runtime.arguments import whole
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.shared.listeners import Hub, Hubs, Inbox, positive
+from coterie.cluster import broadcasts_of, connector_of
 from coterie.django.project import cluster
 from coterie.proto.packing import pack
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
@@ -52,11 +53,11 @@ class _ProjectHubs(Hubs):
     _start: tuple[int, LightFuture[Hub]] | None = None  # with `forks.count`
 
     def current(self) -> Hub:
-        self._hub = cluster._live().current()  # the cluster's own, which its `stop` ends
+        self._hub = broadcasts_of(cluster).current()  # the cluster's own, which its `stop` ends
         return self._hub
 
     async def started(self) -> Hub:
-        if cluster._ref is not None:
+        if connector_of(cluster).has_link:
             return self.current()
         with self._lock():
             if self._start is None or self._start[0] != forks.count or self._start[1].done:

@@ -111,8 +111,8 @@ class ProjectCluster(Cluster):
         self.in_tests()
         return super().start()
 
-    def _started_for_cache(self, patience: float | None) -> bool:
-        return self._ref is not None or self.in_tests() or super()._started_for_cache(patience)  # only this thread's stack shows a test
+    def _awaits_node(self) -> bool:
+        return not self.in_tests() and super()._awaits_node()  # only this thread's stack shows a test
 
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> Lock:
         """Return a lock. See `Cluster.lock`."""
@@ -170,6 +170,11 @@ class ProjectCluster(Cluster):
         self._ref = None
         self._eager = None
         vars(self).pop("config", None)
+
+
+def locks_of_project() -> Locks:
+    """Return the locks of `cluster`, which `cache.lock` uses too."""
+    return cluster._locks
 
 
 def has_channel_layer() -> bool:

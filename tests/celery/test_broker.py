@@ -23,8 +23,8 @@ from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
 
 from coterie import Cluster, Indeterminate, PayloadTooLarge, adapters, queues, stores
-from coterie.actors.runtime.downtime import Downtime
 from coterie.celery import continuing, process
+from coterie.cluster import connector_of
 from coterie.entry_points import celery_command as command
 from coterie.testing import LocalCluster
 from coterie.transport.secret import new_secret
@@ -515,7 +515,7 @@ def test_polling_finds_a_reply_that_an_idle_consumer_has_got(shop):
 def test_a_connection_breaks_when_its_messages_have_returned(monkeypatch):
     """Celery can then cancel the tasks that still run."""
     cluster = MagicMock()
-    cluster._downtime.return_value = Downtime()
+    connector_of(cluster).write.side_effect = lambda function, _: function()
     consumer = cluster.consumer.return_value
     consumer.lost = 0
     monkeypatch.setitem(adapters._clusters, "given", cluster)

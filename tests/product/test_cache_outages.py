@@ -10,7 +10,7 @@ import pytest
 
 from coterie import Cluster, Indeterminate, NoQuorum, Unreachable
 from coterie.actors.memory.cache_commands import Command
-from coterie.actors.service.shared import first_connection
+from coterie.actors.runtime import outage
 from coterie.actors.service.shared.cache_client import CacheClient
 from coterie.queues import continuing
 from coterie.transport.secret import new_secret
@@ -43,7 +43,7 @@ def test_changes_outside_tasks_fail_at_once_and_have_no_effect(directory):
 
 
 def test_a_process_that_has_never_reached_a_node_waits_once_too(monkeypatch):
-    monkeypatch.setattr(first_connection, "PAUSE", 1.0)  # it equals the timeout by default too
+    monkeypatch.setattr(outage, "RECENT", 1.0)  # it equals the timeout by default too
     with contextlib.ExitStack() as stack:
         client = Cluster(hosts=free_entry(), secret=new_secret(), request_timeout=1.0)
         stack.callback(client.stop)

@@ -12,8 +12,9 @@ import pytest
 from coterie import DeadlineExceeded, Indeterminate, NoQuorum
 from coterie.actors.memory import cache_messages as wire
 from coterie.actors.memory.cache import HANDOVER, PARTS_AHEAD, REQUESTS, CacheCore, Keeper, View
-from coterie.actors.memory.cache_calls import PROBE_TIMEOUT, READ_OUTAGE, READ_TIMEOUT, Caller
+from coterie.actors.memory.cache_calls import READ_OUTAGE, READ_TIMEOUT, Caller
 from coterie.actors.memory.cache_store import ENTRY_BYTES, PREFIX, SPACE_BYTES, Store
+from coterie.actors.runtime.outage import PROBE_TIMEOUT
 from coterie.transport.stream import BACKLOG_BYTES
 
 NO_LEADER = wire.refusal(wire.NO_LEADER, "no leader")

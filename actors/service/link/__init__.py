@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal, Never, Protocol, TypeVar, overload
 
 from coterie.actors.runtime import LightFuture, Ref
-from coterie.actors.runtime.downtime import Downtime
+from coterie.actors.runtime.outage import Outage
 
 if TYPE_CHECKING:
     from coterie.actors.errors import CoterieError
@@ -43,8 +43,11 @@ class Link(Protocol):
     def failure(self) -> CoterieError | None: ...
 
     @property
-    def downtime(self) -> Downtime:
+    def outage(self) -> Outage:
         """The waits of this process in the current outage."""
+
+    def reconnect(self) -> None:
+        """Look for a missing node now, without the pause between two attempts."""
 
     def restarts_until(self) -> float:
         """Return the time of `clock` by which a node should be back from a clean stop."""

@@ -128,8 +128,8 @@ class LocalRoute:
         if green.patcher():  # greenlets don't compete for the GIL, and their sockets ignore the kernel's timeouts
             return None
         try:
-            sock = connect(Path(self._config.data_dir))
-        except (OSError, StorageError):
+            sock = connect(Path(self._config.data_dir), patience=0.0)  # a session that waits here lets no request time out
+        except (OSError, StorageError, Unreachable):
             return None
         return DirectConnection(sock, self._session.closed, self._has_cache, self._has_classes) if sock is not None else None
 

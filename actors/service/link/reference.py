@@ -26,9 +26,9 @@ from coterie.actors.messages import (
 )
 from coterie.actors.process.launch import with_absolute_paths
 from coterie.actors.runtime import LightFuture, Ref, forks, run_in_thread
-from coterie.actors.runtime.downtime import Downtime
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.runtime.outage import Outage
 from coterie.actors.service.link.local import LocalRoute
 from coterie.actors.service.link.requests import GRACE, no_answer, timeout_of
 from coterie.actors.service.link.session import Registration, Route, Session, SessionMessage
@@ -171,12 +171,17 @@ class SharedRef(pykka.ActorRef[Session]):
         return dict(self._current().addresses)
 
     @property
-    def downtime(self) -> Downtime:
+    def outage(self) -> Outage:
         """The waits of this process in the current outage."""
         try:
-            return self._current().downtime
+            return self._current().outage
         except pykka.ActorDeadError:  # the caller's request reports that
-            return Downtime()
+            return Outage()
+
+    def reconnect(self) -> None:
+        """Look for a missing node now, without the pause between two attempts."""
+        with contextlib.suppress(pykka.ActorDeadError):
+            self._current().reconnect()
 
     def restarts_until(self) -> float:
         """Return the time of `clock` by which a node should be back from a clean stop."""

@@ -42,7 +42,7 @@ from coterie.actors.process.messages import (
     Leaving,
 )
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock, gather, presence
-from coterie.actors.runtime.downtime import Downtime
+from coterie.actors.runtime.outage import Outage
 from coterie.actors.service.link.receivers import HandlerEnded, Handlers, Listeners, Positions, Watches
 from coterie.actors.service.link.requests import AGE_INTERVAL, Requests
 from coterie.actors.state.messages import StopWatch, WatchMap, WatchOwned
@@ -130,9 +130,9 @@ class Session(Actor[SessionMessage]):
         started: Resolved once the node has accepted this process.
         own_actors: The application's actors that were started from `config`.
         restarts_until: See `Link.restarts_until`.
-        downtime: See `Link.downtime`.
+        outage: See `Link.outage`.
         first_greeting: See `greeting_within`.
-        hurried: Resolved, and then replaced, by `reconnect_now`.
+        hurried: Resolved, and then replaced, by `reconnect`.
     """
 
     def __init__(self, config: Config, route: Callable[[Session], Route], forked: bool = False, inherited: Positions | None = None) -> None:
@@ -148,7 +148,7 @@ class Session(Actor[SessionMessage]):
         self.addresses: dict[str, str] = {}
         self.own_actors: list[Ref[Never]] = []
         self.restarts_until = 0.0
-        self.downtime = Downtime(partial(self.ref.send, _Reconnect()))
+        self.outage = Outage()
         self.first_greeting = _first_greeting.get()
         self.hurried = LightFuture[None]()
         self.requests = requests = Requests(self, self.route, config.request_timeout, self.route.moves)
@@ -264,6 +264,10 @@ class Session(Actor[SessionMessage]):
 
     # -- the connection -------------------------------------------------------------------------------------------------------
 
+    def reconnect(self) -> None:
+        """See `Link.reconnect`. Any thread may call this."""
+        self.ref.send(_Reconnect())
+
     def _connect(self) -> None:
         self._attempt, self._connect_at = self.route.connect(), math.inf
         self.when_done(self._attempt, self._connected)
@@ -282,7 +286,7 @@ class Session(Actor[SessionMessage]):
         self._failure = None
         _unwelcomed.discard(Path(self.config.data_dir))
         connection = self.route.connected(attempt)
-        self.downtime.end(clock.now())
+        self.outage.answered(clock.now())
         self.requests.connected(connection)
         self.watches.open_all(connection)
         self.listeners.listen_again(connection)
@@ -350,7 +354,7 @@ class Session(Actor[SessionMessage]):
         if isinstance(message, Leaving):
             if self.config.data_dir:  # no other node can take its place
                 self.restarts_until = clock.now() + self.config.request_timeout
-            self.downtime.end(clock.now())
+            self.outage.answered(clock.now())
             self.requests.hold()
             self.requests.all_answered().pass_to(reply)
             return LATER
@@ -376,12 +380,6 @@ def _running() -> list[Session]:
 def is_stalled(directory: Path) -> bool:
     """Return whether the node of a data directory keeps this process waiting."""
     return directory in _unwelcomed or any(each.requests.stalled for each in _running() if Path(each.config.data_dir) == directory)
-
-
-def reconnect_now() -> None:
-    """Let each session of this process that has no node look for one at once."""
-    for session in _running():
-        session.ref.send(_Reconnect())
 
 
 @contextlib.contextmanager

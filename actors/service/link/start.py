@@ -85,6 +85,18 @@ def awaits_node(config: Config) -> bool:
     return False
 
 
+def is_starting(config: Config) -> bool:
+    """Return whether some process is starting the node of the data directory."""
+    with IMPORTING:
+        from coterie.actors.process.launch import lock_directory, unlock
+    try:
+        if config.data_dir:
+            unlock(lock_directory(Path(config.data_dir), patience=0.0))
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
 def _connect_child(config: Config) -> Link:
     """Connect a child process to a running node. It never starts one."""
     if not config.data_dir:

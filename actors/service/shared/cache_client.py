@@ -9,11 +9,22 @@ import asyncio
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 
 import pykka
 
-from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, NoQuorum, PayloadTooLarge, VersionMismatch
+from coterie.actors.errors import (
+    CoterieError,
+    DeadlineExceeded,
+    Indeterminate,
+    InvalidRequest,
+    NoQuorum,
+    Overloaded,
+    PayloadTooLarge,
+    Unreachable,
+    VersionMismatch,
+)
 from coterie.actors.memory import cache_calls
 from coterie.actors.memory import cache_messages as wire
 from coterie.actors.memory.cache_calls import Caller, Steps, batches
@@ -22,12 +33,13 @@ from coterie.actors.memory.cache_messages import Operation, too_old
 from coterie.actors.runtime import clock, forks
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.link import Link
-from coterie.actors.service.shared.first_connection import in_task
+from coterie.actors.service.link.connector import Connector, in_task
 
 T = TypeVar("T")
-Started = Callable[[float | None], bool]
 
 SHOWN_KEY: Final = 32  # characters
+
+_optional_timeout: Final[ContextVar[float | None]] = ContextVar("coterie_optional_timeout", default=None)
 
 
 class _Refused(Exception):
@@ -40,35 +52,44 @@ class CacheClient:
     Args:
         link: Returns the link, and may start the node.
         timeout: Returns the default timeout of a change.
-        started: Starts a client, as `FirstConnection.wait` does.
+        connector: Returns the connector of a cluster object that connects at its first call.
     """
 
     _latest: Link  # a call has set it before its first request
 
-    def __init__(self, link: Callable[[], Link], timeout: Callable[[], float], started: Started = lambda _: True) -> None:
-        self._link, self._timeout, self._started = link, timeout, started
+    def __init__(self, link: Callable[[], Link], timeout: Callable[[], float], connector: Callable[[], Connector] | None = None) -> None:
+        self._link = link
+        self._usual_timeout = timeout
+        self._connector = connector
         self._own: tuple[int, Link, Caller] | None = None
 
-    def _caller(self) -> Caller:
+    def _timeout(self) -> float:
+        return _optional_timeout.get() or self._usual_timeout()
+
+    def _caller(self, timeout: float | None = None) -> Caller:
         """Return the caller. A forked child needs its own, and so does a new start."""
         forks.notice()
-        self._started(None)
+        if self._connector is not None and not (connector := self._connector()).has_link:
+            connector.connect_for_change(timeout or self._timeout())
         own = self._own
         link = self._latest = self._link()
         if own is None or own[0] != forks.count or own[1] is not link:
-            caller = Caller(random.SystemRandom().getrandbits(63), clock.now, link.restarts_until, in_task, link.downtime)
+            caller = Caller(random.SystemRandom().getrandbits(63), clock.now, link.restarts_until, in_task, link.outage, link.reconnect)
             own = self._own = forks.count, link, caller
         return own[2]
+
+    def _can_read(self, timeout: float | None) -> bool:
+        return self._connector is None or self._connector().connects_for_read(timeout, cache_calls.READ_TIMEOUT)
 
     # -- calls ----------------------------------------------------------------------------------------------------------------
 
     def get(self, cache: str, keys: list[bytes], timeout: float | None = None) -> Steps[list[bytes | None]]:
-        if not self._started(timeout or cache_calls.READ_TIMEOUT):
+        if not self._can_read(timeout):
             return _misses(len(keys))
         return self._caller().get(cache, keys, timeout)
 
     def ttl(self, cache: str, key: bytes, timeout: float | None = None) -> Steps[float | None]:
-        if not self._started(timeout or cache_calls.READ_TIMEOUT):
+        if not self._can_read(timeout):
             return None
         return (yield from self._caller().ttl(cache, key, timeout))
 
@@ -101,7 +122,7 @@ class CacheClient:
                     refused[key] = str(error)
                     yield from self.delete(cache, [key], timeout)
         for keys, values in batches([*small], [*small.values()]):
-            yield from self._caller().change(Operation(wire.PUT, cache, keys, values, ttl), timeout or self._timeout())
+            yield from self._caller(timeout).change(Operation(wire.PUT, cache, keys, values, ttl), timeout or self._timeout())
         return refused
 
     def add(self, cache: str, key: bytes, value: bytes, ttl: float | None, timeout: float | None = None) -> Steps[bool]:
@@ -111,14 +132,14 @@ class CacheClient:
                 return bool((yield from self._store_large(operation, timeout)))
         except _Refused as error:
             raise too_large(cache, key, str(error), "nothing was added") from None
-        return bool((yield from self._caller().change(operation, timeout or self._timeout())))
+        return bool((yield from self._caller(timeout).change(operation, timeout or self._timeout())))
 
     def _store_large(self, operation: Operation, timeout: float | None) -> Steps[object]:
         """Send one value that a node may refuse for its size. Raises _Refused."""
         size = sum(map(len, operation.values or ()))
         if size > wire.MAX_VALUE:
             raise _Refused(f"the value has {size:,} bytes, and the limit is {wire.MAX_VALUE:,}")
-        caller = self._caller()
+        caller = self._caller(timeout)
         try:
             return (yield from caller.change(operation, timeout or self._timeout()))
         except InvalidRequest as error:  # the rest of the request is checked, so this is about the size
@@ -127,19 +148,19 @@ class CacheClient:
             raise _Refused(f"the value has {size:,} bytes, and {limit}") from None
 
     def touch(self, cache: str, key: bytes, ttl: float | None, timeout: float | None = None) -> Steps[bool]:
-        return self._caller().change(Operation(wire.TOUCH, cache, [key], None, ttl), timeout or self._timeout())
+        return self._caller(timeout).change(Operation(wire.TOUCH, cache, [key], None, ttl), timeout or self._timeout())
 
     def delete(self, cache: str, keys: list[bytes], timeout: float | None = None) -> Steps[int]:
         deleted = 0
         for part, _ in batches(keys):
-            deleted += yield from self._caller().change(Operation(wire.DELETE, cache, part), timeout or self._timeout())
+            deleted += yield from self._caller(timeout).change(Operation(wire.DELETE, cache, part), timeout or self._timeout())
         return deleted
 
     def clear(self, cache: str, timeout: float | None = None) -> Steps[None]:
-        return self._caller().change(Operation(wire.CLEAR, cache, []), timeout or self._timeout())
+        return self._caller(timeout).change(Operation(wire.CLEAR, cache, []), timeout or self._timeout())
 
     def incr(self, cache: str, key: bytes, by: int, ttl: float | None, timeout: float | None = None) -> Steps[int]:
-        return self._caller().change(Operation(wire.INCR, cache, [key], None, ttl, _checked(by)), timeout or self._timeout())
+        return self._caller(timeout).change(Operation(wire.INCR, cache, [key], None, ttl, _checked(by)), timeout or self._timeout())
 
     def incr_existing(self, cache: str, key: bytes, by: int) -> Steps[int | None]:
         return self._caller().change(Operation(wire.INCR_EXISTING, cache, [key], None, None, _checked(by)), self._timeout())
@@ -165,6 +186,23 @@ class CacheClient:
             return result
         finally:
             steps.close()  # at once, so that the next change knows that this one was interrupted
+
+    def run_optional(self, change: Callable[[CacheClient], Steps[T]]) -> T:
+        """Run a change whose errors the application ignores. See `Outage`."""
+        assert self._connector is not None
+        connector = self._connector()
+        usual = self._usual_timeout()
+        timeout = connector.outage.optional_timeout(usual, clock.now())
+        token = _optional_timeout.set(timeout if timeout < usual else None)
+        try:
+            result = self.run(change(self))
+        except (NoQuorum, Unreachable, Indeterminate, Overloaded):
+            connector.outage.optional_ended(clock.now(), succeeded=False)
+            raise
+        finally:
+            _optional_timeout.reset(token)
+        connector.outage.optional_ended(clock.now(), succeeded=True)
+        return result
 
     async def run_async(self, steps: Steps[T]) -> T:
         """Run a call on the running event loop."""

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.actors.runtime.forks import ProcessLock, reset_after_fork
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.link import Link
+from coterie.actors.service.link import Link, first_call
 from coterie.actors.service.shared.lock_requests import LockItem, LockRequests
 from coterie.actors.state.messages import OwnedChanges, WatchOwned
 
@@ -116,6 +116,7 @@ class Locks:
         Raises:
             RuntimeError: The task already holds the lock, and would wait for itself.
         """
+        first_call.within_wait(wait, self._node)  # in `open`, threads would wait one after the other
         keeper = self.open()
         item = TaskLock(name, self._process, next(_numbers), wait, ttl, clock.now)
         item.keeper, item.task = keeper, task

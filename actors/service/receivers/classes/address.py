@@ -15,7 +15,7 @@ from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.futures import then
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.link import Link
+from coterie.actors.service.link import Link, first_call
 from coterie.actors.service.receivers.classes.actor import M_contra, R_co
 from coterie.actors.service.receivers.classes.calls import submit
 from coterie.actors.service.receivers.classes.definition import check_actor_name, replies_of
@@ -44,7 +44,7 @@ class _Address(Generic[M_contra, R_co]):
             TRACING.refresh()
         mail = mail_of(self.name, message, message_id)
         keep = mail.keep or min(math.ceil(seconds), ID_TIME) + ID_MARGIN
-        link = self._link()
+        link = first_call.within(seconds, self._link)
         call = Call(self.name, mail._replace(asks=asks, keep=keep), clock.now() + seconds, LightFuture())
         submit(link, call)
         return call.reply

@@ -17,7 +17,7 @@ from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, NotLe
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.link import Link
+from coterie.actors.service.link import Link, first_call
 from coterie.actors.service.runners import waits
 from coterie.actors.service.runners.definitions import deferred, eager_mode
 from coterie.actors.service.runners.definitions.deferred import Deferred
@@ -188,7 +188,7 @@ class TaskResult(Generic[R]):
         if self._eager is not None:
             return msgspec.msgpack.encode(self._eager.records.get(self.id))
         with explain_old_node(self._node):
-            return self._node().ask(message)
+            return first_call.within(message.timeout, self._node).ask(message)
 
     async def _aask(self, message: StateCommand | StateRead) -> Any:
         if self._eager is not None:
