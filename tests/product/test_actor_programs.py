@@ -37,8 +37,7 @@ class Sum(ClusterActor[list[int]]):
 
 ANY = "127.0.0.1:0"
 node = ClusterSupervisor.start(
-    Config(node_id="n1", bootstrap=True, data_dir=sys.argv[1], raft_addr=sys.argv[2], mem_bind=ANY, mgmt_addr=ANY, request_timeout=30,
-           repl_attempts=2, repl_retry="10ms")
+    Config(node_id="n1", bootstrap=True, data_dir=sys.argv[1], raft_addr=sys.argv[2], mem_bind=ANY, mgmt_addr=ANY, request_timeout=30)
 )
 total = node.actor_named("sum", Sum)
 """
@@ -67,16 +66,14 @@ def test_a_backup_has_the_state_the_mailbox_and_the_positions(tmp_path):
 def test_a_message_that_kills_its_process_becomes_a_dead_letter(tmp_path):
     address = free_address()
     addresses = {"raft_addr": address, "mem_bind": "127.0.0.1:0", "mgmt_addr": "127.0.0.1:0"}
-    with Cluster(
-        node_id="n1", bootstrap=True, data_dir=tmp_path, request_timeout=30, repl_attempts=2, repl_retry="10ms", **addresses
-    ) as cluster:
+    with Cluster(node_id="n1", bootstrap=True, data_dir=tmp_path, request_timeout=30, **addresses) as cluster:
         run(tmp_path, address, REGISTER + "total.ask(1)")
         for number in (2, -1, 3):
             cluster.actor_named("sum").tell(number)
-        runs = (run_script(PROGRAM + REGISTER + "print(total.ask(None)); node.stop()", str(tmp_path), address) for _ in range(6))
+        runs = (run_script(PROGRAM + REGISTER + "print(total.ask(None)); node.stop()", str(tmp_path), address) for _ in range(9))
         assert next(done for done in runs if done.returncode != 9).stdout == "[1, 2, 3]\nstopped\n"
         (letter,) = eventually(lambda: cluster.dead_letters().letters)
-        assert (letter.data, letter.attempts) == (b"-1", 2) and "the process ended" in letter.reason
+        assert (letter.data, letter.attempts) == (b"-1", 5) and "the process ended" in letter.reason
 
 
 def test_a_trace_follows_a_message_through_mailboxes_and_topics(tmp_path):

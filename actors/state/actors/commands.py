@@ -86,7 +86,7 @@ class Attempt(NamedTuple):
 
     topic: Text
     seq: Number
-    number: Number
+    number: Number  # of turns in a row that have reached this message
 
 
 class GaveUp(NamedTuple):

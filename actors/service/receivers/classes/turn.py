@@ -31,6 +31,7 @@ RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster co
 MAIL_WAIT: Final = 5.0  # seconds that a fetch waits in the node
 TIMEOUT: Final = 10.0  # seconds for one request
 SUSPICIOUS: Final = 2  # turns without progress, after which a message may be what ends them
+DEATHS: Final = 5  # turns that must end at one message before it fails. Fewer could be bad luck
 HUNG: Final = 10.0  # seconds after which the status reports a call
 
 
@@ -99,6 +100,7 @@ class Turn:
         # For the first page after such turns, each attempt is stored before it begins. So it counts even if the process dies.
         self._careful = record.fruitless >= SUSPICIOUS or record.attempt is not None
         self._announced = record.attempt
+        self._deaths = 0  # of the first message
         self._allowed: Attempt | None = None  # the stored one
 
         self._revision = record.revision  # of the last stored checkpoint
@@ -174,7 +176,7 @@ class Turn:
 
     def _announce(self) -> None:
         if self._careful and self._messages:
-            attempt = None if self._closing else Attempt(self._messages[0].topic, self._messages[0].seq, self.attempt)
+            attempt = None if self._closing else Attempt(self._messages[0].topic, self._messages[0].seq, self._deaths + 1)
             if attempt != self._announced:
                 self._announced = attempt
                 self._open()
@@ -182,10 +184,14 @@ class Turn:
     def _blame(self, message: Message, earlier: Attempt) -> None:
         """Count the attempt during which the previous turn has ended."""
         if (earlier.topic, earlier.seq) == (message.topic, message.seq):
-            self.attempt = earlier.number
+            self._deaths = earlier.number
             place = f"{message.topic or MAILBOX + self._name!r} seq {message.seq}"
-            self._retry(message, self.note(f"the process ended or lost its turn during attempt {self.attempt} at {place}"), final=False)
-            self._report("retrying" if self.attempt > 1 else "running")
+            reason = self.note(f"the process ended or lost its turn at {place} ({self._deaths} in a row)")
+            if self._rules.attempts and self._deaths >= DEATHS:
+                self.attempt = self._deaths
+                self._retry(message, reason, final=True)
+            else:
+                self._report("retrying")
 
     def _send(self, outputs: Sequence[Output]) -> None:
         batch = self._open()
@@ -198,6 +204,7 @@ class Turn:
         batch = self._open()
         self.attempt = 1
         self._announced = None
+        self._deaths = 0
         self._careful &= bool(self._messages)
         if message.topic:
             batch.positions[message.topic] = message.seq + 1
@@ -241,6 +248,8 @@ class Turn:
     def close(self, condition: Condition | None = None) -> None:
         """Begin no further call. The effects so far are still stored."""
         self._closing = True
+        if self._current is None:
+            self._announce()  # withdraws an attempt that has not begun
         if condition is not None:
             self._report(condition)
 
