@@ -133,6 +133,7 @@ class StateCore:
         self._stores = store_node.StoreNode(self.state, ports)
         self._actors = actor_node.ActorReads(self.state, ports, self.progress)
         self._aside = StandingAside(node, ports, self._propose, self.progress)
+        self._processes.gives_up = self._aside.gives_up
         self._bulk_reads: deque[tuple[StateRead, LightFuture]] = deque()  # the first one is being answered
 
     # -- messages ---------------------------------------------------------------------------------------------------------------

@@ -45,6 +45,7 @@ class Processes:
         self._ending: dict[str, LightFuture] = {}  # processes with an `EndProcess` under way; resolved when it is applied
         self._retries: list[Callable[[], object]] = []
         self._ends = 0
+        self.gives_up: Callable[[Owned], bool] = lambda owned: False  # see `StandingAside`
         self.settled = False
         self._leader = ""
         self._lease = NodeLease()
@@ -108,7 +109,7 @@ class Processes:
         Returns:
             False if the item is lost. None if this node can promise nothing at the moment.
         """
-        if owned.process in self._ending:
+        if owned.process in self._ending or self.gives_up(owned):
             return False
         if self.state.token(self._node, owned) != token:
             return False if self.state.revision >= token else None  # a node that has just started may not know the grant yet

@@ -1,7 +1,7 @@
 """Moves tasks and turns away from a node that can't apply the log.
 
 Such a node can still propose. It takes all slots from its workers, since tasks would otherwise wait for them until their lease ends.
-Any command also stops its renewals from counting. So its turns pass on with their leases, even if only topics are in use.
+It tells the holders of turns that these are lost. And it raises the revision, so that the leases of grants which it never sees end soon.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Final
 from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.replication.messages import Topology
 from coterie.actors.state.commands import BeginTerm, Command
+from coterie.actors.state.ownership import Owned
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.positions import PREFIX
 from coterie.actors.state.processes import Propose
@@ -33,7 +34,7 @@ class StandingAside:
         self._propose = propose
         self._progress = progress
         self._others_serve = False
-        self._proposed_after = -1  # the last applied command at the latest proposal
+        self._proposed_after = math.inf  # the last known command at the latest proposal, since the node became unfit
         self.wake_at = math.inf
 
     def set_topology(self, topology: Topology) -> None:
@@ -41,6 +42,12 @@ class StandingAside:
         self._others_serve = topology.leader_id in fit and len(fit) > len(topology.voters) // 2
         if self._ports.refusal() is not None:
             self.wake_at = min(self.wake_at, self._ports.now() + DELAY)
+        else:
+            self._proposed_after = math.inf
+
+    def gives_up(self, owned: Owned) -> bool:
+        """Return whether the holder of this item must pass it on."""
+        return self._proposed_after < math.inf and _is_turn(owned) and self._others_serve and self._ports.refusal() is not None
 
     def check(self, state: SharedState, now: float) -> None:
         if self._ports.refusal() is None:
@@ -48,16 +55,16 @@ class StandingAside:
             return
         self.wake_at = now + REPEAT
         progress = self._progress
-        done = self._proposed_after == progress.applied < progress.committed
+        done = self._proposed_after < max(progress.applied, progress.committed)
         if self._others_serve and not done and not progress.replaying(now):
-            self._proposed_after = progress.applied
+            self._proposed_after = max(progress.applied, progress.committed)
             for command in dict.fromkeys(self._commands(state)):
                 self._propose(command, None)
 
     def _commands(self, state: SharedState) -> Iterator[Command]:
         for process in state.ownership.processes(self._node):
             for owned in state.ownership.of_process(self._node, process):
-                if owned.kind == "lock" and owned.name.startswith(PREFIX):
+                if _is_turn(owned):
                     yield BeginTerm(0)  # has no effect but to raise the revision
                 elif owned.kind == "worker" and state.format >= TABLES:
                     worker = state.tasks.queues[owned.name].workers[self._node, process]
@@ -77,3 +84,7 @@ class StandingAside:
                             queue=worker.queue,
                             hooks=tuple(worker.hooks),
                         )
+
+
+def _is_turn(owned: Owned) -> bool:
+    return owned.kind == "lock" and owned.name.startswith(PREFIX)

@@ -202,3 +202,25 @@ def test_locks_outlast_an_outage_that_ends_a_lease(tmp_path):
 @pytest.mark.long
 def test_a_silent_waiter_loses_its_turn_and_queues_again(tmp_path):
     output_of(tmp_path, PROJECT + VANISHED, PYTHONPATH=str(Path(__file__).parents[2]))
+
+
+FULL_HOST = """
+from unittest import mock
+from coterie import DiskFull
+from coterie.actors.node.start import Components
+
+held = cache.lock("held")
+assert held.acquire()
+with mock.patch.object(Components, "can_store", return_value=False):
+    with pytest.raises(DiskFull, match="is full"):
+        while True:  # until the node has noticed
+            with cache.lock("cart"):
+                pass
+    held.release()
+print(held.locked())
+"""
+
+
+def test_a_full_host_refuses_a_lock_with_the_cause_and_still_releases(tmp_path: Path) -> None:
+    project = PROJECT.replace('data_dir="data"', 'data_dir="data", isolation="thread"')
+    assert output_of(tmp_path, project + FULL_HOST) == ["False"]

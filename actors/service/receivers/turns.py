@@ -82,6 +82,7 @@ class TurnHandler(HandlerActor):
 
     def _hold(self) -> None:
         item = self._item = self._locks.request(self._name, None, TTL, object())
+        item.awaits_repair = False  # so that an unfit node's grant is released
         try:
             if self._ending.is_set():  # `on_stop` has not seen this request
                 return

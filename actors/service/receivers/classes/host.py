@@ -186,6 +186,7 @@ class ClassHost(HandlerActor):
 
     def _queue(self) -> tuple[TaskLock, LightFuture]:
         item = self._locks.request(PREFIX + self.handler_name, None, TTL, object())
+        item.awaits_repair = False  # so that an unfit node's grant is released
         return item, item.keeper.ask(Take(item), block=False)
 
     def _run(self, item: TaskLock) -> Runner | None:
