@@ -217,10 +217,10 @@ with mock.patch.object(Components, "can_store", return_value=False):
             with cache.lock("cart"):
                 pass
     held.release()
-print(held.locked())
+assert not held.locked()
 """
 
 
 def test_a_full_host_refuses_a_lock_with_the_cause_and_still_releases(tmp_path: Path) -> None:
     project = PROJECT.replace('data_dir="data"', 'data_dir="data", isolation="thread"')
-    assert output_of(tmp_path, project + FULL_HOST) == ["False"]
+    output_of(tmp_path, project + FULL_HOST)
