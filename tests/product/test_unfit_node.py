@@ -15,6 +15,7 @@ from coterie.testing import LocalCluster
 from tests.http import fetch
 from tests.waiting import eventually
 
+STARTED = queue.SimpleQueue()
 RECEIVED = queue.SimpleQueue()
 
 
@@ -22,6 +23,9 @@ class Witness(ClusterActor[None]):
     def __init__(self, host: str) -> None:
         super().__init__()
         self.host = host
+
+    def on_start(self) -> None:
+        STARTED.put(self.host)
 
     def on_receive(self, message: int) -> None:
         RECEIVED.put((self.host, message))
@@ -97,15 +101,13 @@ def test_the_workers_of_a_full_node_get_no_tasks_until_it_has_space(cluster):
         assert double.enqueue(2).result(timeout=30) == 4
 
 
-def test_the_turn_of_an_actor_leaves_a_full_node_although_only_topics_are_in_use(cluster):
+def test_the_turn_of_an_actor_leaves_a_full_node_although_the_cluster_is_idle(cluster):
     healthy = cluster["n2"]
     cluster["n3"].ref.ask(RegisterHandler(Witness, name="witness", topics="numbers", args=("n3",)))
     healthy.ref.actor_named("witness", Witness).ask(1, timeout=30)
     assert RECEIVED.get(timeout=30) == ("n3", 1)
     healthy.ref.ask(RegisterHandler(Witness, name="witness", topics="numbers", args=("n2",)))
     with full_disk(cluster, "n3"):
+        assert [STARTED.get(timeout=30), STARTED.get(timeout=30)] == ["n3", "n2"]
         healthy.ref.ask(Publish("numbers", 2))
-        received = RECEIVED.get(timeout=60)
-        if received == ("n3", 2):  # a small snapshot still fits on its disk, but it can't store the actor's work
-            received = RECEIVED.get(timeout=60)
-        assert received == ("n2", 2)
+        assert RECEIVED.get(timeout=30) == ("n2", 2)
