@@ -124,8 +124,9 @@ def test_an_outage_lifts_no_limit_silently(request):
         storage = storage_from_string("coterie://", wrap_exceptions=True)
         limiter = FixedWindowRateLimiter(storage)
         assert limiter.hit(parse("1/hour")) and storage.check()
-        nodes.kill(nodes.leader)
-        nodes.kill(other)
+        leader = nodes.leader
+        nodes.kill(other)  # first, or it could elect the survivor, whose lease would let it count
+        nodes.kill(leader)
         with pytest.raises(StorageError):
             limiter.test(parse("1/hour"))
         assert not storage.check()
