@@ -26,9 +26,10 @@ from coterie.actors.runtime import LightFuture, Ref, clock, forks
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Combiner
+from coterie.actors.service.queues.claim import Claim
 from coterie.actors.service.queues.inbox import Demand, Held, Inbox
 from coterie.actors.service.queues.pipeline import Pipeline, enqueuing
-from coterie.actors.service.queues.receiver import ENDED, Close, Confirm, Flush, Holdings, Receiver, ReceiverMessage, Settle, Want
+from coterie.actors.service.queues.receiver import ENDED, Close, Confirm, Detach, Flush, Holdings, Receiver, ReceiverMessage, Settle, Want
 from coterie.actors.service.runners.definitions.deferred import Deferred, defer, refusal
 from coterie.actors.state import commands
 from coterie.actors.state.messages import StateRead, random_id, request
@@ -151,6 +152,9 @@ class Queue:
             raise InvalidRequest("this node can't show waiting messages; upgrade it to version 0.5.0 or later") from None
         return found, backwards, rest
 
+    def _claim(self, message_id: str, token: int) -> Claim:
+        return Claim(self._node, message_id, token)
+
     def _offered(self) -> tuple[bool, set[tuple[str, int]]]:
         """Return whether a message waits, and the (id, token) that this process has."""
         link = self._node()
@@ -240,6 +244,9 @@ class Message:
     def reject(self, reason: str) -> None:
         """Keep the message as a failed task, which an operator can retry or delete."""
         self._settle(Settle(self._held, Outcome.REJECTED, error=str(reason).encode(errors="replace").decode()[: commands.MAX_TEXT]))
+
+    def _detach(self) -> None:
+        self._receiver.send(Detach(self._held))
 
     def _settle(self, settle: Settle) -> None:
         if not self._receiver.started_before_fork:  # otherwise the parent holds the message

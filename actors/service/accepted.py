@@ -53,9 +53,17 @@ class Write:
 
     Args:
         if_committed: The answer if the log has the request, but its result is lost. None: the caller needs the real one.
+        what: Names the write in a warning.
+
+    Attributes:
+        repeated: Whether it was written anew, so that the answer may be that to a duplicate.
     """
 
-    def __init__(self, node: Callable[[], Link], message: StateCommand, if_committed: Answer | None = None) -> None:
+    def __init__(
+        self, node: Callable[[], Link], message: StateCommand, if_committed: Answer | None = None, what: str = "a task's state or next step"
+    ) -> None:
+        self.repeated = False
+        self._what = what
         self._node = node
         self._message = message
         self._if_committed = if_committed
@@ -111,7 +119,8 @@ class Write:
         """Return the answer if the commit is enough. Otherwise prepare a new request."""
         if self._committed and self._if_committed is not None:
             return self._if_committed
-        _LOG.warning("a task's state or next step is written again, so that step may run twice: %s", describe(cause))
+        self.repeated = True
+        _LOG.warning("%s is written again, so that step may run twice: %s", self._what, describe(cause))
         self._message = attrs.evolve(self._message, session=random_id(8), again=False)
         self._in_doubt = self._committed = False
         return None

@@ -400,6 +400,11 @@ class Channel(virtual.Channel):
             if (source := self._unacked.pop(tag, None)) is not None:
                 source.ack()
 
+    def detach(self, delivery_tag: str) -> None:
+        """Forget a message that the pool acknowledges. `basic_ack` then ignores it."""
+        if isinstance(source := self._unacked.pop(delivery_tag, None), Message):
+            source._detach()
+
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
         if (source := self._unacked.pop(delivery_tag, None)) is None:
             return

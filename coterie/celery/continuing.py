@@ -110,6 +110,15 @@ def call(write: Callable[[], T], otherwise: Callable[[Callable[[], T]], T] | Non
         occasion = _Occasion.PROGRESS
     if occasion is None:
         return write() if otherwise is None else otherwise(write)
+    return _continue(write, occasion)
+
+
+def before_task(write: Callable[[], T]) -> T:
+    """Like `call`, for a write without which a task's function can't begin."""
+    return _continue(write, _Occasion.OUTCOME)
+
+
+def _continue(write: Callable[[], T], occasion: _Occasion) -> T:
     shields = occasion is _Occasion.OUTCOME and not standing.continues()  # a chord's callback is sent inside another write
     with (
         time_limits.suspended() if shields else contextlib.nullcontext(),

@@ -15,7 +15,9 @@ from functools import partial
 from typing import Any, Final
 
 from coterie.actors.runtime.patches import patching
+from coterie.celery import early_acks
 from coterie.celery.envelope import Incoming
+from coterie.queues import Message
 
 LOG: Final = logging.getLogger("coterie.celery")
 PATIENCE: Final = 5.0  # seconds for the node to confirm a lease
@@ -43,16 +45,26 @@ class _Guard:
         request = getattr(options.get("accept_callback"), "__self__", None)
         if not isinstance(getattr(request, "message", None), Incoming):
             return self._apply(target, *args, **options)
+        if (early := _EarlyAck.of(request, options)) is not None:
+            target = partial(early_acks.run, early_acks.Ticket.of(early.stored, self._time_limit(options)), target)
+            options = options | early.callbacks()
         if self._tasks_wait:
             # The time limit of gevent already runs during the wait.
             limit = options.get("timeout") or getattr(self._consumer.pool, "timeout", None) or math.inf
-            start = _Start(partial(self._may_start, patience=min(PATIENCE, limit / 10)), request, target, options["callback"])
+            start = _Start(
+                partial(self._may_start, request, min(PATIENCE, limit / 10)), options["accept_callback"], target, options["callback"]
+            )
             return self._apply(start.run, *args, **options | {"accept_callback": start.accept, "callback": start.finish})
         if self._may_start(request):
             return self._apply(target, *args, **options)
         if (semaphore := self._consumer.controller.semaphore) is not None:
             self._consumer.call_soon(semaphore.release)  # a call from here would recurse through all prefetched tasks
         return None
+
+    def _time_limit(self, options: dict[str, Any]) -> float:
+        """Return the seconds until a task's first time limit."""
+        defaults = self._consumer.pool.options
+        return float(min(options.get(name) or defaults.get(name) or math.inf for name in ("timeout", "soft_timeout")))
 
     def _may_start(self, request: Any, patience: float = PATIENCE) -> bool:
         """Return whether the worker holds a request's message. Otherwise drop it."""
@@ -66,29 +78,85 @@ class _Guard:
         LOG.warning("the task %s[%s] returns to its queue, because this worker may have lost its lease", request.name, request.id)
         message.stored.release()
         message.ack()  # it has no effect after `release`, but the channel forgets the message
-        state = sys.modules["celery.worker.state"]
-        state.reserved_requests.discard(request)
-        if state.requests.get(request.id) is request:  # this worker may have got the message again
-            state.requests.pop(request.id, None)
+        _forget(request)
         return False
+
+
+def _forget(request: Any) -> None:
+    state = sys.modules["celery.worker.state"]
+    state.reserved_requests.discard(request)
+    state.active_requests.discard(request)
+    if state.requests.get(request.id) is request:  # this worker may have got the message again
+        state.requests.pop(request.id, None)
+
+
+class _EarlyAck:
+    """The callbacks of a task that `early_acks.run` acknowledges.
+
+    Each ending settles the message again, because the task may have been killed before its acknowledgement.
+    """
+
+    def __init__(self, request: Any, options: dict[str, Any]) -> None:
+        self.stored: Message = request.message.stored
+        self._request = request
+        self._options = options
+
+    @classmethod
+    def of(cls, request: Any, options: dict[str, Any]) -> _EarlyAck | None:
+        if request.task.acks_late or request.acknowledged or request.message.acknowledged or request.message.stored is None:
+            return None
+        return cls(request, options)
+
+    def callbacks(self) -> dict[str, Callable[..., None]]:
+        own: dict[str, Callable[..., None]] = {
+            "accept_callback": self._accept,
+            "callback": self._finish,
+            "error_callback": self._fail,
+            "timeout_callback": self._time_out,
+        }
+        return {name: callback for name, callback in own.items() if self._options.get(name)}
+
+    def _accept(self, *args: Any) -> None:
+        message = self._request.message
+        message.channel.detach(message.delivery_tag)
+        self._options["accept_callback"](*args)
+
+    def _finish(self, result: object) -> None:
+        if isinstance(result, early_acks.Skipped):
+            LOG.warning("the task %s[%s] does not start here, because %s", self._request.name, self._request.id, result.value)
+            self.stored.release()
+            _forget(self._request)
+        else:
+            self.stored.ack()
+            self._options["callback"](result)
+
+    def _fail(self, *args: Any, **kwargs: Any) -> None:
+        if self._request.acknowledged:  # otherwise the pool has never accepted it
+            self.stored.ack()
+        self._options["error_callback"](*args, **kwargs)
+
+    def _time_out(self, soft: bool, timeout: float) -> None:
+        if not soft:
+            self.stored.ack()
+        self._options["timeout_callback"](soft, timeout)
 
 
 class _Start:
     """The three functions that a pool calls for a task, in this order."""
 
     def __init__(
-        self, may_start: Callable[[Any], bool], request: Any, target: Callable[..., object], callback: Callable[..., object]
+        self, may_start: Callable[[], bool], accept: Callable[..., object], target: Callable[..., object], callback: Callable[..., object]
     ) -> None:
         self._may_start = may_start
-        self._request = request
+        self._accept = accept
         self._target = target
         self._callback = callback
         self._accepted = False
 
     def accept(self, *args: Any) -> None:
-        self._accepted = self._may_start(self._request)
+        self._accepted = self._may_start()
         if self._accepted:
-            self._request.on_accepted(*args)
+            self._accept(*args)
 
     def run(self, *args: Any, **kwargs: Any) -> object:
         return self._target(*args, **kwargs) if self._accepted else None

@@ -20,7 +20,7 @@ class Held:
     """A task of this process, until the cluster knows the end of its attempt.
 
     Attributes:
-        inbox: The consumer that has it. None while the receiver checks it or an earlier one, and once it is settled.
+        inbox: The consumer that has it. None while the receiver checks it or an earlier one, and once it is detached or settled.
         checking: Whether the cluster must still confirm it, before a consumer may get it.
         settled: Whether its ending is decided, or the cluster has taken it away.
     """

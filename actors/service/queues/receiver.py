@@ -51,6 +51,12 @@ class Settle(NamedTuple):
     delay: int = 0
 
 
+class Detach(NamedTuple):
+    """Take a task from its consumer, because a `Claim` ends it. `Settle` must follow."""
+
+    held: Held
+
+
 class Confirm(NamedTuple):
     """Returns whether this process still holds a task, as soon as its node can tell."""
 
@@ -74,7 +80,7 @@ class Close(NamedTuple):
     inbox: Inbox | None
 
 
-ReceiverMessage = Want | Settle | Confirm | Holdings | Flush | Close | TaskChanges
+ReceiverMessage = Want | Settle | Detach | Confirm | Holdings | Flush | Close | TaskChanges
 
 
 class _Watcher(Ref[ReceiverMessage]):
@@ -141,6 +147,11 @@ class Receiver(Actor[ReceiverMessage]):
             return None
         if isinstance(message, TaskChanges):
             self._changed(message)
+            return None
+        if isinstance(message, Detach):
+            if (owner := message.held.inbox) is not None:
+                del owner.held[message.held]
+                message.held.inbox = None
             return None
         if isinstance(message, Confirm):
             self._verify(message.held, (self.reply_to or LightFuture()).set)
@@ -331,7 +342,8 @@ class Receiver(Actor[ReceiverMessage]):
         if held.settled:
             return
         held.settled = True
-        send_at = -math.inf
+        # Success without a consumer only repeats a `Claim`, so no slot waits for it.
+        send_at = clock.now() + LONGEST_GATHER if held.inbox is None and outcome is Outcome.SUCCEEDED else -math.inf
         if (inbox := held.inbox) is not None:
             del inbox.held[held]
             held.inbox = None

@@ -1,0 +1,45 @@
+"""Acknowledges a message from any process, and tells if that was in time."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import cast
+
+from coterie.actors.errors import CoterieError, Indeterminate, SessionExpired
+from coterie.actors.service.accepted import Write
+from coterie.actors.service.link import Link
+from coterie.actors.state.commands import NOTHING, decode_result, encode
+from coterie.actors.state.messages import AppliedBatch, request_encoded
+from coterie.actors.state.tasks.commands import EndAttempt
+
+
+class Claim:
+    """One acknowledgement, through all its attempts."""
+
+    def __init__(self, node: Callable[[], Link], message_id: str, token: int) -> None:
+        now = int(time.time() * 1000)
+        self._node = node
+        self._command = EndAttempt(message_id, token, "succeeded", due=now, time=now)
+        self._write = self._new_write()
+        self._in_doubt = False  # an earlier write may have removed the message
+
+    def _new_write(self) -> Write:
+        request = request_encoded([encode(self._command)], None)
+        request.continues = True
+        return Write(self._node, request, what="a task's acknowledgement")
+
+    def attempt(self) -> bool:
+        """Return False if the message has certainly been taken from its consumer.
+
+        Call it inside `awaiting_outcomes`, and again after an error.
+        """
+        try:
+            (outcome,) = cast(AppliedBatch, self._write.answer()).outcomes
+            if isinstance(outcome, BaseException):
+                raise outcome
+        except CoterieError as error:
+            self._in_doubt |= self._write.repeated or isinstance(error, (Indeterminate, SessionExpired))
+            self._write = self._new_write()
+            raise
+        return decode_result(outcome) != NOTHING or self._in_doubt or self._write.repeated
