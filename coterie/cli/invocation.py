@@ -12,7 +12,22 @@ import click
 from coterie.cli.output import named, print_note
 
 SECTIONS: Final = {
-    "Look": ("status", "members", "topics", "tasks", "jobs", "locks", "stores", "cache", "events", "raft", "ui", "probe", "version"),
+    "Look": (
+        "status",
+        "members",
+        "topics",
+        "actors",
+        "tasks",
+        "jobs",
+        "locks",
+        "stores",
+        "cache",
+        "events",
+        "raft",
+        "ui",
+        "probe",
+        "version",
+    ),
     "Use": ("publish", "subscribe", "map", "lock", "write", "read", "apply"),
     "Operate": ("secret", "run", "worker", "restart", "join", "leave", "transfer", "backup", "tls", "token", "completion"),
     "Repair": ("dead-letters", "check", "compact", "restore", "recover"),
