@@ -25,14 +25,17 @@ from coterie.actors.errors import (
 )
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.holder import Holder, HolderLease, HolderPorts, Item
-from coterie.actors.service.link.batching import Outbox, Outcome
+from coterie.actors.service.link.batching import Outbox, Outcome, Then
 from coterie.actors.state.commands import NOTHING, Acquire, AcquireTimed, Granted, Queued, Release, Taken, decode_result
-from coterie.actors.state.messages import OwnedChanges
+from coterie.actors.state.messages import OwnedChanges, StateRead
 from coterie.actors.state.ownership import Owned, node_of
+from coterie.proto.packing import pack
 
 FIRST_ANSWER: Final = 2.0  # minimum seconds to wait for the first answer, so that `wait=0` gets one
 RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster could not answer
 RELEASE_TIMEOUT: Final = 5.0  # seconds that the end of a block waits for the cluster; then the release continues in the background
+PROBE_PAUSE: Final = 1.0  # seconds between two reads that show whether the node still applies the log
+PROBE_TIMEOUT: Final = 5.0  # seconds for such a read
 TICK: Final = 0.01  # least seconds between two checks of all waiting requests
 RETRYABLE: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, DiskFull, SessionExpired)
 
@@ -45,6 +48,8 @@ class LockItem(Item):
         timeout: Seconds from the grant until the leader ends the lock. 0: never.
         patience: Least seconds that the caller waits for the first answer.
         awaits_repair: Whether the caller keeps waiting while its node can't serve.
+        probes: Whether the caller must learn of that also while it is queued.
+        unreleased: Whether the first attempt to release it has failed.
     """
 
     def __init__(self, name: str, process: str, number: int, wait: float | None, ttl: float, now: Callable[[], float]) -> None:
@@ -53,6 +58,8 @@ class LockItem(Item):
         self.timeout = 0.0
         self.patience = FIRST_ANSWER
         self.awaits_repair = True
+        self.probes = False
+        self.unreleased = False
         # Only for `LockRequests`:
         self.entered: LightFuture | None = None  # the caller's future, until it has the lock
         self.asking = False  # whether an `Acquire` is under way
@@ -90,14 +97,18 @@ class LockRequests:
         self._acquires, self._releases = Outbox(ports), Outbox(ports, RELEASE_TIMEOUT)
         self._timed_acquires = Outbox(ports)  # apart, because they are refused before format 8
         self._check_at = math.inf
+        self._probing = False  # whether a probe is planned or under way
+        self._probe_at = math.inf
 
     @property
     def wake_at(self) -> float:
-        return min(self._check_at, self.holder.wake_at)
+        return min(self._check_at, self._probe_at, self.holder.wake_at)
 
     def wake(self) -> None:
         self.holder.wake()
         now = self._ports.now()
+        if now >= self._probe_at:
+            self._probe()
         if now < self._check_at:
             return
         retries, self._retries = self._retries, []
@@ -128,6 +139,9 @@ class LockRequests:
         """Get a lock. `reply` gets None, or LockTimeout."""
         item.entered, self._items[item.number] = reply, item
         self._check_at = min(self._check_at, item.gives_up_at)
+        if item.probes and not self._probing:
+            self._probing = True
+            self._probe_at = self._ports.now() + PROBE_PAUSE
         self._ask(item)
 
     def _ask(self, item: LockItem) -> None:
@@ -204,6 +218,20 @@ class LockRequests:
             self._ask(item)
         return min(item.gives_up_at, item.retry_at)
 
+    def _probe(self) -> None:
+        """Check the node for all waiters, with a read, which costs no log entry."""
+        self._probe_at = math.inf
+        self._probing = any(item.probes and item.entered for item in self._items.values())
+        if self._probing:
+            self._ports.when_done(self._ports.ask(StateRead("progress", pack(()), PROBE_TIMEOUT)), self._probed)
+
+    def _probed(self, read: LightFuture) -> None:
+        self._probe_at = self._ports.now() + PROBE_PAUSE
+        if isinstance(read.error, CoterieError) and read.error.reason == UNFIT:
+            for item in tuple(self._items.values()):
+                if item.probes and item.entered and not item.asking:
+                    self._ask_anew(item)  # meets the refusal, or keeps its place if the node has recovered
+
     # -- the stream of changes --------------------------------------------------------------------------------------------------
 
     def changed(self, message: OwnedChanges) -> None:
@@ -242,24 +270,29 @@ class LockRequests:
         if item.entered is not None:
             self._enter(item, LockTimeout(f"lock {item.name!r}: the caller no longer waits"))
         if item.token or (item.sent and not item.asking):
-            self._release(item.number, item.name, reply)
+            self._release(item.number, item.name, partial(_left, item, reply))
         else:  # `_asked` releases it, if there is anything to release
             reply.set(False)
 
-    def _release(self, number: int, name: str, reply: LightFuture | None = None) -> None:
+    def _release(self, number: int, name: str, then: Then | None = None) -> None:
         """Release a lock, and retry until the cluster has answered.
 
         Without retries, the lock could stay taken for as long as this process lives.
         """
         self._releasing.add(number)
         command = Release(name, self._node, self._process, number, int(self._wall() * 1000))
-        self._releases.add(command, partial(self._released, number, name, reply))
+        self._releases.add(command, partial(self._released, number, name, then))
 
-    def _released(self, number: int, name: str, reply: LightFuture | None, outcome: Outcome) -> None:
+    def _released(self, number: int, name: str, then: Then | None, outcome: Outcome) -> None:
         if isinstance(outcome, RETRYABLE):
             self._retries.append((number, name))
             self._check_at = min(self._check_at, self._ports.now() + RETRY_PAUSE)
         else:
             self._releasing.discard(number)
-        if reply is not None:
-            reply.set(not isinstance(outcome, bytes) or decode_result(outcome) != NOTHING)
+        if then is not None:
+            then(outcome)
+
+
+def _left(item: LockItem, reply: LightFuture, outcome: Outcome) -> None:
+    item.unreleased = not isinstance(outcome, bytes)
+    reply.set(not isinstance(outcome, bytes) or decode_result(outcome) != NOTHING)

@@ -7,23 +7,29 @@ A waiter that has vanished must not get such a lock. So the queue grants it only
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
+import shlex
+import time
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 import msgpack
 
-from coterie.actors.errors import InvalidRequest, LockTimeout, NoQuorum, VersionMismatch
+from coterie.actors.errors import UNFIT, InvalidRequest, LockTimeout, NoQuorum, VersionMismatch
 from coterie.actors.runtime import clock, forks
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.service.link import Link
 from coterie.actors.service.shared.keeper import LeaveLock, Locks, Take, TaskLock
-from coterie.actors.service.shared.lock_requests import RETRYABLE
+from coterie.actors.service.shared.lock_requests import RETRY_PAUSE, RETRYABLE
 from coterie.actors.state import standing
 from coterie.actors.state.commands import Done, ExtendLock, decode_result
 from coterie.actors.state.messages import StateRead, request
 from coterie.actors.state.ownership import CLAIM_WITHIN, TIMED_TTL, UNTIMED_TTL, is_client
 from coterie.proto.packing import pack
+
+LOG: Final = logging.getLogger("coterie.locks")
 
 
 class TimedLocks:
@@ -43,7 +49,7 @@ class TimedLocks:
         ttl = TIMED_TTL if timeout else UNTIMED_TTL
         limit = math.inf if wait is None else wait
         deadline = clock.now() + limit
-        item = self._request(name, 0.0, ttl, timeout, max(patience, limit))
+        item = self._take_if_free(name, ttl, timeout, max(patience, limit))
         while item is None and (left := deadline - clock.now()) > 0:
             try:
                 item = self._request(name, left, ttl, CLAIM_WITHIN, patience)
@@ -55,18 +61,40 @@ class TimedLocks:
                 item = None
         return item
 
+    def _take_if_free(self, name: str, ttl: float, timeout: float, patience: float) -> TaskLock | None:
+        """Ask without queueing. In a task, wait for the repair of an unfit node.
+
+        Such a node may have missed the grant, so the keeper releases a refused request.
+        Each attempt has a new number, because that release may arrive late.
+        """
+        deadline = clock.now() + patience
+        while True:
+            try:
+                return self._request(name, 0.0, ttl, timeout, patience)
+            except RETRYABLE as error:
+                if error.reason != UNFIT or not _in_task():
+                    raise
+                time.sleep(RETRY_PAUSE)
+                patience = deadline - clock.now()
+                if patience < RETRY_PAUSE:
+                    raise NoQuorum(f"lock {name!r} was not taken: {error}") from None
+
     def _request(self, name: str, wait: float, ttl: float, timeout: float, patience: float) -> TaskLock | None:
         item = self._locks.request(name, wait, ttl, object())  # a thread may wait for the timeout of its own lock
         item.timeout = timeout
         item.patience = patience
+        queues = wait > 0
         # An error would break a task's workflow, and a client moves to another node.
-        item.awaits_repair = standing.of_caller() != standing.NEW or is_client(item.owned.process)
+        item.awaits_repair = (queues and _in_task()) or is_client(item.owned.process)
+        item.probes = queues and not item.awaits_repair
         try:
             item.keeper.ask(Take(item))
             item.gone.on_done(partial(_abandon, item))  # a holder that relies on the timeout never releases
         except LockTimeout:
             if item.answered and (wait or not item.token):  # a grant without a wait shows that the lock was free
                 return None
+            if not queues and (item.asking or item.sent):
+                _warn_client(item)
             raise NoQuorum(f"lock {name!r} was not taken: {item.why or 'the cluster has not answered; see `coterie status`'}") from None
         except BaseException:
             _abandon(item)
@@ -90,10 +118,13 @@ class TimedLocks:
         if _has_ended(item):
             return False
         try:
-            return bool(item.keeper.ask(LeaveLock(item)))
+            held = bool(item.keeper.ask(LeaveLock(item)))
         except BaseException:  # from a signal handler. The keeper would renew the lock forever
             _abandon(item)
             raise
+        if item.unreleased:
+            _warn_client(item)
+        return held
 
     def extend(self, item: TaskLock, seconds: float, replace: bool, patience: float | None = None) -> bool:
         """Add to the timeout, or replace it. Returns False if the lock has ended."""
@@ -109,6 +140,22 @@ class TimedLocks:
     def token(self, name: str) -> int:
         """Return the fencing token of a lock's holder, or 0 if the lock is free."""
         return int(msgpack.unpackb(self._link().ask(StateRead("lock", pack((name,))))))
+
+
+def _in_task() -> bool:
+    return standing.of_caller() != standing.NEW
+
+
+def _warn_client(item: TaskLock) -> None:
+    """Warn of a pending release now, since a process may end without exit handlers."""
+    if is_client(item.owned.process):  # a node releases the locks of its own host
+        LOG.warning(
+            "lock %r may still be taken, because the cluster has not answered. This client keeps trying to release it. "
+            "If it exits first, and `coterie locks` still shows the process %s as the holder, run `coterie locks break %s`",
+            item.name,
+            item.owned.process,
+            shlex.quote(item.name) if item.name.isprintable() else "NAME",
+        )
 
 
 def _has_ended(item: TaskLock) -> bool:
