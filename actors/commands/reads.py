@@ -167,8 +167,8 @@ class CurrentReads:
         behind = f"within the deadline (last applied: {self.progress.applied}); {self.channel.if_behind}"
         trouble = f": {self._trouble}" if self._trouble is not None else ""
         places: list[tuple[list[WaitingRead], type[CoterieError], str]] = [
-            (self._unasked, NoQuorum, f"no leader could be asked within the deadline{trouble}"),
-            (self._asked, NoQuorum, "no quorum confirmed the leader within the deadline"),
+            (self._unasked, NoQuorum, f"no leader could be asked within the deadline{trouble}{self._topology.full_disks}"),
+            (self._asked, NoQuorum, f"no quorum confirmed the leader within the deadline{self._topology.full_disks}"),
             *((each.reads, Overloaded, f"{self.channel.applier} did not apply command {each.command} {behind}") for each in self._rounds),
         ]
         for reads, kind, text in places:

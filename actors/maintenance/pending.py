@@ -15,6 +15,7 @@ from coterie.actors.buffer.reader import Reader, refuse_gap
 from coterie.actors.state.commits import stored_state
 from coterie.actors.state.jobs import schedules
 from coterie.actors.state.jobs.table import RUNNING, JobRecord
+from coterie.actors.state.ownership import UNTIMED_TTL
 from coterie.actors.state.state import SharedState
 from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.errors import WireError
@@ -35,11 +36,13 @@ class Pending(NamedTuple):
 
     Attributes:
         tasks: {name: {`running`, `waiting` or `delayed`: number of tasks}}.
+        locks: {name: token} of the locks with long leases. They must stay, since a holder may be alive and never checks for a loss.
         unknown: Why the backup's runs and tasks can't be listed, or "".
     """
 
     runs: list[PendingRun]
     tasks: dict[str, dict[str, int]]
+    locks: dict[str, int]
     unknown: str = ""
 
 
@@ -52,11 +55,12 @@ def pending_work(buffer: ReplicationBuffer, entries: Iterable[LogEntry], now: in
     try:
         state = replayed(buffer, entries)
     except Exception as error:  # noqa: BLE001 - the list is only advice, and must never prevent a restore
-        return Pending([], {}, str(error))
+        return Pending([], {}, {}, str(error))
     state.tables.close()
     runs = [run for _, job in sorted(state.jobs.items()) for run in _pending_runs(job, now)]
     counts = {name: {each: queue.counts[each] for each in ("running", "waiting", "delayed")} for name, queue in state.tasks.queues.items()}
-    return Pending(runs, {name: counts[name] for name in sorted(counts) if any(counts[name].values())})
+    locks = {name: holder.token for name in sorted(state.locks) if (holder := state.locks.holder(name)) and holder.ttl >= UNTIMED_TTL}
+    return Pending(runs, {name: counts[name] for name in sorted(counts) if any(counts[name].values())}, locks)
 
 
 def _pending_runs(job: JobRecord, now: int) -> Iterator[PendingRun]:

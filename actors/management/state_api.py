@@ -19,7 +19,7 @@ from coterie.actors.management.field_names import named
 from coterie.actors.management.requests import Document, Operation, optional, refusal_document
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
-from coterie.actors.runtime.durations import seconds
+from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.state.commands import BreakLock, Conflict, Delete, Done, PutKey, Refused, Result, decode_result
 from coterie.actors.state.messages import MapChanges, StateCommand, StateRead, request
 from coterie.proto.packing import pack
@@ -111,7 +111,7 @@ def _item(key: str, value: bytes, revision: int) -> Document:
 
 
 READ_MAPS: Final = StateRead("maps", pack((False,)))
-READ_LOCKS: Final = StateRead("locks", pack((False,)))
+READ_LOCKS: Final = StateRead("locks", pack((False, True)))
 
 
 def maps_document(answer: bytes) -> Document:
@@ -200,9 +200,11 @@ def locks_document(answer: bytes) -> Document:
     """Convert the locks to the answer of GET /locks. `since` is in Unix seconds."""
     locks = []
     for name, places in sorted(msgpack.unpackb(answer).items()):
-        (node, process, _, ttl, _, token, since), *queue = places
+        (node, process, _, ttl, _, token, since, *timing), *queue = places
         waiting = [{"node": place[0], "process": place[1]} for place in queue]
-        locks.append({"lock": name, "node": node, "process": process, "token": token, "since": since / 1000, "ttl": ttl, "queue": waiting})
+        timeout = timing[0] if timing and timing[0] < LONGEST else None  # a waiter without a timeout claims the longest one
+        holder = {"node": node, "process": process, "token": token, "since": since / 1000, "ttl": ttl, "timeout": timeout}
+        locks.append({"lock": name, **holder, "queue": waiting})
     return {"locks": locks}
 
 

@@ -53,7 +53,6 @@ _READ, _CHANGE, _LARGE = range(3)
 _TERM: Final = struct.Struct(">Q")
 _CURSOR: Final = struct.Struct(">QH")  # of a scan: an epoch, and a bucket of the store
 _COUNT: Final = re.compile(rb"-?\d{1,19}")
-_NO_LEADER: Final = refusal(NO_LEADER, "no leader with a quorum is known")
 _FULL: Final = refusal(BUSY, "too many requests wait for the leader")
 _ARRIVING: Final = refusal(BUSY, "the new leader is taking over the cache")
 _ENDED: Final = (INVALID, "the call has ended")
@@ -89,12 +88,18 @@ class View(NamedTuple):
     Attributes:
         leads: This node leads, and has committed an entry of its term.
         old: The nodes whose version has no cache.
+        full_disks: See `Topology.full_disks`.
     """
 
     term: int = 0
     leader: str = ""
     leads: bool = False
     old: tuple[str, ...] = ()
+    full_disks: str = ""
+
+    def no_leader(self) -> bytes:
+        """Return the answer to a request that no leader can serve."""
+        return refusal(NO_LEADER, f"no leader with a quorum is known{self.full_disks}")
 
 
 class _Request(NamedTuple):
@@ -194,7 +199,7 @@ class Keeper:
             lease: The term whose lease this node has held at some time since the request arrived, or 0.
         """
         if not self._serves():
-            answer(_NO_LEADER)
+            answer(self._view.no_leader())
         elif lease == self._term:
             answer(self._answer(changes, data, now))
         elif self._waiting_bytes > MAX_WAITING:
@@ -214,7 +219,7 @@ class Keeper:
         proven, self._proving = self._proving or [], None
         serves = term == self._term and self._serves()
         for answer, changes, data in proven:
-            answer(self._answer(changes, data, now) if serves else _NO_LEADER)
+            answer(self._answer(changes, data, now) if serves else self._view.no_leader())
         self._prove()
 
     def _refuse_waiting(self) -> None:
@@ -222,7 +227,7 @@ class Keeper:
         if self._proving:
             self._proving = []
         for request in waiting:
-            request.answer(_NO_LEADER)
+            request.answer(self._view.no_leader())
 
     # -- operations -----------------------------------------------------------------------------------------------------------
 
@@ -569,7 +574,9 @@ class Relay:
     def _refusal(self) -> bytes:
         if self._leader_is_old():
             return refusal(OLD_NODES, wire.too_old(self._view.old))
-        return refusal(NO_LEADER, f"the Raft port of the leader {self._view.leader} does not answer") if self._refused else _NO_LEADER
+        if self._refused:
+            return refusal(NO_LEADER, f"the Raft port of the leader {self._view.leader} does not answer")
+        return self._view.no_leader()
 
     def _has_room(self, data: bytes) -> bool:
         return len(self._sent) < WINDOW and self._sent_bytes + len(data) <= WINDOW_BYTES

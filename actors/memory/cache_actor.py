@@ -174,7 +174,7 @@ class CacheActor(Actor[CacheMessage]):
     def _leadership_changes(self, message: Topology | Offered | AwaitHandover | AwaitTakeover, now: float) -> None:
         if isinstance(message, Topology):
             old = message.without_cache | (message.foreign & message.servers)  # a voter of go-cluster keeps no lease
-            self._view = View(message.term, message.leader_id, message.leads, tuple(sorted(old)))
+            self._view = View(message.term, message.leader_id, message.leads, tuple(sorted(old)), message.full_disks)
             self._core.set_view(self._view, now)
         elif isinstance(message, Offered):
             self._core.keeper.offered(message.term, now)

@@ -91,6 +91,7 @@ def topology(
         live=frozenset(live) | {me},
         silent=raft.silent,
         unfit=frozenset(name for name, meta in live.items() if META_UNFIT in meta),
+        full=frozenset(name for name, meta in live.items() if meta.get(META_UNFIT) == "disk_full"),
         foreign=frozenset(name for name, meta in live.items() if is_foreign(meta)),
         older=frozenset(name for name, meta in live.items() if META_GRPC in meta and META_READS not in meta),
         behind=frozenset(m.id for m in others if _lacks(POLICIES, m.meta)),

@@ -286,6 +286,7 @@ class Topology:
     live: frozenset[str] = frozenset()
     silent: frozenset[str] = frozenset()  # peers that do not answer this leader's Raft requests. Raft notices that long before gossip
     unfit: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # live members that announce that they can't serve
+    full: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # those of them whose disk is full
     foreign: frozenset[str] = frozenset()
     older: frozenset[str] = frozenset()
     behind: frozenset[str] = frozenset()
@@ -313,6 +314,11 @@ class Topology:
             ", because this node is in no quorum: start the first node with bootstrap=True, or join this one to a cluster (coterie join). "
             "With bootstrap_expect, start the other nodes instead, and see `coterie status`"
         )
+
+    @property
+    def full_disks(self) -> str:
+        """The end of an error message about a missing leader, or ""."""
+        return f"; the disk is full on {', '.join(sorted(self.full))}, so free space there" if self.full else ""
 
     def not_leader(self) -> NotLeader:
         """Return the error that sends a caller to the leader."""

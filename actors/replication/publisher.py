@@ -417,14 +417,13 @@ class Publisher(Actor[PublisherMessage]):
                 "(see take_over_from_go); the publish was not carried out",
                 reason="go_leader",
             )
+        outcome = f"the publish was not carried out{self._topology.full_disks}"
         if leader:
             return NoQuorum(
-                f"the leader {leader} could not be reached or did not accept the publish within the deadline; the publish was not carried out",
+                f"the leader {leader} could not be reached or did not accept the publish within the deadline; {outcome}",
                 reason="leader_unreachable",
             )
-        return NoQuorum(
-            f"no leader was found within the deadline{self._topology.in_no_quorum}; the publish was not carried out", reason="no_leader"
-        )
+        return NoQuorum(f"no leader was found within the deadline{self._topology.in_no_quorum}; {outcome}", reason="no_leader")
 
     # -- rare requests --------------------------------------------------------------------------------------------------------
 

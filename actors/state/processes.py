@@ -2,6 +2,7 @@
 
 A process is attached, ended, or absent. After a restart of the node, all processes are absent until they attach again.
 An absent process may be alive and rely on its items. So it keeps them until it is proven dead, or its last deadline has passed.
+The deadline of a `cache.lock` is too far away for that, so the other items of its process end one by one.
 """
 
 from __future__ import annotations
@@ -13,8 +14,9 @@ from typing import Final
 
 from coterie.actors.runtime import LightFuture, gather, presence
 from coterie.actors.state.commands import BeginTerm, Command, EndProcess
+from coterie.actors.state.lapsing import REGISTRATIONS, ending
 from coterie.actors.state.leases import NodeLease
-from coterie.actors.state.ownership import ASK_BEFORE, RENEWALS, Owned
+from coterie.actors.state.ownership import ASK_BEFORE, RENEWALS, UNTIMED_TTL, Items, Owned
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks.commands import EndAttempt, NoteAttempt
@@ -43,6 +45,7 @@ class Processes:
         self._ended: dict[str, None] = {}
         self._absent_since: dict[str, float] = {}
         self._ending: dict[str, LightFuture] = {}  # processes with an `EndProcess` under way; resolved when it is applied
+        self._lapsing: set[Owned] = set()  # single items whose end is under way
         self._retries: list[Callable[[], object]] = []
         self._ends = 0
         self.gives_up: Callable[[Owned], bool] = lambda owned: False  # see `StandingAside`
@@ -85,6 +88,8 @@ class Processes:
     @property
     def releases_attached(self) -> bool:
         """Whether a process has attached again while its items are being released."""
+        if self._lapsing and any(owned.process in self._attached for owned in self._lapsing):
+            return True
         return bool(self._ending) and any(process in self._attached for process in self._ending)
 
     def check(self, now: float, replaying: bool) -> None:
@@ -109,7 +114,7 @@ class Processes:
         Returns:
             False if the item is lost. None if this node can promise nothing at the moment.
         """
-        if owned.process in self._ending or self.gives_up(owned):
+        if owned.process in self._ending or owned in self._lapsing or self.gives_up(owned):
             return False
         if self.state.token(self._node, owned) != token:
             return False if self.state.revision >= token else None  # a node that has just started may not know the grant yet
@@ -184,7 +189,30 @@ class Processes:
                 self._warn_of_stop(process)
                 self._end(process, f"{self._unique}-{self._ends}")
             else:
+                if max(owners[process]) >= UNTIMED_TTL:
+                    self._release_lapsed(owners[process], now - since)
                 self._wake(now + PROBE_INTERVAL)
+
+    def _release_lapsed(self, items: Items, absence: float) -> None:
+        """End the items whose time to live is within the absence of their process."""
+        time = int(self._ports.wall() * 1000)
+        lapsed = [owned for ttl, same in items.items() if ttl <= absence for owned in same if owned not in self._lapsing]
+        for owned in sorted(lapsed, key=lambda each: each.kind not in REGISTRATIONS):
+            if (command := ending(self.state, self._node, owned, time)) is not None:
+                self._ends += 1
+                self._lapsing.add(owned)
+                self._end_item(owned, command, f"{self._unique}-{self._ends}")
+
+    def _end_item(self, owned: Owned, command: Command, session: str) -> None:
+        """Propose the end of an item until it is applied. It takes effect only once."""
+        self._ports.when_done(self._propose(command, session), partial(self._item_answered, owned, command, session))
+
+    def _item_answered(self, owned: Owned, command: Command, session: str, proposed: LightFuture) -> None:
+        if proposed.error is None:
+            self._lapsing.remove(owned)
+        else:
+            self._retries.append(partial(self._end_item, owned, command, session))
+        self._wake(self._ports.now() + PAUSE)
 
     def _warn_of_stop(self, process: str) -> None:
         """Log the tasks that a stopping process has left without an ending."""

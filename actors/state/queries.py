@@ -99,9 +99,9 @@ def _maps(state: SharedState, of_classes: bool) -> dict[str, int]:
     return {name: len(entries) for name, entries in state.maps.items() if of_classes or not belongs_to_class(state, name)}
 
 
-def _locks(state: SharedState, of_classes: bool) -> Callable[[], bytes]:
+def _locks(state: SharedState, of_classes: bool, timeouts: bool) -> Callable[[], bytes]:
     locks = [(name, list(requests.values())) for name, requests in state.locks.items() if of_classes or not belongs_to_class(state, name)]
-    rows = (pack(name) + _packed([each.without_timeout() for each in requests]) for name, requests in locks)
+    rows = (pack(name) + _packed([each.row() if timeouts else each.without_timeout() for each in requests]) for name, requests in locks)
     return lambda: b"".join([msgpack.Packer().pack_map_header(len(locks)), *rows])
 
 
@@ -128,7 +128,7 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
     "items": lambda node, name, prefix="": _listing(node.state, name, prefix, values=True),
     "keys": lambda node, name, prefix="": _listing(node.state, name, prefix, values=False),
     "maps": lambda node, of_classes=True: _maps(node.state, of_classes),
-    "locks": lambda node, of_classes=True: _locks(node.state, of_classes),
+    "locks": lambda node, of_classes=True, timeouts=False: _locks(node.state, of_classes, timeouts),
     "lock": lambda node, name: holder.token if (holder := node.state.locks.holder(name)) else 0,
     "jobs": lambda node, now, names=None: {
         name: job_document(job, now) for name, job in node.state.jobs.items() if names is None or name in names

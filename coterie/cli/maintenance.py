@@ -9,6 +9,7 @@ import contextlib
 import json
 import os
 import secrets
+import shlex
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -362,6 +363,7 @@ def restore(
                 "servers": peers_document(configuration),
                 "runs": [run._asdict() | {"due": run.due.isoformat(), "skipped": skip_missed_runs} for run in made.pending.runs],
                 "tasks": made.pending.tasks,
+                "locks": made.pending.locks,
                 "unlisted": made.pending.unknown or None,
             }
         )
@@ -392,6 +394,9 @@ def _pending_lines(pending: Pending, skipped: bool) -> Iterator[str]:
         for name, counts in pending.tasks.items():
             yield f"  {name}: {', '.join(f'{count} {state}' for state, count in counts.items() if count)}"
         yield f"to review them, start the node with {program()} run before any worker, and see {program()} tasks"
+    if pending.locks:
+        yield "these locks stay held, because their holders may still run; if those have ended, start the node and run:"
+        yield from (f"  {program()} locks break --token {token} {shlex.quote(name)}" for name, token in pending.locks.items())
 
 
 def _single_server(node: str, raft_addr: str) -> Configuration:

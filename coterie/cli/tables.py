@@ -413,13 +413,15 @@ def locks_view(document: Document) -> RenderableType:
     """Format the answer of GET /locks."""
     if not document["locks"]:
         return Text("no locks are held")
-    table = _table("lock", "held by", "process", "since", "token", "waiting")
+    table = _table("lock", "held by", "process", "since", "token", "timeout", "waiting")
     lines: list[RenderableType] = []
     for lock in document["locks"]:
         since, token = _moment(lock["since"]), str(lock["token"])
         waiting = ", ".join(place["node"] for place in lock["queue"])
-        table.add_row(*map(Text, (lock["lock"], lock["node"], lock["process"], since, token, waiting)))
+        timeout = f"{lock['timeout']:.10g} s" if lock.get("timeout") else ""  # nodes before 0.6.0 report none
+        table.add_row(*map(Text, (lock["lock"], lock["node"], lock["process"], since, token, timeout, waiting)))
         holder = f"held by {lock['node']}, process {lock['process']}\nsince {since}, token {token}"
+        holder += f", timeout {timeout}" if timeout else ""
         lines += [Text(lock["lock"], "bold"), Padding(Text(holder + (f"\nwaiting: {waiting}" if waiting else "")), (0, 0, 0, 2))]
     return FirstFit(table, Group(*lines))
 
