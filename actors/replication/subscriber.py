@@ -158,6 +158,7 @@ class Subscriber(Actor[SubscriberMessage]):
                 self._show_soon(tuple(self._ends()))  # the metrics drop values from before this leadership
             self._leads = message.leads
             self._gets_records = self.peer not in message.unfit
+            self._show_soon(tuple(self._progress.slow))
         elif type(message) is GetStalled:
             return self._stalled()
         else:
@@ -216,7 +217,7 @@ class Subscriber(Actor[SubscriberMessage]):
             fresh = self._unshown.pop(topic)
             progress.watch(topic, now)
             metrics.acked(self.peer, topic, fresh, progress.acked.get(topic, 0))
-            metrics.lag(self.peer, topic, progress.behind(topic), topic in progress.slow)
+            metrics.lag(self.peer, topic, progress.behind(topic), self._gets_records and topic in progress.slow)
         self._show_at = now + PAUSE
 
     def _stalled(self) -> Stalled:

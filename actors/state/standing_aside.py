@@ -2,6 +2,7 @@
 
 Such a node can still propose. It takes all slots from its workers, since tasks would otherwise wait for them until their lease ends.
 It tells the holders of turns that these are lost. And it raises the revision, so that the leases of grants which it never sees end soon.
+A node that has lost the leader can do none of that, so the leader also takes the turns of classes from it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Final
 
 from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.replication.messages import Topology
-from coterie.actors.state.commands import BeginTerm, Command
+from coterie.actors.state.commands import BeginTerm, BreakLock, Command
 from coterie.actors.state.ownership import Owned
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.positions import PREFIX
@@ -23,6 +24,7 @@ from coterie.proto.record_batch import TABLES
 
 DELAY: Final = 1.0  # seconds in which gossip shows whether the other disks have filled up too
 REPEAT: Final = 3.0  # seconds between two checks while the node is unfit
+LEADER_REPEAT: Final = 0.5  # the same on the leader, while another node is
 
 
 class StandingAside:
@@ -34,12 +36,16 @@ class StandingAside:
         self._propose = propose
         self._progress = progress
         self._others_serve = False
+        self._unfit: frozenset[str] = frozenset()  # the other such nodes, while this one leads
         self._proposed_after = math.inf  # the last known command at the latest proposal, since the node became unfit
         self.wake_at = math.inf
 
     def set_topology(self, topology: Topology) -> None:
         fit = ({voter.id for voter in topology.voters} & topology.live) - topology.unfit - {self._node}
         self._others_serve = topology.leader_id in fit and len(fit) > len(topology.voters) // 2
+        self._unfit = topology.unfit - {self._node} if topology.leads else frozenset()
+        if self._unfit:
+            self.wake_at = min(self.wake_at, self._ports.now() + DELAY)
         if self._ports.refusal() is not None:
             self.wake_at = min(self.wake_at, self._ports.now() + DELAY)
         else:
@@ -51,7 +57,8 @@ class StandingAside:
 
     def check(self, state: SharedState, now: float) -> None:
         if self._ports.refusal() is None:
-            self.wake_at = math.inf
+            self.wake_at = now + LEADER_REPEAT if self._unfit else math.inf
+            self._take_turns(state)
             return
         self.wake_at = now + REPEAT
         progress = self._progress
@@ -60,6 +67,15 @@ class StandingAside:
             self._proposed_after = max(progress.applied, progress.committed)
             for command in dict.fromkeys(self._commands(state)):
                 self._propose(command, None)
+
+    def _take_turns(self, state: SharedState) -> None:
+        """Pass turns to fit nodes before their leases end. Checkpoints are fenced."""
+        for name in state.actors:
+            holder = state.actors.holder(name)
+            if holder is not None and holder.node in self._unfit:
+                has_heir = any(place.node not in self._unfit for place in state.locks[PREFIX + name].values())
+                if has_heir:
+                    self._propose(BreakLock(PREFIX + name, holder.token, int(self._ports.wall() * 1000)), None)
 
     def _commands(self, state: SharedState) -> Iterator[Command]:
         for process in state.ownership.processes(self._node):

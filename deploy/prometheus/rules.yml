@@ -185,8 +185,12 @@ groups:
 
   - name: coterie-backup
     rules:
+      # A healthy leader can't send a snapshot to a full disk, which has an alert of its own.
       - alert: CoterieSnapshotFailed
-        expr: increase(coterie_snapshot_failures_total[15m]) > 0
+        expr: >-
+          increase(coterie_snapshot_failures_total{purpose!="node"}[15m]) > 0
+          or (increase(coterie_snapshot_failures_total{purpose="node"}[15m]) > 0
+          unless on (job) max_over_time(coterie_unfit{cause="disk_full"}[16m]) == 1)
         labels:
           severity: warning
         annotations:
