@@ -13,6 +13,7 @@ from unittest import mock
 
 from coterie.actors.buffer.messages import KeepState
 from coterie.actors.commands.progress import CommandProgress
+from coterie.actors.node.fitness import Fitness
 from coterie.actors.runtime import clock
 from coterie.actors.service.holder import HolderLease
 from coterie.actors.service.runners import tasks as task_runs
@@ -22,7 +23,6 @@ from coterie.actors.service.shared.lock_requests import LockRequests
 from coterie.actors.service.shared.map_copy import MapCopy
 from coterie.actors.state.commands import NOTHING
 from coterie.actors.state.commits import Commit
-from coterie.actors.state.core import StateCore
 from coterie.actors.state.expiry import Elapsed
 from coterie.actors.state.leases import LeaderLeases, NodeLease
 from coterie.actors.state.processes import Processes
@@ -65,7 +65,7 @@ def renewed_without_applying() -> Patch:
 
 def acquired_with_a_full_disk() -> Patch:
     """A node that can't apply the log accepts acquisitions."""
-    return StateCore, "_check_able_to_own", lambda self: None
+    return Fitness, "refusal", lambda self, node: None
 
 
 def suspension_not_counted() -> Patch:
