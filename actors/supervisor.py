@@ -351,13 +351,14 @@ class Supervisor(Actor[SupervisorMessage]):
             return Signs(failed=f"the supervisor of {self.config.node_id} has ended")
         if not self.started.done:
             return Signs(starting="this node is starting")
+        leader = self._observed.raft.leader_id if self._unreachable else self._observed.topology.leader_id  # gossip brings no log
         return Signs(
             disk_full="" if self._components.can_store() else STORES_NOTHING,
             disk_stalled=self._stalled,
             unreachable=self._unreachable,
             cut_off=self._status.probe.warning(),
             behind=self._waits_for(),
-            no_leader="" if self._observed.topology.leader_id else NO_LEADER,
+            no_leader="" if leader else NO_LEADER,
             low_disk=self._disks.lacks_room,
         )
 
@@ -498,6 +499,8 @@ class Supervisor(Actor[SupervisorMessage]):
         if (verdict := self._call_backs.verdict) != before:
             self._unreachable = verdict.warning if verdict.heirs else ""
             self._set_problem(SetProblem("ports_closed", verdict.warning))
+            self._observed.unreachable = bool(self._unreachable)
+            self._refresh_topology()
 
     def _lose_data(self, loss: str) -> None:
         """Stop serving, because the next start would not find what this node stores."""

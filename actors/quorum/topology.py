@@ -47,7 +47,13 @@ LIVE = ("alive", "suspect")
 
 
 def topology(
-    me: str, raft: RaftView, membership: MembershipView, reported: tuple[int, str] = (0, ""), stalled: bool = False, removed: bool = False
+    me: str,
+    raft: RaftView,
+    membership: MembershipView,
+    reported: tuple[int, str] = (0, ""),
+    stalled: bool = False,
+    removed: bool = False,
+    unreachable: bool = False,
 ) -> Topology:
     """Combine the views of Raft and gossip.
 
@@ -58,6 +64,7 @@ def topology(
         stalled: Whether this node's Raft server waits for its disk. In that case the node learns the leader from gossip.
         removed: Whether the leader has said that this node is in no quorum, although its own log lists it. This counts until Raft hears
             a leader.
+        unreachable: Whether the others can't connect to this node. It then hears no leader, but can still send releases to one.
     """
     live = {member.id: member.meta for member in membership.members if member.state in LIVE or member.id == me}
     servers = {server.id for server in raft.servers if server.id != me or not removed or raft.leader_id}
@@ -66,8 +73,8 @@ def topology(
         claimed, claimant = leader_by_gossip({name: meta for name, meta in live.items() if name != me})
         if claimed > term:
             term, leader = claimed, claimant
-    elif me not in servers:
-        claimed, claimant = leader_by_gossip(live)
+    elif me not in servers or (unreachable and not leader):
+        claimed, claimant = leader_by_gossip({name: meta for name, meta in live.items() if name != me} if unreachable else live)
         if claimed >= term:
             term, leader = claimed, claimant
         if reported[0] > claimed and reported[0] >= term and reported[1] in live and reported[1] != me:
@@ -163,7 +170,7 @@ class Observed:
 
     Attributes:
         me: This node's id.
-        reported, stalled, removed: See the function `topology`.
+        reported, stalled, removed, unreachable: See the function `topology`.
     """
 
     me: str
@@ -173,9 +180,10 @@ class Observed:
     reported: tuple[int, str] = (0, "")
     stalled: bool = False
     removed: bool = False
+    unreachable: bool = False
 
     def latest_topology(self) -> Topology:
-        return topology(self.me, self.raft, self.membership, self.reported, self.stalled, self.removed)
+        return topology(self.me, self.raft, self.membership, self.reported, self.stalled, self.removed, self.unreachable)
 
     def mgmt_of(self, member: str) -> str:
         """Return the management address of a member, "" if unknown."""

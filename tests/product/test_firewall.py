@@ -16,13 +16,21 @@ from tests.guides.shell import may_unshare
 pytestmark = [pytest.mark.root, pytest.mark.skipif(not (shutil.which("nft") and may_unshare()), reason="needs nft and network namespaces")]
 
 REPLICA = """
-import json, sys, coterie
+import contextlib, json, sys, coterie
 
 def work():
     cluster.map("stock").put("apples", 3)
     cluster.cache("pages").get("home")
     with cluster.lock(sys.argv[1], wait=5):
         return cluster.map("stock").get("apples")
+
+held = contextlib.ExitStack()
+
+def hold():
+    return held.enter_context(cluster.lock("long", ttl=600, wait=90)).token > 0
+
+def release():
+    held.close()
 
 def look():
     status = cluster.status(local=True)
@@ -33,7 +41,7 @@ def look():
 with coterie.Cluster.from_env(node_id=sys.argv[1]) as cluster:
     for line in sys.stdin:
         try:
-            print(json.dumps(work() if line.strip() == "work" else look()), flush=True)
+            print(json.dumps(globals()[line.strip()]()), flush=True)
         except coterie.CoterieError as error:
             print(json.dumps({"error": repr(error)}), flush=True)
 """
@@ -101,11 +109,14 @@ def test_a_leader_behind_a_firewall_hands_over_says_why_and_recovers(hosts: Host
     sick = hosts.ask("a")["leader_id"]
     others = sorted(set("abc") - {sick})
     gossip = hosts.ask(sick)["port"]
+    assert hosts.ask(sick, "hold") is True
 
     hosts.filter(f"th dport {{ {gossip}, {gossip + 1}, {gossip + 3} }} drop")  # the probe needs the HTTP port
     until(lambda: all(hosts.ask(name)["leader_id"] in others for name in others))
     assert [hosts.ask(name, "work") for name in others] == [3, 3]
     until(lambda: f"{', '.join(others)} can't connect to {sick}" in hosts.readiness(sick)["reason"])
+    hosts.ask(sick, "release")
+    assert hosts.ask(others[0], "hold") is True
 
     hosts.filter("")
     until(lambda: hosts.readiness(sick)["ready"])
