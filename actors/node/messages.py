@@ -73,6 +73,18 @@ class SetProblem(NamedTuple):
     text: str
 
 
+class DamageFound(NamedTuple):
+    """A part of the node has proof that a store is damaged.
+
+    Attributes:
+        where: "raft log" or "replication buffer", as in `Finding.where`.
+        what: The damage, for operators.
+    """
+
+    where: str
+    what: str
+
+
 class CheckTracer(NamedTuple):
     """This process has a new tracer provider, which the next publish must use."""
 
@@ -92,6 +104,7 @@ SupervisorMessage = (
     | Started
     | QuorumFileFailed
     | SetProblem
+    | DamageFound
     | CheckTracer
     | Crash
 )
