@@ -16,6 +16,7 @@ import sys
 import tempfile
 import threading
 import time
+import weakref
 import zlib
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -144,6 +145,7 @@ class LmdbEnvironment:
     """An open environment. Every error of LMDB is raised as a StorageError."""
 
     identity: Identity
+    _writable: ClassVar[weakref.WeakValueDictionary[Path, LmdbEnvironment]] = weakref.WeakValueDictionary()
 
     def __init__(self, path: Path, layout: Layout, environment: lmdb.Environment, map_bytes: int, read_only: bool = False) -> None:
         self.path, self.layout, self._file = path, layout, path / DATA_FILE
@@ -201,6 +203,15 @@ class LmdbEnvironment:
         if created:
             sync_directory(path)
             sync_directory(path.parent)
+        if not read_only:
+            cls._writable[path.resolve()] = environment
+        return environment
+
+    @classmethod
+    def opened_at(cls, path: Path) -> LmdbEnvironment:
+        """Return the environment that this process writes there. Raises StorageError."""
+        if (environment := cls._writable.get(path.resolve())) is None:
+            raise StorageError(f"{path} is not open in this process")
         return environment
 
     def database(self, name: str) -> Database:
