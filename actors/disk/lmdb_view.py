@@ -34,6 +34,7 @@ class LmdbView:
     def __init__(self, path: Path, layout: Layout, cleanup: contextlib.ExitStack, engine: lmdb.Environment) -> None:
         self.path, self.layout = path, layout
         self._cleanup = cleanup
+        self._engine = engine
         self._transaction = cleanup.enter_context(engine.begin())
         self._databases: dict[str, Database] = {}
         for name in layout.all_databases:
@@ -75,15 +76,43 @@ class LmdbView:
     def get(self, table: str, key: bytes) -> bytes | None:
         if table not in self._databases:
             return None
-        with self._readable(table):
-            return self._transaction.get(key, db=self._databases[table])
+        try:  # `_readable` would take longer than the look-up
+            return self._transaction.get(key, None, self._databases[table])
+        except lmdb.Error as error:
+            raise _unreadable(table, error) from error
 
-    def rows(self, table: str) -> Iterator[tuple[bytes, bytes]]:
-        """Yield all keys and values, ordered by key."""
+    def rows(self, table: str, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        """Yield the keys from `start` on and their values, ordered by key."""
         if table not in self._databases:
             return
         with self._readable(table), self._transaction.cursor(db=self._databases[table]) as cursor:
-            yield from cursor
+            if cursor.set_range(start) if start else cursor.first():
+                yield from cursor
+
+    def keys(self, table: str) -> Iterator[bytes]:
+        if table in self._databases:
+            with self._readable(table):
+                yield from self._transaction.cursor(db=self._databases[table]).iternext(values=False)
+
+    def last_key(self, table: str, prefix: bytes) -> bytes:
+        """Return the highest key that has this prefix or is below it, or b""."""
+        with self._readable(table), self._transaction.cursor(db=self._databases[table]) as cursor:
+            found = cursor.prev() if cursor.set_range(prefix.ljust(self._engine.max_key_size(), b"\xff")) else cursor.last()
+            return cursor.key() if found else b""
+
+    def names(self) -> list[bytes]:
+        """Return the names of all tables in the file, including unknown ones."""
+        with self._readable("of tables"):
+            return list(self._transaction.cursor().iternext(values=False))
+
+    def count_pages(self) -> None:
+        """Let LMDB check that its used and free pages add up, as it does for a copy."""
+        try:
+            # With the system's LMDB, py-lmdb refuses `txn`.
+            with Path(os.devnull).open("wb") as nowhere, contextlib.suppress(TypeError):
+                self._engine.copyfd(nowhere.fileno(), compact=True, txn=self._transaction)
+        except lmdb.Error as error:
+            raise StorageError(f"its used and free pages cannot be accounted for: {error}") from error
 
     def records(self, table: str, unpack: Callable[[bytes, bytes], T]) -> Iterator[tuple[bytes, T | ValueError]]:
         """Yield each key with its unpacked value, or with the reason for its damage.
@@ -102,10 +131,14 @@ class LmdbView:
         try:
             yield
         except lmdb.Error as error:
-            raise StorageError(f"the table {table!r} cannot be read any further: {error}") from error
+            raise _unreadable(table, error) from error
 
     def close(self) -> None:
         self._cleanup.close()
+
+
+def _unreadable(table: str, error: Exception) -> StorageError:
+    return StorageError(f"the table {table!r} cannot be read any further: {error}")
 
 
 def _open(path: Path, layout: Layout, cleanup: contextlib.ExitStack) -> lmdb.Environment:

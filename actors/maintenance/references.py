@@ -1,0 +1,160 @@
+"""Checks the rows of the shared state against their indexes and stored counts.
+
+See docs/formats.md, "Tables" and "Actors". A reference costs one look-up, so memory doesn't grow with the rows.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgpack
+import msgspec
+
+from coterie.actors.buffer.format import KEY_SHARED, block_key, unpack_document, unpack_rows_head, unpack_state
+from coterie.actors.disk.lmdb_env import META, unpack_sealed, unseal
+from coterie.actors.disk.lmdb_view import LmdbView
+from coterie.actors.maintenance.findings import Reporter
+from coterie.actors.state.stores.entries import ttl_class
+from coterie.actors.state.tables import number_key, pack, text_key, unpack
+from coterie.actors.state.tasks.commands import TaskRecord
+from coterie.proto.command_state import CHUNKS, decode_block
+from coterie.proto.errors import WireError
+
+_PREFIX_BYTES: Final = {b"t": 18, b"r": 18, b"d": 17, b"v": 17, b"g": 17, b"M": 17, b"x": 3}  # 1 for all other letters
+_MAPS: Final = b"z"  # the stored state doesn't count these rows
+_DELAYED: Final = b"\xf1"
+_ID: Final = TaskRecord.__struct_fields__.index("id")
+_ARGUMENTS: Final = TaskRecord.__struct_fields__.index("arguments")
+_INDEXED: Final = {b"i": (b"t",), b"s": (b"v", b"g")}  # an index has one row for each row of these tables
+_UNDECODABLE: Final = (ValueError, TypeError, LookupError, WireError, msgspec.DecodeError, msgpack.UnpackException)
+
+
+def prefix_of(key: bytes) -> bytes:
+    """Return the part of a row's key that names its table."""
+    return key[: _PREFIX_BYTES.get(key[:1], 1)]
+
+
+class References:
+    """The stored state of one transaction.
+
+    Attributes:
+        table: LMDB's table with the rows. None if there is none, or if the state is unreadable, which other checks report.
+    """
+
+    def __init__(self, view: LmdbView, report: Reporter) -> None:
+        self._view = view
+        self._report = report
+        self.table: str | None = None
+        self._rows = 0
+        self._counts: dict[bytes, int] = {}
+        self._stores: dict[bytes, str] = {}
+        self._in_memory: set[str] = set()  # the tasks that have no row
+        try:
+            self._load(view.get(META, KEY_SHARED) or b"")
+        except _UNDECODABLE:
+            self.table = None
+
+    def _load(self, sealed: bytes) -> None:
+        head = unpack_sealed(KEY_SHARED, sealed, unpack_rows_head)
+        if head is None:
+            return
+        self._rows = head.rows
+        for kind, *row in self._state(sealed):
+            if kind == "tables":
+                self.table = head.table
+                self._counts = dict(row[0])
+            elif kind == "store_tables":
+                self._stores = {text_key(name): name for name, *_ in row[0]}
+            elif kind == "tasks_in_memory":
+                self._in_memory.update(task[_ID] for task in row[0])
+
+    def _state(self, sealed: bytes) -> Iterator[Any]:
+        head = unpack_sealed(KEY_SHARED, sealed, unpack_state)
+        unpacker = msgpack.Unpacker(max_buffer_size=0)
+        for number in range(head.blocks):
+            key = block_key(head.index, number)
+            kind, chunks = decode_block(unpack_sealed(key, self._view.get("shared", key) or b"", unpack_document))
+            for chunk in chunks if kind == CHUNKS else ():
+                unpacker.feed(chunk)
+                yield from unpacker
+
+    def check_row(self, key: bytes, body: bytes) -> None:
+        """Check that the rows exist to which an intact row refers."""
+        if self.table is None:
+            return
+        try:
+            targets = list(self._targets(key, body))
+        except _UNDECODABLE:
+            self._report.damage("reference", f"a row of {_name(key)} can't be decoded")
+            return
+        for target, expected in targets:
+            value = self._view.get(self.table, target)
+            if value is None:
+                self._report.damage("reference", f"a row of {_name(key)} refers to a missing row of {_name(target)}")
+            elif expected is not None and unseal(target, value) not in (expected, None):  # the scan reports a wrong checksum
+                self._report.damage("reference", f"a row of {_name(key)} contradicts its row of {_name(target)}")
+
+    def _targets(self, key: bytes, body: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield each key that a row needs, with its value if the row determines it."""
+        letter = key[:1]
+        match letter:
+            case b"t":
+                task = unpack(body)
+                yield b"i" + task[_ID].encode(), key
+                if isinstance(task[_ARGUMENTS], list):
+                    yield b"a" + task[_ID].encode(), None
+            case b"i":
+                yield body, None
+            case b"a":
+                yield from self._task(key[1:].decode())
+            case b"d":
+                yield b"t" + prefix_of(key)[1:] + _DELAYED + number_key(unpack(body)[1]), None
+            case b"e":
+                yield from self._task(unpack(body)[1])
+            case b"r":
+                yield from self._task(unpack(body))
+            case b"k":
+                yield from ((b"l" + number_key(turn), None) for turn in unpack(body))
+            case b"l":
+                task_id, *turns = unpack(body)
+                yield from self._task(task_id)
+                yield from ((b"l" + number_key(turn), None) for turn in turns if turn)
+            case b"v" | b"g":
+                name, revision, ttl, *_ = unpack(body)
+                yield b"s" + text_key(self._stores[prefix_of(key)[1:]], name), pack((letter == b"v", revision))
+                if ttl is not None:
+                    yield b"x" + ttl_class(ttl).to_bytes(2) + number_key(revision), None
+            case b"x":
+                store = unpack(body)[0]
+                yield store[0].encode() + text_key(store[1:]) + key.removeprefix(prefix_of(key)), None
+            case b"M":
+                yield b"S" + prefix_of(key)[1:], None
+                if ticket := unpack(body)[1]:
+                    yield b"T" + ticket, None
+            case b"X":
+                yield b"T" + unpack(body)[1], None
+
+    def _task(self, task_id: str) -> Iterator[tuple[bytes, None]]:
+        if task_id not in self._in_memory:
+            yield b"i" + task_id.encode(), None
+
+    def check_counts(self, found: Counter[bytes]) -> None:
+        """Compare the numbers of all rows, by `prefix_of`, with the stored state."""
+        if self.table is None:
+            return
+        if found.total() != self._rows:
+            self._report.damage("row", f"the shared state has {found.total()} rows, but its head says {self._rows}")
+        letters: Counter[bytes] = Counter()
+        for prefix in sorted({*found, *self._counts} - {_MAPS}):
+            letters[prefix[:1]] += found[prefix]
+            if found[prefix] != (stored := self._counts.get(prefix, 0)):
+                self._report.damage("count", f"{_name(prefix)} has {found[prefix]} rows, but the shared state has counted {stored}")
+        for index, tables in _INDEXED.items():
+            if letters[index] != (rows := sum(letters[letter] for letter in tables)):
+                self._report.damage("count", f"{_name(index)} has {letters[index]} rows, but is the index of {rows}")
+
+
+def _name(key: bytes) -> str:
+    return f"the table {key[:1].decode('latin-1')!a}"
