@@ -73,6 +73,7 @@ ROOM_PAUSE: Final = 1.0  # seconds between two checks of the free disk space whi
 MOST_GAPS: Final = 10  # for which a trickle of records is collected
 TRICKLE: Final = 64  # records; with more, or with as many KiB, the writer waits for no further gap
 FULL_PAUSE: Final = 0.1  # seconds before the next attempt to write to a full disk
+COVERED_SHARE: Final = 4  # commands that the stored shared state covers get a quarter of a topic's bytes
 TOTAL_GOAL: Final = 0.95  # a pass shrinks all topics together to this share of their limit, so that not every write starts a pass
 
 
@@ -463,7 +464,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         """
         kept = self._retention.of(name)
         size, below = min(size, kept.size), topic.next_seq - kept.records
-        limit = dispensable_limit(self._buffer.path) if name == STATE_TOPIC and isinstance(self._buffer, LmdbBuffer) else None
+        limit = self._covered_limit(kept.size) if name == STATE_TOPIC else None
         if limit is not None:  # commands that the stored state covers only save other nodes a snapshot
             size = min(size, limit)
         if not topic.batches or (below <= topic.first_seq and topic.size <= size and not since):
@@ -472,6 +473,13 @@ class BufferWriter(Actor[BufferWriterMessage]):
         if limit is not None:  # the last command shows a node outside the quorum that it needs a snapshot
             ceiling = min(ceiling, topic.next_seq - 1)
         return Trim(name, min(below, ceiling), ceiling, size, since) if ceiling > topic.first_seq else None
+
+    def _covered_limit(self, retained: int) -> int | None:
+        """Return the bytes of commands beyond which those in the stored state go."""
+        if not isinstance(self._buffer, LmdbBuffer):
+            return None
+        short = dispensable_limit(self._buffer.path)
+        return min(retained // COVERED_SHARE, UNBOUNDED if short is None else short)
 
     def _ceiling(self, name: str, topic: TopicState) -> int:
         """Return the first record of the topic that retention must keep."""

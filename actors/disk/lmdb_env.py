@@ -10,7 +10,6 @@ import abc
 import contextlib
 import errno
 import os
-import resource
 import struct
 import sys
 import tempfile
@@ -26,9 +25,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self, TypeVa
 import attrs
 import lmdb
 
-from coterie.actors.disk import lmdb_meta
+from coterie.actors.disk import address_space, lmdb_meta
 from coterie.actors.disk.flush import flush, flush_drive
+from coterie.actors.disk.os_errors import Inaccessible
 from coterie.actors.disk.platform_files import names_in
+from coterie.actors.disk.rewriting import refuse_unfinished
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
 from coterie.actors.reserve import is_small, spare
 from coterie.proto.errors import WireError
@@ -46,6 +47,7 @@ META: Final = "meta"  # the database with the format and the owner
 CLOSE_PATIENCE: Final = 3.0  # seconds
 FULL_BYTES: Final = 256 << 10  # if a write fails with less free space than this, we treat the disk as full
 HEADROOM: Final = 4  # before a long read, the map has at least this many times the size of the data
+MOST_UNWRITTEN: Final = 4 << 30  # an intact file ends at most this many bytes before its last page
 HARMLESS: Final = frozenset({"lock.mdb"})  # names that a new environment may find in its directory
 
 READ_ONLY: Final = {"readonly": True, "lock": False, "create": False}  # arguments of `lmdb.open`
@@ -183,7 +185,7 @@ class LmdbEnvironment:
             engine = open_engine(path, layout, 0, **READ_ONLY) if read_only else open_engine(path, layout, map_bytes)
         except (lmdb.Error, OSError) as error:
             raise StorageError(_describe(path, layout, "cannot be opened", error)) from error
-        environment = cls(path, layout, engine, map_bytes, read_only)
+        environment = cls(path, layout, engine, engine.info()["map_size"], read_only)
         try:
             # LMDB reads through a memory map, and a read beyond the end of the file kills the process. So we pad a short file with zeros,
             # which LMDB reports as damage when it reads them. An intact file can be short too, if its last pages were freed before they
@@ -226,6 +228,8 @@ class LmdbEnvironment:
     def failure(self, what: str, error: Exception) -> StorageError:
         """Return the error for a failure of LMDB or of the disk."""
         text = _describe(self.path, self.layout, what, error)
+        if isinstance(error, lmdb.MemoryError):
+            return Inaccessible(text)
         return Damaged(self.path, text) if isinstance(error, CORRUPT) else StorageError(text)
 
     def unpack(self, what: str, key: bytes, value: bytes | None, unpack: Callable[[bytes], T]) -> T:
@@ -364,7 +368,7 @@ class LmdbEnvironment:
 
         That takes only addresses, and no memory or disk space.
         """
-        if sys.maxsize < 1 << 32 or resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+        if sys.maxsize < 1 << 32 or address_space.limit() is not None:
             return
         wanted = HEADROOM * self.usage().used_bytes
         if self._map_bytes >= wanted:
@@ -372,7 +376,8 @@ class LmdbEnvironment:
         with self._writing:
             self._check_open()
             try:
-                while self._map_bytes < HEADROOM * wanted:  # far more, or the next long read would end this one
+                # Far more, or the next long read would end this one.
+                while self._map_bytes < HEADROOM * wanted and address_space.has_room(self._map_bytes):
                     self._grow()
             except lmdb.Error as error:
                 self._failure = self.failure("its map cannot grow", error)
@@ -386,14 +391,17 @@ class LmdbEnvironment:
             raise self.failure("copying failed", error) from error
 
     def _grow(self) -> None:
+        step = self._map_bytes if address_space.limit() is None else min(self._map_bytes, address_space.STEP)
         with self._gate:
             self._growing = True
         self._end_long_reads()
         with self._gate:
             try:
                 self._gate.wait_for(lambda: not self._readers)
-                self._environment.set_mapsize(self._map_bytes * 2)
-                self._map_bytes *= 2
+                if not address_space.has_room(step):  # LMDB drops the old map first, so nobody could read after its failure
+                    raise lmdb.MemoryError(f"its map cannot grow to {(self._map_bytes + step) >> 20} MiB")
+                self._environment.set_mapsize(self._map_bytes + step)
+                self._map_bytes += step
                 self._growths += 1
             finally:
                 self._growing = False
@@ -690,6 +698,7 @@ def _prepare(path: Path, layout: Layout) -> bool:
     Raises:
         StorageError: The directory can't be used, or contains other files.
     """
+    refuse_unfinished(path)
     try:
         path.mkdir(mode=0o700, exist_ok=True)
         (path / COPY_FILE).unlink(missing_ok=True)  # a crash may have left it
@@ -713,15 +722,32 @@ def open_engine(path: Path, layout: Layout, map_bytes: int, **more: Any) -> lmdb
 
     Raises:
         Damaged: The latest transaction may be missing, and the layout does not allow that.
+        Inaccessible: The file doesn't fit into the address space, or `coterie compact` has not finished.
         lmdb.Error, OSError.
     """
+    refuse_unfinished(path)
     data = path.resolve() / DATA_FILE
-    if layout.metasync and data.exists() and data.stat().st_size:
+    size = data.stat().st_size if data.exists() else 0
+    if layout.metasync and size:
         problem = lmdb_meta.damage(data)
         if problem:
             raise Damaged(
                 path, f"{layout.kind} in {data}: {problem}, so its last transaction may be missing. To repair it, {layout.remedy}"
             )
+    modest = (size // address_space.STEP + 2) * address_space.STEP
+    if address_space.limit() is None:
+        with contextlib.suppress(lmdb.MemoryError):  # a `map_bytes` of 0 means the size of the last writer's map, which may be huge
+            return _open_mapped(data, layout, map_bytes, **more)
+    try:
+        return _open_mapped(data, layout, min(map_bytes or modest, modest), **more)
+    except lmdb.MemoryError as error:
+        if size and (claimed := lmdb_meta.claimed_bytes(data)) > size + MOST_UNWRITTEN:
+            text = f"{layout.kind} in {data}: has {size} bytes, but its meta page says {claimed}. To repair it, {layout.remedy}"
+            raise Damaged(path, text) from error
+        raise Inaccessible(f"{layout.kind} in {path}: cannot be mapped into memory. {address_space.remedy()}") from error
+
+
+def _open_mapped(data: Path, layout: Layout, map_bytes: int, **more: Any) -> lmdb.Environment:
     # LMDB writes to its lock file even when it only reads. If the disk hangs, that stops the whole process, since py-lmdb holds the
     # interpreter lock. So we create the lock file in memory, beside a link to the data. The name of the lock file is deleted at once.
     # `DataDir` allows only one process to open the environment.
@@ -756,6 +782,8 @@ def _describe(path: Path, layout: Layout, what: str, error: Exception) -> str:
     text = str(error)
     if isinstance(error, lmdb.DiskError) or "No space left" in text:
         remedy = "Free space on that file system, then start the node again"
+    elif isinstance(error, lmdb.MemoryError):
+        remedy = address_space.remedy()
     elif isinstance(error, CORRUPT):
         remedy = f"To repair it, {layout.remedy}"
     elif isinstance(error, (PermissionError, lmdb.ReadonlyError)) or "Permission denied" in text:

@@ -71,10 +71,24 @@ def damage(path: Path) -> str:
             return ""
 
 
+def claimed_bytes(path: Path) -> int:
+    """Return the size of the file according to the meta page that LMDB uses."""
+    with path.open("rb") as file:
+        try:
+            return _Pages(file).claimed_bytes()
+        except _CutOff:
+            return 0
+
+
 class _Pages:
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
         self._page_bytes = 0
+
+    def claimed_bytes(self) -> int:
+        first = self._meta(0)
+        newer = max(first, self._meta(first.free.padding), key=lambda meta: meta.transaction)
+        return (newer.last_page + 1) * newer.free.padding
 
     def damage(self) -> str:
         first = self._meta(0)

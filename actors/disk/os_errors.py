@@ -13,6 +13,10 @@ from pathlib import Path
 from coterie.actors.errors import StorageError
 
 
+class Inaccessible(StorageError):
+    """A database can't be used now, for a reason that is no sign of damage."""
+
+
 @contextlib.contextmanager
 def storage_errors(directory: Path) -> Iterator[None]:
     """Convert OSErrors to StorageErrors that say what to do."""

@@ -138,24 +138,36 @@ def _backup_document(file: Path, content: IO[bytes], verified: Verified) -> Docu
 # -- compact ----------------------------------------------------------------------------------------------------------------------
 
 
-@command("compact", "/var/lib/n1", "/var/lib/n1 --output json | jq .freed")
+@command("compact", "/var/lib/n1", "/var/lib/n1 --scratch-dir /var/tmp", "/var/lib/n1 --output json | jq .freed")
 @click.argument("data_dir", type=PATH, metavar="DATA_DIR")
+@flag(
+    "scratch-dir",
+    "Directory on another disk, for a copy that doesn't fit beside its original. Its files must survive a reboot.",
+    variable=False,
+    type=PATH,
+    metavar="DIRECTORY",
+)
 @BUFFER_DIR
 @OUTPUT
-def compact(data_dir: Path, repl_buffer_dir: Path | None, output: str | None) -> None:
+def compact(data_dir: Path, scratch_dir: Path | None, repl_buffer_dir: Path | None, output: str | None) -> None:
     """Give the unused space of a stopped node back to the file system.
 
     A node reuses the space of deleted data, but its files never shrink. This command needs room for a copy of the remaining data.
-    You can interrupt it at any time.
+    You can interrupt it at any time. With --scratch-dir, then run it again before you start the node.
     """
-    from coterie.actors.maintenance.compact import compact
+    from coterie.actors.maintenance.compact import compact, finish_interrupted
 
+    if scratch_dir is not None:
+        if not (os.access(scratch_dir, os.W_OK | os.X_OK) and scratch_dir.is_dir()):
+            raise CommandError(f"--scratch-dir {str(scratch_dir)!r}: give an existing directory that this user may write to")
+        with _as_command_errors():
+            finish_interrupted(data_dir, repl_buffer_dir, scratch_dir)
     for finding in _check_directory(data_dir, repl_buffer_dir)["findings"]:
         if finding["damage"]:
             what = f"{finding['where']}: {finding['what']}"
             raise CommandError(f"{data_dir} is damaged, and nothing was changed: {what}. Run coterie check for details", REFUSED)
     with _as_command_errors():
-        files = compact(data_dir, repl_buffer_dir)
+        files = compact(data_dir, repl_buffer_dir, scratch_dir)
     if as_table(output):
         for file in files:
             print_line(f"{file.path}: from {file.before / 2**20:.1f} to {file.after / 2**20:.1f} MiB")

@@ -1,0 +1,35 @@
+"""Fits LMDB's memory maps into a limited address space, as under `ulimit -v`."""
+
+from __future__ import annotations
+
+import mmap
+import resource
+from typing import Final
+
+STEP: Final = 64 << 20  # bytes by which a map exceeds its data under a limit, since threads need addresses too
+
+
+def limit() -> int | None:
+    """Return the bytes that this process may map. None: it has no limit."""
+    size = resource.getrlimit(resource.RLIMIT_AS)[0]
+    return None if size == resource.RLIM_INFINITY else size
+
+
+def has_room(size: int) -> bool:
+    """Return whether this process can map `size` more bytes."""
+    try:
+        mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ).close()  # read-only pages count as no memory
+    except (OSError, OverflowError):
+        return False
+    return True
+
+
+def remedy() -> str:
+    """Return what to do about a map or an allocation that the system has refused."""
+    size = limit()
+    if size is None:
+        return "The process lacks memory or address space. Give it more, and try again"
+    return (
+        f"The address space of this process is limited to {size >> 20} MiB, and the node's files count towards it. "
+        "Raise or remove that limit (ulimit -v, or LimitAS of systemd)"
+    )
