@@ -32,7 +32,9 @@ from coterie.actors.disk.data_dir import (
 )
 from coterie.actors.disk.lmdb_env import DATA_FILE, KEY_FORMAT, KEY_INCARNATION, KEY_NODE, META, Damaged, Identity, Layout, unpack_format
 from coterie.actors.disk.lmdb_view import LmdbView
+from coterie.actors.disk.os_errors import Inaccessible
 from coterie.actors.disk.platform_files import is_of_platform
+from coterie.actors.disk.rewriting import refuse_unfinished
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.buffer_check import BufferCheck, BufferSummary
 from coterie.actors.maintenance.configuration import peers_document
@@ -114,6 +116,8 @@ def inspect(
         _check_files(directory, buffer_path, result, report)
         returns_to = _check_quorum_file(directory, report)
         log_path, buffer = directory / "raft", buffer_path or directory / "buffer"
+        refuse_unfinished(log_path)
+        refuse_unfinished(buffer)
         if not any((path / DATA_FILE).exists() for path in (log_path, buffer)):
             if result.identity is None:
                 raise StorageError(f"{directory}: has neither {NODE_FILE} nor a Raft log; name the data directory of a node")
@@ -187,7 +191,7 @@ def _check_part(path: Path, layout: Layout, identity: Identity | None, report: R
         with contextlib.closing(LmdbView.open(path, layout)) as view:
             return check(view) if _check_owner(view, identity, report) else None
     except StorageError as error:
-        if isinstance(error.__cause__, PermissionError) or "Permission denied" in str(error):
+        if isinstance(error, Inaccessible) or isinstance(error.__cause__, PermissionError) or "Permission denied" in str(error):
             raise
         report.damage("file", f"{error}; the rest of the file was not read")
         return None
@@ -241,6 +245,8 @@ def _check_start(directory: Path, buffer_path: Path | None, node_id: str, log: L
                 return
     except Damaged:  # the checks of the log and the buffer have already reported this
         pass
+    except Inaccessible:
+        raise
     except StorageError as error:
         report.damage("start", f"the node cannot start: {error}", remedy="")
     if log.configuration.servers and log.configuration.get(node_id) is None:
