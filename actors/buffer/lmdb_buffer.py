@@ -81,13 +81,14 @@ from coterie.actors.buffer.format import (
 )
 from coterie.actors.buffer.lmdb_storage import RowTables
 from coterie.actors.buffer.storage import Storage
+from coterie.actors.disk import lmdb_search
 from coterie.actors.disk.lmdb_env import META, Layout, LmdbEnvironment, LmdbStore, seal
 from coterie.actors.errors import DiskFull
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.record_batch import ACTORS, SHARED, TIMED, TOPICS
 
 if TYPE_CHECKING:
-    from coterie.actors.disk.lmdb_env import Transaction
+    from coterie.actors.disk.lmdb_env import Database, Transaction
 
 T = TypeVar("T")
 
@@ -173,10 +174,10 @@ class LmdbBuffer(LmdbStore):
         with self._environment.read() as transaction:
             cursor = transaction.cursor(db=self._topics)
             start = after.encode()
-            if not cursor.set_range(start) or (cursor.key() == start and not cursor.next()):
+            if not lmdb_search.seek(self._environment, cursor, start) or (cursor.key() == start and not cursor.next()):
                 return found
             for name, value in cursor:
-                topic = name.decode()
+                topic = name.decode(errors="replace")
                 found.append((topic, self._environment.unpack(f"topic {topic!r}", name, value, unpack_topic)[1]))
                 if len(found) == most:
                     break
@@ -184,7 +185,7 @@ class LmdbBuffer(LmdbStore):
 
     def _topic(self, transaction: Transaction, topic: str, name: bytes) -> tuple[int, TopicState]:
         """Return the number and state of a topic. The number of an unknown topic is 0."""
-        value = transaction.get(name, db=self._topics)
+        value = lmdb_search.find(self._environment, transaction, self._topics, name)
         return (0, TopicState()) if value is None else self._environment.unpack(f"topic {topic!r}", name, value, unpack_topic)
 
     def write(self, change: BufferWrite) -> bool:
@@ -375,10 +376,8 @@ class LmdbBuffer(LmdbStore):
         """Yield the batches of a topic in order, from the one with `seq` on."""
         cursor = transaction.cursor(db=self._batches)
         wanted = batch_key(topic_id, seq)
-        if not cursor.set_range(wanted):
-            cursor.last()
-        elif cursor.key() != wanted:
-            cursor.prev()
+        if not cursor.set_key(wanted):
+            lmdb_search.seek_below(self._environment, cursor, wanted)
         yield from unsealed_batches(topic, topic_id, cursor)
         key, value = cursor.item()  # empty after the last row
         if key:
@@ -387,6 +386,7 @@ class LmdbBuffer(LmdbStore):
                 self._environment.unpack(
                     f"topic {topic!r}: the batch at seq {first_seq}", key, value, partial(unpack_batch, topic, first_seq)
                 )
+            self._environment.unpack(f"the batch after those of topic {topic!r}", key, value, len)  # its key may be damaged
 
     def _reached(self, transaction: Transaction, applied: int) -> dict[str, int] | None:
         index, reached = self._get(transaction, "where the topics stood", KEY_REACHED, unpack_reached) or (None, None)
@@ -394,7 +394,7 @@ class LmdbBuffer(LmdbStore):
 
     def _get(self, transaction: Transaction, what: str, key: bytes, unpack: Callable[[bytes], T]) -> T | None:
         """Return a record of the table `meta`, or None if it is absent."""
-        value = transaction.get(key, db=self._meta)
+        value = lmdb_search.find(self._environment, transaction, self._meta, key)
         return None if value is None else self._environment.unpack(what, key, value, unpack)
 
     def _read_all_of(
@@ -538,7 +538,7 @@ class _Writer:
         for index, row in self._change.results.items():
             key = result_key(index)
             if row is None:
-                self._transaction.delete(key, db=self._buffer._results)
+                self._remove(self._buffer._results, key)
             else:
                 self._transaction.put(key, seal(key, pack_document(row)), db=self._buffer._results)
 
@@ -592,13 +592,16 @@ class _Writer:
     def _delete(self, topic: str, batches: Iterable[StoredBatch]) -> list[tuple[int, int]]:
         dropped = [(batch.first_seq, batch.count, len(batch.data)) for batch in batches]
         for first_seq, _, _ in dropped:
-            self._transaction.delete(batch_key(self._id(topic), first_seq), db=self._buffer._batches)
+            self._remove(self._buffer._batches, batch_key(self._id(topic), first_seq))
         return [(count, size) for _, count, size in dropped]
+
+    def _remove(self, table: Database, key: bytes) -> None:
+        lmdb_search.delete(self._buffer._environment, self._transaction, table, key)
 
     def _window(self) -> None:
         self._leaving, entering = window_change(self._mirror.window.keys(), self._change)
         for message_id in self._leaving:
-            self._transaction.delete(order_key(self._mirror.window[message_id]), db=self._buffer._dedupe)
+            self._remove(self._buffer._dedupe, order_key(self._mirror.window[message_id]))
         for order, remembered in enumerate(entering, self._mirror.next_order):
             key = order_key(order)
             body = pack_remembered(self._id(remembered.topic), remembered)
@@ -612,7 +615,7 @@ class _Writer:
         for generation, position in self._mirror.id_blocks:
             if generation >= change.first_generation and not change.ids_anew:
                 break
-            transaction.delete(order_key(position), db=buffer._dedupe)
+            self._remove(buffer._dedupe, order_key(position))
             self._blocks_left += 1
         blocks = remembered_blocks(change)
         if blocks and not self._mirror.id_blocks:

@@ -19,6 +19,7 @@ import lmdb
 from coterie.actors.buffer.contract import NewState, StaleStorage
 from coterie.actors.buffer.format import KEY_SHARED, ROW_TABLES, RowsHead, pack_state_with_rows, unpack_rows_head
 from coterie.actors.buffer.storage import Row, first_rows
+from coterie.actors.disk import lmdb_search
 from coterie.actors.disk.lmdb_env import META, LmdbEnvironment, seal, unseal
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
 from coterie.proto.record_batch import ACTORS, TABLES
@@ -60,7 +61,7 @@ class RowTables:
             self._used = {table: None for table in present if self._count(transaction, table)}
 
     def head(self, transaction: Transaction) -> RowsHead | None:
-        value = transaction.get(KEY_SHARED, db=self._environment.database(META))
+        value = lmdb_search.find(self._environment, transaction, self._environment.database(META), KEY_SHARED)
         return None if value is None else self._environment.unpack("the head of the shared state", KEY_SHARED, value, unpack_rows_head)
 
     def rows(self, transaction: Transaction, head: RowsHead) -> Iterator[Row]:
@@ -127,7 +128,7 @@ class RowTables:
         database = self._environment.database(table)
         for key, value in new.changes:
             if value is None:
-                transaction.delete(key, db=database)
+                lmdb_search.delete(self._environment, transaction, database, key)
         sealed = ((key, seal(key, value)) for key, value in new.changes if value is not None)
         transaction.cursor(db=database).putmulti(_filling_pages(sealed))
         head = pack_state_with_rows(new.head, RowsHead(table, self._count(transaction, table)))
@@ -201,7 +202,7 @@ class LmdbStorage:
         return self._tables.current == self.table
 
     def get(self, key: bytes) -> bytes | None:
-        value = self._reading(lambda transaction: transaction.get(key, None, self._database))
+        value = self._reading(lambda transaction: lmdb_search.find(self._environment, transaction, self._database, key))
         return None if value is None else _body(self._environment, key, value)
 
     def range(self, low: bytes, high: bytes, most: int, reverse: bool = False) -> list[Row]:
@@ -209,15 +210,18 @@ class LmdbStorage:
 
     def _between(self, transaction: Transaction, low: bytes, high: bytes, reverse: bool) -> Iterator[Row]:
         cursor = transaction.cursor(self._database)
-        found = cursor.set_range(high if reverse else low)
-        if reverse:
-            found = cursor.prev() if found else cursor.last()
+        found = lmdb_search.seek_below(self._environment, cursor, high) if reverse else lmdb_search.seek(self._environment, cursor, low)
         if not found:
             return
+        previous = high if reverse else b""
         for key, value in cursor.iterprev() if reverse else cursor.iternext():
+            body = _body(self._environment, key, value)  # first, since a damaged key must not end the range
+            if key >= previous if reverse else key <= previous:
+                raise self._environment.damaged("the order of its keys")
             if not low <= key < high:
                 return
-            yield key, _body(self._environment, key, value)
+            previous = key
+            yield key, body
 
     def _reading(self, work: Callable[[Transaction], T]) -> T:
         while True:

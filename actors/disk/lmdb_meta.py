@@ -83,6 +83,7 @@ def claimed_bytes(path: Path) -> int:
 class _Pages:
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
+        self._file_bytes = os.fstat(file.fileno()).st_size
         self._page_bytes = 0
 
     def claimed_bytes(self) -> int:
@@ -101,7 +102,7 @@ class _Pages:
         newer, older = (first, second) if first.transaction >= second.transaction else (second, first)
         try:
             self._compare(newer)
-        except (_Unreadable, struct.error) as error:
+        except (_Unreadable, struct.error, TypeError, IndexError) as error:  # the last two: a list of pages has a wrong size
             return f"the meta page of transaction {newer.transaction} is damaged ({error})"
         try:
             hidden = self._latest_freed(older)
@@ -157,7 +158,6 @@ class _Pages:
                 yield page[at + _NODE.size : begin], flags, page[begin : begin + size]
 
     def _read(self, offset: int, size: int) -> bytes:
-        data = os.pread(self._file.fileno(), size, offset)
-        if len(data) < size:
+        if offset + size > self._file_bytes:
             raise _CutOff
-        return data
+        return os.pread(self._file.fileno(), size, offset)

@@ -5,6 +5,7 @@ See docs/formats.md, "Replication buffer".
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Final, TypeVar
 
@@ -39,6 +40,7 @@ from coterie.actors.buffer.lmdb_buffer import STATES
 from coterie.actors.disk.lmdb_env import META, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.maintenance.findings import Reporter
+from coterie.actors.maintenance.references import References, prefix_of
 from coterie.actors.replication.message_ids import DEDUPE_WINDOW
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.command_state import CHUNKS, ROWS, decode_block, unpack_row
@@ -300,6 +302,8 @@ class BufferCheck:
         head = self._meta("the head of the shared state", KEY_SHARED, unpack_rows_head) if STATE_TOPIC in buffer.states else None
         if head is None:
             return
+        references = References(self._view, self._report)
+        counts: Counter[bytes] = Counter()
         last = b""
         for key, value in self._view.rows(head.table):
             buffer.rows += 1
@@ -312,10 +316,14 @@ class BufferCheck:
             if key <= last:
                 self._report.damage("row", f"row {buffer.rows} of the shared state is out of order")
             last = key
+            counts[prefix_of(key)] += 1
+            references.check_row(key, body)
             buffer.row_bytes += len(key) + len(body)
         self._report.progress(head.rows, head.rows)
         if buffer.rows != head.rows:
             self._report.damage("row", f"the shared state has {buffer.rows} rows, but its head says {head.rows}")
+        elif counts.total() == head.rows:  # the table of a damaged row is unknown
+            references.check_counts(counts)
 
     def _check_results(self) -> None:
         for key, value in self._view.rows("results"):

@@ -21,12 +21,7 @@ import attrs
 
 from coterie.actors.buffer import lmdb_buffer
 from coterie.actors.disk.data_dir import (
-    CACHE_FILE,
-    DAMAGE_FILE,
-    HANDLERS_FILE,
-    LOCK_FILE,
     NODE_FILE,
-    POSITIONS_FILE,
     locked_for_reading,
     read_node,
 )
@@ -40,12 +35,13 @@ from coterie.actors.maintenance.buffer_check import BufferCheck, BufferSummary
 from coterie.actors.maintenance.configuration import peers_document
 from coterie.actors.maintenance.findings import REMEDY, Finding, Reporter, Tell
 from coterie.actors.maintenance.log_check import LogCheck, LogSummary
+from coterie.actors.maintenance.own_files import is_own
 from coterie.actors.maintenance.stopped import stopped_node
 from coterie.actors.maintenance.stores import check_return
+from coterie.actors.maintenance.tree_check import check_trees, finding_of_exit, limit_processor_time
 from coterie.actors.quorum.identities import read_quorum_file
 from coterie.actors.quorum.topology import SOME_CLUSTER
 from coterie.actors.raft import lmdb_log
-from coterie.actors.runtime import presence
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.raft_messages import BARRIER, COMMAND, CONFIGURATION, NOOP
 
@@ -55,7 +51,6 @@ Document = dict[str, Any]
 WHERE: Final = "data directory"
 MOST_OF_A_KIND: Final = 20  # a badly damaged file can have a finding for each record
 KINDS: Final = {COMMAND: "commands", NOOP: "no-ops", BARRIER: "barriers", CONFIGURATION: "configurations"}
-CRASHES: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP)
 # -P ignores a directory `coterie` in the working directory.
 READER: Final = [sys.executable, "-P", "-m", "coterie.actors.maintenance.check"]
 
@@ -144,27 +139,12 @@ def _check_files(directory: Path, buffer_path: Path | None, result: Inspection, 
         report.damage("node.json", f"{NODE_FILE} is damaged", remedy)
     except OSError as error:
         raise StorageError(f"{directory}: {NODE_FILE} cannot be read: {error.strerror}; run this as the user of the node") from None
-    known = {
-        LOCK_FILE,
-        NODE_FILE,
-        "raft",
-        "buffer",
-        "members.json",
-        "quorum.json",
-        POSITIONS_FILE,
-        DAMAGE_FILE,
-        CACHE_FILE,
-        presence.FOLDER,
-        "node.sock",
-        "node.log",
-        HANDLERS_FILE,
-    }
     for path in sorted(directory.iterdir()):
         if ".damaged-" in path.name:
             report.note("moved aside", f"{path.name} is damaged, and was replaced when the node started; you can delete it")
         elif ".second-cluster-" in path.name:
             report.note("moved aside", f"{path.name} belongs to a cluster that this node formed alone and left; you can delete it")
-        elif path.name not in known and not is_of_platform(path.name) and path != buffer_path:
+        elif not is_own(path.name) and not is_of_platform(path.name) and path != buffer_path:
             report.note("other files", f"{path.name} does not belong to a node")
 
 
@@ -187,9 +167,14 @@ def _check_part(path: Path, layout: Layout, identity: Identity | None, report: R
         elsewhere = "; if the node has a repl_buffer_dir, add --repl-buffer-dir" if layout is lmdb_buffer.LAYOUT else ""
         report.damage("missing", f"{path / DATA_FILE} is missing{elsewhere}", f"otherwise, {REMEDY}" if elsewhere else REMEDY)
         return None
+    report.progress(0, 0)  # names the part, in case LMDB crashes at once
     try:
         with contextlib.closing(LmdbView.open(path, layout)) as view:
-            return check(view) if _check_owner(view, identity, report) else None
+            if not _check_owner(view, identity, report):
+                return None
+            summary = check(view)
+            check_trees(view, report)
+            return summary
     except StorageError as error:
         if isinstance(error, Inaccessible) or isinstance(error.__cause__, PermissionError) or "Permission denied" in str(error):
             raise
@@ -273,7 +258,8 @@ def check_directory(path: Path, buffer_path: Path | None, tell: Tell) -> Documen
         if what == "finding":
             findings.append(value)
         elif what == "progress":
-            tell(*value)
+            if value[2]:
+                tell(*value)
         elif what == "refused":
             raise StorageError(value)
         else:
@@ -294,23 +280,32 @@ def _read(path: Path, buffer_path: Path | None) -> Iterator[tuple[str, Any]]:
         except BaseException:
             reader.kill()
             raise
-    if reader.returncode < 0:
+    if (finding := finding_of_exit(where, reader.returncode)) is not None:
+        yield "finding", attrs.asdict(finding)
+    elif reader.returncode < 0:  # the signal came from outside, and says nothing about the files
         name = signal.Signals(-reader.returncode).name
-        if -reader.returncode not in CRASHES:  # the signal came from outside, and says nothing about the files
-            raise StorageError(f"{path}: the process that reads it was killed ({name}); check that it has enough memory, and try again")
-        text = f"LMDB crashed while reading the file ({name}), so its pages are damaged; the rest of the file was not read"
-        yield "finding", attrs.asdict(Finding(where, "file", text, REMEDY))
+        raise StorageError(f"{path}: the process that reads it was killed ({name}); check that it has enough memory, and try again")
     elif reader.returncode > 0:
         raise StorageError(f"{path}: the process that reads it ended with code {reader.returncode}; see its last messages above")
 
 
 def main(arguments: Sequence[str]) -> None:
     directory, *buffer = map(Path, arguments)
+    size = 0
+    for path in (directory / "raft", directory / "buffer", *buffer):
+        with contextlib.suppress(OSError):  # the check reports it
+            size += (path / DATA_FILE).stat().st_size
+
+    def tell(where: str, done: int, total: int) -> None:
+        if done <= total:  # otherwise a scan may be going in circles
+            limit_processor_time(size)
+        _write("progress", (where, done, total))
+
     try:
         result = inspect(
             directory,
             buffer[0] if buffer else None,
-            tell=lambda *progress: _write("progress", progress),
+            tell=tell,
             found=lambda finding: _write("finding", attrs.asdict(finding)),
         )
         _write("end", _summary(result))

@@ -44,8 +44,10 @@ class Reporter:
 
     def __init__(self, where: str, add: Callable[[Finding], object], tell: Tell) -> None:
         self._where, self._add, self._tell = where, add, tell
+        self.damaged = False
 
     def damage(self, kind: str, what: str, remedy: str = REMEDY) -> None:
+        self.damaged = True
         self._add(Finding(self._where, kind, what, remedy))
 
     def note(self, kind: str, what: str, remedy: str = "") -> None:

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from typing import Final
 
 from coterie.actors.disk import lmdb_meta
-from coterie.actors.disk.lmdb_env import DATA_FILE
+from coterie.actors.disk.lmdb_env import DATA_FILE, META, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.maintenance.findings import REMEDY, Finding, Reporter
 
 CRASHES: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP)
 LOOP_SECONDS: Final = 10.0  # of processor time without progress
-SLOWEST: Final = 10 << 20  # bytes that any part of a check reads in a second of processor time
+SLOWEST: Final = 2 << 20  # bytes that any part of a check reads in a second of processor time
 
 
 def limit_processor_time(file_bytes: int = 0) -> None:
@@ -37,6 +37,23 @@ def finding_of_exit(where: str, code: int) -> Finding | None:
     else:
         return None
     return Finding(where, "file", f"{what}, so its pages are damaged; the rest of the file was not read", REMEDY)
+
+
+def check_trees(view: LmdbView, report: Reporter) -> None:
+    """Check a whole file whose records seem intact. Raises StorageError."""
+    for table in view.layout.all_databases:
+        if report.damaged:  # all further findings would repeat that one
+            return
+        rows = 0
+        for key, value in reachable_rows(view, table, report):
+            rows += 1
+            if table == META and unseal(key, value) is None:  # a look-up by name has missed it
+                report.damage("meta", f"its record {key[:40]!r} is damaged: its checksum does not match")
+        if not report.damaged:
+            check_count(view, table, rows, report)
+    check_head(view, report)
+    if not report.damaged:
+        view.count_pages()
 
 
 def check_head(view: LmdbView, report: Reporter) -> None:

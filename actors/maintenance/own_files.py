@@ -1,0 +1,37 @@
+"""Lists every name that coterie writes in a data directory."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coterie.actors.config.development import MACHINE_FILE, PORTS_FILE
+from coterie.actors.disk import data_dir, node_id, presence
+from coterie.actors.handler import NAMED
+from coterie.actors.raft.recovery import NEW
+
+CHECKED_FILE: Final = "checked.json"
+
+_NAMES: Final = node_id.HARMLESS | {
+    data_dir.NODE_FILE,
+    data_dir.POSITIONS_FILE,
+    data_dir.HANDLERS_FILE,
+    data_dir.DAMAGE_FILE,
+    data_dir.CACHE_FILE,
+    presence.RUNNING_FILE,
+    presence.FAILED_FILE,
+    CHECKED_FILE,
+    MACHINE_FILE,
+    PORTS_FILE,
+    "raft",
+    "buffer",
+    "members.json",
+    "quorum.json",
+    "address",
+    "node.sock",
+    "node.log",
+}
+
+
+def is_own(name: str) -> bool:
+    """Return whether this is a node's file, or an unfinished version of one."""
+    return name.removesuffix(".tmp").removesuffix(NEW) in _NAMES or name.startswith(NAMED)
