@@ -69,6 +69,7 @@ OURS: dict[str, Shape] = {
     "coterie_storage_disk_bytes": ("gauge", ("store",)),
     "coterie_storage_disk_free_bytes": ("gauge", ("store",)),
     "coterie_storage_room_bytes": ("gauge", ("store",)),
+    "coterie_storage_last_check_timestamp_seconds": ("gauge", ("store",)),
     "coterie_storage_reserve_bytes": ("gauge", ("store",)),
     "coterie_storage_stalled_seconds": ("gauge", ("store",)),
     "coterie_publish_seconds": ("histogram", ("outcome",)),

@@ -156,6 +156,8 @@ class Config:
         max_payload: Size limit of a record, in bytes.
         disk_reserve: Bytes that the node keeps free on its disk, at most an eighth of the file system. If too few voters for a quorum have
             this much free space, the cluster refuses publishes. Elections, changes of the quorum and deletions still work.
+        check_interval: Time between two checks of the node's files for damage, which use under 3 % of a core. Below a minute, they run at
+            full speed. 0: no regular checks.
         trailing_entries: Number of applied entries that the Raft log keeps. With these, a server that was briefly unavailable catches up
             without a snapshot.
         trailing_bytes: Bytes of applied entries that the Raft log keeps. The log drops entries when any of the limits is exceeded.
@@ -258,6 +260,7 @@ class Config:
     request_timeout: float = attrs.field(default=10.0, converter=fields.duration)
     max_payload: int = attrs.field(default=1 << 20, validator=fields.size(1, 16 << 20), converter=fields.to_size)
     disk_reserve: int = attrs.field(default=256 << 20, validator=fields.size(0, 1 << 50), converter=fields.to_size)
+    check_interval: float = attrs.field(default=86400.0, converter=fields.duration)
     trailing_entries: int = attrs.field(default=10_240, validator=fields.integer(1, 1 << 30), converter=fields.to_integer)
     trailing_bytes: int = attrs.field(default=64 << 20, validator=fields.size(1, 1 << 40), converter=fields.to_size)
     trailing_age: float = attrs.field(default=0.0, converter=fields.duration)

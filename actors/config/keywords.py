@@ -84,6 +84,7 @@ class ConfigKeywords(TypedDict, total=False):
     request_timeout: object
     max_payload: object
     disk_reserve: object
+    check_interval: object
     trailing_entries: object
     trailing_bytes: object
     trailing_age: object

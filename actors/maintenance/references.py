@@ -68,7 +68,7 @@ class References:
             elif kind == "store_tables":
                 self._stores = {text_key(name): name for name, *_ in row[0]}
             elif kind == "tasks_in_memory":
-                self._in_memory.update(task[_ID] for task in row[0])
+                self._in_memory.update(task[_ID] for task in unpack(row[0]))
 
     def _state(self, sealed: bytes) -> Iterator[Any]:
         head = unpack_sealed(KEY_SHARED, sealed, unpack_state)
@@ -98,8 +98,11 @@ class References:
 
     def _targets(self, key: bytes, body: bytes) -> Iterator[tuple[bytes, bytes | None]]:
         """Yield each key that a row needs, with its value if the row determines it."""
-        letter = key[:1]
-        match letter:
+        yield from self._targets_of_tasks(key, body)
+        yield from self._targets_of_others(key, body)
+
+    def _targets_of_tasks(self, key: bytes, body: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+        match key[:1]:
             case b"t":
                 task = unpack(body)
                 yield b"i" + task[_ID].encode(), key
@@ -121,6 +124,9 @@ class References:
                 task_id, *turns = unpack(body)
                 yield from self._task(task_id)
                 yield from ((b"l" + number_key(turn), None) for turn in turns if turn)
+
+    def _targets_of_others(self, key: bytes, body: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+        match letter := key[:1]:
             case b"v" | b"g":
                 name, revision, ttl, *_ = unpack(body)
                 yield b"s" + text_key(self._stores[prefix_of(key)[1:]], name), pack((letter == b"v", revision))

@@ -363,6 +363,8 @@ class ClusterStatus:
         broadcasts: The nodes that have used broadcasts. Only the leader knows the others, a second late.
         stores: The 100 largest stores, and then the sum of the rest as "(other stores)". None if a node of an older version has answered.
         actors: All actors, sorted by name. None if a node of an older version has answered.
+        last_checks: {node: when its regular check last found its files intact, in seconds since 1970}, for `answered_by` and the node
+            that received the request. A node is missing until its first check has finished.
     """
 
     healthy: bool
@@ -394,6 +396,7 @@ class ClusterStatus:
     broadcasts: tuple[BroadcastStatus, ...] = ()
     stores: tuple[StoreStatus, ...] | None = None
     actors: tuple[ActorStatus, ...] | None = None
+    last_checks: dict[str, float] = attrs.field(factory=dict)
 
 
 ACTOR_ERROR: Final = "; its error: "  # in a warning. The rest may quote the application's data

@@ -148,6 +148,7 @@ class Metrics(ReplicationSeries):
         self._disk_bytes = gauge("storage_disk_bytes", "Size of the store's file system", "store")
         self._disk_free_bytes = gauge("storage_disk_free_bytes", "Free space on the store's file system", "store")
         self._free_bytes = gauge("storage_room_bytes", "Space that a store can still use, on its file system and inside its file", "store")
+        self.last_check = gauge("storage_last_check_timestamp_seconds", "When the regular check last found a store intact", "store")
         self._reserve_bytes = gauge("storage_reserve_bytes", "Space that a store keeps free; below it, publishes are refused", "store")
         self.stalled = gauge(
             "storage_stalled_seconds", "Time that a write has waited for a disk that does not answer; 0 if it answers", "store"

@@ -115,6 +115,7 @@ class MetricsUpdater:
 
     def _show_storage(self) -> None:
         for name, store in self._components.stores.items():
+            self.metrics.last_check.labels(name).set(self._components.last_check)
             with contextlib.suppress(StorageError):  # the store is closed
                 usage = store.usage()
                 self.metrics.storage(name, usage.map_bytes, usage.used_bytes)

@@ -32,6 +32,7 @@ from coterie.actors.disk.owners import refuse_shared
 from coterie.actors.errors import BindFailed, CoterieError, NoQuorum, StorageError, UnknownMember, Unreachable
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, GetMissed
 from coterie.actors.handler import SetHandler, start_handlers
+from coterie.actors.maintenance.routine_check import RoutineCheck
 from coterie.actors.maintenance.stores import leave_second_cluster, note_damage, open_stores, read_entries
 from coterie.actors.management.client import NodeClient
 from coterie.actors.management.server import ManagementAddresses, ManagementServer, ManagementSettings, OpenServers
@@ -47,7 +48,7 @@ from coterie.actors.messages import Condition, Here, Read, Subscribe, TransferLe
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.node.fitness import Fitness
 from coterie.actors.node.interop import Interop
-from coterie.actors.node.messages import LeaderReported, MembershipChanged, QuorumFileFailed, RaftChanged
+from coterie.actors.node.messages import DamageFound, LeaderReported, MembershipChanged, QuorumFileFailed, RaftChanged
 from coterie.actors.node.peers import Peers
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.node.replication import Replication, ReplicationSettings
@@ -137,6 +138,7 @@ class Components:
         self._closing: list[Callable[[], object]] = []  # functions that close the open components, in the order of opening
         self._closing_since = 0.0
         self.fitness = Fitness()  # the supervisor replaces it, and any thread may read it
+        self._routine_check: RoutineCheck | None = None
         self.saves_cache = True
         self._saved_cache: SavedCache | None = None
         self._cache_actor: CacheActor | None = None
@@ -148,6 +150,11 @@ class Components:
     @property
     def data_path(self) -> Path | None:
         return self.directory.path if self.directory is not None else None
+
+    @property
+    def last_check(self) -> float:
+        """When the regular check last found the stores intact, or 0.0."""
+        return self._routine_check.finished if self._routine_check is not None else 0.0
 
     # -- opening --------------------------------------------------------------------------------------------------------------
 
@@ -175,6 +182,7 @@ class Components:
         self._open_raft(log, buffer)
         self._open_membership()
         self._open_publishing()
+        self._open_routine_check()
         for handler, ours in start_handlers(config.app_handlers):
             self.app_handlers.append(handler)
             if ours:
@@ -216,6 +224,19 @@ class Components:
             self._closing.append(partial(keep_free, path, 0))
         self._saved_cache = SavedCache(directory, stores.log, self._log)
         return stores.log, stores.buffer
+
+    def _open_routine_check(self) -> None:
+        if self.data_path is None:
+            return
+        check = self._routine_check = RoutineCheck(
+            self.data_path,
+            self.stores["buffer"].path,
+            self.config.check_interval,
+            lambda finding: self._supervisor.send(DamageFound(finding.where, finding.what)),
+            self._log,
+        )
+        check.start(self.config.node_id)
+        self._closing.append(check.close)
 
     def _save_cache(self) -> None:
         if not self.saves_cache or self._saved_cache is None or self._cache_actor is None or not self.stores["raft"].released:

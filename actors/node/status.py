@@ -382,9 +382,14 @@ class StatusReporter:
             others = (text for text in (*status.warnings, *status.notices) if not text.startswith(prefix_of(self._observed.me)))
             warnings = tuple(dict.fromkeys((*others, *self._incomplete(late), *self._for_leader(own), *job_warnings(jobs))))
             seeds = self._observed.membership.seeds
-            reply.set(with_notices(attrs.evolve(status, seeds=seeds, failing=status.failing + own.failing, warnings=warnings, jobs=jobs)))
+            checked = self._with_last_check(status)
+            reply.set(with_notices(attrs.evolve(checked, seeds=seeds, failing=status.failing + own.failing, warnings=warnings, jobs=jobs)))
 
         self._collect({_HANDLERS: self._ask_publisher(0), _JOBS: self._components.replication.state.ask(GetJobs(), block=False)}, answer)
+
+    def _with_last_check(self, status: ClusterStatus) -> ClusterStatus:
+        finished = self._components.last_check
+        return attrs.evolve(status, last_checks=status.last_checks | {self._observed.me: finished}) if finished else status
 
     def _ask_publisher(self, topics: int) -> LightFuture:
         asked: LightFuture = self._components.publisher.ask(GetReplicationView(topics), block=False)
@@ -503,6 +508,7 @@ class StatusReporter:
             warnings = (*status.warnings, *reported, *tasks.warnings, *actors.warnings)
             queues = tuple(sorted(tasks.queues, key=lambda queue: queue.name))
             status = attrs.evolve(status, cache=views.get(_CACHE), broadcasts=views.get(_BROADCASTS, ()), stores=tasks.stores)
+            status = self._with_last_check(status)
             reply.set(
                 with_notices(attrs.evolve(status, warnings=warnings, commits=commits, syncs=syncs, tasks=queues, actors=actors.actors))
             )

@@ -11,6 +11,7 @@ import struct
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
+from coterie.actors.disk import lmdb_search
 from coterie.actors.disk.lmdb_env import META, Layout, LmdbEnvironment, LmdbStore, seal, unseal
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.log import Doubt, HardState, SnapshotMark
@@ -221,7 +222,7 @@ class LmdbLog(LmdbStore):
     def _load(self) -> None:
         with self._environment.read() as transaction:
             keys = (KEY_START, KEY_HARD_STATE, KEY_DOUBT, KEY_SEEN)
-            start, hard_state, doubt, seen = (transaction.get(key, db=self._meta) for key in keys)
+            start, hard_state, doubt, seen = (lmdb_search.find(self._environment, transaction, self._meta, key) for key in keys)
             if seen is not None:
                 self._seen = self._environment.unpack("the positions of other servers", KEY_SEEN, seen, unpack_seen)
             if doubt is not None:
