@@ -102,6 +102,7 @@ LAYOUT: Final = Layout(
     later=("blocks", "results"),
     optional=("shared", *ROW_TABLES),
     metasync=False,
+    readahead=False,  # or the look-up of one cold row reads hundreds of KiB
     remedy=(
         "start the node again: it gets lost records from its log or its leader. If that fails, "
         "remove this server from the quorum, move its data directory (and its repl_buffer_dir) away, and join it again: the leader sends it everything"

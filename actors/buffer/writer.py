@@ -73,7 +73,7 @@ ROOM_PAUSE: Final = 1.0  # seconds between two checks of the free disk space whi
 MOST_GAPS: Final = 10  # for which a trickle of records is collected
 TRICKLE: Final = 64  # records; with more, or with as many KiB, the writer waits for no further gap
 FULL_PAUSE: Final = 0.1  # seconds before the next attempt to write to a full disk
-COVERED_SHARE: Final = 4  # commands that the stored shared state covers get a quarter of a topic's bytes
+COVERED_SHARE: Final = 16  # without streams, commands that the stored shared state covers get 1/16 of a topic's bytes
 TOTAL_GOAL: Final = 0.95  # a pass shrinks all topics together to this share of their limit, so that not every write starts a pass
 
 
@@ -165,6 +165,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._dropped = Repeats(FAILURES_EVERY)
         self.cancelled = threading.Event()  # any thread may set it, to end the installation of snapshots
         self._streams = streams
+        self._has_streamed = False
         self._gaps = 0  # for which the present changes were collected
         self._arrived = 0  # the batches that had arrived before the last of these gaps
         self._batches: list[StoredBatch] = []
@@ -478,8 +479,11 @@ class BufferWriter(Actor[BufferWriterMessage]):
         """Return the bytes of commands beyond which those in the stored state go."""
         if not isinstance(self._buffer, LmdbBuffer):
             return None
+        # Servers catch up from the Raft log. Only a member outside the quorum reads these commands, and it may come back after a break.
+        self._has_streamed = self._has_streamed or self._streams()
+        wanted = retained if self._has_streamed else retained // COVERED_SHARE
         short = dispensable_limit(self._buffer.path)
-        return min(retained // COVERED_SHARE, UNBOUNDED if short is None else short)
+        return wanted if short is None else min(wanted, short)
 
     def _ceiling(self, name: str, topic: TopicState) -> int:
         """Return the first record of the topic that retention must keep."""

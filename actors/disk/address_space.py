@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import mmap
 import resource
+from functools import cache
 from typing import Final
 
+from coterie.transport.logs import Log
+
+LOG: Final = Log("coterie.disk")
+LOW: Final = 4 << 30  # bytes. glibc reserves up to 72 MiB for each thread
 STEP: Final = 64 << 20  # bytes by which a map exceeds its data under a limit, since threads need addresses too
 
 
@@ -13,6 +18,14 @@ def limit() -> int | None:
     """Return the bytes that this process may map. None: it has no limit."""
     size = resource.getrlimit(resource.RLIMIT_AS)[0]
     return None if size == resource.RLIM_INFINITY else size
+
+
+@cache
+def warn_if_low() -> None:
+    """Name a low limit once, since the errors of threads and libraries don't."""
+    size = limit()
+    if size is not None and size < LOW:
+        LOG.warning("threads may fail to start. %s", remedy())
 
 
 def has_room(size: int) -> bool:

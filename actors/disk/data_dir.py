@@ -21,6 +21,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from coterie.actors.disk import address_space
 from coterie.actors.disk.flush import flush
 from coterie.actors.disk.lmdb_env import Identity, sync_directory
 from coterie.actors.disk.node_id import HARMLESS
@@ -63,6 +64,7 @@ class DataDir:
         Raises:
             StorageError: The directory can't be used, is in use, or belongs to another node or user.
         """
+        address_space.warn_if_low()
         directory = Path(path)
         with storage_errors(directory), contextlib.ExitStack() as undo:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -88,6 +88,7 @@ class Layout:
         later: Databases that a later version of coterie added to the same format. Missing ones are created.
         optional: Like `later`, but in a read-only environment they may be missing, since nothing refers to them yet.
         newest: The highest format that this version reads and that `raise_format` may set.
+        readahead: If False, the writing process reads only the pages that it touches. Read-only users scan, and always read ahead.
     """
 
     kind: str
@@ -98,6 +99,7 @@ class Layout:
     later: tuple[str, ...] = ()
     optional: tuple[str, ...] = ()
     newest: int = 0
+    readahead: bool = True
 
     @property
     def known(self) -> int:
@@ -762,6 +764,7 @@ def _open_mapped(data: Path, layout: Layout, map_bytes: int, **more: Any) -> lmd
             mode=0o600,
             sync=True,
             metasync=layout.metasync,
+            readahead=layout.readahead or more.get("readonly", False),
             **more,
         )
         # py-lmdb 3 has two engines, and an environment variable can select the newer one. All py-lmdb versions since 1.6 read the format

@@ -11,7 +11,7 @@ import pytest
 
 from coterie.actors import reserve
 from coterie.actors.buffer import snapshots
-from coterie.actors.buffer.contract import BufferWrite, NewState, StateHead
+from coterie.actors.buffer.contract import BufferWrite, NewState, RetentionPolicy, StateHead, TopicLimits
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.messages import CommandsDone, MakeSafe
@@ -251,6 +251,21 @@ def test_compacting_the_buffer_makes_room_for_the_copy_of_the_log(drained, monke
     monkeypatch.setattr(shutil, "disk_usage", usage)
     log, buffer = compact(drained, None)
     assert log.path == str(drained / "raft" / DATA_FILE) and buffer.after < size / 10
+
+
+@pytest.mark.parametrize(("streams", "covered", "first"), [(True, 9, 1), (False, 9, 8), (False, 3, 4)])
+def test_few_covered_commands_are_kept_unless_the_node_streams(disk, streams, covered, first):
+    batches = [batch(STATE_TOPIC, seq, 1, seq) for seq in range(1, 10)]
+    disk.write(BufferWrite(batches, applied=(9, 1)))
+    keep(disk, covered, OLD)
+    retention = RetentionPolicy(TopicLimits(100, 16 * sum(len(each.data) for each in batches[-2:]), 0))
+    writer = BufferWriter.start("n1", disk, disk.load(), {STATE_TOPIC: 10}, lambda _: None, streams=lambda: streams, retention=retention)
+    try:
+        writer.tell(CommandsDone(STATE_TOPIC, 10, covered + 1, {}, False))
+        writer.ask(MakeSafe())
+    finally:
+        writer.stop()
+    assert disk.state(STATE_TOPIC).first_seq == first
 
 
 @pytest.mark.parametrize(("short", "covered", "first"), [(False, 5, 1), (True, 5, 6), (True, 9, 9)])

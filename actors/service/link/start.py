@@ -12,7 +12,7 @@ import attrs
 
 from coterie import deprecated
 from coterie.actors.config import Config, development
-from coterie.actors.disk import reservation
+from coterie.actors.disk import address_space, reservation
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import ConfigError, CoterieError, Unreachable
@@ -50,6 +50,8 @@ def open_link(config: Config) -> Link:
         config = with_node_id(config)
     if config.hosts or config.development:
         development.warn_of_copy(config)
+    if not client:
+        address_space.warn_if_low()
     forks.prepare_uwsgi()
     if config.switch_interval:
         sys.setswitchinterval(config.switch_interval)
