@@ -74,7 +74,7 @@ def _pending_runs(job: JobRecord, now: int) -> Iterator[PendingRun]:
 def replayed(buffer: ReplicationBuffer, entries: Iterable[LogEntry]) -> SharedState:
     """Return the state after these entries. The caller must close its tables."""
     applied, state, sessions = stored_state(buffer)
-    for index, (record, entry, time) in enumerate(_commands(buffer, applied + 1, entries), applied + 1):
+    for index, (record, entry, time) in enumerate(commands_from(buffer, applied + 1, entries), applied + 1):
         try:
             command = decode_command(record)
         except UnknownCommand:
@@ -90,7 +90,7 @@ def replayed(buffer: ReplicationBuffer, entries: Iterable[LogEntry]) -> SharedSt
     return state
 
 
-def _commands(buffer: ReplicationBuffer, first: int, entries: Iterable[LogEntry]) -> Iterator[tuple[bytes, int, float]]:
+def commands_from(buffer: ReplicationBuffer, first: int, entries: Iterable[LogEntry]) -> Iterator[tuple[bytes, int, float]]:
     """Yield each command, with the index and the time of its log entry."""
     reader = Reader(buffer, STATE_TOPIC, first, refuse_gap)
     while batches := reader.batches():

@@ -93,17 +93,19 @@ def plan(directory: Path, buffer_path: Path | None, configuration: Configuration
         )
 
 
-def recover(directory: Path, buffer_path: Path | None, configuration: Configuration, copy_to: Path, tell: Tell) -> Plan:
+def recover(directory: Path, buffer_path: Path | None, configuration: Configuration, copy_to: Path | None, tell: Tell) -> Plan:
     """Copy the directory, then append the configuration to the log.
 
     Raises the same errors as `plan`.
 
     Args:
         copy_to: The new directory for the copy. If the buffer is outside of the data directory, it is copied there as `buffer-elsewhere`.
+            None: the caller has made the copy.
     """
     planned = plan(directory, buffer_path, configuration)
     with closing(DataDir.open(directory, planned.node_id)) as held:
-        _copy(directory, buffer_path, copy_to, tell)
+        if copy_to is not None:
+            copy_directory(directory, buffer_path, copy_to, tell)
         with closing(LmdbLog.open(held.raft_path, held.identity)) as log:
             with closing(LmdbBuffer.open(held.buffer_path(buffer_path or ""), held.identity)) as buffer:
                 finish_installation(log, buffer.mark())  # otherwise the next start would finish the installation, and drop the new entry
@@ -118,14 +120,19 @@ def recover(directory: Path, buffer_path: Path | None, configuration: Configurat
     return planned
 
 
-def _copy(directory: Path, buffer_path: Path | None, target: Path, tell: Tell) -> None:
+def copy_directory(directory: Path, buffer_path: Path | None, target: Path, tell: Tell, without: Path | None = None) -> None:
     """Copy a data directory and sync the copy. Raises StorageError."""
     remedy = "nothing was changed; name another place with --copy-to"
-    parts = [(directory, target), *([(buffer_path, target / "buffer-elsewhere")] if buffer_path is not None else [])]
+    parts = [
+        (directory, target),
+        *([(buffer_path, target / "buffer-elsewhere")] if buffer_path is not None and buffer_path.exists() else []),
+    ]
     files = [
         (file, to / file.relative_to(part)) for part, to in parts for file in paths_below(part) if file.is_file() and not file.is_symlink()
     ]
     files = [(file, to) for file, to in files if file != directory / CACHE_FILE]  # it has sessions, and the copy may stay for long
+    if without is not None:
+        files = [(file, to) for file, to in files if without.resolve() not in file.resolve().parents]
     total, done = sum(file.stat().st_size for file, _ in files), 0
     try:
         free = shutil.disk_usage(target.parent).free

@@ -12,7 +12,7 @@ from coterie.actors.management.field_names import named
 from coterie.actors.management.requests import Document, Operation, optional, refusal_document
 from coterie.actors.management.state_api import revision_of
 from coterie.actors.messages import Applied
-from coterie.actors.state.actors.commands import MAX_DATA, DeleteActor, ReplaceState, decode_actor, unknown_actor
+from coterie.actors.state.actors.commands import MAX_DATA, DeleteActor, ReplaceState, decode_actor, lost_to_damage, unknown_actor
 from coterie.actors.state.commands import Counted, decode_result
 from coterie.actors.state.messages import StateCommand, request
 from coterie.proto.record_batch import MAX_NAME
@@ -36,6 +36,8 @@ def state_document(name: str, answer: bytes) -> Document:
     record, state = decode_actor(answer)
     if record is None:
         raise InvalidRequest(unknown_actor(name))
+    if record.lost and not state:
+        raise InvalidRequest(f"the actor {name!r} {lost_to_damage(record)}")
     return {"data": None if state is None else encode_base64(state)}
 
 

@@ -40,6 +40,7 @@ from coterie.cli.output import (
 if TYPE_CHECKING:
     from coterie.actors.maintenance.backup import Verified
     from coterie.actors.maintenance.pending import Pending
+    from coterie.actors.maintenance.salvage.losses import Loss
     from coterie.proto.raft_messages import Configuration
 
 BACKUP_TIMEOUT: Final = 660.0  # maximum seconds until a node sends the first piece of a backup, and between two pieces
@@ -459,34 +460,42 @@ def _read_peers(path: Path) -> Configuration:
 def recover(
     data_dir: Path, peers: Path | None, alone: bool, dry_run: bool, copy_to: Path | None, repl_buffer_dir: Path | None, output: str | None
 ) -> None:
-    """Set a new quorum after the old quorum is permanently lost.
+    """Replace a permanently lost quorum, or repair a damaged single host.
 
     Use this only as a last resort, if too few servers are left for a quorum.
     Stop all remaining servers, then run the command on each of them with the same file, or on only one with --alone.
     Entries that only the lost servers had are lost. Never start a lost server again.
+    If the only voter of a cluster is damaged, --alone drops the damaged rows and lists what is lost.
     """
     from coterie.actors.maintenance.configuration import peers_document
     from coterie.actors.maintenance.recover import plan, recover
+    from coterie.actors.maintenance.salvage.swap import preview, salvage
 
     if alone == (peers is not None):
         raise CommandError("give either --alone, for a quorum of only this node, or --peers, for several servers")
     listed = _read_peers(peers) if peers is not None else None
-    for finding in _check_directory(data_dir, repl_buffer_dir)["findings"]:
-        if finding["damage"]:
-            raise CommandError(
-                f"{data_dir} is damaged, and nothing was changed: {finding['where']}: {finding['what']}. Run coterie check for details. Then recover another "
-                "server, or start this server once, so that it keeps the undamaged data, or restore a backup",
-                REFUSED,
-            )
+    damage = [finding for finding in _check_directory(data_dir, repl_buffer_dir)["findings"] if finding["damage"]]
+    for finding in damage:
+        refusal = f"{data_dir} is damaged, and nothing was changed: {finding['where']}: {finding['what']}"
+        if finding["kind"] in ("node.json", "quorum.json"):
+            raise CommandError(f"{refusal}; {finding['remedy']}", REFUSED)
+        if not alone:
+            raise CommandError(f"{refusal}. Recover another server, or restore a backup with `coterie restore`", REFUSED)
     copy: Path | None = None
+    losses: list[Loss] = []
     with _as_command_errors():
-        configuration = listed if listed is not None else _only_server(data_dir, repl_buffer_dir)
-        if dry_run:
-            planned = plan(data_dir, repl_buffer_dir, configuration)
+        if dry_run and damage:
+            with preview(data_dir, repl_buffer_dir, copy_to, progress()) as (repaired, losses):
+                planned = plan(repaired, None, _only_server(repaired, None))
+        elif dry_run:
+            planned = plan(data_dir, repl_buffer_dir, listed or _only_server(data_dir, repl_buffer_dir))
         else:
             beside = data_dir.absolute()
             copy = copy_to or beside.with_name(f"{beside.name}.before-recover-{datetime.now(UTC):%Y%m%dT%H%M%SZ}")
-            planned = recover(data_dir, repl_buffer_dir, configuration, copy, progress())
+            if damage:
+                losses = salvage(data_dir, repl_buffer_dir, copy, progress())
+            configuration = listed or _only_server(data_dir, repl_buffer_dir)
+            planned = recover(data_dir, repl_buffer_dir, configuration, None if damage else copy, progress())
     before, after = planned.hard_state
     document: dict[str, Any] = {
         "path": str(data_dir),
@@ -495,6 +504,8 @@ def recover(
         "copy": None if copy is None else str(copy),
         "log": {"first": planned.first, "last": planned.last[0], "last_term": planned.last[1], "applied": planned.applied},
         "lost_to_damage": None if planned.doubt is None else {"up_to": planned.doubt.last or None},
+        "damage": [f"{finding['where']}: {finding['what']}" for finding in damage],
+        "lost": [loss._asdict() for loss in losses],
         "taken_as_committed": planned.taken_as_committed,
         "entry": {"index": planned.entry.index, "term": planned.entry.term},
         "term": {"before": before.term, "after": after.term},

@@ -635,6 +635,11 @@ def recover_view(document: Document) -> RenderableType:
     ]
     if lost := document["lost_to_damage"]:
         rows.append(("lost to damage", f"entries up to {lost['up_to'] or 'an unknown index'}, permanently if no other server has them"))
+    rows += (("damage", text) for text in document["damage"])
+    for loss in document["lost"]:
+        rows.append(("lost", f"{' '.join(filter(None, (loss['table'], loss['name'], loss['id'])))}: {loss['what']}"))
+    if document["damage"] and not document["lost"]:
+        rows.append(("lost", "nothing"))
     if changed:
         rows.append(("earlier state", document["copy"]))
     servers = _table("server", "before", "after")

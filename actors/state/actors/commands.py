@@ -5,6 +5,7 @@ The annotations are the checks: a command that doesn't fit them is refused on ev
 
 from __future__ import annotations
 
+import shlex
 from hashlib import blake2b
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
@@ -56,7 +57,7 @@ class Message(NamedTuple):
     topic: str  # "": the mailbox
     seq: int
     time: float
-    data: bytes | None  # None: the topic has no records up to `seq`
+    data: bytes | None  # None: the topic has no records up to `seq`, or this message of the mailbox is lost
     headers: dict[str, str] | None = None
     asks: bool = False
     missed: int = 0  # how many of those missing records the actor should have got
@@ -126,6 +127,7 @@ class ActorRecord(msgspec.Struct, array_like=True):
     refused_at: float = 0.0
     fruitless: int = 0  # turns that have begun since a message was last handled
     attempt: Attempt | None = None
+    lost: str = ""  # what damage on a disk has destroyed. No instance runs until an operator replaces the state
 
 
 class RegisterActor(NamedTuple):
@@ -241,6 +243,13 @@ def size_of(item: Mail | Message | Output) -> int:
     if isinstance(item, Output):
         size += len(item.target.encode()) + len((item.message_id or "").encode())
     return size + len(msgspec.msgpack.encode(item.headers)) if item.headers else size
+
+
+def lost_to_damage(actor: ActorRecord) -> str:
+    """Return why an actor stays stopped, as the rest of a sentence about it."""
+    name = shlex.quote(actor.name)
+    remedy = f"run `coterie actors replace {name} FILE`, or `coterie actors delete {name}`"
+    return f"has lost {actor.lost} to damage on a disk, and stays stopped; {remedy}"
 
 
 def unknown_actor(name: str) -> str:

@@ -13,7 +13,7 @@ import attrs
 from coterie.actors.buffer.patterns import PatternIndex
 from coterie.actors.messages import ActorStatus
 from coterie.actors.messages.status import ACTOR_ERROR
-from coterie.actors.state.actors.commands import ActorRecord, SendMail
+from coterie.actors.state.actors.commands import ActorRecord, SendMail, lost_to_damage
 from coterie.actors.state.actors.table import DELETED
 from coterie.actors.state.locks import LockRequest
 from coterie.actors.state.maps import StoredValue
@@ -153,6 +153,8 @@ class ActorMonitor:
 
 
 def _condition(facts: ActorFacts, record: ActorRecord, stalled: bool, wall: float) -> str:
+    if record.lost:
+        return "stopped"
     if record.refused_on and wall < record.refused_at + REFUSED_FOR:
         return "blocked"
     if facts.holder is None:
@@ -167,6 +169,9 @@ def _condition(facts: ActorFacts, record: ActorRecord, stalled: bool, wall: floa
 
 def _problems(actor: ActorStatus, record: ActorRecord, stalled: bool, wall: float) -> Iterator[tuple[str, str]]:
     """Yield the kind and the text of each warning. Errors follow `ACTOR_ERROR`."""
+    if record.lost:
+        yield "stopped", lost_to_damage(record)
+        return
     name = shlex.quote(actor.name)
     ended = record.gave_up
     if ended is not None and (actor.condition == ended.condition or wall < ended.time + GAVE_UP_FOR):

@@ -104,7 +104,7 @@ class ActorTable(dict[str, ActorRecord]):
     def runs(self, actor: ActorRecord) -> bool:
         """Return whether the process with the turn has a running instance."""
         holder = self.holder(actor.name)
-        return holder is not None and holder.token == actor.token and actor.condition not in ("failed", "stopped")
+        return holder is not None and holder.token == actor.token and actor.condition not in ("failed", "stopped") and not actor.lost
 
     def state_of(self, name: str) -> bytes | None:
         return self._states[text_key(name)] if name in self and self[name].state_bytes is not None else None
@@ -205,7 +205,7 @@ class ActorTable(dict[str, ActorRecord]):
     def _may_store(self, actor: ActorRecord, command: Checkpoint) -> bool:
         """Return whether the sender has the turn, and has built on the current state."""
         holder = self.holder(actor.name)
-        return holder is not None and holder.token == command.token and command.follows == actor.revision
+        return holder is not None and holder.token == command.token and command.follows == actor.revision and not actor.lost
 
     def _note(self, actor: ActorRecord, command: Checkpoint, index: int) -> None:
         holder = self.holder(actor.name)
@@ -296,7 +296,13 @@ class ActorTable(dict[str, ActorRecord]):
         actor.revision = index  # an instance that is starting has loaded the old state, and must store nothing
         actor.token = 0
         actor.gave_up = None
+        actor.lost = ""
         return Done(index)
+
+    def lose_state(self, name: str) -> None:
+        """Stop an actor for lack of its state. Only `coterie recover` calls this."""
+        self._store(self[name], b"")  # unlike no state, this keeps a function of that name from moving its positions
+        self[name].lost = "its state"
 
     def delete(self, command: DeleteActor, index: int) -> Result:
         name = command.actor

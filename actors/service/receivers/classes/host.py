@@ -18,7 +18,7 @@ from coterie.actors.service.receivers.classes.definition import ActorClass, chec
 from coterie.actors.service.receivers.classes.runner import LOG, Grant, Runner
 from coterie.actors.service.receivers.turns import RETRY_PAUSE, TTL, await_beginning
 from coterie.actors.service.shared.keeper import LeaveLock, Locks, Take, TaskLock
-from coterie.actors.state.actors.commands import RegisterActor, decode_actor
+from coterie.actors.state.actors.commands import ActorRecord, RegisterActor, decode_actor
 from coterie.actors.state.commands import Refused, decode_result
 from coterie.actors.state.messages import GetDeliveryRules, StateRead, request
 from coterie.actors.state.positions import PREFIX
@@ -192,9 +192,12 @@ class ClassHost(HandlerActor):
     def _run(self, item: TaskLock) -> Runner | None:
         """Run an instance until the end of the turn. Returns None if none began."""
         rules = self._wait(self._node.ask(GetDeliveryRules(), block=False))
-        record, state = decode_actor(self._wait(self._node.ask(StateRead("actor", pack([self.handler_name])), block=False)))
+        record, state = self._stored()
         if record is None:  # it was deleted while this process was cut off, or a restored backup lacks it
             self._create()
+        while record is not None and record.lost and item.valid:  # keep the turn, so that the wait writes nothing
+            self._pause(PAUSE)
+            record, state = self._stored()
         if record is None or not item.valid:
             return None
         with self._changed:
@@ -202,6 +205,9 @@ class ClassHost(HandlerActor):
             runner = self._runner = Runner(self._definition, self.handler_topics, self._node, Grant(item, record, state, rules, self.grace))
         runner.run()
         return runner
+
+    def _stored(self) -> tuple[ActorRecord | None, bytes | None]:
+        return decode_actor(self._wait(self._node.ask(StateRead("actor", pack([self.handler_name])), block=False)))
 
 
 def _release(item: TaskLock) -> LightFuture:

@@ -215,8 +215,8 @@ class Turn:
             batch.size += size_of(reply)
 
     def _skip(self) -> None:
-        """Move past gaps, and past records that are not meant for this actor."""
-        while self._messages and (message := self._messages[0]).topic:
+        """Move past gaps, lost messages, and records that are not for this actor."""
+        while self._messages and ((message := self._messages[0]).topic or message.data is None):
             headers = message.headers or {}
             for_another = REQUEUED in headers and headers.get(FOR_HANDLER) != self._name
             is_old = 0 < message.entry < self._since

@@ -1,0 +1,1 @@
+"""Builds sound files from the intact rows of a damaged sole voter."""

@@ -1,0 +1,142 @@
+"""Salvages the states, mailboxes, outbox and tickets of actors.
+
+Commands name messages and outputs by their numbers. So an empty one, which has no effect, takes the place of each lost one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from coterie.actors.maintenance.salvage.losses import Loss
+from coterie.actors.maintenance.salvage.part import Part, Remains
+from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, ActorRecord, Checkpoint, Message, Output, SentOutbox, size_of
+from coterie.actors.state.actors.receipts import NO_REPLY, WAITS
+from coterie.actors.state.actors.table import Outgoing
+from coterie.actors.state.commands import Command
+from coterie.actors.state.state import SharedState
+from coterie.actors.state.tables import number_key, text_key, unpack
+
+NO_STATE: Final = b"\0lost"  # a state is JSON
+NO_OUTPUT: Final = Outgoing(Output("reply", "", b""), "", "", "")
+NO_ANSWER: Final = Output("error", "", b"damage on a disk has destroyed the message or its reply")
+KEEP: Final = ID_TIME + ID_MARGIN
+
+
+class Actors(Part):
+    def __init__(self, old: Remains, state: SharedState) -> None:
+        super().__init__(old, state)
+        self._actors = state.actors
+        self._receipts = state.actors.receipts
+        self._mail: list[tuple[ActorRecord, int]] = []  # the lost messages
+        self._outputs: dict[int, str] = {}  # {number of a lost output: its actor, or ""}
+        self._orphans: list[bytes] = []  # the tickets of both
+        # If a lost output was a message, the later ones of some mailbox have had higher numbers.
+        self._certain: dict[str, int] | None = None  # {actor: its last message before that output was sent}
+        self._shifted: set[str] = set()
+
+    def load(self) -> Iterator[None]:
+        old = self._old
+        for actor in self._actors.values():
+            digest = text_key(actor.name)
+            body = old.get(b"S" + digest)
+            self._actors.load("actor_row", [b"S", digest, unpack(body) if body else NO_STATE if actor.state_bytes else b""])
+            yield
+            actor.mail_bytes = 0
+            for seq in range(actor.handled + 1, actor.received + 1):
+                if (body := old.get(b"M" + digest + number_key(seq))) is not None:
+                    self._add_mail(actor, *msgspec.msgpack.decode(body, type=tuple[Message, bytes, int]))
+                else:
+                    self._add_empty(actor, seq)
+                yield
+        first = self._actors.sent + 1
+        for number in range(first, first + old.counts.get(b"O", 0)):
+            body = old.get(b"O" + number_key(number))
+            outgoing = NO_OUTPUT if body is None else msgspec.msgpack.decode(body, type=Outgoing)
+            self._actors.outbox.add(number_key(number), outgoing)
+            if body is None:
+                senders = [actor.name for actor in self._actors.values() if actor.last_output >= number]
+                self._outputs[number] = senders[0] if len(senders) == 1 else ""
+            elif outgoing.output.kind in ("reply", "error"):
+                self._receipts.add(outgoing.output.ticket)
+            yield
+        yield from self._load_receipts()
+
+    def _add_mail(self, actor: ActorRecord, message: Message, ticket: bytes, keep: int) -> None:
+        self._actors.load("actor_row", [b"M" + text_key(actor.name), number_key(message.seq), (message, ticket, keep)])
+        self._receipts.add(ticket)
+        actor.mail_bytes += size_of(message)
+
+    def _add_empty(self, actor: ActorRecord, seq: int) -> None:
+        # With a ticket, a later reply takes its number in the outbox, as it did the first time.
+        ticket = text_key("lost", actor.name, str(seq), str(self._state.revision))
+        self._add_mail(actor, Message(0, 0, "", seq, actor.waiting_since, None), ticket, 0)
+        self._mail.append((actor, seq))
+
+    def _load_receipts(self) -> Iterator[None]:
+        old = self._old
+        receipts = self._receipts
+        receipts.counters.size = 0
+        unlisted = {}  # {ticket whose row is lost: the number of its reply}
+        for key, body in old.rows(b"R"):
+            number, reply = msgspec.msgpack.decode(body, type=tuple[int, Output])
+            receipts.replies.add(key, (number, reply))
+            receipts.counters.size += size_of(reply)
+            if old.get(b"T" + reply.ticket) is None:
+                unlisted[reply.ticket] = number
+            yield
+        for key, body in old.rows(b"X"):
+            end, ticket = unpack(body)
+            row = old.get(b"T" + ticket)
+            receipts.expiring.add(key, (end, ticket))
+            receipts.tickets.add(ticket, unpack(row) if row else unlisted.get(ticket, NO_REPLY))
+            yield
+        for ticket, body in old.rows(b"T"):
+            if not receipts.knows(ticket):
+                receipts.add(ticket)
+                if unpack(body) == WAITS:
+                    self._orphans.append(ticket)
+                else:
+                    receipts.settle(ticket, KEEP, None)
+                    receipts.tickets.replace(ticket, unpack(body))
+            yield
+
+    def screen(self, command: Command) -> Command:
+        if isinstance(command, SentOutbox) and self._certain is None and any(number <= command.through for number in self._outputs):
+            self._certain = {actor.name: actor.received for actor in self._actors.values()}
+        if not isinstance(command, Checkpoint) or self._certain is None or (actor := self._actors.get(command.actor)) is None:
+            return command
+        certain = self._certain.get(actor.name, command.handled)
+        if command.handled <= certain or command.follows != actor.revision:
+            return command
+        self._shifted.add(actor.name)
+        while actor.received < command.handled <= actor.received + len(self._outputs):
+            actor.received += 1
+            self._add_empty(actor, actor.received)
+        # No caller may get the reply to another message.
+        return command._replace(replies={seq: reply if seq <= certain else NO_ANSWER for seq, reply in command.replies.items()})
+
+    def finish(self) -> Iterator[Loss]:
+        for name in self._actors:
+            if self._actors.state_of(name) == NO_STATE:  # no later checkpoint has had a state
+                self._actors.lose_state(name)
+                yield Loss("actors", name, "", "its state is lost, and it stays stopped until `coterie actors replace` or `delete`")
+        waiting = [(actor, seq) for actor, seq in self._mail if seq > actor.handled]
+        for actor, seq in waiting:
+            yield Loss("mailboxes", actor.name, str(seq), "this message is lost")
+        for ticket in self._orphans:
+            if len(waiting) == len(self._mail) and not self._outputs:  # its message has had no effect, so a repeat must arrive
+                self._receipts.tickets.remove(ticket)
+            else:
+                self._receipts.settle(ticket, KEEP, NO_ANSWER)
+        for number, name in self._outputs.items():
+            text = "a record, message or reply is lost" if number > self._actors.sent else "a message or reply may be lost"
+            yield Loss("outbox", name, str(number), text)
+        for name in sorted(self._shifted):
+            yield Loss("mailboxes", name, "", "its latest replies are lost, and it may skip a message for each lost row of the outbox")
+        if count := self._old.missing(b"R"):
+            yield Loss("replies", "", "", f"stored replies of actors are lost: {count}")
+        if self._old.missing(b"T") and self._old.missing(b"X"):
+            yield Loss("tickets", "", "", "some may be lost, so an actor may handle a repeat of a recent message again")

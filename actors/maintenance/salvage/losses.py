@@ -1,0 +1,20 @@
+"""The outcomes of a salvage: what it loses, or why it is impossible."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from coterie.actors.errors import StorageError
+
+
+class Loss(NamedTuple):
+    """Data that the new files lack, or that may be wrong in them."""
+
+    table: str
+    name: str  # of the queue, store, map, actor or topic. "": unknown
+    id: str  # or a key, or a number. "": unknown, or not needed
+    what: str
+
+
+class Unsalvageable(StorageError):
+    """Only a backup helps."""

@@ -1,0 +1,52 @@
+"""The common ground of the salvage of tasks, stores, maps and actors."""
+
+from __future__ import annotations
+
+import abc
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from coterie.actors.buffer.storage import Row, Storage, rows_between
+from coterie.actors.maintenance.salvage.losses import Loss
+from coterie.actors.state.commands import Command
+from coterie.actors.state.state import SharedState
+from coterie.actors.state.tables import END
+
+
+class Remains(NamedTuple):
+    """The intact part of a stored state. docs/formats.md describes its rows."""
+
+    storage: Storage  # a copy of the intact rows, in which a search is safe
+    damaged: list[Row]
+    counts: dict[bytes, int]  # the rows that each table should have
+    beside: dict[str, list[Any]]  # the rows of the snapshot that depend on the tables, by kind
+
+    def get(self, key: bytes) -> bytes | None:
+        return self.storage.get(key)
+
+    def rows(self, prefix: bytes) -> Iterator[Row]:
+        """Yield the rows with this prefix, which their keys then lack."""
+        return ((key[len(prefix) :], body) for key, body in rows_between(self.storage, prefix, prefix + END))
+
+    def missing(self, table: bytes) -> int:
+        return self.counts.get(table, 0) - sum(1 for _ in self.rows(table))
+
+
+class Part(abc.ABC):
+    """Moves one part of the remains into a new state."""
+
+    def __init__(self, old: Remains, state: SharedState) -> None:
+        self._old = old
+        self._state = state
+
+    @abc.abstractmethod
+    def load(self) -> Iterator[None]:
+        """Add the rows, with new indexes and counts. Yields when the caller may commit."""
+
+    @abc.abstractmethod
+    def screen(self, command: Command) -> Command | None:
+        """Return what to apply for a later command, which may depend on a lost row."""
+
+    @abc.abstractmethod
+    def finish(self) -> Iterator[Loss]:
+        """Remove the placeholders, and yield what is still lost after the last command."""

@@ -1,0 +1,130 @@
+"""Has a child process salvage a directory, checks the result, and installs it.
+
+The directory changes only by one rename for each file. The old log also continues the new buffer, so a second run completes an
+interrupted one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from coterie.actors.disk.data_dir import DAMAGE_FILE, DataDir, locked_for_reading, make_directory, read_node, write_durably
+from coterie.actors.disk.flush import flush
+from coterie.actors.disk.lmdb_env import COPY_FILE, DATA_FILE, sync_directory
+from coterie.actors.errors import StorageError
+from coterie.actors.maintenance.check import CRASHES, check_directory
+from coterie.actors.maintenance.findings import Tell
+from coterie.actors.maintenance.recover import copy_directory
+from coterie.actors.maintenance.salvage.losses import Loss
+
+BUILDER: Final = [sys.executable, "-P", "-m", "coterie.actors.maintenance.salvage.build"]
+REPORT_FILE: Final = "lost.json"  # in the copy of the original
+RESTORE: Final = "create a new directory from a backup with `coterie restore`"
+ROOM: Final = "If the disk is full or read-only, name a place on another one with --copy-to"
+
+
+@contextlib.contextmanager
+def preview(directory: Path, buffer_path: Path | None, copy_to: Path | None, tell: Tell) -> Iterator[tuple[Path, list[Loss]]]:
+    """Give a temporary, salvaged copy of a directory, and what it lacks."""
+    with (
+        _explained(directory, "nothing was changed. " + ROOM),
+        locked_for_reading(directory),
+        tempfile.TemporaryDirectory(prefix="coterie-salvage-", dir=copy_to.parent if copy_to else None) as work,
+    ):
+        yield Path(work), _build(directory, buffer_path, Path(work), tell)
+
+
+def salvage(directory: Path, buffer_path: Path | None, copy_to: Path, tell: Tell) -> list[Loss]:
+    """Copy a damaged directory, and replace its log and buffer. Raises StorageError."""
+    identity, _ = read_node(directory)
+    work = copy_to.with_name(f"coterie-salvage-{identity.incarnation_id[:8]}-{directory.stat().st_ino}")
+    with contextlib.closing(DataDir.open(directory, identity.node_id)), contextlib.ExitStack() as cleanup:
+        with _explained(directory, "nothing was changed. " + ROOM):
+            shutil.rmtree(work, ignore_errors=True)  # of a run that was killed
+            work.mkdir(mode=0o700)
+            cleanup.callback(shutil.rmtree, work, ignore_errors=True)
+            losses = _build(directory, buffer_path, work, tell)
+            copy_directory(directory, buffer_path, copy_to, tell, without=work)
+            write_durably(copy_to / REPORT_FILE, json.dumps([loss._asdict() for loss in losses], indent=1).encode())
+        # The buffer is first, because a second run may need entries that the new log lacks.
+        places = {"buffer": buffer_path or directory / "buffer", "raft": directory / "raft"}
+        with _explained(directory, "nothing was changed. Free space on its disk, or move it to a larger one"):
+            for name, place in places.items():
+                cleanup.callback((place / COPY_FILE).unlink, missing_ok=True)
+                _put_beside(work / name / DATA_FILE, place)
+        with _explained(directory, f"the original is in {copy_to}. Run this command again"):
+            for place in places.values():
+                (place / COPY_FILE).replace(place / DATA_FILE)
+                sync_directory(place)
+            (directory / DAMAGE_FILE).unlink(missing_ok=True)
+    return losses
+
+
+@contextlib.contextmanager
+def _explained(directory: Path, remedy: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise StorageError(f"{directory}: the repair has failed ({error}); {remedy}") from None
+
+
+def _build(directory: Path, buffer_path: Path | None, work: Path, tell: Tell) -> list[Loss]:
+    def refusal(text: str) -> StorageError:
+        return StorageError(f"{directory} is damaged, and nothing was changed: {text}")
+
+    def hopeless(why: str) -> StorageError:
+        return refusal(f"{why}. Unless other servers have its data, {RESTORE}")
+
+    command = [*BUILDER, str(directory), str(buffer_path or directory / "buffer"), str(work)]
+    child = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, check=False)
+    if -child.returncode in CRASHES:
+        raise hopeless(f"LMDB can't read its pages ({signal.Signals(-child.returncode).name})")
+    if child.returncode < 0:
+        raise refusal("the process that repairs it was killed; check that it has enough memory, and try again")
+    if child.returncode:
+        raise hopeless("the repair has failed with the error above")
+    answer = json.loads(child.stdout)
+    if "voters" in answer:
+        raise refusal(
+            f"its cluster has the voters {answer['voters']}, and recovering it alone would split that. Start this node while the others "
+            f"run, and it gets a good copy from them. If the quorum is lost for good, recover an undamaged server, or {RESTORE}"
+        )
+    if "unsalvageable" in answer:
+        raise hopeless(answer["unsalvageable"])
+    if "failed" in answer:
+        raise refusal(f"the new files could not be written ({answer['failed']}). {ROOM}")
+    for finding in check_directory(work, None, tell)["findings"]:
+        if finding["damage"]:
+            raise hopeless(f"a repaired copy fails the check too ({finding['where']}: {finding['what']})")
+    return [Loss(*loss) for loss in answer["losses"]]
+
+
+def _put_beside(file: Path, place: Path) -> None:
+    """Move a new file into the directory of the one that it will replace."""
+    make_directory(place)
+    copy = place / COPY_FILE
+    copy.unlink(missing_ok=True)
+    try:
+        file.rename(copy)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        with file.open("rb") as read, os.fdopen(os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as write:
+            shutil.copyfileobj(read, write)
+    with copy.open("rb") as written:
+        model = (place / DATA_FILE if (place / DATA_FILE).exists() else place).stat()
+        os.fchmod(written.fileno(), model.st_mode & 0o660)
+        if os.geteuid() == 0:
+            os.chown(copy, model.st_uid, model.st_gid, follow_symlinks=False)
+        flush(written.fileno())
