@@ -29,6 +29,7 @@ from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.presence import OpenFiles, RunningFile
 from coterie.actors.errors import BindFailed, CoterieError, InvalidRequest, StorageError, describe
 from coterie.actors.event_bus import Emit
+from coterie.actors.maintenance.live_steps import BUFFER, LOG
 from coterie.actors.management.messages import TakeBackup
 from coterie.actors.membership.messages import GetMembership, MembershipView, SetMeta
 from coterie.actors.memory.cache_actor import AwaitTakeover, Offered
@@ -64,10 +65,13 @@ from coterie.actors.messages import (
 from coterie.actors.metrics.interpreter import InterpreterWatch
 from coterie.actors.node.call_back import CallBacks
 from coterie.actors.node.catch_up import CatchUp
+from coterie.actors.node.damage import DamageControl
 from coterie.actors.node.events import Elections, Journal
-from coterie.actors.node.fitness import Cause, Signs, judge
+from coterie.actors.node.fitness import SOLE_VOTER, Cause, Signs, judge
 from coterie.actors.node.messages import (
     CheckTracer,
+    DamageFound,
+    DamageSuspected,
     GetReadiness,
     LeaderReported,
     MembershipChanged,
@@ -131,6 +135,7 @@ class Supervisor(Actor[SupervisorMessage]):
     _quorum: QuorumManager
     _catch_up: CatchUp
     _call_backs: CallBacks
+    _damage: DamageControl
     _requests: Requests
     _disks: DiskWatch
     _status: StatusReporter
@@ -146,6 +151,8 @@ class Supervisor(Actor[SupervisorMessage]):
         self._ref.ended = then(self.failed, lambda error: error or self._own_error)
         self.takes_leave = True  # False: stop without notifying the other nodes, as if the process had been killed
         self.returns = False  # True: the node starts again at once, so `leave_on_stop` doesn't apply
+        self.restart: Callable[[], object] | None = None  # makes the node's process stop it and start it again; None in a thread
+        self.needs_repair = False  # whether the node ends for damage, or a sign of it, which its next start handles
         self._components = Components(config, self._ref, self._crashed_elsewhere)
         self._files = OpenFiles(())
         self._running: RunningFile | None = None
@@ -189,6 +196,8 @@ class Supervisor(Actor[SupervisorMessage]):
             self._start_helpers()
         except BaseException as caught:
             error = self._cause_of(caught)
+            if self._components.stores and isinstance(error, Damaged):
+                self._components.note_damage(error.path, stopped=True)
             if isinstance(error, BindFailed) and getattr(error.__cause__, "errno", 0) == errno.EADDRINUSE:
                 error = BindFailed(f"{error}; {SEVERAL_NODES}")
             if isinstance(error, Outgrown):
@@ -206,12 +215,12 @@ class Supervisor(Actor[SupervisorMessage]):
     def _open_components(self) -> None:
         """Open the components.
 
-        If a store is damaged, open them again, which reads the whole store and repairs it.
+        If a store is damaged, open them again, which checks and repairs it.
         """
         try:
             self._components.open()
         except Damaged as error:
-            self._components.note_damage(error)
+            self._components.note_damage(error.path, stopped=True)
             self._components.close()
             self._components = Components(self.config, self._ref, self._crashed_elsewhere)
             self._components.open()
@@ -242,6 +251,7 @@ class Supervisor(Actor[SupervisorMessage]):
             self.when_done,
             lambda: self._update_meta(observed.topology.leads),
         )
+        self._damage = DamageControl(components, observed, self._set_problem)
         self._metrics = MetricsUpdater(components, observed, ref, self.when_done)
         ref.commands, ref.reads = components.commands, components.reads
         ref.state, ref.cache = components.replication.state, components.cache
@@ -279,6 +289,10 @@ class Supervisor(Actor[SupervisorMessage]):
             self._status.problems.set("failed", f"{restarted} process had failed; its log has the reason", until)
         if ending := self._running.create():
             remedy = "look for a lack of memory in the kernel's log, and for a traceback in the node's output"
+            if crash := self._components.crash:
+                ending = ending if "killed by" in ending else f"process crashed ({crash.splitlines()[0]})"
+                found = "found damage" if self._components.repair else "found no damage, so please report the tracebacks in the node's log"
+                remedy = f"a check of its files {found}"
             self._status.problems.set("killed", f"{restarted} {ending}; {remedy}", until)
 
     def _cause_of(self, error: BaseException) -> BaseException:
@@ -328,6 +342,11 @@ class Supervisor(Actor[SupervisorMessage]):
         elif self._running is not None:
             self._running.remove(failed=self._fatal is not None)
 
+    @property
+    def last_crash(self) -> str:
+        """The signal and the tracebacks, if the node's previous process has crashed."""
+        return self._components.crash
+
     def handlers(self) -> list[Ref[Any]]:
         """Return the handlers that this node has started. Any thread may call this."""
         return self._components.own_handlers
@@ -346,7 +365,7 @@ class Supervisor(Actor[SupervisorMessage]):
             return Signs(stopping="this node is stopping")
         fatal = self._fatal or self._ended
         if fatal is not None:
-            return Signs(failed=str(fatal))
+            return Signs(failed=str(fatal), damage=self._damage.text)
         if not self._thread.is_alive():
             return Signs(failed=f"the supervisor of {self.config.node_id} has ended")
         if not self.started.done:
@@ -355,11 +374,14 @@ class Supervisor(Actor[SupervisorMessage]):
         return Signs(
             disk_full="" if self._components.can_store() else STORES_NOTHING,
             disk_stalled=self._stalled,
+            damaged=self._damage.leaving,
             unreachable=self._unreachable,
             cut_off=self._status.probe.warning(),
             behind=self._waits_for(),
             no_leader="" if leader else NO_LEADER,
             low_disk=self._disks.lacks_room,
+            damage=self._damage.text,
+            better_leader=min(self._damage.heirs, default=""),
         )
 
     def _waits_for(self) -> str:
@@ -457,6 +479,7 @@ class Supervisor(Actor[SupervisorMessage]):
         if now >= self._disks.next_time:
             self._check_disks(now)
             self._check_reachability(now)
+            self._check_damage(now)
             self._update_health()
             self._call_backs.change_leader(self._components.fitness.may_lead, now)
         if self._fatal is None:
@@ -502,6 +525,37 @@ class Supervisor(Actor[SupervisorMessage]):
             self._observed.unreachable = bool(self._unreachable)
             self._refresh_topology()
 
+    def _damage_found(self, message: DamageFound) -> None:
+        self._damage.found(message)
+        self._check_damage(time.monotonic())
+        self._update_health()
+
+    def _check_damage(self, now: float) -> None:
+        if self._fatal is not None or self.needs_repair:
+            return
+        if self._catch_up.done:
+            self._damage.caught_up()
+        if self._damage.check(now, self.restart is not None) and self.restart is not None:
+            self.log.warning("this node restarts to replace its damaged files")
+            self.needs_repair = self.returns = True
+            self.restart()
+
+    def _stop_for_damage(self, crash: Crash) -> BaseException:
+        """Prepare the repair, if damage may have caused a crash. Returns the error to show."""
+        stores, error = self._components.stores, crash.error
+        if not stores or not (isinstance(error, Damaged) or crash.concern == "state"):
+            return error
+        self.needs_repair = True
+        self._components.note_damage(error.path if isinstance(error, Damaged) else stores["buffer"].path, stopped=True)
+        if not isinstance(error, Damaged):
+            return error
+        where = LOG if error.path == stores["raft"].path else BUFFER
+        self._damage.found(DamageFound(where, str(error)))
+        self._components.metrics.problem("damaged", True)
+        alone = where == BUFFER and [voter.id for voter in self._observed.topology.voters] == [self.node]
+        remedy = f"The node keeps its files, because {SOLE_VOTER}" if alone else "The node repairs it when it starts again"
+        return Damaged(error.path, f"{self._damage.text}. {remedy}")
+
     def _lose_data(self, loss: str) -> None:
         """Stop serving, because the next start would not find what this node stores."""
         assert self._components.directory is not None
@@ -514,7 +568,7 @@ class Supervisor(Actor[SupervisorMessage]):
         self._fail_closed(Crash("storage", error, fatal=True))
 
     def _set_problem(self, message: SetProblem) -> None:
-        self._status.problems.set(message.kind, message.text)
+        self._status.problems.set(message.kind, message.text, message.until)
         self._status.report_soon()
 
     def _check_tracer(self) -> None:
@@ -605,7 +659,7 @@ class Supervisor(Actor[SupervisorMessage]):
         components.health.waits(fitness.cause not in (None, Cause.NO_LEADER, Cause.STOPPING))
         if fitness.may_lead != before.may_lead:
             components.raft.send(SetMayLead(fitness.may_lead))
-        if fitness.sickness != before.sickness:
+        if fitness.meta() != before.meta():
             components.metrics.unfit(fitness.sickness)
             components.replication.state.send(self._observed.topology)  # so that it stands aside
             self._update_meta(self._observed.topology.leads)
@@ -685,14 +739,12 @@ class Supervisor(Actor[SupervisorMessage]):
         """Stop voting and serving, unless the node has failed already."""
         if self._fatal is not None:
             return
-        components, observed, error = self._components, self._observed, crash.error
+        components, observed, error = self._components, self._observed, self._stop_for_damage(crash)
         if isinstance(error, Outgrown):
             error = components.quorum_file.leave_own_cluster(str(error))
         reason = f"this node has failed and no longer serves requests: {crash.concern}: {type(error).__name__}: {error}"
         self._fatal = error if isinstance(error, StorageError) else StorageError(reason)
         self._notes["node"] = reason
-        if isinstance(error, Damaged):
-            components.note_damage(error)
         self.log.critical(reason)
         components.health.failed()
         ref = self._ref
@@ -721,6 +773,8 @@ _INTERNAL: Final[dict[type, Callable[[Supervisor, Any], Any]]] = {
     LeaderReported: Supervisor._leader_reported,
     Started: Supervisor._begin,
     QuorumFileFailed: lambda self, message: self._quorum.file_failed(message.error),
+    DamageFound: Supervisor._damage_found,
+    DamageSuspected: lambda self, message: self._damage.suspected(message),
     SetProblem: Supervisor._set_problem,
     CheckTracer: lambda self, _: self._check_tracer() if self._fatal is None else None,
     Crash: Supervisor._crash,

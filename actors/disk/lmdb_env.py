@@ -164,6 +164,7 @@ class LmdbEnvironment:
         self._released = False
         self._full_since = 0.0  # when writes began to fail because the disk was full, 0.0 if the latest write succeeded
         self._survives_full_disk = False
+        self.on_damage: Callable[[Damaged], object] = lambda error: None
         self._gate = threading.Condition()  # LMDB's map can grow only while nobody reads
         self._readers = 0
         self._growing = False  # True makes new readers wait until the map has grown
@@ -225,14 +226,19 @@ class LmdbEnvironment:
 
     def damaged(self, what: str) -> Damaged:
         """Return the error for damaged contents. `what` names the damaged part."""
-        return Damaged(self.path, f"{self.layout.kind} in {self.path / DATA_FILE}: {what} is damaged. To repair it, {self.layout.remedy}")
+        return self._found(f"{self.layout.kind} in {self.path / DATA_FILE}: {what} is damaged. To repair it, {self.layout.remedy}")
 
     def failure(self, what: str, error: Exception) -> StorageError:
         """Return the error for a failure of LMDB or of the disk."""
         text = _describe(self.path, self.layout, what, error)
         if isinstance(error, lmdb.MemoryError):
             return Inaccessible(text)
-        return Damaged(self.path, text) if isinstance(error, CORRUPT) else StorageError(text)
+        return self._found(text) if isinstance(error, CORRUPT) else StorageError(text)
+
+    def _found(self, text: str) -> Damaged:
+        error = Damaged(self.path, text)
+        self.on_damage(error)
+        return error
 
     def unpack(self, what: str, key: bytes, value: bytes | None, unpack: Callable[[bytes], T]) -> T:
         """Check and unpack a value. Raises Damaged for `what` if it is missing or bad."""
@@ -672,6 +678,10 @@ class LmdbStore(abc.ABC):
 
     def survive_full_disk(self) -> None:
         self._environment.survive_full_disk()
+
+    def report_damage(self, report: Callable[[Damaged], object]) -> None:
+        """Call `report` in each thread that meets damage, whoever catches the error."""
+        self._environment.on_damage = report
 
     def close(self) -> None:
         self._environment.close()

@@ -161,6 +161,12 @@ def _check_quorum_file(directory: Path, report: Reporter) -> str:
         return ""
 
 
+def check_store(path: Path, layout: Layout, identity: Identity, report: Reporter) -> None:
+    """Check a closed log or buffer in this process, without locking its directory."""
+    check = BufferCheck if layout is lmdb_buffer.LAYOUT else LogCheck
+    _check_part(path, layout, identity, report, lambda view: check(view, report).run())
+
+
 def _check_part(path: Path, layout: Layout, identity: Identity | None, report: Reporter, check: Callable[[LmdbView], T]) -> T | None:
     """Check one LMDB environment. Returns None if the environment can't be read."""
     if not (path / DATA_FILE).exists():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from coterie.actors.config.development import MACHINE_FILE, PORTS_FILE
-from coterie.actors.disk import data_dir, node_id, presence
+from coterie.actors.disk import crash_file, data_dir, node_id, presence
 from coterie.actors.handler import NAMED
 from coterie.actors.raft.recovery import NEW
 
@@ -17,6 +17,7 @@ _NAMES: Final = node_id.HARMLESS | {
     data_dir.HANDLERS_FILE,
     data_dir.DAMAGE_FILE,
     data_dir.CACHE_FILE,
+    crash_file.CRASH_FILE,
     presence.RUNNING_FILE,
     presence.FAILED_FILE,
     CHECKED_FILE,

@@ -42,8 +42,11 @@ PROBLEMS: Final = (
     "leader_unreachable",
     "ports_closed",
     "clock_skew",
+    "damaged",
+    "repaired",
+    "rule_failed",
 )  # the kinds of `coterie_problem`
-UNFIT: Final = ("disk_full", "disk_stalled", "unreachable", "cut_off")  # the causes of `coterie_unfit`
+UNFIT: Final = ("disk_full", "disk_stalled", "damaged", "unreachable", "cut_off")  # the causes of `coterie_unfit`
 
 
 class Metrics(ReplicationSeries):

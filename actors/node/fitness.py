@@ -6,14 +6,14 @@ A sick node announces its cause in gossip, which needs neither its disk nor an i
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from enum import Enum
 from typing import Final, NamedTuple
 
 from coterie.actors.errors import UNFIT, CoterieError, DiskFull, NoQuorum
 from coterie.actors.membership.messages import Member
 from coterie.actors.messages import Condition
-from coterie.actors.quorum.topology import LIVE, META_UNFIT
+from coterie.actors.quorum.topology import LIVE, META_DAMAGED, META_UNFIT
 
 
 class Cause(Enum):
@@ -27,6 +27,7 @@ class Cause(Enum):
     STARTING = "starting"
     DISK_FULL = "disk_full"
     DISK_STALLED = "disk_stalled"
+    DAMAGED = "damaged"
     UNREACHABLE = "unreachable"
     CUT_OFF = "cut_off"
     BEHIND = "behind"
@@ -37,9 +38,19 @@ class Cause(Enum):
 SICKNESSES: Final = {
     Cause.DISK_FULL: "its disk is full; free space on it",
     Cause.DISK_STALLED: "its disk does not answer; check that disk and the kernel's log",
+    Cause.DAMAGED: "its files are damaged, and it gets a good copy when it restarts; check its disk",
     Cause.UNREACHABLE: "the other nodes can't connect to it; check the firewall for its incoming connections",
     Cause.CUT_OFF: "it can't reach the gRPC port of the leader; check the firewall, the leader's grpc_addr and the certificates",
 }
+# Why a node keeps damaged files. Only the first may name that command, which would split a cluster.
+SOLE_VOTER: Final = (
+    "it is the only voter, so no other node can replace them. Stop it, and run `coterie recover --alone` on its data directory, "
+    "which drops only what is damaged; `--dry-run` shows the loss"
+)
+NO_HEALTHY_QUORUM: Final = (
+    "the other voters form no healthy quorum that could replace them. Start or repair those, or add a replica; "
+    'see "Damaged files" in docs/troubleshooting.md'
+)
 
 
 class Signs(NamedTuple):
@@ -48,10 +59,13 @@ class Signs(NamedTuple):
     Attributes:
         disk_full: It stores no entries.
         disk_stalled: A write to its Raft log hangs.
+        damaged: It has `damage`, and the others can do without it.
         unreachable: A majority can't call it.
         cut_off: It can't call the leader.
         behind: It has not yet joined or caught up.
         low_disk: It is below its reserve. It still serves, so that a cluster without space can drain its backlog.
+        damage: Its files are damaged. It still serves what is intact while the others need it.
+        better_leader: An undamaged voter that should lead instead.
     """
 
     stopping: str = ""
@@ -59,11 +73,14 @@ class Signs(NamedTuple):
     starting: str = ""
     disk_full: str = ""
     disk_stalled: str = ""
+    damaged: str = ""
     unreachable: str = ""
     cut_off: str = ""
     behind: str = ""
     no_leader: str = ""
     low_disk: str = ""
+    damage: str = ""
+    better_leader: str = ""
 
 
 class Fitness(NamedTuple):
@@ -86,7 +103,7 @@ class Fitness(NamedTuple):
     @property
     def may_lead(self) -> bool:
         """Whether the other nodes could work with this one as their leader."""
-        return not (self.signs.disk_full or self.signs.disk_stalled or self.signs.unreachable)
+        return not (self.signs.disk_full or self.signs.disk_stalled or self.signs.unreachable or self.signs.better_leader)
 
     @property
     def condition(self) -> Condition:
@@ -112,7 +129,8 @@ class Fitness(NamedTuple):
 
     def meta(self) -> dict[str, str]:
         """Return what this node announces in gossip."""
-        return {META_UNFIT: self.sickness} if self.sickness else {}
+        unfit = {META_UNFIT: self.sickness} if self.sickness else {}
+        return unfit | ({META_DAMAGED: "1"} if self.signs.damage else {})
 
 
 def judge(signs: Signs) -> Fitness:
@@ -121,6 +139,22 @@ def judge(signs: Signs) -> Fitness:
         if reason := getattr(signs, cause.value):
             return Fitness(cause, reason, signs)
     return Fitness(signs=signs)
+
+
+def sound_members(members: Iterable[Member]) -> frozenset[str]:
+    """Return the members that are alive, fit and undamaged."""
+    return frozenset(each.id for each in members if each.state == "alive" and META_UNFIT not in each.meta and META_DAMAGED not in each.meta)
+
+
+def repair_obstacle(me: str, voters: Collection[str], sound: Collection[str]) -> str:
+    """Return why a node must keep its damaged files, or "" if it may replace them.
+
+    It can't vote until it has the new ones, so the others must form a quorum without it.
+    """
+    if set(voters) == {me}:
+        return SOLE_VOTER
+    others = [voter for voter in voters if voter != me and voter in sound]
+    return "" if len(others) > len(voters) // 2 else NO_HEALTHY_QUORUM
 
 
 def sick_members(members: Iterable[Member]) -> dict[str, str]:

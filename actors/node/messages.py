@@ -5,6 +5,7 @@ They are reports from the node's components, and questions about the node.
 
 from __future__ import annotations
 
+import math
 from typing import Any, NamedTuple
 
 from coterie.actors.errors import CoterieError
@@ -71,6 +72,7 @@ class SetProblem(NamedTuple):
 
     kind: str
     text: str
+    until: float = math.inf
 
 
 class DamageFound(NamedTuple):
@@ -83,6 +85,12 @@ class DamageFound(NamedTuple):
 
     where: str
     what: str
+
+
+class DamageSuspected(NamedTuple):
+    """Something has happened that damage would explain. See `Suspicions.settle`."""
+
+    sign: str
 
 
 class CheckTracer(NamedTuple):
@@ -105,6 +113,7 @@ SupervisorMessage = (
     | QuorumFileFailed
     | SetProblem
     | DamageFound
+    | DamageSuspected
     | CheckTracer
     | Crash
 )

@@ -131,6 +131,7 @@ class Replication:
         past: Returns the entries of the Raft log up to an index. Needed for a buffer that an older version wrote.
         lacks_room: Returns whether the buffer's disk has less free space than the reserve.
         refusal: See `ChannelPorts`.
+        rule_failed, query_failed: See `state.ports.Ports`.
     """
 
     publisher: Ref[PublisherMessage]
@@ -153,6 +154,8 @@ class Replication:
         past: Past = lambda index: (),
         lacks_room: Callable[[], bool] = lambda: False,
         refusal: Callable[[], CoterieError | None] = lambda: None,
+        rule_failed: Callable[[str, bool], object] = lambda sign, read_disk: None,
+        query_failed: Callable[[str], object] = lambda sign: None,
         metrics: ReplicationMetrics | None = None,
         on_crash: Callable[[Crash], None] | None = None,
     ) -> None:
@@ -160,6 +163,8 @@ class Replication:
         self._settings = settings = settings or ReplicationSettings()
         self._lacks_room, self._metrics, self._on_crash = lacks_room, metrics or ReplicationMetrics(), on_crash
         self._refusal = refusal
+        self._rule_failed = rule_failed
+        self._query_failed = query_failed
         self._state_position = 0
         self._actors: dict[str, Ref[Any]] = {}  # {concern: actor}, in the order in which the actors stop
         self._started = threading.Event()  # an actor may call for another one that starts later, and must wait for it
@@ -307,6 +312,8 @@ class Replication:
             refusal=self._refusal,
             fetch_state=partial(links.fetch_state, STATE_TOPIC) if links.fetch_state is not None else None,
             report=self._state_moved,
+            rule_failed=self._rule_failed,
+            query_failed=self._query_failed,
         )
         return StateActor.start(self._node, max(0, stored.next_seq - 1) if stored is not None else 0, settings, others, self._on_crash)
 

@@ -25,6 +25,7 @@ from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.config import Config, check_network, gossip_security, open_secret, open_tls, open_tokens, unverified_ids
 from coterie.actors.delivery.commands import CommandsMessage
+from coterie.actors.disk.crash_file import CrashFile
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.disk.disk_watch import Reserve
 from coterie.actors.disk.lmdb_env import Damaged
@@ -32,8 +33,11 @@ from coterie.actors.disk.owners import refuse_shared
 from coterie.actors.errors import BindFailed, CoterieError, NoQuorum, StorageError, UnknownMember, Unreachable
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, GetMissed
 from coterie.actors.handler import SetHandler, start_handlers
+from coterie.actors.maintenance.live_check import check_running
+from coterie.actors.maintenance.live_steps import BUFFER, LOG
+from coterie.actors.maintenance.repair import describe_damage, open_stores
 from coterie.actors.maintenance.routine_check import RoutineCheck
-from coterie.actors.maintenance.stores import leave_second_cluster, note_damage, open_stores, read_entries
+from coterie.actors.maintenance.stores import leave_second_cluster, note_damage, read_entries
 from coterie.actors.management.client import NodeClient
 from coterie.actors.management.server import ManagementAddresses, ManagementServer, ManagementSettings, OpenServers
 from coterie.actors.management.service import ClusterService
@@ -48,11 +52,13 @@ from coterie.actors.messages import Condition, Here, Read, Subscribe, TransferLe
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.node.fitness import Fitness
 from coterie.actors.node.interop import Interop
-from coterie.actors.node.messages import DamageFound, LeaderReported, MembershipChanged, QuorumFileFailed, RaftChanged
+from coterie.actors.node.messages import DamageFound, DamageSuspected, LeaderReported, MembershipChanged, QuorumFileFailed, RaftChanged
 from coterie.actors.node.peers import Peers
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.node.replication import Replication, ReplicationSettings
 from coterie.actors.node.saved_cache import SavedCache
+from coterie.actors.node.survey import Survey
+from coterie.actors.node.suspicion import Suspicions
 from coterie.actors.quorum.identities import QuorumFile
 from coterie.actors.quorum.topology import SOME_CLUSTER, members_by_host, own_meta
 from coterie.actors.raft.actor import RaftActor
@@ -101,6 +107,8 @@ class Components:
         stores: The stores "raft" and "buffer" of a node with a data directory.
         app_handlers: References of the handlers in `Config.app_handlers`.
         saves_cache: False if the stop is not clean.
+        damage, repair: See `repair.Opened`.
+        crash: The signal and the tracebacks, if the last process of this node has crashed.
     """
 
     raft: Ref[RaftMessage]
@@ -140,6 +148,10 @@ class Components:
         self.fitness = Fitness()  # the supervisor replaces it, and any thread may read it
         self._routine_check: RoutineCheck | None = None
         self.saves_cache = True
+        self.damage: dict[str, str] = {}
+        self.repair = ""
+        self.crash = ""
+        self.suspicions = Suspicions(self._find_damage, supervisor.send)
         self._saved_cache: SavedCache | None = None
         self._cache_actor: CacheActor | None = None
         self.client_counters = Counters()  # of the port for clients
@@ -182,6 +194,9 @@ class Components:
         self._open_raft(log, buffer)
         self._open_membership()
         self._open_publishing()
+        if self.stores:  # only now, since earlier damage fails the start
+            self.stores["raft"].report_damage(lambda error: self._supervisor.send(DamageFound(LOG, str(error))))
+            self.stores["buffer"].report_damage(lambda error: self._supervisor.send(DamageFound(BUFFER, str(error))))
         self._open_routine_check()
         for handler, ours in start_handlers(config.app_handlers):
             self.app_handlers.append(handler)
@@ -213,9 +228,13 @@ class Components:
         if config.repl_buffer_dir and buffer_path != Path(config.repl_buffer_dir):
             text = "repl_buffer_dir=%r is not used, because the buffer is in %s; stop the node, and move those files there"
             self._log.warning(text, config.repl_buffer_dir, buffer_path)
+        self._watch_crashes(directory, buffer_path)
         self._open_quorum_file(directory, buffer_path)
         self._closing.append(self._save_cache)  # runs when the stores are closed, and the directory is still locked
-        stores = open_stores(directory, buffer_path, lambda store: self._closing.append(store.close), self._log)
+        survey = Survey(config, directory, self.quorum_file.now.cluster, self.tls, self._gossip_security)
+        stores, self.damage, self.repair = open_stores(
+            directory, buffer_path, lambda store: self._closing.append(store.close), self._log, survey.ask
+        )
         self.stores |= {"raft": stores.log, "buffer": stores.buffer}
         for store in stores:
             store.survive_full_disk()
@@ -237,6 +256,15 @@ class Components:
         )
         check.start(self.config.node_id)
         self._closing.append(check.close)
+
+    def _watch_crashes(self, directory: DataDir, buffer_path: Path) -> None:
+        file = CrashFile(directory.path)
+        self.crash = file.read()
+        if self.crash:
+            self._log.error("the last process of this node crashed, so its files are checked first: %s", self.crash)
+            self.note_damage(buffer_path, stopped=True)
+        file.watch()
+        self._closing.append(file.close)
 
     def _save_cache(self) -> None:
         if not self.saves_cache or self._saved_cache is None or self._cache_actor is None or not self.stores["raft"].released:
@@ -343,6 +371,8 @@ class Components:
             past=lambda last: read_entries(log, log.first_index, last),
             lacks_room=lambda: self.reserve.lacks_room("buffer"),
             refusal=self.refusal,
+            rule_failed=self._rule_failed,
+            query_failed=lambda sign: self._supervisor.send(DamageSuspected(sign)),
             metrics=self.metrics,
             on_crash=self.on_crash,
         )
@@ -514,10 +544,20 @@ class Components:
             *self.interop.warnings(self.peers.topology),
         )
 
-    def note_damage(self, error: Damaged) -> None:
-        """Make the node read the whole damaged store at its next start."""
+    def note_damage(self, store: Path, stopped: bool = False) -> None:
+        """Make the next start check the stores. See `stores.note_damage`."""
         if self.directory is not None:
-            self._try(partial(note_damage, self.directory.path, error))
+            self._try(partial(note_damage, self.directory.path, store, stopped), "noting the damage")
+
+    def _find_damage(self) -> dict[str, str]:
+        findings = check_running(self.directory.path, self.stores["buffer"].path) if self.directory is not None else []
+        return {finding.where: finding.what for finding in reversed(findings) if finding.damage}
+
+    def _rule_failed(self, sign: str, read_disk: bool) -> None:
+        if not read_disk:
+            self.suspicions.alert(sign)
+        elif BUFFER in (damage := self.suspicions.settle(sign)):
+            raise Damaged(self.stores["buffer"].path, f"{sign}, and {describe_damage(damage)}")
 
     # -- closing --------------------------------------------------------------------------------------------------------------
 

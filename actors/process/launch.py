@@ -27,6 +27,7 @@ import attrs
 from coterie.actors.config import SETTINGS, Config
 from coterie.actors.config.fields import WORKER_DEFAULTS
 from coterie.actors.disk import reservation
+from coterie.actors.disk.crash_file import CrashFile
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.presence import RunningFile, describe_exit
 from coterie.actors.errors import BindFailed, ConfigError, CoterieError, StorageError, Unreachable
@@ -207,7 +208,7 @@ def interpreter() -> str:
     return sys.executable or ""
 
 
-def _start(config: Config, lock: int) -> None:
+def _start(config: Config, lock: int, again: bool = False) -> None:
     """Start a node, and wait until it serves.
 
     The node keeps `lock` until then, even if this process ends.
@@ -251,6 +252,9 @@ def _start(config: Config, lock: int) -> None:
             answer = read_with_length(answers)
         output.seek(0)
         text = output.read()[-1000:].decode(errors="replace").strip() or "it wrote no message"
+    if not answer and not again and CrashFile(Path(config.data_dir)).read():  # the next node checks its files first
+        _start(config, lock, again=True)
+        return
     if not answer:
         raise StorageError(f"data_dir={config.data_dir!r}: the node's process ended during its start: {text}")
     error = decode(answer)

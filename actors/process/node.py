@@ -43,6 +43,7 @@ def main() -> None:
         signal.signal(number, signal.SIG_IGN)  # asks a service to reload, for example, and may reach all of its processes
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # the service may block signals to wait for them
     raise_file_limit()
+    faulthandler.disable()  # so that the node can point it at its `CrashFile`
     end = partial(over.put, False)
     output = logging.StreamHandler()
     output.setFormatter(logging.Formatter("%(asctime)s %(levelname)-7s %(name)s: %(message)s"))
@@ -57,10 +58,12 @@ def main() -> None:
         _report(error)
         return
     _keep_output(Path(config.data_dir, OUTPUT))
-    faulthandler.enable()  # a crash in C code leaves its signal and the tracebacks in that file
+    with contextlib.suppress(OSError):
+        sys.stderr.write(node.actor.last_crash)
     _report(None)
     unlock(lock)
     supervisor = node.actor
+    supervisor.restart = end
     # After a failure, the processes that use the node start the next one. Without its data, that node could silently begin an empty
     # cluster. So this one stays, and answers every request with the reason.
     supervisor.failed.on_done(lambda: supervisor.data_lost or end())

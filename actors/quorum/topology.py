@@ -27,6 +27,7 @@ META_READS = "reads"  # the newest format of the log that this member reads; mis
 META_CACHE = "cache"  # this member has the cache and broadcasts. META_READS doesn't tell, because they need no log
 META_LEADS = "leads"  # the term in which this member leads; missing if it does not lead
 META_UNFIT = "unfit"  # the fault of its host that keeps this member from serving
+META_DAMAGED = "damaged"  # this member has damaged files, even if it still serves
 META_DIRECTORY = "dir"  # the id of the data directory
 META_CLUSTER = "cluster"  # the cluster of this member's log: NO_CLUSTER, SOME_CLUSTER, or an id
 META_WANTS = "wants"  # this member wants to join the quorum; the value is a random token that it chooses when it starts
@@ -41,7 +42,7 @@ SOME_CLUSTER = "?"
 # Metadata that the roster does not contain.
 TRANSIENT = frozenset(
     {META_UNFIT, META_READS, META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES, META_CUT_OFF}
-    | {META_GROUP, META_SAW, META_CACHE}
+    | {META_GROUP, META_SAW, META_CACHE, META_DAMAGED}
 )
 LIVE = ("alive", "suspect")
 

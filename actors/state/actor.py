@@ -88,6 +88,8 @@ class Neighbours:
     refusal: Callable[[], CoterieError | None]
     fetch_state: FetchState | None
     report: Callable[[int, int, tuple[str, ...], dict[str, int]], object]
+    rule_failed: Callable[[str, bool], object] = lambda sign, read_disk: None
+    query_failed: Callable[[str], object] = lambda sign: None
 
 
 class StateActor(Actor[StateMessage]):
@@ -120,6 +122,8 @@ class StateActor(Actor[StateMessage]):
             has_ended=partial(presence.has_ended, settings.directory),
             has_begun=partial(presence.has_begun, settings.directory),
             may_block=lambda: self.may_block,
+            rule_failed=others.rule_failed,
+            query_failed=others.query_failed,
         )
         self.core = StateCore(node, os.urandom(ORIGIN_BYTES), settings.timeout, ports, settings.limits)
         self._progress = self.core.progress

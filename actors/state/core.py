@@ -76,6 +76,7 @@ from coterie.actors.state.state import SharedState
 from coterie.actors.state.stores import node as store_node
 from coterie.actors.state.stores import reports as store_reports
 from coterie.actors.state.stores.commands import GROUP_LOCK, STORE_OPS
+from coterie.actors.state.tables import BrokenReference
 from coterie.actors.state.tasks import reports as task_reports
 from coterie.actors.state.tasks.commands import LEAVING, TASK_OPS, Work
 from coterie.actors.state.tasks.node import TaskNode
@@ -321,6 +322,9 @@ class StateCore:
                 index += 1
         except UnknownCommand as error:
             self.fail(f"command {index + 1} needs a later version of coterie ({error}); upgrade this node")
+        except StorageError as error:  # the state has half a command, so nothing may continue, commit or read it
+            self.fail(f"command {index + 1} can't be applied: {error}")
+            raise
         if postponed and index == self.progress.applied:
             return
         now = self._ports.now()
@@ -382,10 +386,12 @@ class StateCore:
     def _result(self, index: int, op: str, data: bytes) -> Result:
         try:
             return True, self.state.apply(index, op, data)
-        except (UnknownCommand, StorageError):  # other nodes have applied it
-            raise
         except Exception as error:
-            self._ports.log.exception("command %d (%s) failed on every node; please report this", index, op)
+            if isinstance(error, (UnknownCommand, StorageError)) and not isinstance(error, BrokenReference):  # other nodes have applied it
+                raise
+            read_disk = self.state.tables.storage is not None and self._ports.may_block()
+            self._ports.rule_failed(f"the command {op} failed with {type(error).__name__}", read_disk)
+            self._ports.log.exception("command %d (%s) failed, and no damage explains it; please report this", index, op)
             self.counters["commands_failed"] += 1
             self.state.applied(index)
             return False, f"{op} failed: {describe(error)}".encode(errors="replace")
@@ -428,9 +434,24 @@ class StateCore:
         return queries.answer(queries.Sources(self.state, self._processes, self._tasks, age, self._clients), message.op, message.data)
 
     def _answer(self, message: StateRead, reply: LightFuture) -> None:
-        if message.op in TABLE_READS and not self._may_read:
+        if message.op not in TABLE_READS:
+            self._dispatch(message, reply)
+        elif not self._may_read:
             self._ports.when_done(succeeded(), lambda _: self._answer(message, reply))  # in the actor's own thread
-        elif message.op == "await_task":
+        else:
+            reply.on_done(partial(self._answered, message.op, reply))
+            try:
+                self._dispatch(message, reply)
+            except StorageError as error:  # a query changes nothing, so the node can continue
+                reply.fail(error.with_traceback(None))
+
+    def _answered(self, op: str, reply: LightFuture) -> None:
+        error = reply.error
+        if error is not None and (isinstance(error, BrokenReference) or not isinstance(error, CoterieError)):
+            self._ports.query_failed(f"the query {op} failed with {type(error).__name__}")
+
+    def _dispatch(self, message: StateRead, reply: LightFuture) -> None:
+        if message.op == "await_task":
             self._await_task(message.data, reply)
         elif message.op == "tasks":
             self._tasks.list_tasks(message.data, reply)

@@ -1,6 +1,6 @@
 """The functions through which the pure shared state reaches everything else.
 
-The actor connects them to the node, and the simulator to its virtual cluster. None of them blocks, except `has_ended` and `has_begun`.
+The actor connects them to the node, and the simulator to its virtual cluster. None of them blocks, unless it says so.
 """
 
 from __future__ import annotations
@@ -31,6 +31,9 @@ class Ports(ChannelPorts):
         has_ended: Returns True if an absent process is proven dead. It reads the disk.
         has_begun(process, id, token): Returns True if a process has left proof that it began this attempt. It reads the disk.
         may_block: Returns False in a thread that must not wait for the disk, and so reads no tables.
+        rule_failed(sign, read_disk): Reports a rule that raised. If it may have read the disk, this waits for a check of the files, and
+            raises StorageError if they are damaged.
+        query_failed: Reports a query that damage may have broken.
     """
 
     log: Log
@@ -44,3 +47,5 @@ class Ports(ChannelPorts):
     has_begun: Callable[[str, str, int], bool] = lambda process, task_id, token: False
     propose_entry: Callable[[ProposeEntry], bool] = lambda entry: False
     may_block: Callable[[], bool] = lambda: True
+    rule_failed: Callable[[str, bool], object] = lambda sign, read_disk: None
+    query_failed: Callable[[str], object] = lambda sign: None

@@ -48,6 +48,10 @@ def sorted_in_parts(items: Iterable[Any]) -> Iterator[Any]:
     return iter(heapq.merge(*iter(lambda: sorted(islice(rest, SORTED)), [])))
 
 
+class BrokenReference(StorageError):
+    """A row is missing to which another row or a count refers: damage, or a bug."""
+
+
 class Kind(NamedTuple, Generic[V]):
     """Describes a table, or one table for each name. docs/formats.md lists them all."""
 
@@ -206,9 +210,9 @@ class Table(Generic[V]):
         self._rows.update(valid)
         self._keys.update(valid)
 
-    def _damaged(self) -> StorageError:
-        return StorageError(
-            f"the table {self.prefix[:1].decode()!r} of the shared state lacks a row; stop this node, and run coterie check on its directory"
+    def _damaged(self) -> BrokenReference:
+        return BrokenReference(
+            f"the table {self.prefix[:1].decode()!r} of the shared state lacks a row; see the warnings of `coterie status`"
         )
 
     # -- commits, for `Tables` --------------------------------------------------------------------------------------------------

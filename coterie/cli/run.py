@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import difflib
+import faulthandler
 import importlib
 import logging
 import os
@@ -51,6 +52,8 @@ CHECK_INTERVAL: Final = 1.0  # seconds between checks of a running node
 START_CHECK_INTERVAL: Final = 0.2  # seconds between checks while the node is starting
 LEADERLESS_START: Final = 10.0  # seconds after which a node counts as started even if it knows no leader
 START_EXTENSION: Final = 60.0  # seconds of additional start time that a node requests from systemd while it catches up
+MAX_REPAIRS: Final = 3  # restarts for a repair within `REPAIR_WINDOW`, after which the process ends
+REPAIR_WINDOW: Final = 90.0  # seconds
 EXPORT_TIMEOUT: Final = 5.0  # seconds to export the last spans
 
 # The flags whose name differs from the name of the field in Config.
@@ -168,34 +171,58 @@ def run_node(given: Mapping[str, Any], log_level: str = "info", log_format: str 
 
 
 def _run(config: Config, manager: ServiceManager, log: Log) -> None:
+    faulthandler.disable()  # so that the node can point it at its `CrashFile`
+    over = threading.Event()
+    restarts: list[float] = []
+    with stop_signals(over) as stopped_by:
+        while not stopped_by:
+            _run_once(config, manager, log, over, stopped_by)
+            over.clear()
+            now = time.monotonic()
+            restarts = [*(each for each in restarts if now - each < REPAIR_WINDOW), now]
+            if len(restarts) > MAX_REPAIRS and not stopped_by:
+                raise CommandError(
+                    f"node {config.node_id} failed again after {MAX_REPAIRS} restarts; see its log, and check its disk", REFUSED
+                )
+
+
+def _run_once(config: Config, manager: ServiceManager, log: Log, over: threading.Event, stopped_by: list[str]) -> None:
+    """Run the node until a signal arrives, or it must restart to repair its files."""
     from coterie.actors.process.server import ServiceServer, stop_node
     from coterie.actors.process.serving import ServingSupervisor
     from coterie.actors.service.link.local import replacing
 
-    over = threading.Event()
-    with stop_signals(over) as stopped_by:
-        try:
-            with replacing(Path(config.data_dir)) if config.data_dir else contextlib.nullcontext():
-                node = ServingSupervisor.start(config)
-                # For services on this machine.
-                stop = partial(stop_node, node, ServiceServer.start(config, node)) if config.data_dir else node.stop
-        except CoterieError as error:
-            for_good = isinstance(error, ConfigError) and error.field not in FILES
-            raise CommandError(f"node {config.node_id} did not start: {error}", FAILED if for_good else REFUSED) from None
-        events = node.ask(Subscribe())
-        threading.Thread(target=_report_events, args=(events, over, manager, log), name=f"{config.node_id}/cli-events", daemon=True).start()
-        where = node.addresses()
-        listens = ", ".join(f"{what} {where[what]}" for what in ("raft", "gossip", "http", "grpc"))
-        log.info("node %s is running: %s; SIGTERM or Ctrl+C stops it", config.node_id, listens)
-        failure = _watch(node, over, manager)
-        manager.stopping(f"failed: {failure}" if failure is not None else "stopping")
-        if stopped_by:
-            log.info("node %s is stopping (%s)", config.node_id, stopped_by[0])
-            stop()
-            return
+    try:
+        with replacing(Path(config.data_dir)) if config.data_dir else contextlib.nullcontext():
+            node = ServingSupervisor.start(config)
+            # For services on this machine.
+            stop = partial(stop_node, node, ServiceServer.start(config, node)) if config.data_dir else node.stop
+    except CoterieError as error:
+        for_good = isinstance(error, ConfigError) and error.field not in FILES
+        raise CommandError(f"node {config.node_id} did not start: {error}", FAILED if for_good else REFUSED) from None
+    supervisor = node.actor
+    supervisor.restart = over.set
+    events = node.ask(Subscribe())
+    reporter = threading.Thread(target=_report_events, args=(events, over, manager, log), name=f"{config.node_id}/cli-events", daemon=True)
+    reporter.start()
+    where = node.addresses()
+    listens = ", ".join(f"{what} {where[what]}" for what in ("raft", "gossip", "http", "grpc"))
+    log.info("node %s is running: %s; SIGTERM or Ctrl+C stops it", config.node_id, listens)
+    failure = _watch(node, over, manager)
+    if supervisor.needs_repair and not stopped_by:
+        manager.status("restarting to repair its files")
         with contextlib.suppress(pykka.ActorDeadError):
             stop()
-        raise CommandError(f"node {config.node_id} failed: {failure or 'its supervisor stopped'}", REFUSED)
+        reporter.join(EXPORT_TIMEOUT)  # it sets `over`
+        return
+    manager.stopping(f"failed: {failure}" if failure is not None else "stopping")
+    if stopped_by:
+        log.info("node %s is stopping (%s)", config.node_id, stopped_by[0])
+        stop()
+        return
+    with contextlib.suppress(pykka.ActorDeadError):
+        stop()
+    raise CommandError(f"node {config.node_id} failed: {failure or 'its supervisor stopped'}", REFUSED)
 
 
 def _watch(node: Any, over: threading.Event, manager: ServiceManager) -> object:

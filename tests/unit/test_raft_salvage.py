@@ -11,7 +11,8 @@ import pytest
 from coterie import StorageError
 from coterie.actors.disk.data_dir import DAMAGE_FILE, DataDir
 from coterie.actors.disk.lmdb_env import META, Damaged
-from coterie.actors.maintenance.stores import note_damage, open_stores
+from coterie.actors.maintenance.repair import NO_PEERS, open_stores
+from coterie.actors.maintenance.stores import note_damage
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import Doubt, HardState
 from coterie.actors.raft.log_format import KEY_HARD_STATE, index_key
@@ -24,12 +25,18 @@ from tests.unit.stored import SERVERS, TERM, change, entries, make, rows
 LOG = Log("coterie.test")
 
 
+@pytest.fixture(autouse=True)
+def without_children(monkeypatch):
+    """Repair as a frozen application does, which is faster."""
+    monkeypatch.setattr("sys.frozen", True, raising=False)
+
+
 @contextlib.contextmanager
-def opened(path: Path):
+def opened(path: Path, obstacle: str = NO_PEERS):
     directory = DataDir.open(path, "n1")
     closing = [directory]
     try:
-        stores = open_stores(directory, directory.buffer_path(), closing.append, LOG)
+        stores = open_stores(directory, directory.buffer_path(), closing.append, LOG, lambda voters, needed: obstacle).stores
         yield stores
     finally:
         for one in reversed(closing):
@@ -42,7 +49,7 @@ def flip(path: Path, index: int) -> None:
 
 
 def report_damage(path: Path, part: str = "raft") -> None:
-    note_damage(path, Damaged(path / part, "a record"))
+    note_damage(path, path / part, stopped=True)
 
 
 def aside(path: Path, part: str) -> list[Path]:
@@ -79,7 +86,7 @@ def test_damage_below_the_applied_index_costs_nothing(tmp_path):
         with pytest.raises(Damaged) as caught:
             log.entries(11, 40, 1 << 30)
         assert caught.value.path == path / "raft"
-    note_damage(path, caught.value)
+    note_damage(path, caught.value.path)
     assert json.loads((path / DAMAGE_FILE).read_bytes()) == [str(path / "raft")]
     with opened(path) as (log, _):
         assert (log.first_index, log.last_index, log.doubt()) == (36, 40, None)
@@ -196,7 +203,7 @@ def test_damaged_buffer_with_a_compacted_log_waits_for_a_snapshot(tmp_path):
     key, value = rows(path, "buffer", "batches")[3]
     change(path, "buffer", "batches", key, value[:-1] + bytes((value[-1] ^ 1,)))
     report_damage(path, "buffer")
-    with opened(path) as (log, buffer):
+    with opened(path, obstacle="") as (log, buffer):
         assert buffer.load().applied == (0, 0)
         assert (log.first_index, log.last_index, log.hard_state(), log.doubt()) == (1, 0, HardState(TERM, "n1"), Doubt(40, TERM))
     assert len(aside(path, "buffer")) == 1 and len(aside(path, "raft")) == 1

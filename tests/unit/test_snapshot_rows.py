@@ -19,12 +19,13 @@ from coterie.actors.buffer.snapshot_process import write_in_child
 from coterie.actors.buffer.snapshots import StateTransfer, check, restore
 from coterie.actors.buffer.writer import BufferWriter
 from coterie.actors.disk.data_dir import DataDir, read_node
-from coterie.actors.disk.lmdb_env import COPY_FILE, DATA_FILE, Damaged
+from coterie.actors.disk.lmdb_env import COPY_FILE, DATA_FILE
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
 from coterie.actors.handler import StateFile
 from coterie.actors.maintenance.check import inspect
 from coterie.actors.maintenance.compact import compact
-from coterie.actors.maintenance.stores import note_damage, open_stores
+from coterie.actors.maintenance.repair import open_stores
+from coterie.actors.maintenance.stores import note_damage
 from coterie.actors.node.peers import StateFetch
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.replication.messages import Topology
@@ -216,13 +217,16 @@ def drained(tmp_path):
     return path
 
 
-def test_a_damaged_row_is_found_and_its_state_is_dropped(drained):
+def test_a_damaged_row_is_found_and_its_state_is_dropped(drained, monkeypatch):
+    monkeypatch.setattr("sys.frozen", True, raising=False)  # saves the child processes
     file = drained / "buffer" / DATA_FILE
     file.write_bytes(file.read_bytes().replace(b"an old value", b"an odd value"))
     assert [finding.kind for finding in inspect(drained).findings if finding.damage] == ["row"]
-    note_damage(drained, Damaged(file.parent, ""))
+    note_damage(drained, file.parent)
     with closing(DataDir.open(drained, "n1")) as held, ExitStack() as stack:
-        stores = open_stores(held, file.parent, lambda store: stack.callback(store.close), Log("coterie.test"))
+        stores = open_stores(
+            held, file.parent, lambda store: stack.callback(store.close), Log("coterie.test"), lambda voters, needed: ""
+        ).stores
         assert stores.buffer.state_head(STATE_TOPIC) is None
 
 

@@ -1,0 +1,216 @@
+"""Opens a node's Raft log and buffer, and replaces them if they are damaged.
+
+After damage or a crash was noted, a child process checks the files first. A file that only other nodes can replace moves aside only
+when they have confirmed that they can. The note stays until the end, so the next start continues an interrupted repair.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from coterie.actors.buffer.contract import BufferWrite
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
+from coterie.actors.disk.data_dir import DataDir
+from coterie.actors.disk.lmdb_env import CORRUPT, DATA_FILE, Damaged
+from coterie.actors.disk.os_errors import storage_errors
+from coterie.actors.disk.rewriting import refuse_unfinished
+from coterie.actors.errors import StorageError
+from coterie.actors.maintenance import rescue
+from coterie.actors.maintenance.live_steps import BUFFER, LOG
+from coterie.actors.maintenance.stores import STOPPED, Stores, forget_damage, note_damage, noted_damage
+from coterie.actors.raft import recovery
+from coterie.actors.raft.lmdb_log import LmdbLog
+from coterie.transport.logs import Log
+
+NO_PEERS: Final = "it knows no other node; on a single host, use `coterie restore` with a backup"
+
+# Takes the voters (None: the log can't tell), and whether the node can't run without a repair. Returns why the others can't give this
+# node a good copy, or "" if they can.
+AskPeers = Callable[[list[str] | None, bool], str]
+
+
+class Opened(NamedTuple):
+    """The stores, and what the start has found.
+
+    Attributes:
+        damage: {LOG or BUFFER: text} for the damage that they still have.
+        repair: Describes the repair, if there was one.
+    """
+
+    stores: Stores
+    damage: dict[str, str]
+    repair: str
+
+
+def open_stores(
+    directory: DataDir, buffer_path: Path, opened: Callable[[LmdbLog | LmdbBuffer], object], notes: Log, ask_peers: AskPeers
+) -> Opened:
+    """Open both stores, and repair them if that is necessary and safe.
+
+    Args:
+        opened: Called with each opened store. The caller must close these stores.
+
+    Raises:
+        StorageError: The node can neither run with its files nor replace them.
+    """
+    for path in (directory.raft_path, buffer_path):
+        recovery.finish_salvage(path)
+        refuse_unfinished(path)
+    noted = noted_damage(directory.path)
+    damage: dict[str, str] = {}
+    stores = None
+    if not noted:
+        stores, damage = _try_open(directory, buffer_path)
+    repair = ""
+    if stores is None:
+        needed = STOPPED in noted or bool(damage)
+        damage = _find_damage(directory, buffer_path) | damage
+        if not damage:
+            stores, damage = _try_open(directory, buffer_path)
+            needed = True
+        if stores is None:
+            with storage_errors(directory.path):
+                repair = _Repair(directory, buffer_path, damage, notes, ask_peers).run(needed)
+            stores = _open(directory, buffer_path)
+        if repair or not damage:
+            damage = {}
+            forget_damage(directory.path)
+    opened(stores.buffer)
+    opened(stores.log)
+    return Opened(stores, damage, repair)
+
+
+def _find_damage(directory: DataDir, buffer_path: Path) -> dict[str, str]:
+    paths = {BUFFER: buffer_path, LOG: directory.raft_path}
+    return {where: what for where, path in paths.items() if (what := rescue.first_damage(where, path, directory.identity))}
+
+
+def describe_damage(damage: dict[str, str]) -> str:
+    return "; ".join(f"the {where} is damaged: {what}" for where, what in damage.items())
+
+
+def lacks_room(buffer_path: Path) -> str:
+    """Return why no second buffer fits beside this one, or ""."""
+    if os.path.ismount(buffer_path):
+        return f"{buffer_path} is a mount point, which can't be renamed; move its files into a subdirectory, and set repl_buffer_dir"
+    try:
+        missing = (buffer_path / DATA_FILE).stat().st_blocks * 512 - shutil.disk_usage(buffer_path).free
+    except OSError:
+        return ""
+    return f"the disk has no room for a second copy of {buffer_path}; free {(missing >> 20) + 1} MiB" if missing > 0 else ""
+
+
+def drop_old_copies(*stores: Path) -> None:
+    """Delete all damaged copies but the latest. The node must have caught up."""
+    for path in stores:
+        for copy in sorted(each for each in path.parent.iterdir() if each.name.startswith(f"{path.name}.damaged-"))[:-1]:
+            shutil.rmtree(copy, ignore_errors=True)
+
+
+def _open(directory: DataDir, buffer_path: Path) -> Stores:
+    with contextlib.ExitStack() as undo:
+        path = buffer_path
+        try:
+            buffer = undo.enter_context(contextlib.closing(LmdbBuffer.open(path, directory.identity)))
+            path = directory.raft_path
+            log = LmdbLog.open(path, directory.identity)
+        except StorageError as error:
+            if isinstance(error.__cause__, CORRUPT):
+                raise Damaged(path, str(error)) from error
+            raise
+        undo.pop_all()
+    return Stores(log, buffer)
+
+
+def _try_open(directory: DataDir, buffer_path: Path) -> tuple[Stores | None, dict[str, str]]:
+    """Return the stores, or else the damage that prevents opening them."""
+    with contextlib.suppress(OSError):
+        # LMDB takes an empty file for a new one. But the buffer is created before the log.
+        if not (buffer_path / DATA_FILE).stat().st_size and (directory.raft_path / DATA_FILE).exists():
+            return None, {BUFFER: f"{buffer_path / DATA_FILE} is empty"}
+    try:
+        return _open(directory, buffer_path), {}
+    except Damaged as error:
+        return None, {BUFFER if error.path == buffer_path else LOG: str(error)}
+
+
+class _Repair:
+    """One attempt to replace the damaged stores, which are closed."""
+
+    def __init__(self, directory: DataDir, buffer_path: Path, damage: dict[str, str], notes: Log, ask_peers: AskPeers) -> None:
+        self._directory = directory
+        self._buffer_path = buffer_path
+        self._damage = damage
+        self._notes = notes
+        self._ask_peers = ask_peers
+        self._text = describe_damage(damage)
+
+    def run(self, needed: bool) -> str:
+        """Return what was done, or "" if the node must continue with its files.
+
+        Raises:
+            StorageError: The repair is `needed`, but not safe.
+        """
+        self._notes.error("%s", self._text)
+        done = self._repair_log(needed) if LOG in self._damage else self._repair_buffer(needed)
+        return done and f"{done}. The cause: {self._text}"
+
+    def _repair_buffer(self, needed: bool) -> str:
+        path, identity = self._directory.raft_path, self._directory.identity
+        with contextlib.closing(LmdbLog.open(path, identity)) as log:
+            configuration = log.configuration()[1]
+            compacted = log.first_index > 1
+            has_all = not compacted and log.doubt() is None and configuration.get(identity.node_id) is not None
+        voters = [server.id for server in configuration.voters()]
+        if not self._may_proceed(("" if has_all else self._ask_peers(voters, needed)) or lacks_room(self._buffer_path), needed):
+            return ""
+        lost = self._prepare_buffer()
+        if compacted:  # before the buffer moves, since only its damage makes the next start continue
+            recovery.salvage(path, identity, (0, 0), empty=True)
+        return f"it restores its buffer from {'its log' if has_all else 'the leader'}, and the old one is in {self._swap_buffer()}{lost}"
+
+    def _repair_log(self, needed: bool) -> str:
+        path, identity = self._directory.raft_path, self._directory.identity
+        if not needed and self._ask_peers(None, needed) not in ("", NO_PEERS):  # with fewer entries, it could not vote
+            return ""
+        if BUFFER not in self._damage:
+            with contextlib.closing(LmdbBuffer.open(self._buffer_path, identity)) as buffer:
+                applied = buffer.applied
+            try:
+                return f"it has a new Raft log, and {rescue.salvage_log(path, identity, applied)}"
+            except rescue.Unsalvageable as refusal:
+                self._text += f"; {refusal}"
+        if not self._may_proceed(self._ask_peers(None, needed) or lacks_room(self._buffer_path), needed):
+            return ""
+        # As after the loss of its disk, a server without a log doesn't vote until a leader has brought it up to date.
+        lost = self._prepare_buffer()
+        return f"it gets all data from the leader, and the old files are in {self._swap_buffer()} and {recovery.move_aside(path)}{lost}"
+
+    def _may_proceed(self, obstacle: str, needed: bool) -> bool:
+        if obstacle and needed:
+            raise StorageError(f"data_dir={str(self._directory.path)!r}: {self._text}. The files stay in place, because {obstacle}")
+        return not obstacle
+
+    @property
+    def _new_buffer(self) -> Path:
+        return self._buffer_path.with_name(self._buffer_path.name + recovery.NEW)
+
+    def _prepare_buffer(self) -> str:
+        """Create the next buffer with the cursors. Returns a remark if some are lost."""
+        cursors = rescue.read_cursors(self._buffer_path, self._directory.identity)
+        shutil.rmtree(self._new_buffer, ignore_errors=True)  # from an interrupted attempt
+        with contextlib.closing(LmdbBuffer.open(self._new_buffer, self._directory.identity)) as buffer:
+            buffer.write(BufferWrite(cursors=cursors.intact))
+            buffer.sync()
+        note_damage(self._directory.path, self._buffer_path, stopped=True)  # from here on, the old files don't fit together
+        return "" if cursors.complete else "; positions in topics are lost, so its handler may get retained records again"
+
+    def _swap_buffer(self) -> Path:
+        aside = recovery.move_aside(self._buffer_path)
+        recovery.finish_salvage(self._buffer_path)
+        return aside

@@ -1,0 +1,105 @@
+"""Handles all damage of a running node: reports it, hands over, and leaves for repair.
+
+`fitness` has the decisions. The repair itself is part of the next start: see `maintenance/repair.py`.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from coterie.actors.maintenance.live_steps import BUFFER, LOG
+from coterie.actors.maintenance.repair import describe_damage, drop_old_copies, lacks_room
+from coterie.actors.messages import TransferLeadership
+from coterie.actors.node.fitness import repair_obstacle, sound_members
+from coterie.actors.node.messages import DamageFound, DamageSuspected, SetProblem
+from coterie.actors.node.start import Components
+from coterie.actors.node.warnings import RECENT
+from coterie.actors.quorum.topology import Observed
+from coterie.actors.runtime import LightFuture, run_in_thread
+
+NOTICE: Final = 2.0  # seconds before a node leaves, in which it hears of others that found damage at the same time
+RETRY_PAUSE: Final = 30.0  # seconds after a start that could not repair
+HANDOVER_PAUSE: Final = 3.0  # seconds between attempts
+
+
+class DamageControl:
+    """Runs in the supervisor's thread.
+
+    Attributes:
+        text: What is damaged, "" if nothing is.
+        leaving: The same, but only while the others can do without this node.
+        heirs: The voters that should lead instead of this node.
+    """
+
+    def __init__(self, components: Components, observed: Observed, set_problem: Callable[[SetProblem], None]) -> None:
+        self._components = components
+        self._observed = observed
+        self._set_problem = set_problem
+        self.text = ""
+        self.leaving = ""
+        self.heirs: list[str] = []
+        self._damage: dict[str, str] = {}
+        self._warning = ""
+        self._checking: LightFuture | None = None
+        self._leave_at = time.monotonic() + RETRY_PAUSE if components.damage else -math.inf
+        self._hand_over_at = -math.inf
+        self._handovers = 0
+        self._has_old_copies = bool(components.repair)
+        if components.repair:
+            set_problem(SetProblem("repaired", f"{observed.me} has replaced damaged files: {components.repair}", time.monotonic() + RECENT))
+        for where, what in components.damage.items():
+            self.found(DamageFound(where, what))
+
+    def found(self, message: DamageFound) -> None:
+        """Take proof of damage. Call `check` next."""
+        if message.where in self._damage or not self._components.stores:
+            return
+        self._damage[message.where] = message.what.partition(". To repair it")[0]  # the remedy depends on the other nodes
+        self.text = describe_damage(self._damage)
+        self._leave_at = max(self._leave_at, time.monotonic() + NOTICE)
+        self._components.note_damage(self._components.stores["raft" if message.where == LOG else "buffer"].path)
+
+    def suspected(self, message: DamageSuspected) -> None:
+        """Check the files in the background."""
+        if BUFFER not in self._damage and (self._checking is None or self._checking.done):
+            self._checking = run_in_thread(f"{self._observed.me}/damage", partial(self._components.suspicions.settle, message.sign))
+
+    def caught_up(self) -> None:
+        if self._has_old_copies and not self._damage and not self._observed.raft.in_doubt:
+            self._has_old_copies = False
+            paths = [store.path for store in self._components.stores.values()]
+            run_in_thread(f"{self._observed.me}/damage", partial(drop_old_copies, *paths))
+
+    def check(self, now: float, restarts: bool) -> bool:
+        """Do the next step. Returns whether the node should restart now.
+
+        Args:
+            restarts: Whether anything would start the node again.
+        """
+        if not self._damage:
+            return False
+        me, raft, topology = self._observed.me, self._observed.raft, self._observed.topology
+        sound = sound_members(self._observed.membership.members) - raft.doubtful - raft.silent - {me}
+        # A member outside the quorum knows only the leader. Its next start asks that for the voters.
+        voters = [voter.id for voter in topology.voters] or [topology.leader_id]
+        obstacle = repair_obstacle(me, voters, sound if topology.leader_id else frozenset())
+        if not obstacle and BUFFER in self._damage:
+            obstacle = lacks_room(self._components.stores["buffer"].path)
+        self.heirs = sorted(sound.intersection(voters) - topology.foreign)
+        self.leaving = "" if obstacle else self.text
+        step = "It restarts to get a good copy" if restarts else "Restart its process, and it gets a good copy"
+        warning = f"on {me}, {self.text}. " + (f"It keeps its files, because {obstacle}" if obstacle else step)
+        if warning != self._warning:
+            self._warning = warning
+            self._set_problem(SetProblem("damaged", warning))
+        if obstacle:
+            self._leave_at = max(self._leave_at, now + NOTICE)
+        if topology.leads and self.heirs and now >= self._hand_over_at:
+            self._hand_over_at = now + HANDOVER_PAUSE
+            self._handovers += 1  # each in turn, since one may refuse
+            self._components.raft.ask(TransferLeadership(self.heirs[self._handovers % len(self.heirs)]), block=False)
+        return restarts and now >= self._leave_at

@@ -1,0 +1,68 @@
+"""Settles whether a broken reference, or a rule that raises, comes from damage.
+
+A bug has the same signs, but on all nodes at once. So only a check of the files may stop a node.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from typing import Final
+
+from coterie.actors.errors import StorageError
+from coterie.actors.node.messages import DamageFound, SetProblem
+from coterie.actors.node.warnings import RECENT
+
+ATTEMPTS: Final = 3  # of a check whose process is killed
+MIN_PAUSE: Final = 60.0  # seconds for which a check that found nothing also covers the same sign
+PAUSE_SHARE: Final = 50  # the same in durations of that check, since commands wait for it
+
+
+class Suspicions:
+    """Runs one check at a time. Thread-safe.
+
+    Args:
+        check: Returns {store: its damage}. Raises StorageError.
+        report: Sends a message to the supervisor.
+    """
+
+    def __init__(self, check: Callable[[], dict[str, str]], report: Callable[[DamageFound | SetProblem], object]) -> None:
+        self._check = check
+        self._report = report
+        self._lock = threading.Lock()
+        self._damage: dict[str, str] = {}
+        self._cleared: dict[str, float] = {}  # {sign: until when it needs no check}
+
+    def settle(self, sign: str) -> dict[str, str]:
+        """Report and return the damage, or raise an alert if there is none. Blocks.
+
+        Args:
+            sign: What has happened, without the details that differ each time.
+        """
+        with self._lock:
+            began = time.monotonic()
+            if began >= self._cleared.get(sign, -math.inf):
+                outcome = self._run_check()
+                now = time.monotonic()
+                self._cleared[sign] = now + max(MIN_PAUSE, PAUSE_SHARE * (now - began))
+                for where, what in self._damage.items():
+                    self._report(DamageFound(where, what))
+                if not self._damage:
+                    self.alert(f"{sign}, and {outcome}")
+            return self._damage
+
+    def alert(self, text: str) -> None:
+        """Warn of a failure that no damage explains."""
+        self._report(SetProblem("rule_failed", f"{text}; please report this with the node's log", time.monotonic() + RECENT))
+
+    def _run_check(self) -> str:
+        for _ in range(ATTEMPTS):
+            try:
+                self._damage = self._check()
+            except StorageError as error:
+                outcome = f"the files could not be checked ({error})"
+            else:
+                return "a check found no damage"
+        return outcome
