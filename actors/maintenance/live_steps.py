@@ -22,7 +22,7 @@ import msgspec
 
 from coterie.actors.buffer import lmdb_buffer
 from coterie.actors.buffer.format import ROW_TABLES
-from coterie.actors.disk.lmdb_env import CORRUPT, DATA_FILE, unseal
+from coterie.actors.disk.lmdb_env import CORRUPT, DATA_FILE, Damaged, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.findings import Finding, Reporter
@@ -143,7 +143,7 @@ def _step(request: Request) -> Answer:
         cause = error.__cause__
         # LMDB's own verdicts begin with MDB_. Its other errors come from the system, such as a lack of memory.
         is_verdict = isinstance(cause, lmdb.Error) and "MDB_" in str(cause)
-        if isinstance(cause, (*CORRUPT, lmdb.IncompatibleError)) or (view is not None and is_verdict):
+        if isinstance(error, Damaged) or isinstance(cause, (*CORRUPT, lmdb.IncompatibleError)) or (view is not None and is_verdict):
             report.damage("file", f"{error}; the rest of the file was not read")
         else:
             answer.failure = ascii(str(error))

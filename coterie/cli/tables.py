@@ -83,6 +83,8 @@ def status_view(document: Document) -> RenderableType:
         parts.append(_busiest_queues(queues))
     if stores := document.get("Stores"):
         parts.append(_stores_line(stores))
+    if checks := document.get("LastChecks"):
+        parts.append(Text("files last checked: " + ", ".join(f"{node} at {_moment(moment)}" for node, moment in checks.items())))
     # A seed that is alive again still has the error of the last attempt to reach it, so don't show that error.
     live = {member.get("Addr") for member in document.get("Members") or () if member.get("State", "alive") == "alive"}
     seeds = document.get("Seeds") or {}
