@@ -84,13 +84,15 @@ def finish_interrupted(directory: Path, buffer_path: Path | None, scratch: Path)
 
 
 def _compact_buffer(path: Path, identity: Identity, scratch: Path | None) -> Compacted:
-    with closing(LmdbBuffer.open(path, identity)) as buffer:
-        if _delete_unused_rows(buffer):
-            return _replace(buffer, scratch)
-        first = _replace(buffer, scratch)  # even deleting needs room
-    with closing(LmdbBuffer.open(path, identity)) as buffer:
-        _delete_unused_rows(buffer)
-        return _replace(buffer, scratch)._replace(before=first.before)
+    rounds: list[Compacted] = []
+    while True:  # even deleting needs room, which each round makes for the next one
+        with closing(LmdbBuffer.open(path, identity)) as buffer:
+            deleted_all = _delete_unused_rows(buffer)
+            latest = _replace(buffer, scratch)
+        stuck = bool(rounds) and latest.after >= rounds[-1].after
+        rounds.append(latest)
+        if deleted_all or stuck:
+            return latest._replace(before=rounds[0].before)
 
 
 def _delete_unused_rows(buffer: LmdbBuffer) -> bool:
