@@ -260,7 +260,7 @@ class Config:
     request_timeout: float = attrs.field(default=10.0, converter=fields.duration)
     max_payload: int = attrs.field(default=1 << 20, validator=fields.size(1, 16 << 20), converter=fields.to_size)
     disk_reserve: int = attrs.field(default=256 << 20, validator=fields.size(0, 1 << 50), converter=fields.to_size)
-    check_interval: float = attrs.field(default=86400.0, converter=fields.duration)
+    check_interval: float = attrs.field(default=86400.0, converter=fields.duration, metadata={"may_be_zero": True})
     trailing_entries: int = attrs.field(default=10_240, validator=fields.integer(1, 1 << 30), converter=fields.to_integer)
     trailing_bytes: int = attrs.field(default=64 << 20, validator=fields.size(1, 1 << 40), converter=fields.to_size)
     trailing_age: float = attrs.field(default=0.0, converter=fields.duration)

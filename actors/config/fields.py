@@ -56,7 +56,7 @@ def _to_seconds(field: attrs.Attribute[Any], value: Duration) -> float:
         number = duration(value)
     except ValueError as error:
         raise ConfigError(field.name, value, str(error)) from None
-    if number == 0 and field.default != 0:
+    if number == 0 and field.default != 0 and not field.metadata.get("may_be_zero"):
         raise ConfigError(field.name, value, "must be above zero")
     if number > LONGEST:
         raise ConfigError(field.name, value, "must be at most 30 years")
