@@ -21,7 +21,7 @@ OWN_RULES := sim histories scenarios guides product/test_isolation.py servers/te
 	replication_publish_many replication_reads state_actor state_leases state_limits task_policies)
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts quick rest alone lowest lowest-install peers integration long sim chaos chaos-actors chaos-tasks chaos-celery chaos-full chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts quick rest alone lowest lowest-install peers integration long sim chaos chaos-actors chaos-tasks chaos-celery chaos-full chaos-damage chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and the quick tests (creates the environment first)"
@@ -37,7 +37,8 @@ help:
 	@echo "make chaos-actors  three actors pass 20,000 transfers while their hosts are killed, paused, cut off and deployed (needs root)"
 	@echo "make chaos-tasks  20,000 tasks while workers, nodes and hosts are killed and paused"
 	@echo "make chaos-celery  10,000 tasks of Celery while workers and nodes are killed; then full disks, no quorum and one sick host (needs root)"
-	@echo "make chaos-full  three nodes with a million messages lose their leader and a disk; a full node of 0.4.0 is upgraded"
+	@echo "make chaos-full  three nodes with a million messages lose their leader and a disk; full nodes of 0.4.0 and 0.5.0 are upgraded"
+	@echo "make chaos-damage  200 damaged data directories are checked, and 40 of them repaired or recovered"
 	@echo "make chaos-replicas  identical replicas found one cluster, and are all replaced under load (needs root)"
 	@echo "make chaos-clients  five clients work while their nodes are killed, paused and cut off (needs root)"
 	@echo "make chaos-deploys  a Django project is deployed as platforms do it, and keeps its tasks and its cache"
@@ -136,7 +137,11 @@ chaos-celery: install
 
 chaos-full: install
 	$(BIN)/python -m tests.chaos.full
-	$(BIN)/python -m tests.chaos.full --upgrade
+	$(BIN)/python -m tests.chaos.full --upgrade 0.4.0
+	$(BIN)/python -m tests.chaos.full --upgrade 0.5.0
+
+chaos-damage: install
+	$(BIN)/python -m tests.chaos.damage
 
 chaos-clients: install
 	$(BIN)/python -m tests.chaos.remote

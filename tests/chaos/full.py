@@ -1,6 +1,7 @@
 """Three full nodes lose their leader and a disk, make a backup and drain their queue, while work goes on: `make chaos-full`.
 
-With `--upgrade`, a node of version 0.4.0 fills its budgets instead. Its directory and its backup must open whole.
+With `--upgrade`, a node of an earlier version is filled instead. Its directory and its backup must open whole.
+The nodes check their files all the time, and none may report damage.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 from coterie.actors.maintenance.pending import replayed
@@ -29,6 +31,8 @@ from tests.ports import free_address
 from tests.waiting import eventually
 
 MOST_MEBIBYTES = 400
+CHECKING = "--check-interval", "30s"
+RELEASES = {"0.4.0": "d521e642", "0.5.0": "14081bf0"}
 
 
 @contextlib.contextmanager
@@ -135,7 +139,7 @@ def faults(servers: dict[str, Server], home: Path, results: int, messages: int) 
 
 def three_nodes(home: Path, results: int, messages: int) -> None:
     gossip = {name: free_address() for name in ("n1", "n2", "n3")}
-    shared = "--bootstrap-expect", "3", "--join", ",".join(gossip.values())
+    shared = *CHECKING, "--bootstrap-expect", "3", "--join", ",".join(gossip.values())
     servers = {name: Server(home / name, "--id", name, *shared, *addresses(bind)) for name, bind in gossip.items()}
     peaks = dict.fromkeys(servers, 0)
 
@@ -163,23 +167,24 @@ def has_tables(directory: Path) -> bool:
         return state.tables.storage is not None
 
 
-def upgrade(home: Path, results: int, messages: int) -> None:
-    old = checkout("d521e642", home / "old")
+def upgrade(version: str, home: Path, results: int, messages: int) -> None:
+    old = checkout(RELEASES[version], home / "old")
     raft = free_address()
     flags = "--id", "n1", "--bootstrap", *addresses(raft=raft)
     first = Server(home / "directory", *flags, source=old)
-    restored = Server(home / "restored", *flags)
+    restored = Server(home / "restored", *flags, *CHECKING)
     with contextlib.ExitStack() as stack:
         first.start()
         stack.callback(first.stop)
-        with step(f"0.4.0 stores {results:,} results and {messages:,} messages"), first.connect() as cluster:
+        with step(f"{version} stores {results:,} results and {messages:,} messages"), first.connect() as cluster:
             add_results(cluster, range(results), budget=128 << 20)
             add_messages(cluster, range(messages))
         command("backup", home / "backup", "--data", first.directory, source=old)
         first.stop(signal.SIGTERM)
-        first.source = ROOT
+        first = Server(first.directory, *flags, *CHECKING)
         with step("start this version, and kill it at its first write"):
             first.start()
+            stack.callback(first.stop)
             with first.connect():
                 first.stop()
         print("    its migration had", "ended" if has_tables(first.directory) else "not ended")
@@ -199,13 +204,15 @@ def upgrade(home: Path, results: int, messages: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--scale", type=float, default=1.0)
-    parser.add_argument("--upgrade", action="store_true")
+    parser.add_argument("--upgrade", choices=RELEASES)
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no node is left
-    run, results, messages = (upgrade, 400_000, 250_000) if options.upgrade else (three_nodes, 350_000, 1_000_000)
+    run, results, messages = (partial(upgrade, options.upgrade), 400_000, 250_000) if options.upgrade else (three_nodes, 350_000, 1_000_000)
     with tempfile.TemporaryDirectory(prefix="full-") as name:
         try:
             run(Path(name), int(results * options.scale), int(messages * options.scale))
+            alarms = [line for log in Path(name).glob("*.log") for line in log.read_text().splitlines() if "is damaged" in line]
+            assert not alarms, alarms
         except BaseException:
             for log in sorted(Path(name).glob("*.log")):
                 print(f"-- {log.name}", *log.read_text().splitlines()[-30:], sep="\n")

@@ -1,0 +1,74 @@
+"""Gives a cluster data of each kind, and compares what a node answers with it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from coterie import Cluster, ClusterActor, CoterieError, RegisterHandler
+from tests.chaos.filling import BUDGET, MESSAGE_BYTES, RESULT_BYTES, add_messages, add_results, content, drain, key_of
+
+RESULTS = range(6000)
+DRAINED = 1000
+MESSAGES = range(DRAINED, 5000)
+KEYS = range(200)
+
+
+class Total(ClusterActor[int]):
+    def on_receive(self, message: int) -> int:
+        self.state += message
+        return self.state
+
+
+def fill(cluster: Cluster) -> None:
+    cluster.ref.ask(RegisterHandler(Total, name="total"))
+    add_messages(cluster, range(DRAINED))
+    drain(cluster, DRAINED)
+    add_results(cluster, RESULTS)
+    add_messages(cluster, MESSAGES)
+    for number in KEYS:
+        cluster.map("settings").put(str(number), number)
+        cluster.publish("events", content(number, 2000))
+        cluster.actor_named("total", Total).ask(number)
+
+
+@dataclass
+class Answers:
+    """How the answers of a node differ from what `fill` has stored."""
+
+    missing: list[str] = field(default_factory=list)
+    changed: list[str] = field(default_factory=list)
+    refused: list[str] = field(default_factory=list)
+
+    def compare(self, what: str, read: Callable[[], dict], expected: dict) -> None:
+        try:
+            found = read()
+        except CoterieError as error:
+            self.refused.append(f"{what}: {error}")
+            return
+        self.missing += [f"{what} {key}" for key in expected if key not in found]
+        self.changed += [f"{what} {key}" for key, value in found.items() if value != expected.get(key)]
+
+
+def read_all(cluster: Cluster) -> Answers:
+    def messages() -> dict:
+        return {int.from_bytes(data[:4]): data for data in cluster.queue("backlog").peek()}
+
+    def total() -> dict:
+        cluster.ref.ask(RegisterHandler(Total, name="total"))
+        return {"total": cluster.actor_named("total", Total).ask(0, timeout=30)}
+
+    def settings() -> dict:
+        return {key: value for key in KEYS if (value := cluster.map("settings").get(str(key))) is not None}
+
+    answers = Answers()
+    results = {key_of(number): content(number, RESULT_BYTES) for number in RESULTS}
+    with contextlib.ExitStack() as stack:
+        stack.callback(cluster.stop)
+        answers.compare("result", lambda: cluster.store("results", bytes, budget=BUDGET).get_many(results), results)
+        answers.compare("message", messages, {number: content(number, MESSAGE_BYTES) for number in MESSAGES})
+        answers.compare("key", settings, {key: key for key in KEYS})
+        if not answers.refused:
+            answers.compare("actor", total, {"total": sum(KEYS)})
+    return answers
