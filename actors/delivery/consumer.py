@@ -25,6 +25,7 @@ from coterie.actors.delivery.ack_sender import Acks
 from coterie.actors.delivery.dead_letters import Letters, read_letter
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.topic_queue import TopicQueue
+from coterie.actors.disk.lmdb_env import Damaged
 from coterie.actors.errors import RejectRecord, describe
 from coterie.actors.handler import ALL_TOPICS, OF_PROCESS, Deliver, Delivered
 from coterie.actors.messages import Failing, Publish, ReplicationGap
@@ -246,7 +247,8 @@ class Consumer:
         If the buffer has not stored them yet, the buffer writer sends `Stored` later.
         """
         before, gaps = topic.held, list[Gap]()
-        topic.refill(self._context.buffer, gaps.append)
+        with contextlib.suppress(Damaged):  # the buffer has reported it, and only this topic waits for the repair
+            topic.refill(self._context.buffer, gaps.append)
         self._count_memory(topic.held - before)
         self._removed(topic, gaps)
 

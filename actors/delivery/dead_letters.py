@@ -19,7 +19,7 @@ from coterie.actors.buffer.contract import Gap, ReplicationBuffer
 from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.buffer.reader import Reader, refuse_gap
 from coterie.actors.delivery.topic_queue import TopicQueue
-from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, Overloaded, describe
+from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, Overloaded, StorageError, describe
 from coterie.actors.handler import FOR_HANDLER, REQUEUED
 from coterie.actors.messages import DeadLetter, DeadLettered, DeadLetters, Failing, LetterPage, Publish, Published, Requeue
 from coterie.actors.replication.publish_queue import check_timeout, check_topic
@@ -304,7 +304,12 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
         self._waiting: list[tuple[Requeue, LightFuture | None, float]] = []
 
     def on_receive(self, message: DeadLetters | Requeue) -> Any:
-        return self._page(message) if isinstance(message, DeadLetters) else self._requeue(message, self.reply_to)
+        try:
+            return self._page(message) if isinstance(message, DeadLetters) else self._requeue(message, self.reply_to)
+        except StorageError as error:  # the buffer reports damage itself, and raising it would stop the node
+            if self.reply_to is not None:
+                self.reply_to.fail(error)
+            return LATER
 
     def _page(self, request: DeadLetters) -> LetterPage:
         if request.topic is not None:

@@ -6,6 +6,7 @@ that runs elsewhere. So a fetch changes nothing, and any node can answer the nex
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 import time
 from collections.abc import Iterator
@@ -19,6 +20,7 @@ from coterie.actors.buffer.reader import Reader
 from coterie.actors.delivery.cluster_wide import ClusterConsumer, ClusterLinks
 from coterie.actors.delivery.consumer import DeliveryContext
 from coterie.actors.delivery.topic_queue import TopicQueue
+from coterie.actors.disk.lmdb_env import Damaged
 from coterie.actors.messages import ReplicationGap
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.actors.commands import Message, Page, decode_page, size_of
@@ -143,7 +145,8 @@ class Feed:
         while seq <= topic.last:
             if not batches:
                 reader = Reader(self._context.buffer, topic.topic, seq)
-                batches = reader.batches(most)
+                with contextlib.suppress(Damaged):  # the buffer has reported it, and only this actor waits for the repair
+                    batches = reader.batches(most)
                 most *= 4
                 if not batches:
                     yield self._gap(topic.topic, seq, reader.cursor, 0) if reader.cursor > seq else None

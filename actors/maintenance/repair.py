@@ -112,12 +112,21 @@ def drop_old_copies(*stores: Path) -> None:
             shutil.rmtree(copy, ignore_errors=True)
 
 
+def _is_empty(store: Path) -> bool:
+    """Return whether a store's file has no bytes, so that LMDB would take it as new."""
+    with contextlib.suppress(OSError):
+        return not (store / DATA_FILE).stat().st_size
+    return False
+
+
 def _open(directory: DataDir, buffer_path: Path) -> Stores:
     with contextlib.ExitStack() as undo:
         path = buffer_path
         try:
             buffer = undo.enter_context(contextlib.closing(LmdbBuffer.open(path, directory.identity)))
             path = directory.raft_path
+            if buffer.applied[0] and _is_empty(path):
+                raise Damaged(path, f"{path / DATA_FILE} is empty")
             log = LmdbLog.open(path, directory.identity)
         except StorageError as error:
             if isinstance(error.__cause__, CORRUPT):
@@ -129,10 +138,8 @@ def _open(directory: DataDir, buffer_path: Path) -> Stores:
 
 def _try_open(directory: DataDir, buffer_path: Path) -> tuple[Stores | None, dict[str, str]]:
     """Return the stores, or else the damage that prevents opening them."""
-    with contextlib.suppress(OSError):
-        # LMDB takes an empty file for a new one. But the buffer is created before the log.
-        if not (buffer_path / DATA_FILE).stat().st_size and (directory.raft_path / DATA_FILE).exists():
-            return None, {BUFFER: f"{buffer_path / DATA_FILE} is empty"}
+    if _is_empty(buffer_path) and (directory.raft_path / DATA_FILE).exists():  # a first start creates the buffer before the log
+        return None, {BUFFER: f"{buffer_path / DATA_FILE} is empty"}
     try:
         return _open(directory, buffer_path), {}
     except Damaged as error:

@@ -59,6 +59,7 @@ class DamageControl:
         if message.where in self._damage or not self._components.stores:
             return
         self._damage[message.where] = message.what.partition(". To repair it")[0]  # the remedy depends on the other nodes
+        self._components.suspicions.forget_checks()
         self.text = describe_damage(self._damage)
         self._leave_at = max(self._leave_at, time.monotonic() + NOTICE)
         self._components.note_damage(self._components.stores["raft" if message.where == LOG else "buffer"].path)

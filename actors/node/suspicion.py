@@ -53,6 +53,10 @@ class Suspicions:
                     self.alert(f"{sign}, and {outcome}")
             return self._damage
 
+    def forget_checks(self) -> None:
+        """Check again at the next sign, because damage has appeared since."""
+        self._cleared = {}
+
     def alert(self, text: str) -> None:
         """Warn of a failure that no damage explains."""
         self._report(SetProblem("rule_failed", f"{text}; please report this with the node's log", time.monotonic() + RECENT))

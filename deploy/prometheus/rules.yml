@@ -66,6 +66,7 @@ groups:
             Node {{ $labels.instance }} can't serve:
             {{ if eq $labels.cause "disk_full" }}its disk is full
             {{- else if eq $labels.cause "disk_stalled" }}its disk does not answer
+            {{- else if eq $labels.cause "damaged" }}its files are damaged
             {{- else if eq $labels.cause "unreachable" }}its incoming connections are dropped or refused
             {{- else }}it can't reach the leader{{ end }}
           description: "The node is not ready, and can't replace a voter that fails. It continues by itself after the repair."
@@ -651,6 +652,15 @@ groups:
           summary: "The files of {{ $labels.instance }} were deleted or replaced"
           description: "The node refuses all requests, because its next start would not find what it stores."
           runbook: docs/monitoring.md#coteriedatalost
+
+      - alert: CoterieDamage
+        expr: coterie_problem{kind=~"damaged|repaired|rule_failed"} == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has found or suspected damage ({{ $labels.kind }})"
+          description: "Its status says what is damaged, and whether the repair needs you. Check its disk."
+          runbook: docs/monitoring.md#coteriedamage
 
       - alert: CoterieNodeRestarted
         expr: coterie_problem{kind=~"killed|failed"} == 1

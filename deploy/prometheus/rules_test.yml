@@ -1015,6 +1015,8 @@ tests:
         values: "0x4 1x20 0x20"
       - series: 'coterie_problem{job="orders", instance="n2:17946", kind="data_lost"}'
         values: "0x4 1x20 0x20"
+      - series: 'coterie_problem{job="orders", instance="n2:17946", kind="damaged"}'
+        values: "0x4 1x20 0x20"
       - series: 'coterie_problem{job="orders", instance="n3:17946", kind="settings_refused"}'
         values: "0x4 1x20 0x20"
     promql_expr_test:
@@ -1026,6 +1028,8 @@ tests:
           - labels: '{alertname="CoterieNodeRestarted", instance="n4:17946"}'
             value: 1
           - labels: '{alertname="CoterieDataLost", instance="n2:17946"}'
+            value: 1
+          - labels: '{alertname="CoterieDamage", instance="n2:17946"}'
             value: 1
           - labels: '{alertname="CoterieSettingsRefused", instance="n3:17946"}'
             value: 1

@@ -232,3 +232,13 @@ def clusterctl_run(directory: Path) -> Iterator[int]:
             yield program.pid
         finally:
             program.terminate()
+
+
+def flip_stored(directory: Path, text: bytes) -> None:
+    """Flip a bit in each copy of `text` in a node's buffer, which may be open."""
+    with (directory / "buffer" / "data.mdb").open("r+b") as file:
+        data, at = file.read(), -1
+        assert text in data
+        while (at := data.find(text, at + 1)) >= 0:
+            file.seek(at)
+            file.write(bytes([text[0] ^ 1]))

@@ -24,7 +24,7 @@ from typing import Any
 import pykka
 import pytest
 
-from coterie import Cluster, HandlerActor, RegisterHandler, RejectRecord
+from coterie import Cluster, HandlerActor, RegisterHandler, RejectRecord, StorageError
 from coterie.actors.state.commands import Acquire, RegisterJob, UnregisterJob
 from coterie.actors.state.messages import request
 from coterie.actors.state.tasks.commands import Enqueue
@@ -49,7 +49,7 @@ from tests.product.prometheus import (
     scaled_rules,
 )
 from tests.product.puppets import Puppet
-from tests.product.services import ALONE, delete_in_one_step, kill_node
+from tests.product.services import ALONE, delete_in_one_step, flip_stored, kill_node
 from tests.waiting import eventually
 
 REASON = missing_requirement()
@@ -492,6 +492,16 @@ def test_alert_for_a_handler_that_has_ended(watched: Watched) -> Iterator[None]:
 @fires("service", "CoterieNodeRestarted")
 def test_alert_for_a_killed_node(watched: Watched) -> Iterator[None]:
     kill_node(watched.settings["data_dir"])
+    yield
+
+
+@fires("service", "CoterieDamage")
+def test_alert_for_a_damaged_row(watched: Watched) -> Iterator[None]:
+    watched.worker.queue("mail").put(b"soon damaged")
+    clusterctl(watched, "backup", str(watched.directory / "before-damage"))  # commits the row
+    flip_stored(watched.settings["data_dir"], b"soon damaged")
+    with pytest.raises(StorageError):
+        watched.worker.queue("mail").peek(0, 1)
     yield
 
 

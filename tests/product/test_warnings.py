@@ -68,9 +68,10 @@ def test_a_crash_is_reported_although_the_whole_service_ended_and_a_stop_is_not(
     worker.kill()
     os.kill(pid, signal.SIGABRT)
     eventually(lambda: not node_of(directory))
-    assert "Fatal Python error: Aborted" in (directory / "node.log").read_text()
     worker = services()
-    assert any(f"process {pid} ended without stopping" in text for text in worker("cluster.status().notices"))
+    (notice,) = worker("cluster.status().notices")
+    assert "process crashed (Fatal Python error: Aborted); a check of its files found no damage" in notice and "memory" not in notice
+    assert "Fatal Python error: Aborted" in (directory / "node.log").read_text()
     worker("cluster.stop()")
     assert worker("cluster.start().publish('t', b'1') and cluster.status().warnings + cluster.status().notices") == ()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -215,3 +216,57 @@ def test_log_with_an_invalid_key_is_replaced(tmp_path):
     with opened(path) as (log, _):
         assert (log.first_index, log.last_index, log.doubt()) == (11, 40, Doubt(0, TERM))
     assert len(aside(path, "raft")) == 1
+
+
+@pytest.fixture
+def damaged_buffer(tmp_path):
+    path = make(tmp_path / "n1", last=40, applied=35, compacted=10)
+    key, value = rows(path, "buffer", "batches")[3]
+    change(path, "buffer", "batches", key, value[:-1] + bytes((value[-1] ^ 1,)))
+    note_damage(path, path / "buffer")
+    return path
+
+
+def test_a_buffer_that_nobody_can_replace_stays_in_place(damaged_buffer):
+    with opened(damaged_buffer, "the others are down") as (log, buffer):
+        assert (log.last_index, buffer.applied[0]) == (40, 35)
+    report_damage(damaged_buffer, "buffer")
+    with pytest.raises(StorageError, match="the others are down"), opened(damaged_buffer, "the others are down"):
+        pass
+    assert not aside(damaged_buffer, "*")
+
+
+def test_a_buffer_stays_without_room_for_a_second_one(damaged_buffer, monkeypatch):
+    full = shutil.disk_usage(damaged_buffer)._replace(free=0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: full)
+    with opened(damaged_buffer, "") as (_, buffer):
+        assert buffer.applied[0] == 35
+
+
+@pytest.mark.parametrize("name", ["raft", "raft.new", "buffer", "buffer.new"])
+def test_a_crash_at_any_rename_of_a_repair_loses_neither_cursors_nor_the_vote(damaged_buffer, monkeypatch, name):
+    real = Path.rename
+
+    def dies(self, target):
+        if self.name == name:
+            raise KeyboardInterrupt
+        return real(self, target)
+
+    monkeypatch.setattr(Path, "rename", dies)
+    with pytest.raises(KeyboardInterrupt), opened(damaged_buffer, ""):
+        pass
+    monkeypatch.setattr(Path, "rename", real)
+    with opened(damaged_buffer, "") as (log, buffer):
+        assert (buffer.applied, buffer.load().topics["orders"].cursor) == ((0, 0), 32)
+        assert (log.last_index, log.hard_state(), log.doubt()) == (0, HardState(TERM, "n1"), Doubt(40, TERM))
+    assert len(aside(damaged_buffer, "buffer")) == 1
+
+
+@pytest.mark.parametrize("part", ["raft", "buffer"])
+@pytest.mark.parametrize("content", [b"", bytes(8192)], ids=["empty", "zeros"])
+def test_an_unreadable_file_is_replaced_if_the_others_can_do_that(tmp_path, part, content):
+    path = make(tmp_path / "n1", last=40, applied=35, compacted=10)
+    (path / part / "data.mdb").write_bytes(content)
+    with opened(path, "") as (log, buffer):
+        assert (log.last_index, buffer.applied) == (0, (0, 0))
+    assert len(aside(path, part)) == 1

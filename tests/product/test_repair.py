@@ -1,0 +1,96 @@
+"""Nodes with damaged files repair themselves, but only when that is safe."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coterie import Cluster, CoterieError, StorageError
+from tests.ports import free_address
+from tests.product.services import ALONE, flip_stored
+from tests.waiting import eventually
+
+BODY = b"the first message"
+
+
+def fill(cluster: Cluster) -> None:
+    cluster.queue("mail").put(BODY)
+    for number in range(150):  # so that the log drops its first entries
+        cluster.map("flags").put("count", number)
+
+
+def warns(cluster: Cluster, words: str) -> bool:
+    with contextlib.suppress(CoterieError):  # the node restarts
+        return any(words in text for text in cluster.status(local=True).warnings)
+    return False
+
+
+def meet_damage(cluster: Cluster, directory: Path) -> None:
+    flip_stored(directory, BODY)
+    with pytest.raises(StorageError, match="damaged"):
+        cluster.queue("mail").peek(0, 1)
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> Iterator[dict[str, Cluster]]:
+    """Three voters, each with the message in its file."""
+    gossip = {name: free_address() for name in "abc"}
+
+    def node(name: str) -> Cluster:
+        addresses = {each: free_address() for each in ("raft_addr", "mgmt_addr", "grpc_addr")}
+        forming = {"seeds_csv": ",".join(gossip.values()), "bootstrap_expect": 3, "auto_join": True}
+        return Cluster(node_id=name, data_dir=tmp_path / name, mem_bind=gossip[name], trailing_entries=32, **addresses, **forming)
+
+    with contextlib.ExitStack() as stack:
+        clusters = {name: stack.enter_context(node(name)) for name in gossip}
+        eventually(lambda: clusters["a"].status().may_fail == 1, within=60)
+        fill(clusters["a"])
+        for cluster in clusters.values():
+            assert cluster.queue("mail").length() == 1
+            cluster.stop()
+            assert cluster.start().queue("mail").length() == 1
+        yield clusters
+
+
+@pytest.mark.long
+def test_a_leader_whose_query_meets_damage_hands_over_and_gets_a_good_copy(nodes: dict[str, Cluster], tmp_path: Path) -> None:
+    name = nodes["a"].status().leader_id
+    earlier = tmp_path / name / "buffer.damaged-20200101T000000.000000"
+    earlier.mkdir()
+    meet_damage(nodes[name], tmp_path / name)
+    eventually(lambda: warns(nodes[name], "has replaced damaged files") and not earlier.exists(), within=90)
+    assert repr(BODY) in repr(nodes[name].queue("mail").peek(0, 1))
+    assert nodes[name].status().leader_id != name
+    assert len(list(tmp_path.glob("*/buffer.damaged-*"))) == 1
+
+
+@pytest.mark.long
+def test_two_damaged_voters_of_three_keep_their_files_and_the_quorum(nodes: dict[str, Cluster], tmp_path: Path) -> None:
+    nodes["c"].stop()
+    for name in "ab":
+        meet_damage(nodes[name], tmp_path / name)
+    nodes["c"].start()
+    eventually(lambda: nodes["c"].status().leader_id == "c", within=60)
+    nodes["a"].stop()
+    nodes["a"].start().map("flags").put("count", 0)
+    eventually(lambda: all(warns(nodes[name], "no healthy quorum") for name in "ab"))
+    assert not warns(nodes["a"], "--alone")
+    assert not list(tmp_path.glob("*/*.damaged-*"))
+
+
+def test_a_sole_voter_serves_what_is_intact_until_a_command_needs_the_damaged_row(directory: Path) -> None:
+    settings = ALONE | {"data_dir": directory, "trailing_entries": 32}
+    with Cluster(**settings) as cluster:
+        fill(cluster)
+    with Cluster(**settings) as cluster:
+        meet_damage(cluster, directory)
+        eventually(lambda: warns(cluster, "coterie recover --alone"))
+        assert cluster.map("flags").get("count") == 149
+    with Cluster(**settings, isolation="thread") as cluster, pytest.raises(CoterieError, match="damaged"):
+        cluster.queue("mail").purge()
+    with pytest.raises(StorageError, match="coterie recover --alone"):
+        Cluster(**settings).start()
+    assert not list(directory.glob("*.damaged-*"))
