@@ -53,6 +53,8 @@ ALL_TOPICS: Final = "*"
 REQUEUED: Final = "dead-letter-requeued"  # header of a record that was published again: the number of its dead letter
 # Header of a requeued record: the name of the handler that had failed, unless it was the main one.
 FOR_HANDLER: Final = "dead-letter-handler"
+# Takes the place of a record that damage on a disk has destroyed. It is for a handler that doesn't exist, so all others skip it.
+LOST_RECORD: Final[record_batch.Record] = [b"", None, {REQUEUED: "0", FOR_HANDLER: "coterie.lost"}]
 OF_PROCESS: Final = "\0"  # separates the name of a per-process handler from its process, if several processes share the node
 NAMED: Final = "handler-state-"  # prefix of the files in which a handler's state passes to another process
 _UNTRACED: Final = contextlib.nullcontext()
@@ -342,8 +344,12 @@ class HandlerActor(Actor[Any]):
             for batch in message.batches():
                 before = done
                 for record in batch.records:
-                    if plain:
-                        handle(topic, record if record.__class__ is bytes else record[0])
+                    if plain and record.__class__ is bytes:
+                        handle(topic, record)
+                    elif record == LOST_RECORD:
+                        pass
+                    elif plain:
+                        handle(topic, record_batch.content_of(record)[0])
                     else:
                         self.__handle_record(batch, done - before, record)
                     done += 1

@@ -16,7 +16,7 @@ from coterie.actors.buffer.contract import BufferWrite, StoredBatch, TopicState,
 from coterie.actors.buffer.lmdb_buffer import LAYOUT, STATES, LmdbBuffer
 from coterie.actors.buffer.storage import Row, first_rows
 from coterie.actors.disk.lmdb_env import META, Identity, LmdbEnvironment, seal
-from coterie.actors.handler import FOR_HANDLER, REQUEUED
+from coterie.actors.handler import LOST_RECORD
 from coterie.actors.maintenance.salvage.log import OldLog
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.salvage.source import KEPT_BYTES, Source
@@ -28,7 +28,6 @@ from coterie.proto.record_batch import decode_batch, decode_timed, encode_batch
 if TYPE_CHECKING:
     from coterie.actors.disk.lmdb_env import Transaction
 
-LOST_HEADERS: Final = {REQUEUED: "0", FOR_HANDLER: "coterie.lost"}  # handlers and actors skip a record that is for another one
 STEP: Final = 4096  # rows in one transaction, or empty records in one batch
 
 
@@ -155,7 +154,7 @@ class _Topics:
         time = decode_batch(previous.data).time if previous else 0
         for first in range(seq, hole.stop, STEP):
             count = min(STEP, hole.stop - first)
-            data = encode_batch(name, time, [[b"", None, LOST_HEADERS]] * count).data
+            data = encode_batch(name, time, [LOST_RECORD] * count).data
             yield StoredBatch(name, first, count, previous.index if previous else 0, data)
 
     def _in_log(self, topic: str, first: int, last: int) -> Iterator[StoredBatch]:

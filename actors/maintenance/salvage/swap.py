@@ -23,10 +23,11 @@ from coterie.actors.disk.data_dir import DAMAGE_FILE, DataDir, locked_for_readin
 from coterie.actors.disk.flush import flush
 from coterie.actors.disk.lmdb_env import COPY_FILE, DATA_FILE, sync_directory
 from coterie.actors.errors import StorageError
-from coterie.actors.maintenance.check import CRASHES, check_directory
+from coterie.actors.maintenance.check import check_directory
 from coterie.actors.maintenance.findings import Tell
 from coterie.actors.maintenance.recover import copy_directory
 from coterie.actors.maintenance.salvage.losses import Loss
+from coterie.actors.maintenance.tree_check import CRASHES
 
 BUILDER: Final = [sys.executable, "-P", "-m", "coterie.actors.maintenance.salvage.build"]
 REPORT_FILE: Final = "lost.json"  # in the copy of the original
