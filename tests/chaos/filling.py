@@ -29,16 +29,17 @@ PATIENCE = 300.0
 class Server:
     """A node in a process of its own. `source` is the directory of its code."""
 
-    def __init__(self, directory: Path, *flags: str, source: Path = ROOT) -> None:
+    def __init__(self, directory: Path, *flags: str, source: Path = ROOT, **settings: str) -> None:
         self.directory = directory
         self.log = directory.with_suffix(".log")
         self.source = source
         self._flags = flags
+        self._variables = {f"COTERIE_{name.upper()}": value for name, value in settings.items()}
         self.process: subprocess.Popen[bytes]
 
     def start(self) -> None:
         command = [sys.executable, "-m", "coterie", "run", "--data", str(self.directory), *self._flags]
-        environment = os.environ | {"PYTHONPATH": str(self.source)}
+        environment = os.environ | self._variables | {"PYTHONPATH": str(self.source)}
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(command, cwd=self.source, env=environment, stdout=log, stderr=log)
 

@@ -31,7 +31,7 @@ from tests.ports import free_address
 from tests.waiting import eventually
 
 MOST_MEBIBYTES = 400
-CHECKING = "--check-interval", "30s"
+CHECKING = {"check_interval": "30s"}
 RELEASES = {"0.4.0": "d521e642", "0.5.0": "14081bf0"}
 
 
@@ -139,8 +139,8 @@ def faults(servers: dict[str, Server], home: Path, results: int, messages: int) 
 
 def three_nodes(home: Path, results: int, messages: int) -> None:
     gossip = {name: free_address() for name in ("n1", "n2", "n3")}
-    shared = *CHECKING, "--bootstrap-expect", "3", "--join", ",".join(gossip.values())
-    servers = {name: Server(home / name, "--id", name, *shared, *addresses(bind)) for name, bind in gossip.items()}
+    shared = "--bootstrap-expect", "3", "--join", ",".join(gossip.values())
+    servers = {name: Server(home / name, "--id", name, *shared, *addresses(bind), **CHECKING) for name, bind in gossip.items()}
     peaks = dict.fromkeys(servers, 0)
 
     def sample() -> None:
@@ -172,7 +172,7 @@ def upgrade(version: str, home: Path, results: int, messages: int) -> None:
     raft = free_address()
     flags = "--id", "n1", "--bootstrap", *addresses(raft=raft)
     first = Server(home / "directory", *flags, source=old)
-    restored = Server(home / "restored", *flags, *CHECKING)
+    restored = Server(home / "restored", *flags, **CHECKING)
     with contextlib.ExitStack() as stack:
         first.start()
         stack.callback(first.stop)
@@ -181,7 +181,7 @@ def upgrade(version: str, home: Path, results: int, messages: int) -> None:
             add_messages(cluster, range(messages))
         command("backup", home / "backup", "--data", first.directory, source=old)
         first.stop(signal.SIGTERM)
-        first = Server(first.directory, *flags, *CHECKING)
+        first = Server(first.directory, *flags, **CHECKING)
         with step("start this version, and kill it at its first write"):
             first.start()
             stack.callback(first.stop)

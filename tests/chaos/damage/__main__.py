@@ -29,7 +29,7 @@ from tests.ports import free_address
 from tests.waiting import eventually
 
 # The short log stands for a node that has run for hours, and the interval for a day.
-SETTINGS = "--trailing-entries", "32", "--check-interval", "5s"
+SETTINGS = {"trailing_entries": "32", "check_interval": "5s"}
 PATIENCE = 120.0
 ROWS_OF_A_PAGE = 100  # at most
 
@@ -64,7 +64,7 @@ def prepare(home: Path, size: int) -> list[Server]:
     """Fill a cluster, and keep its directories. The last node gets the damage."""
     gossip = {f"n{number}of{size}": free_address() for number in range(1, size + 1)}
     founding = ("--bootstrap",) if size == 1 else ("--bootstrap-expect", str(size), "--join", ",".join(gossip.values()))
-    servers = [Server(home / name, "--id", name, *founding, *SETTINGS, *addresses(bind)) for name, bind in gossip.items()]
+    servers = [Server(home / name, "--id", name, *founding, *addresses(bind), **SETTINGS) for name, bind in gossip.items()]
     with running(servers):
         with servers[-1].connect() as cluster:
             eventually(lambda: sum(each.suffrage == "voter" for each in cluster.status().members) == size, "all nodes vote")

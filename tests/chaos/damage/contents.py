@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -64,8 +63,7 @@ def read_all(cluster: Cluster) -> Answers:
 
     answers = Answers()
     results = {key_of(number): content(number, RESULT_BYTES) for number in RESULTS}
-    with contextlib.ExitStack() as stack:
-        stack.callback(cluster.stop)
+    with cluster:
         answers.compare("result", lambda: cluster.store("results", bytes, budget=BUDGET).get_many(results), results)
         answers.compare("message", messages, {number: content(number, MESSAGE_BYTES) for number in MESSAGES})
         answers.compare("key", settings, {key: key for key in KEYS})
