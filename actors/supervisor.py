@@ -541,7 +541,7 @@ class Supervisor(Actor[SupervisorMessage]):
             self.restart()
 
     def _stop_for_damage(self, crash: Crash) -> BaseException:
-        """Prepare the repair, if damage may have caused a crash. Returns the error to show."""
+        """Note a crash that damage may have caused. Returns the error to show."""
         stores, error = self._components.stores, crash.error
         if not stores or not (isinstance(error, Damaged) or crash.concern == "state"):
             return error

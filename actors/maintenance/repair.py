@@ -25,7 +25,6 @@ from coterie.actors.maintenance.live_steps import BUFFER, LOG
 from coterie.actors.maintenance.stores import STOPPED, Stores, forget_damage, note_damage, noted_damage
 from coterie.actors.raft import recovery
 from coterie.actors.raft.lmdb_log import LmdbLog
-from coterie.transport.logs import Log
 
 NO_PEERS: Final = "it knows no other node; on a single host, use `coterie restore` with a backup"
 
@@ -47,9 +46,7 @@ class Opened(NamedTuple):
     repair: str
 
 
-def open_stores(
-    directory: DataDir, buffer_path: Path, opened: Callable[[LmdbLog | LmdbBuffer], object], notes: Log, ask_peers: AskPeers
-) -> Opened:
+def open_stores(directory: DataDir, buffer_path: Path, opened: Callable[[LmdbLog | LmdbBuffer], object], ask_peers: AskPeers) -> Opened:
     """Open both stores, and repair them if that is necessary and safe.
 
     Args:
@@ -75,7 +72,7 @@ def open_stores(
             needed = True
         if stores is None:
             with storage_errors(directory.path):
-                repair = _Repair(directory, buffer_path, damage, notes, ask_peers).run(needed)
+                repair = _Repair(directory, buffer_path, damage, ask_peers).run(needed)
             stores = _open(directory, buffer_path)
         if repair or not damage:
             damage = {}
@@ -149,11 +146,10 @@ def _try_open(directory: DataDir, buffer_path: Path) -> tuple[Stores | None, dic
 class _Repair:
     """One attempt to replace the damaged stores, which are closed."""
 
-    def __init__(self, directory: DataDir, buffer_path: Path, damage: dict[str, str], notes: Log, ask_peers: AskPeers) -> None:
+    def __init__(self, directory: DataDir, buffer_path: Path, damage: dict[str, str], ask_peers: AskPeers) -> None:
         self._directory = directory
         self._buffer_path = buffer_path
         self._damage = damage
-        self._notes = notes
         self._ask_peers = ask_peers
         self._text = describe_damage(damage)
 
@@ -163,7 +159,6 @@ class _Repair:
         Raises:
             StorageError: The repair is `needed`, but not safe.
         """
-        self._notes.error("%s", self._text)
         done = self._repair_log(needed) if LOG in self._damage else self._repair_buffer(needed)
         return done and f"{done}. The cause: {self._text}"
 

@@ -1,4 +1,4 @@
-"""Checks the files of a starting node, and saves cursors, vote and intact entries.
+"""Checks the files of a starting node, and saves what a repair keeps.
 
 Damaged pages can crash LMDB, so a child process does the work, and writes lines of JSON. The caller has locked the data directory.
 """

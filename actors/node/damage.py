@@ -1,4 +1,4 @@
-"""Handles all damage of a running node: reports it, hands over, and leaves for repair.
+"""Reports all damage of a running node, hands over, and leaves for repair.
 
 `fitness` has the decisions. The repair itself is part of the next start: see `maintenance/repair.py`.
 """

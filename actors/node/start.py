@@ -232,9 +232,7 @@ class Components:
         self._open_quorum_file(directory, buffer_path)
         self._closing.append(self._save_cache)  # runs when the stores are closed, and the directory is still locked
         survey = Survey(config, directory, self.quorum_file.now.cluster, self.tls, self._gossip_security)
-        stores, self.damage, self.repair = open_stores(
-            directory, buffer_path, lambda store: self._closing.append(store.close), self._log, survey.ask
-        )
+        stores, self.damage, self.repair = open_stores(directory, buffer_path, lambda store: self._closing.append(store.close), survey.ask)
         self.stores |= {"raft": stores.log, "buffer": stores.buffer}
         for store in stores:
             store.survive_full_disk()

@@ -497,11 +497,12 @@ def test_alert_for_a_killed_node(watched: Watched) -> Iterator[None]:
 
 @fires("service", "CoterieDamage")
 def test_alert_for_a_damaged_row(watched: Watched) -> Iterator[None]:
+    watched.worker.queue("mail").put(b"the first one stays in memory")
     watched.worker.queue("mail").put(b"soon damaged")
     clusterctl(watched, "backup", str(watched.directory / "before-damage"))  # commits the row
     flip_stored(watched.settings["data_dir"], b"soon damaged")
     with pytest.raises(StorageError):
-        watched.worker.queue("mail").peek(0, 1)
+        watched.worker.queue("mail").peek(0, 2)
     yield
 
 

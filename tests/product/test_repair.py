@@ -8,15 +8,17 @@ from pathlib import Path
 
 import pytest
 
-from coterie import Cluster, CoterieError, StorageError
+from coterie import Cluster, CoterieError, HandlerActor, StorageError
+from coterie.actors.state.tables import Table
 from tests.ports import free_address
 from tests.product.services import ALONE, flip_stored
 from tests.waiting import eventually
 
-BODY = b"the first message"
+BODY = b"a waiting message"
 
 
 def fill(cluster: Cluster) -> None:
+    cluster.queue("mail").put(b"the first one stays in memory")
     cluster.queue("mail").put(BODY)
     for number in range(150):  # so that the log drops its first entries
         cluster.map("flags").put("count", number)
@@ -31,7 +33,7 @@ def warns(cluster: Cluster, words: str) -> bool:
 def meet_damage(cluster: Cluster, directory: Path) -> None:
     flip_stored(directory, BODY)
     with pytest.raises(StorageError, match="damaged"):
-        cluster.queue("mail").peek(0, 1)
+        cluster.queue("mail").peek(0, 2)
 
 
 @pytest.fixture
@@ -49,9 +51,9 @@ def nodes(tmp_path: Path) -> Iterator[dict[str, Cluster]]:
         eventually(lambda: clusters["a"].status().may_fail == 1, within=60)
         fill(clusters["a"])
         for cluster in clusters.values():
-            assert cluster.queue("mail").length() == 1
+            assert cluster.queue("mail").length() == 2
             cluster.stop()
-            assert cluster.start().queue("mail").length() == 1
+            assert cluster.start().queue("mail").length() == 2
         yield clusters
 
 
@@ -62,7 +64,7 @@ def test_a_leader_whose_query_meets_damage_hands_over_and_gets_a_good_copy(nodes
     earlier.mkdir()
     meet_damage(nodes[name], tmp_path / name)
     eventually(lambda: warns(nodes[name], "has replaced damaged files") and not earlier.exists(), within=90)
-    assert repr(BODY) in repr(nodes[name].queue("mail").peek(0, 1))
+    assert repr(BODY) in repr(nodes[name].queue("mail").peek(0, 2))
     assert nodes[name].status().leader_id != name
     assert len(list(tmp_path.glob("*/buffer.damaged-*"))) == 1
 
@@ -94,3 +96,44 @@ def test_a_sole_voter_serves_what_is_intact_until_a_command_needs_the_damaged_ro
     with pytest.raises(StorageError, match="coterie recover --alone"):
         Cluster(**settings).start()
     assert not list(directory.glob("*.damaged-*"))
+
+
+def test_a_rule_that_raises_stops_the_node_only_if_its_files_are_damaged(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings = ALONE | {"data_dir": directory, "isolation": "thread"}
+    with Cluster(**settings) as cluster:
+        cluster.queue("mail").put(BODY)
+    with Cluster(**settings) as cluster:
+        assert cluster.queue("mail").length() == 1
+        monkeypatch.setattr(Table, "add", lambda *_: 1 / 0)
+        with pytest.raises(CoterieError, match="ZeroDivisionError"):
+            cluster.queue("other").put(b"1")
+        eventually(lambda: warns(cluster, "a check found no damage"))
+        assert cluster.queue("mail").length() == 1
+        flip_stored(directory, BODY)
+        monkeypatch.setattr(Table, "add", lambda *_: [].pop())
+        with pytest.raises(CoterieError, match="damaged"):
+            cluster.queue("other").put(b"2")
+        eventually(lambda: warns(cluster, "this node has failed"))
+
+
+def test_a_damaged_record_holds_up_only_its_topic_and_arrives_after_the_repair(directory: Path) -> None:
+    seen = []
+
+    class Notes(HandlerActor):
+        def handle_sync(self, topic: str, data: bytes) -> None:
+            seen.append(data)
+
+    settings = ALONE | {"data_dir": directory, "isolation": "thread"}
+    with Cluster(**settings) as cluster:
+        for data in (BODY, b"second"):
+            cluster.publish("orders", data)
+    with Cluster(**settings) as cluster:
+        flip_stored(directory, BODY)
+        cluster.register(handler := Notes.start())
+        eventually(lambda: warns(cluster, "is damaged"))
+        cluster.publish("orders", b"third")
+        cluster.publish("other", b"intact")
+        eventually(lambda: seen == [b"intact"])
+    with Cluster(**settings, handler=handler):
+        eventually(lambda: seen == [b"intact", BODY, b"second", b"third"])
+    handler.stop()

@@ -20,10 +20,7 @@ from coterie.actors.raft.log_format import KEY_HARD_STATE, index_key
 from coterie.actors.raft.recovery import finish_salvage, salvage
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.raft_messages import CONFIGURATION, Configuration, LogEntry
-from coterie.transport.logs import Log
 from tests.unit.stored import SERVERS, TERM, change, entries, make, rows
-
-LOG = Log("coterie.test")
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +34,7 @@ def opened(path: Path, obstacle: str = NO_PEERS):
     directory = DataDir.open(path, "n1")
     closing = [directory]
     try:
-        stores = open_stores(directory, directory.buffer_path(), closing.append, LOG, lambda voters, needed: obstacle).stores
+        stores = open_stores(directory, directory.buffer_path(), closing.append, lambda voters, needed: obstacle).stores
         yield stores
     finally:
         for one in reversed(closing):

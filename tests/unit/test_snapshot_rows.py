@@ -35,7 +35,6 @@ from coterie.proto.command import STATE_TOPIC
 from coterie.proto.command_state import decode_block, row_blocks
 from coterie.proto.errors import WireError
 from coterie.proto.frames import encode_frame
-from coterie.transport.logs import Log
 from tests.unit.stored import make
 from tests.unit.test_replication_snapshots import ME, all_batches, batch, full, install, later, snapshot_of, state_of
 from tests.unit.test_storage_contract import everything
@@ -224,9 +223,7 @@ def test_a_damaged_row_is_found_and_its_state_is_dropped(drained, monkeypatch):
     assert [finding.kind for finding in inspect(drained).findings if finding.damage] == ["row"]
     note_damage(drained, file.parent)
     with closing(DataDir.open(drained, "n1")) as held, ExitStack() as stack:
-        stores = open_stores(
-            held, file.parent, lambda store: stack.callback(store.close), Log("coterie.test"), lambda voters, needed: ""
-        ).stores
+        stores = open_stores(held, file.parent, lambda store: stack.callback(store.close), lambda voters, needed: "").stores
         assert stores.buffer.state_head(STATE_TOPIC) is None
 
 
