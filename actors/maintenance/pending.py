@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
+from itertools import islice
 from typing import NamedTuple
 
 from coterie.actors.buffer.contract import ReplicationBuffer
@@ -97,6 +98,12 @@ def commands_from(buffer: ReplicationBuffer, first: int, entries: Iterable[LogEn
         for stored in batches:
             records = stored.records[max(0, first - stored.first_seq) :]
             yield from ((content_of(record)[0], stored.index, stored.time) for record in records)
+    # The stored state may already have commands that the buffer lacks.
+    yield from islice(commands_in(entries), max(0, first - max(1, buffer.state(STATE_TOPIC).next_seq)), None)
+
+
+def commands_in(entries: Iterable[LogEntry]) -> Iterator[tuple[bytes, int, float]]:
+    """Like `commands_from`, for entries of the log."""
     for entry in entries:
         if entry.kind == COMMAND and is_shared(entry.data or b""):
             with contextlib.suppress(WireError):  # every node skips such an entry

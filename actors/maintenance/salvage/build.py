@@ -9,8 +9,8 @@ import glob
 import json
 import shutil
 import sys
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
@@ -33,17 +33,27 @@ def build(directory: Path, buffer_path: Path, target: Path) -> list[Loss]:
     with closing(OldLog(directory / "raft", identity)) as log:
         if log.voters != [identity.node_id]:
             raise HasPeers(", ".join(log.voters))
-        with closing(_find_buffer(buffer_path, identity, log.first)) as old:
+        with _unless_log_suffices(log), closing(_find_buffer(buffer_path, identity, log.first)) as old:
             log.write(target / "raft", old.applied)
             losses = copy_records(old, log, target / "buffer", identity)
             with (
                 closing(LmdbBuffer.open(target / "buffer", identity)) as buffer,
                 closing(LmdbBuffer.open(target / "scratch", identity)) as scratch,
             ):
-                losses += copy_shared_state(old, buffer, scratch.new_storage(), log.after(old.applied[0]))
+                losses += copy_shared_state(old, log, buffer, scratch.new_storage())
     shutil.rmtree(target / "scratch")
     shutil.copyfile(directory / NODE_FILE, target / NODE_FILE)
     return losses
+
+
+@contextmanager
+def _unless_log_suffices(log: OldLog) -> Iterator[None]:
+    try:
+        yield
+    except Unsalvageable as error:
+        if log.first == 1 and log.is_whole:
+            raise Unsalvageable(f"{error}. Its log is complete, so first start the node, which rebuilds a damaged buffer") from error
+        raise
 
 
 def _find_buffer(path: Path, identity: Identity, first_entry: int) -> OldBuffer:

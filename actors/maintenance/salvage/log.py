@@ -34,6 +34,7 @@ class OldLog(Source):
         self._configurations = {each.index: decode_configuration(each.data or b"") for each in entries if each.kind == CONFIGURATION}
         if len(self._configurations) < max(1, self.count("configurations")):
             raise Unsalvageable(f"the list of servers in {path} is damaged")
+        self.is_whole = not self.damaged["log"] and all(entry.index == index for index, entry in enumerate(self.entries(), self.first))
         self.voters = [server.id for server in self._configurations[max(self._configurations)].voters()]
 
     def entries(self, table: str = "log") -> Iterator[LogEntry]:
@@ -53,8 +54,7 @@ class OldLog(Source):
 
     def write(self, path: Path, applied: tuple[int, int]) -> None:
         """Write a new log. If an entry is damaged, it begins after `applied`."""
-        is_whole = not self.damaged["log"] and all(entry.index == index for index, entry in enumerate(self.entries(), self.first))
-        before, term = (self.first - 1, self._previous_term) if is_whole else applied
+        before, term = (self.first - 1, self._previous_term) if self.is_whole else applied
         hard_state = log_format.unpack_hard_state(self.meta[log_format.KEY_HARD_STATE])
         with closing(LmdbLog.open(path, self._identity)) as log:
             if before:

@@ -18,11 +18,12 @@ from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.storage import Storage
 from coterie.actors.commands.sessions import Result, Row, StateSessions
 from coterie.actors.errors import InvalidRequest, StorageError, describe
-from coterie.actors.maintenance.pending import commands_from
+from coterie.actors.maintenance.pending import commands_from, commands_in
 from coterie.actors.maintenance.salvage.actors import Actors
+from coterie.actors.maintenance.salvage.log import OldLog
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.salvage.part import Part, Remains
-from coterie.actors.maintenance.salvage.source import Source
+from coterie.actors.maintenance.salvage.records import OldBuffer
 from coterie.actors.maintenance.salvage.tasks import Tasks
 from coterie.actors.maintenance.salvage.values import Maps, Stores
 from coterie.actors.state.commands import decode, encode
@@ -32,22 +33,22 @@ from coterie.actors.state.state import SharedState
 from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.command_state import ROWS, chunk_blocks, decode_block
 from coterie.proto.errors import WireError
-from coterie.proto.raft_messages import LogEntry
 from coterie.proto.record_batch import TABLES
 
 
-def copy_shared_state(old: Source, buffer: LmdbBuffer, scratch: Storage, entries: Iterable[LogEntry]) -> list[Loss]:
-    """Give a new buffer its shared state.
-
-    Args:
-        scratch: An empty storage in another file.
-        entries: Those of the log that the buffer lacks.
-    """
-    if buffer.state(STATE_TOPIC).first_seq <= 1:  # all commands are left, so no row is needed
-        return _Builder(buffer, StateHead(0, 0, 0, 0), SharedState(), StateSessions()).run([], entries)
-    if KEY_SHARED not in old.meta:
+def copy_shared_state(old: OldBuffer, log: OldLog, buffer: LmdbBuffer, scratch: Storage) -> list[Loss]:
+    """Give a new buffer its shared state. `scratch` is empty, and in another file."""
+    empty = StateHead(0, 0, 0, 0)
+    head = unpack_state(old.meta[KEY_SHARED]) if KEY_SHARED in old.meta else empty
+    retained = buffer.state(STATE_TOPIC)
+    unapplied = log.after(old.applied[0])
+    # If all commands are left, no row is needed.
+    if retained.first_seq <= 1 and head.index < max(1, retained.next_seq):
+        return _Builder(buffer, empty, SharedState(), StateSessions()).run([], commands_from(buffer, 1, unapplied))
+    if log.first == 1 and log.is_whole:
+        return _Builder(buffer, empty, SharedState(), StateSessions()).run([], commands_in(log.after(0)))
+    if head == empty:
         raise Unsalvageable("the head of the shared state is damaged")
-    head = unpack_state(old.meta[KEY_SHARED])
     keys = {block_key(head.index, number) for number in range(head.blocks)}
     blocks = [unpack_document(body) for key, body in old.rows("shared") if key in keys]
     if len(blocks) != head.blocks:
@@ -61,7 +62,8 @@ def copy_shared_state(old: Source, buffer: LmdbBuffer, scratch: Storage, entries
     counts[LETTER] = table.rows - sum(counts.values())
     remains = Remains(scratch, old.damaged[table.table], counts, beside)
     parts = [Maps(remains, state), Tasks(remains, state), Stores(remains, state), Actors(remains, state)]
-    return _Builder(buffer, head, state, StateSessions(sessions, head.index)).run(parts, entries)
+    commands = commands_from(buffer, head.index + 1, unapplied)
+    return _Builder(buffer, head, state, StateSessions(sessions, head.index)).run(parts, commands)
 
 
 def _without_tables(blocks: list[bytes]) -> tuple[SharedState, list[Row], dict[str, list[Any]]]:
@@ -94,12 +96,12 @@ class _Builder:
         self._sessions = sessions
         self._losses: list[Loss] = []
 
-    def run(self, parts: Sequence[Part], entries: Iterable[LogEntry]) -> list[Loss]:
+    def run(self, parts: Sequence[Part], commands: Iterable[tuple[bytes, int, float]]) -> list[Loss]:
         state = self._state
         for part in parts:
             for _ in part.load():
                 self._commit(COMMIT_WEIGHT)
-        for record, entry, time in commands_from(self._buffer, self._index + 1, entries):
+        for record, entry, time in commands:
             self._index += 1
             self._entry = state.actors.entry = entry
             state.actors.time = time

@@ -22,6 +22,7 @@ from typing import Final
 from coterie.actors.disk.data_dir import DAMAGE_FILE, DataDir, locked_for_reading, make_directory, read_node, write_durably
 from coterie.actors.disk.flush import flush
 from coterie.actors.disk.lmdb_env import COPY_FILE, DATA_FILE, sync_directory
+from coterie.actors.disk.rewriting import refuse_unfinished
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.check import check_directory
 from coterie.actors.maintenance.findings import Tell
@@ -85,8 +86,10 @@ def _build(directory: Path, buffer_path: Path | None, work: Path, tell: Tell) ->
         return StorageError(f"{directory} is damaged, and nothing was changed: {text}")
 
     def hopeless(why: str) -> StorageError:
-        return refusal(f"{why}. Unless other servers have its data, {RESTORE}")
+        return refusal(f"{why}. If no other copy has its data, {RESTORE}")
 
+    for path in (directory / "raft", buffer_path or directory / "buffer"):
+        refuse_unfinished(path)
     command = [*BUILDER, str(directory), str(buffer_path or directory / "buffer"), str(work)]
     child = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, check=False)
     if -child.returncode in CRASHES:
