@@ -12,6 +12,7 @@ from typing import Final
 from coterie.actors.buffer.storage import Row
 from coterie.actors.disk.lmdb_env import KEY_FORMAT, KEY_INCARNATION, KEY_NODE, META, Identity, Layout, unpack_format, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
+from coterie.actors.disk.os_errors import Inaccessible
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.salvage.losses import Unsalvageable
 
@@ -30,6 +31,8 @@ class Source:
         self.damaged: dict[str, list[Row]] = {}  # by table, as of its last complete read
         try:
             self._view = LmdbView.open(path, layout)
+        except Inaccessible:
+            raise
         except StorageError as error:
             raise Unsalvageable(str(error)) from error
         if missing := {META, *layout.databases, *layout.later} - self._view.tables():
