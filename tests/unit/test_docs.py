@@ -44,7 +44,9 @@ ELSEWHERE = {
     "peers.json",
     "ports.json",
     "quorum.json",
+    "checked.json",
     "damaged.json",
+    "lost.json",
 }
 # Names of go-cluster's API, for the page that maps them to coterie's.
 OF_GO_CLUSTER = frozenset(
