@@ -225,6 +225,7 @@ def full() -> Metrics:
     metrics.actor_restarts.labels("events").inc()
     metrics.storage("raft", 2, 1)
     metrics.disk("raft", 2, 1)
+    metrics.last_check.labels("raft").set(1.8e9)
     metrics.free_space("raft", 2, 1)
     metrics.stalled.labels("raft").set(0.0)
     metrics.certificates.labels("node").set(1.0)

@@ -115,7 +115,6 @@ def test_coterie_metrics_have_the_recorded_values() -> None:
     assert value(metrics, "coterie_storage_used_bytes", store="buffer") == 4096
     metrics.fsync_seconds.observe(0.0007)
     metrics.disk("raft", 1 << 40, 1 << 39)
-    metrics.last_check.labels("raft").set(1.8e9)
     metrics.free_space("raft", 1 << 38, 1 << 28)
     metrics.certificates.labels("node").set(2e9)
     metrics.dead_letter("t")
