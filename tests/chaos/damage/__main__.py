@@ -20,7 +20,6 @@ from pathlib import Path
 
 from coterie import Cluster, CoterieError
 from coterie.actors.maintenance.check import check_directory
-from coterie.actors.maintenance.live_check import check_running
 from tests.chaos.damage.contents import Answers, fill, read_all
 from tests.chaos.damage.files import Harm, choose, fingerprint
 from tests.chaos.filling import ROOT, Server
@@ -119,6 +118,7 @@ def first_answers(server: Server) -> Answers:
 
 def as_replica(servers: list[Server]) -> str:
     damaged = servers[-1]
+    began = time.time()
     exits = []
 
     def repaired() -> bool:
@@ -126,13 +126,13 @@ def as_replica(servers: list[Server]) -> str:
             exits.append(damaged.process.returncode)
             assert len(exits) <= 3, f"the node keeps ending: {exits}"
             damaged.start()
-        if coterie("probe", "ready", "--wait", "3s", "--data", damaged.directory).returncode:
-            return False
-        return not any(finding.damage for finding in check_running(damaged.directory, None))
+        with contextlib.suppress(CoterieError), Cluster(data_dir=str(damaged.directory), worker=False, request_timeout=5) as cluster:
+            return cluster.status(local=True).last_checks.get(damaged.directory.name, 0) > began
+        return False
 
     with running(servers):
         before = first_answers(damaged)
-        eventually(repaired, "the node is repaired", within=PATIENCE, longest_pause=2)
+        eventually(repaired, "the node is repaired", within=PATIENCE, longest_pause=1)
         assert (after := read_all(damaged.connect())) == Answers(), f"{after!s:.500}"
     assert is_sound(damaged.directory)
     assert len(set(digests(servers))) == 1, "the nodes have different states"
