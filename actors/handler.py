@@ -346,7 +346,7 @@ class HandlerActor(Actor[Any]):
                 for record in batch.records:
                     if plain and record.__class__ is bytes:
                         handle(topic, record)
-                    elif record == LOST_RECORD:
+                    elif record.__class__ is not bytes and list(record) == LOST_RECORD:  # a socket gives tuples
                         pass
                     elif plain:
                         handle(topic, record_batch.content_of(record)[0])

@@ -1,4 +1,4 @@
-"""Salvages all of a buffer but the shared state: topics, ids and the handler's state.
+"""Salvages the topics, the message ids and the handler's state of a buffer.
 
 A damaged batch comes from the log again, if that still has it. A topic can't have holes, so otherwise empty records keep its numbers.
 """

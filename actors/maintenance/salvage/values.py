@@ -23,7 +23,7 @@ from coterie.actors.state.tables import number_key, text_key, unpack
 
 
 def _first_texts(row: Row, count: int) -> tuple[str, ...]:
-    """Return the texts that seem to begin a damaged value. The caller must verify them."""
+    """Return the texts that seem to begin a damaged value. They may be wrong."""
     unpacker = msgpack.Unpacker()
     unpacker.feed(row[1][5:])  # after the checksum and the head of the list
     with suppress(ValueError, TypeError, msgpack.UnpackException):
