@@ -151,6 +151,7 @@ class FakeNode:
         self.failure: Exception | None = None
         self.refusal: Exception | None = None
         self.config: Any = None
+        self.actor = types.SimpleNamespace(needs_repair=False)
 
     def start(self, config: Any) -> FakeNode:
         self.config = config
@@ -264,6 +265,7 @@ def test_second_signal_ends_the_process_even_while_the_main_thread_blocks(meanwh
     script = f"""
 import os, signal, sys, threading, types
 class Node:
+    actor = types.SimpleNamespace(needs_repair=False)
     def start(self, config): return self
     def addresses(self): return dict.fromkeys(("raft", "gossip", "http", "grpc"), "h:1")
     def ask(self, message, timeout=None): return iter(threading.Event().wait, True) if type(message).__name__ == "Subscribe" else None
