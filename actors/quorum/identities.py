@@ -20,7 +20,7 @@ from coterie.actors.config import Config
 from coterie.actors.disk.data_dir import write_durably
 from coterie.actors.errors import StorageError
 from coterie.actors.membership.messages import Member
-from coterie.actors.quorum.topology import LIVE, META_CLUSTER, META_DIRECTORY, META_RAFT, NO_CLUSTER, SOME_CLUSTER
+from coterie.actors.quorum.topology import LIVE, META_CLUSTER, META_DAMAGED, META_DIRECTORY, META_RAFT, NO_CLUSTER, SOME_CLUSTER
 from coterie.actors.raft.log import FORCED_TERMS
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.transport.addresses import is_loopback, parse_address
@@ -62,7 +62,8 @@ class Identities:
             self._addresses = addresses
         self.elsewhere, self.warnings = {}, []
         for member in members:
-            if member.id in addresses and member.state in LIVE:
+            repairs = META_DAMAGED in member.meta and META_RAFT not in member.meta  # it runs only gossip
+            if member.id in addresses and member.state in LIVE and not repairs:
                 self._compare(member, addresses[member.id])
 
     def _compare(self, member: Member, configured: str) -> None:

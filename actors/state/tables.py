@@ -212,7 +212,7 @@ class Table(Generic[V]):
 
     def _damaged(self) -> BrokenReference:
         return BrokenReference(
-            f"the table {self.prefix[:1].decode()!r} of the shared state lacks a row; see the warnings of `coterie status`"
+            f"the table {self.prefix[:1].decode()!r} of the shared state lacks a row; see `coterie status`, or stop the node and run coterie check"
         )
 
     # -- commits, for `Tables` --------------------------------------------------------------------------------------------------

@@ -20,6 +20,8 @@ BODY = b"a waiting message"
 def fill(cluster: Cluster) -> None:
     cluster.queue("mail").put(b"the first one stays in memory")
     cluster.queue("mail").put(BODY)
+    for _ in range(98):  # a start reads the last rows
+        cluster.queue("mail").put(b"later")
     for number in range(150):  # so that the log drops its first entries
         cluster.map("flags").put("count", number)
 
@@ -51,9 +53,9 @@ def nodes(tmp_path: Path) -> Iterator[dict[str, Cluster]]:
         eventually(lambda: clusters["a"].status().may_fail == 1, within=60)
         fill(clusters["a"])
         for cluster in clusters.values():
-            assert cluster.queue("mail").length() == 2
+            assert cluster.queue("mail").length() == 100
             cluster.stop()
-            assert cluster.start().queue("mail").length() == 2
+            assert cluster.start().queue("mail").length() == 100
         yield clusters
 
 
