@@ -1,4 +1,4 @@
-"""Finds damaged meta pages of an LMDB file (LMDB 0.9, data format 1).
+"""Finds damage in the meta pages and page headers of an LMDB file (LMDB 0.9, data format 1).
 
 LMDB has two meta pages and uses the one with the higher transaction number. These pages have no checksum, so one flipped bit can silently
 undo the latest transaction. But every transaction also stores its number with the list of pages that it freed. So this module compares the
@@ -7,6 +7,7 @@ two numbers.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import struct
 import sys
@@ -17,10 +18,11 @@ from typing import BinaryIO, Final, NamedTuple
 MAGIC: Final = 0xBEEFC0DE
 LEAKED: Final = 1 << 16  # an intact file has at most this many pages more than twice the pages in use
 MAX_DEPTH: Final = 32  # the deepest tree that LMDB reads
-BRANCH, LEAF = 0x01, 0x02  # flags of a page
+BRANCH, LEAF, LARGE = 0x01, 0x02, 0x04  # flags of a page
 OVERFLOW, TABLE = 0x01, 0x02  # flags of a node: the value is on separate pages; the value is the head of a table
 
 _PAGE = struct.Struct("@NHHHH")  # page number, padding, flags, end of the node offsets, start of the nodes
+_LARGE = struct.Struct("@NHHI")  # page number, padding, flags, number of pages of this value
 _NODE = struct.Struct("@HHHH")  # two halves of a size or page number, flags or the rest of the page number, length of the key
 _META = struct.Struct("@IIPN")  # magic, version, address, size of the map; followed by the two tables
 _TABLE = struct.Struct("@IHHNNNNN")
@@ -147,7 +149,7 @@ class _Pages:
             raise _Unreadable(f"page {number} is not part of a tree")
         for at in struct.unpack_from(f"@{(end - _PAGE.size) // 2}H", page, _PAGE.size):
             low, high, flags, key_bytes = _NODE.unpack_from(page, at)
-            size = low | high << 16 if sys.byteorder == "little" else high | low << 16
+            size = _joined(low, high)
             begin = at + _NODE.size + key_bytes
             if kind & BRANCH:
                 yield from self._nodes(meta, size | flags << 32, depth + 1)
@@ -161,3 +163,79 @@ class _Pages:
         if offset + size > self._file_bytes:
             raise _CutOff
         return os.pread(self._file.fileno(), size, offset)
+
+
+class Headers(_Pages):
+    """Checks what only a write uses: the headers of pages, and the free list.
+
+    LMDB frees the page whose number it finds there. So after one flipped bit, all reads are right until a write destroys other rows.
+    Create this object when the read transaction begins, since later transactions overwrite its meta page.
+    """
+
+    def __init__(self, path: Path, page_bytes: int, transaction: int) -> None:
+        self._start = None
+        with path.open("rb") as file, contextlib.suppress(_CutOff):
+            super().__init__(file)
+            self._start = next((meta for meta in map(self._meta, (0, page_bytes)) if meta.transaction == transaction), None)
+        self._path = path
+        self._page_bytes = page_bytes
+        self._taken = bytearray()  # 1 for each page that is known to be used or free
+
+    def problem(self) -> str:
+        """Return the first damage, or ""."""
+        if (meta := self._start) is None:
+            return ""
+        self._taken = bytearray(meta.last_page + 1)
+        try:
+            with self._path.open("rb") as self._file:
+                self._take_all(meta)
+        except _CutOff:
+            return "a page is empty, or lies beyond the end of the file"
+        except (_Unreadable, struct.error, TypeError, IndexError) as error:
+            return str(error)
+        return ""
+
+    def _take_all(self, meta: _Meta) -> None:
+        self._take(0, 2)
+        self._walk(meta.free)
+        self._walk(meta.main)
+        for _, _, value in self._nodes(meta, meta.free.root):
+            pages = memoryview(value).cast("P")
+            for number in pages[1 : 1 + pages[0]]:
+                self._take(number, 1)
+
+    def _take(self, first: int, count: int) -> None:
+        if first + count > len(self._taken) or any(self._taken[first : first + count]):
+            raise _Unreadable(f"page {first} is listed twice, or does not exist")
+        self._taken[first : first + count] = b"\1" * count
+
+    def _walk(self, table: _Table) -> None:
+        waiting = [(table.root, 1)] if table.depth else []
+        while waiting:
+            number, depth = waiting.pop()
+            self._take(number, 1)
+            page = self._read(number * self._page_bytes, self._page_bytes)
+            own, _, kind, end, lowest = _PAGE.unpack_from(page)
+            offsets = memoryview(page)[_PAGE.size : end].cast("H")
+            if (own, kind, lowest) != (number, LEAF if depth == table.depth else BRANCH, min(offsets, default=len(page))):
+                raise _Unreadable(f"page {number} has a wrong header")
+            for at in offsets:
+                low, high, flags, key_bytes = _NODE.unpack_from(page, at)
+                if kind == BRANCH:
+                    waiting.append((_joined(low, high) | flags << 32, depth + 1))
+                elif flags == OVERFLOW:
+                    self._take_value(_NUMBER.unpack_from(page, at + _NODE.size + key_bytes)[0], _joined(low, high))
+                elif flags == TABLE:
+                    self._walk(_Table(*_TABLE.unpack_from(page, at + _NODE.size + key_bytes)))
+                elif flags:
+                    raise _Unreadable(f"a row of page {number} has wrong flags")
+
+    def _take_value(self, first: int, size: int) -> None:
+        own, _, kind, count = _LARGE.unpack(self._read(first * self._page_bytes, _LARGE.size))
+        if (own, kind) != (first, LARGE) or count * self._page_bytes < _LARGE.size + size:
+            raise _Unreadable(f"page {first} has a wrong header")
+        self._take(first, count)
+
+
+def _joined(low: int, high: int) -> int:
+    return low | high << 16 if sys.byteorder == "little" else high | low << 16

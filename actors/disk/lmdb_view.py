@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 import lmdb
 
-from coterie.actors.disk.lmdb_env import DATA_FILE, READ_ONLY, Layout, missing_bytes, open_engine, unpack_sealed
+from coterie.actors.disk.lmdb_env import DATA_FILE, READ_ONLY, Damaged, Layout, missing_bytes, open_engine, unpack_sealed
+from coterie.actors.disk.lmdb_meta import Headers
 from coterie.actors.errors import StorageError
 
 if TYPE_CHECKING:
@@ -36,6 +37,7 @@ class LmdbView:
         self._cleanup = cleanup
         self._engine = engine
         self._transaction = cleanup.enter_context(engine.begin())
+        self._headers = Headers(path / DATA_FILE, engine.stat()["psize"], self._transaction.id())
         self._databases: dict[str, Database] = {}
         for name in layout.all_databases:
             with contextlib.suppress(lmdb.NotFoundError):
@@ -106,7 +108,9 @@ class LmdbView:
             return list(self._transaction.cursor().iternext(values=False))
 
     def count_pages(self) -> None:
-        """Let LMDB check that its used and free pages add up, as it does for a copy."""
+        """Check the headers of all pages, and that used and free pages add up."""
+        if problem := self._headers.problem():
+            raise Damaged(self.path, f"its used and free pages cannot be accounted for: {problem}")
         try:
             # With the system's LMDB, py-lmdb refuses `txn`.
             with Path(os.devnull).open("wb") as nowhere, contextlib.suppress(TypeError):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import mmap
 import queue
 import shutil
 import sys
@@ -121,6 +122,18 @@ def test_no_damaged_key_in_a_leaf_or_a_branch_gives_a_wrong_answer(node):
                         refused += 1
             node.write_at(offset, b"z")
     assert refused > len(ROWS)
+
+
+@pytest.mark.parametrize("text", [b"z-key-0102", b"large value"])
+@pytest.mark.parametrize("field", [0, 3, 10, 14])  # the page's number twice, its flags, and its free space or length
+def test_the_check_finds_a_page_header_that_would_mislead_a_write(node, text, field):
+    node.commit([*ROWS, (b"z-large", b"large value" + bytes(9000))])
+    assert node.kinds() == set()
+    content = node.file.read_bytes()
+    offset = content.index(text) // mmap.PAGESIZE * mmap.PAGESIZE + field
+    node.write_at(offset, bytes([content[offset] ^ 0x80]))
+    with pytest.raises(StorageError, match=r"page \d+ (has a wrong header|is listed twice)"):
+        node.kinds()
 
 
 def test_a_commit_may_delete_an_absent_key_but_not_miss_a_damaged_one(node):
