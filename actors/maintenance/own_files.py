@@ -10,6 +10,7 @@ from coterie.actors.handler import NAMED
 from coterie.actors.raft.recovery import NEW
 
 CHECKED_FILE: Final = "checked.json"
+LOST_FILE: Final = "lost.json"  # the losses of a salvage, until `coterie recover` has shown them
 
 _NAMES: Final = node_id.HARMLESS | {
     data_dir.NODE_FILE,
@@ -21,6 +22,7 @@ _NAMES: Final = node_id.HARMLESS | {
     presence.RUNNING_FILE,
     presence.FAILED_FILE,
     CHECKED_FILE,
+    LOST_FILE,
     MACHINE_FILE,
     PORTS_FILE,
     "raft",

@@ -40,7 +40,6 @@ from coterie.cli.output import (
 if TYPE_CHECKING:
     from coterie.actors.maintenance.backup import Verified
     from coterie.actors.maintenance.pending import Pending
-    from coterie.actors.maintenance.salvage.losses import Loss
     from coterie.proto.raft_messages import Configuration
 
 BACKUP_TIMEOUT: Final = 660.0  # maximum seconds until a node sends the first piece of a backup, and between two pieces
@@ -468,8 +467,9 @@ def recover(
     If the only voter of a cluster is damaged, --alone drops the damaged rows and lists what is lost.
     """
     from coterie.actors.maintenance.configuration import peers_document
+    from coterie.actors.maintenance.own_files import LOST_FILE
     from coterie.actors.maintenance.recover import plan, recover
-    from coterie.actors.maintenance.salvage.swap import preview, salvage
+    from coterie.actors.maintenance.salvage.swap import preview, salvage, unreported_losses
 
     if alone == (peers is not None):
         raise CommandError("give either --alone, for a quorum of only this node, or --peers, for several servers")
@@ -482,8 +482,8 @@ def recover(
         if not alone:
             raise CommandError(f"{refusal}. Recover another server, or restore a backup with `coterie restore`", REFUSED)
     copy: Path | None = None
-    losses: list[Loss] = []
     with _as_command_errors():
+        losses = unreported_losses(data_dir)
         if dry_run and damage:
             with preview(data_dir, repl_buffer_dir, copy_to, progress()) as (repaired, losses):
                 planned = plan(repaired, None, _only_server(repaired, None))
@@ -516,6 +516,8 @@ def recover(
         },
     }
     print_answer(document, "recover_view", output)
+    if not dry_run:
+        (data_dir / LOST_FILE).unlink(missing_ok=True)
 
 
 def _only_server(data_dir: Path, buffer_dir: Path | None) -> Configuration:

@@ -79,12 +79,13 @@ class History:
     def end(self, task: str, ending: str, **more: Any) -> None:
         self.do(EndAttempt(task, self.state.tasks.running[task].run.token, ending, b"result", time=NOW, **more))
 
-    def checkpoint(self, state: bytes | None, handled: int, *outputs: Output) -> None:
+    def checkpoint(self, state: bytes | None, handled: int, *outputs: Output, topics: str = "") -> None:
         actors = self.state.actors
         token = actors.holder("billing").token
         replies = {handled: Output("reply", "", b"%d" % handled)}
         positions = {"orders": 3} if handled == 1 else {}
-        self.do(Checkpoint("billing", token, actors["billing"].revision, state, handled, positions, replies, list(outputs), "letters"))
+        command = Checkpoint("billing", token, actors["billing"].revision, state, handled, positions, replies, list(outputs), "letters")
+        self.do(command._replace(topics=topics))
 
     def store(self, path: Path, first_command: int = 2, first_entry: int = 30, unapplied: int = 0) -> Path:
         servers = encode_configuration(Configuration((Server("n1", "127.0.0.1:9520"),)))

@@ -102,12 +102,42 @@ def test_later_commands_build_on_no_lost_value(tmp_path: Path) -> None:
     for row in ((b"v", b"count-1"), (b"z", b"flag-1"), (b"z", b"flag-2"), (b"p",), (b"S",), (b"M",)):
         damage(path, *row)
     new, losses = salvaged(path)
-    assert losses == {("stores", "results", "count-1"), ("maps", "flags", "flag-1"), ("groups", "results", "chord")}
+    assert losses == {
+        ("stores", "results", "count-1"),
+        ("maps", "flags", "flag-1"),
+        ("groups", "results", "chord"),
+        ("replies", "billing", "3"),
+    }
     with state_in(new) as state:
         assert state.stores.value("results", "count-1") is state.maps.entry("flags", "flag-1") is None
         assert (state.maps.entry("flags", "flag-2").value, state.stores.group("results", "chord").missing) == (b"new", 1)
         assert (state.actors.state_of("billing"), state.actors["billing"].lost) == (b'{"total":111}', "")
         assert len(state.actors.outbox) == len(history.state.actors.outbox)
+
+
+@pytest.mark.parametrize("topics", ["orders", ""])
+def test_lost_key_without_a_name_stops_the_actors_that_read_topics(tmp_path: Path, topics: str) -> None:
+    history = History()
+    history.checkpoint(None, 3, topics=topics)
+    path = history.store(tmp_path / "n1")
+    key, value = next(row for row in rows(path, "buffer", "rows 0") if b"next:orders" in row[1])
+    change(path, "buffer", "rows 0", key, None)
+    change(path, "buffer", "rows 0", key[:-4] + bytes(4), bytes(len(value)))
+    new, losses = salvaged(path)
+    with state_in(new) as state:
+        assert bool(state.actors["billing"].lost) == (("actors", "billing", "") in losses) == bool(topics)
+
+
+def test_recovery_leaves_no_entry_or_command_that_continues_the_old_state(tmp_path: Path, clusterctl: Any) -> None:
+    history = History()
+    history.do(IncrStored("results", "count-1", BUDGET))
+    path = history.store(tmp_path / "n1", unapplied=1)
+    damage(path, b"t", b"body-2")
+    assert clusterctl("recover", path, "--alone")[0] == 0
+    with stopped_node(path, None) as node:
+        assert node.first > history.batches[-1].index + 1
+        assert node.buffer.state("coterie.state").first_seq > history.state.index + 1
+    assert differences(history, path) == {("tasks", "mail", "mail-2")}
 
 
 def test_second_salvage_applies_no_command_twice(tmp_path: Path) -> None:
@@ -206,8 +236,10 @@ def test_dry_run_shows_the_loss_and_recovery_keeps_the_original(tmp_path: Path, 
 @pytest.mark.long
 @pytest.mark.parametrize("step", ["rename", "replace"])
 @pytest.mark.parametrize("part", ["buffer", "raft"])
-def test_second_run_completes_a_failed_one(tmp_path: Path, damaged: Path, clusterctl: Any, step: str, part: str) -> None:
-    damage(damaged, b"", b"", "log", "raft")
+@pytest.mark.parametrize("bad_log", [False, True])
+def test_second_run_completes_a_failed_one(tmp_path: Path, damaged: Path, clusterctl: Any, step: str, part: str, bad_log: bool) -> None:
+    if bad_log:
+        damage(damaged, b"", b"", "log", "raft")
     real = getattr(Path, step)
 
     def full(file: Path, target: Path) -> Path:
@@ -218,7 +250,9 @@ def test_second_run_completes_a_failed_one(tmp_path: Path, damaged: Path, cluste
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Path, step, full)
         assert clusterctl("recover", damaged, "--alone", "--copy-to", tmp_path / "first")[0] == 1
-    assert clusterctl("recover", damaged, "--alone")[0] == 0
+    for number, (flags, lost) in enumerate([(["--dry-run"], ["mail-2"]), ([], ["mail-2"]), ([], [])]):
+        code, out, _ = clusterctl("recover", damaged, "--alone", "--copy-to", tmp_path / str(number), *flags)
+        assert (code, [loss["id"] for loss in json.loads(out)["lost"]]) == (0, lost)
     assert (inspect(damaged).findings, differences(History(), damaged)) == ([], {("tasks", "mail", "mail-2")})
 
 

@@ -126,6 +126,9 @@ class Actors(Part):
         waiting = [(actor, seq) for actor, seq in self._mail if seq > actor.handled]
         for actor, seq in waiting:
             yield Loss("mailboxes", actor.name, str(seq), "this message is lost")
+        for actor, seq in self._mail:
+            if seq <= actor.handled and actor.name not in self._shifted:  # those are reported below
+                yield Loss("replies", actor.name, str(seq), "the actor has handled this message, but any reply to it is lost")
         for ticket in self._orphans:
             if len(waiting) == len(self._mail) and not self._outputs:  # its message has had no effect, so a repeat must arrive
                 self._receipts.tickets.remove(ticket)

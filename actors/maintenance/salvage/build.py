@@ -17,6 +17,7 @@ from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import NODE_FILE, read_node
 from coterie.actors.disk.lmdb_env import DATA_FILE, Identity
 from coterie.actors.errors import DiskFull, StorageError
+from coterie.actors.maintenance.salvage.fence import fence
 from coterie.actors.maintenance.salvage.log import OldLog
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.salvage.records import OldBuffer, copy_records
@@ -34,6 +35,7 @@ def build(directory: Path, buffer_path: Path, target: Path) -> list[Loss]:
         if log.voters != [identity.node_id]:
             raise HasPeers(", ".join(log.voters))
         with _unless_log_suffices(log), closing(_find_buffer(buffer_path, identity, log.first)) as old:
+            log.is_whole &= old.applied[0] <= log.last  # an interrupted run may have replaced only the buffer
             log.write(target / "raft", old.applied)
             losses = copy_records(old, log, target / "buffer", identity)
             with (
@@ -68,9 +70,11 @@ def _find_buffer(path: Path, identity: Identity, first_entry: int) -> OldBuffer:
 
 
 def main(arguments: Sequence[str]) -> None:
+    directory, buffer_path, target = map(Path, arguments)
     answer: dict[str, object]
     try:
-        answer = {"losses": build(*map(Path, arguments))}
+        answer = {"losses": build(directory, buffer_path, target)}
+        fence(target)
     except HasPeers as error:
         answer = {"voters": str(error)}
     except Unsalvageable as error:

@@ -30,6 +30,7 @@ class OldLog(Source):
         if not {log_format.KEY_START, log_format.KEY_HARD_STATE} <= self.meta.keys():
             raise Unsalvageable(f"{path} lacks its term or its first index")
         self.first, self._previous_term = log_format.unpack_start(self.meta[log_format.KEY_START])
+        self.last = self.first + self.count("log") - 1
         entries = chain(self.entries("configurations"), self.entries())
         self._configurations = {each.index: decode_configuration(each.data or b"") for each in entries if each.kind == CONFIGURATION}
         if len(self._configurations) < max(1, self.count("configurations")):
@@ -43,7 +44,7 @@ class OldLog(Source):
 
     def after(self, index: int) -> Iterator[LogEntry]:
         """Yield all entries after this one."""
-        last = self.first + self.count("log") - 1
+        last = self.last
         for entry in self.entries():
             last = max(last, entry.index)
             if entry.index == index + 1:
@@ -52,14 +53,18 @@ class OldLog(Source):
         if index < last:
             raise Unsalvageable(f"entry {index + 1} of the Raft log is damaged or missing, and the replication buffer lacks it too")
 
+    def mark(self, index: int, term: int) -> SnapshotMark:
+        """Describe a snapshot that ends with this entry."""
+        in_force = max(each for each in self._configurations if each <= index)
+        return SnapshotMark(index, term, in_force, self._configurations[in_force])
+
     def write(self, path: Path, applied: tuple[int, int]) -> None:
         """Write a new log. If an entry is damaged, it begins after `applied`."""
         before, term = (self.first - 1, self._previous_term) if self.is_whole else applied
         hard_state = log_format.unpack_hard_state(self.meta[log_format.KEY_HARD_STATE])
         with closing(LmdbLog.open(path, self._identity)) as log:
             if before:
-                in_force = max(index for index in self._configurations if index <= before)
-                log.reset(SnapshotMark(before, term, in_force, self._configurations[in_force]))
+                log.reset(self.mark(before, term))
             step = []
             size = 0
             for entry in self.after(before):

@@ -26,12 +26,12 @@ from coterie.actors.disk.rewriting import refuse_unfinished
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.check import check_directory
 from coterie.actors.maintenance.findings import Tell
+from coterie.actors.maintenance.own_files import LOST_FILE
 from coterie.actors.maintenance.recover import copy_directory
 from coterie.actors.maintenance.salvage.losses import Loss
 from coterie.actors.maintenance.tree_check import CRASHES
 
 BUILDER: Final = [sys.executable, "-P", "-m", "coterie.actors.maintenance.salvage.build"]
-REPORT_FILE: Final = "lost.json"  # in the copy of the original
 RESTORE: Final = "create a new directory from a backup with `coterie restore`"
 ROOM: Final = "If the disk is full or read-only, name a place on another one with --copy-to"
 
@@ -58,19 +58,32 @@ def salvage(directory: Path, buffer_path: Path | None, copy_to: Path, tell: Tell
             cleanup.callback(shutil.rmtree, work, ignore_errors=True)
             losses = _build(directory, buffer_path, work, tell)
             copy_directory(directory, buffer_path, copy_to, tell, without=work)
-            write_durably(copy_to / REPORT_FILE, json.dumps([loss._asdict() for loss in losses], indent=1).encode())
+            report = json.dumps([loss._asdict() for loss in losses], indent=1).encode()
+            write_durably(copy_to / LOST_FILE, report)
         # The buffer is first, because a second run may need entries that the new log lacks.
         places = {"buffer": buffer_path or directory / "buffer", "raft": directory / "raft"}
         with _explained(directory, "nothing was changed. Free space on its disk, or move it to a larger one"):
             for name, place in places.items():
                 cleanup.callback((place / COPY_FILE).unlink, missing_ok=True)
                 _put_beside(work / name / DATA_FILE, place)
+            write_durably(directory / LOST_FILE, report)
         with _explained(directory, f"the original is in {copy_to}. Run this command again"):
             for place in places.values():
                 (place / COPY_FILE).replace(place / DATA_FILE)
                 sync_directory(place)
             (directory / DAMAGE_FILE).unlink(missing_ok=True)
     return losses
+
+
+def unreported_losses(directory: Path) -> list[Loss]:
+    """Return the losses of an interrupted run, which the files may no longer show."""
+    file = directory / LOST_FILE
+    try:
+        return [Loss(**loss) for loss in json.loads(file.read_bytes())]
+    except FileNotFoundError:
+        return []
+    except (OSError, ValueError, TypeError) as error:
+        raise StorageError(f"{file}: the losses of an earlier run can't be read ({error}); move the file away, and try again") from None
 
 
 @contextlib.contextmanager
@@ -111,7 +124,7 @@ def _build(directory: Path, buffer_path: Path | None, work: Path, tell: Tell) ->
     for finding in check_directory(work, None, tell)["findings"]:
         if finding["damage"]:
             raise hopeless(f"a repaired copy fails the check too ({finding['where']}: {finding['what']})")
-    return [Loss(*loss) for loss in answer["losses"]]
+    return list(dict.fromkeys([*unreported_losses(directory), *(Loss(*loss) for loss in answer["losses"])]))
 
 
 def _put_beside(file: Path, place: Path) -> None:

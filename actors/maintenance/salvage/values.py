@@ -87,6 +87,11 @@ class Maps(Part):
             yield Loss("actors", name.removeprefix(PREFIX), key.removeprefix(NEXT), text)
         if self._unnamed > 0:
             yield Loss("maps", "", "", f"keys are lost: {self._unnamed}")
+            for actor in self._state.actors.values():
+                if actor.topics and actor.state_bytes is not None and not actor.lost:
+                    actor.lost = "a key that may be its position in a topic"
+                    text = "a lost key may be its position, so it may get the retained records again, after `coterie actors replace`"
+                    yield Loss("actors", actor.name, "", text)
         for name, key in sorted(self._doubtful):
             yield Loss("maps", name, key, "if this is a lost key, a conditional change has had another outcome")
 
