@@ -172,3 +172,7 @@ class Changes:
         self.roster: bytes | None = None
         self.retention: bytes | None = None
         self.deleted: dict[str, int] = {}
+
+
+class FindBacklog:
+    """Asks for a topic with records that only stay for a handler. "": there is none."""

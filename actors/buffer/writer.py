@@ -13,7 +13,7 @@ import shutil
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import IO, Any, ClassVar, Final, cast
 
 import attrs
@@ -38,6 +38,7 @@ from coterie.actors.buffer.messages import (
     Changes,
     CommandsDone,
     CursorsMoved,
+    FindBacklog,
     HandlerPresent,
     KeepState,
     MakeSafe,
@@ -51,7 +52,7 @@ from coterie.actors.buffer.recovery import reached
 from coterie.actors.buffer.snapshot_check import Content
 from coterie.actors.buffer.snapshots import check, restore, restore_arriving, restore_roster
 from coterie.actors.disk.data_dir import least_free
-from coterie.actors.errors import DiskFull, InvalidRequest, Overloaded
+from coterie.actors.errors import DiskFull, InvalidRequest, Overloaded, StorageError
 from coterie.actors.messages import Retention
 from coterie.actors.reserve import dispensable_limit
 from coterie.actors.runtime import Actor, Crash
@@ -77,7 +78,7 @@ COVERED_SHARE: Final = 16  # without streams, commands that the stored shared st
 TOTAL_GOAL: Final = 0.95  # a pass shrinks all topics together to this share of their limit, so that not every write starts a pass
 
 
-BufferWriterMessage = Changes | CursorsMoved | CommandsDone | KeepState | MakeSafe | Restore | RestoreRoster | HandlerPresent
+BufferWriterMessage = Changes | CursorsMoved | CommandsDone | KeepState | MakeSafe | Restore | RestoreRoster | HandlerPresent | FindBacklog
 
 
 @attrs.define(eq=False)
@@ -217,6 +218,8 @@ class BufferWriter(Actor[BufferWriterMessage]):
             self._dirty = True
         elif type(message) is KeepState:
             return self._keep_state(message)
+        elif type(message) is FindBacklog:
+            return self._find_backlog()
         elif type(message) is MakeSafe:
             return self._make_safe()
         elif type(message) is Restore:
@@ -496,6 +499,30 @@ class BufferWriter(Actor[BufferWriterMessage]):
         if self._look_at_room is None:
             self._look_at_room = time.monotonic() + ROOM_PAUSE
         return cursor
+
+    def _find_backlog(self) -> str:
+        after = ""
+        with suppress(StorageError):
+            while topics := self._buffer.topics(after, 1024):
+                for name, topic in topics:
+                    if name not in CHANNELS and self._has_backlog(name, topic):
+                        return name
+                after = topics[-1][0]
+        return ""
+
+    def _has_backlog(self, name: str, topic: TopicState) -> bool:
+        """Return whether a handler can read records that retention would have removed."""
+        cursor = max(self._unhandled(name, topic), topic.first_seq)
+        if cursor >= topic.next_seq:
+            return False
+        try:
+            batch = self._buffer.read(name, cursor, 1, 1)[0]
+        except StorageError:  # this handler only continues after a repair
+            return False
+        kept = self._retention.of(name)
+        too_large = topic.size > kept.size or 0 < self._retention.total < self._buffer.size
+        too_old = bool(kept.age) and time_of(batch.data) / 1000 < self._wall() - kept.age
+        return cursor < topic.next_seq - kept.records or too_large or too_old
 
     def _unhandled(self, name: str, topic: TopicState) -> int:
         """Return the first record that a handler still needs, or else the next one."""

@@ -38,6 +38,11 @@ class Finding:
     remedy: str = ""
     damage: bool = True
 
+    @property
+    def may_be_bug(self) -> bool:
+        """Whether intact rows disagree, which a bug would cause in every copy."""
+        return self.kind in ("reference", "count")
+
 
 class Reporter:
     """Reports the findings and the progress of one part."""

@@ -57,6 +57,8 @@ def check_running(
 ) -> list[Finding]:
     """Return the first damage in each store. Blocks until both are read.
 
+    One finding that `may_be_bug` can follow.
+
     Args:
         share: The part of a core to use. After a finding, the rest is read at full speed.
         stop: Ends the check.
@@ -68,6 +70,7 @@ def check_running(
     stop = stop or threading.Event()
     progress = {} if progress is None else progress
     findings: list[Finding] = []
+    disagreement = None
     try:
         with closing(_Reader(stop)) as reader:
             for where, path in ((BUFFER, buffer_path or directory / "buffer"), (LOG, directory / "raft")):
@@ -75,6 +78,7 @@ def check_running(
                     if not findings:
                         stop.wait(min(reader.spent * (1 / share - 1), LONGEST_PAUSE))
                     answer = reader.step(LmdbEnvironment.opened_at(path), Request(where, os.fsencode(path), position, STEP_SECONDS))
+                    disagreement = disagreement or answer.disagreement
                     if answer.findings:
                         findings += answer.findings
                         break
@@ -85,7 +89,7 @@ def check_running(
     except (StorageError, OSError) as error:
         if not findings:
             raise StorageError(f"{directory}: the check did not finish: {error}") from error
-    return findings
+    return [*findings, disagreement] if disagreement else findings
 
 
 class _Reader:

@@ -61,6 +61,13 @@ class Answer(msgspec.Struct):
     position: Position | None = None  # None after the last step
     findings: list[Finding] = []
     failure: str = ""  # says nothing about the file
+    disagreement: Finding | None = None  # the first that `may_be_bug`. The search for damage continues
+
+    def add(self, finding: Finding) -> None:
+        if finding.may_be_bug:
+            self.disagreement = self.disagreement or finding
+        else:
+            self.findings.append(finding)
 
 
 class _Step:
@@ -130,7 +137,7 @@ def _list_of(table: str, key: bytes) -> bytes:
 
 def _step(request: Request) -> Answer:
     answer = Answer()
-    report = Reporter(request.where, answer.findings.append, lambda *_: None)
+    report = Reporter(request.where, answer.add, lambda *_: None)
     layout = attrs.evolve(LAYOUTS[request.where], metasync=False)  # or each step would check the meta pages
     view = None
     try:

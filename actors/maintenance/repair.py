@@ -7,6 +7,7 @@ when they have confirmed that they can. The note stays until the end, so the nex
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
 import shutil
 from collections.abc import Callable
@@ -15,18 +16,21 @@ from typing import Final, NamedTuple
 
 from coterie.actors.buffer.contract import BufferWrite
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
-from coterie.actors.disk.data_dir import DataDir
+from coterie.actors.delivery.positions import KeptPositions
+from coterie.actors.disk.data_dir import HANDLERS_FILE, DataDir, write_durably
 from coterie.actors.disk.lmdb_env import CORRUPT, DATA_FILE, Damaged
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.rewriting import refuse_unfinished
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance import rescue
 from coterie.actors.maintenance.live_steps import BUFFER, LOG
-from coterie.actors.maintenance.stores import STOPPED, Stores, forget_damage, note_damage, noted_damage
+from coterie.actors.maintenance.stores import BACKLOG, STOPPED, Stores, forget_damage, note_damage, noted_damage, set_mark
 from coterie.actors.raft import recovery
 from coterie.actors.raft.lmdb_log import LmdbLog
+from coterie.proto.command import CHANNELS
 
 NO_PEERS: Final = "it knows no other node; on a single host, use `coterie restore` with a backup"
+UNHANDLED_FILE: Final = "unhandled.txt"  # in an old buffer, which only an operator may then delete
 
 # Takes the voters (None: the log can't tell), and whether the node can't run without a repair. Returns why the others can't give this
 # node a good copy, or "" if they can.
@@ -39,11 +43,15 @@ class Opened(NamedTuple):
     Attributes:
         damage: {LOG or BUFFER: text} for the damage that they still have.
         repair: Describes the repair, if there was one.
+        failure: The error of a repair that changed nothing.
+        found_intact: Whether a check ran, and found no damage.
     """
 
     stores: Stores
     damage: dict[str, str]
-    repair: str
+    repair: str = ""
+    failure: str = ""
+    found_intact: bool = False
 
 
 def open_stores(directory: DataDir, buffer_path: Path, opened: Callable[[LmdbLog | LmdbBuffer], object], ask_peers: AskPeers) -> Opened:
@@ -59,27 +67,41 @@ def open_stores(directory: DataDir, buffer_path: Path, opened: Callable[[LmdbLog
         recovery.finish_salvage(path)
         refuse_unfinished(path)
     noted = noted_damage(directory.path)
-    damage: dict[str, str] = {}
-    stores = None
-    if not noted:
-        stores, damage = _try_open(directory, buffer_path)
-    repair = ""
-    if stores is None:
-        needed = STOPPED in noted or bool(damage)
+    stores, damage = (None, {}) if noted else _try_open(directory, buffer_path)
+    result = Opened(stores, {}) if stores else _check_and_open(directory, buffer_path, damage, ask_peers)
+    opened(result.stores.buffer)
+    opened(result.stores.log)
+    return result
+
+
+def _check_and_open(directory: DataDir, buffer_path: Path, damage: dict[str, str], ask_peers: AskPeers) -> Opened:
+    noted = noted_damage(directory.path)
+    needed = STOPPED in noted or bool(damage)
+    try:
         damage = _find_damage(directory, buffer_path) | damage
-        if not damage:
-            stores, damage = _try_open(directory, buffer_path)
-            needed = True
-        if stores is None:
-            with storage_errors(directory.path):
-                repair = _Repair(directory, buffer_path, damage, ask_peers).run(needed)
-            stores = _open(directory, buffer_path)
-        if repair or not damage:
-            damage = {}
+    except StorageError as error:
+        if needed:
+            raise StorageError(f"{describe_damage(damage) or 'the files may be damaged'}, and the check failed: {error}") from error
+        paths = {BUFFER: buffer_path, LOG: directory.raft_path}
+        damage = {where: "an earlier run found that" for where, path in paths.items() if str(path) in noted}
+        return Opened(_open(directory, buffer_path), damage, failure=str(error))
+    if not damage:
+        stores, damage = _try_open(directory, buffer_path)
+        if stores is not None:
             forget_damage(directory.path)
-    opened(stores.buffer)
-    opened(stores.log)
-    return Opened(stores, damage, repair)
+            return Opened(stores, {}, found_intact=True)
+        needed = True
+    attempt = _Repair(directory, buffer_path, damage, ask_peers)
+    with storage_errors(directory.path):
+        repair = attempt.run(needed)
+        if not repair:
+            stores, _ = _try_open(directory, buffer_path)
+            if stores is not None:
+                return Opened(stores, damage, failure=attempt.failure)
+            repair = attempt.run(needed=True)
+    stores = _open(directory, buffer_path)
+    forget_damage(directory.path)
+    return Opened(stores, {}, repair)
 
 
 def _find_damage(directory: DataDir, buffer_path: Path) -> dict[str, str]:
@@ -95,6 +117,8 @@ def lacks_room(buffer_path: Path) -> str:
     """Return why no second buffer fits beside this one, or ""."""
     if os.path.ismount(buffer_path):
         return f"{buffer_path} is a mount point, which can't be renamed; move its files into a subdirectory, and set repl_buffer_dir"
+    if not os.access(buffer_path.parent, os.W_OK):
+        return f"a second copy of {buffer_path} can't be created; let this user write to {buffer_path.parent}"
     try:
         missing = (buffer_path / DATA_FILE).stat().st_blocks * 512 - shutil.disk_usage(buffer_path).free
     except OSError:
@@ -103,10 +127,15 @@ def lacks_room(buffer_path: Path) -> str:
 
 
 def drop_old_copies(*stores: Path) -> None:
-    """Delete all damaged copies but the latest. The node must have caught up."""
+    """Delete earlier copies without unhandled records. The node must have caught up."""
     for path in stores:
-        for copy in sorted(each for each in path.parent.iterdir() if each.name.startswith(f"{path.name}.damaged-"))[:-1]:
-            shutil.rmtree(copy, ignore_errors=True)
+        for copy in _old_copies(path)[:-1]:
+            if not (copy / UNHANDLED_FILE).exists():
+                shutil.rmtree(copy, ignore_errors=True)
+
+
+def _old_copies(*stores: Path) -> list[Path]:
+    return sorted(copy for path in stores for copy in path.parent.glob(f"{glob.escape(path.name)}.damaged-*"))
 
 
 def _is_empty(store: Path) -> bool:
@@ -143,6 +172,10 @@ def _try_open(directory: DataDir, buffer_path: Path) -> tuple[Stores | None, dic
         return None, {BUFFER if error.path == buffer_path else LOG: str(error)}
 
 
+class _Unsafe(StorageError):
+    """The node needs a repair, but must keep its files."""
+
+
 class _Repair:
     """One attempt to replace the damaged stores, which are closed."""
 
@@ -152,14 +185,30 @@ class _Repair:
         self._damage = damage
         self._ask_peers = ask_peers
         self._text = describe_damage(damage)
+        self._has_backlog = BACKLOG in noted_damage(directory.path)
+        self.failure = ""
 
     def run(self, needed: bool) -> str:
         """Return what was done, or "" if the node must continue with its files.
 
         Raises:
-            StorageError: The repair is `needed`, but not safe.
+            StorageError: The repair is `needed`, but is not safe or fails. Or it fails after a file has moved.
         """
-        done = self._repair_log(needed) if LOG in self._damage else self._repair_buffer(needed)
+        if self._has_backlog and not needed:
+            return ""
+        copies = _old_copies(self._buffer_path, self._directory.raft_path)
+        try:
+            with storage_errors(self._directory.path):
+                done = self._repair_log(needed) if LOG in self._damage else self._repair_buffer(needed)
+        except _Unsafe as refusal:
+            raise StorageError(str(refusal)) from None
+        except StorageError as error:
+            if needed or copies != _old_copies(self._buffer_path, self._directory.raft_path):
+                raise StorageError(f"{self._text}. The repair failed: {error}") from error
+            shutil.rmtree(self._new_buffer, ignore_errors=True)
+            set_mark(self._directory.path, STOPPED, False)
+            self.failure = str(error)
+            return ""
         return done and f"{done}. The cause: {self._text}"
 
     def _repair_buffer(self, needed: bool) -> str:
@@ -187,7 +236,7 @@ class _Repair:
                 return f"it has a new Raft log, and {rescue.salvage_log(path, identity, applied)}"
             except rescue.Unsalvageable as refusal:
                 self._text += f"; {refusal}"
-        if not self._may_proceed(self._ask_peers(None, needed) or lacks_room(self._buffer_path), needed):
+        if not self._may_proceed(self._ask_peers(rescue.read_voters(path, identity), needed) or lacks_room(self._buffer_path), needed):
             return ""
         # As after the loss of its disk, a server without a log doesn't vote until a leader has brought it up to date.
         lost = self._prepare_buffer()
@@ -195,7 +244,7 @@ class _Repair:
 
     def _may_proceed(self, obstacle: str, needed: bool) -> bool:
         if obstacle and needed:
-            raise StorageError(f"data_dir={str(self._directory.path)!r}: {self._text}. The files stay in place, because {obstacle}")
+            raise _Unsafe(f"data_dir={str(self._directory.path)!r}: {self._text}. The files stay in place, because {obstacle}")
         return not obstacle
 
     @property
@@ -203,14 +252,33 @@ class _Repair:
         return self._buffer_path.with_name(self._buffer_path.name + recovery.NEW)
 
     def _prepare_buffer(self) -> str:
-        """Create the next buffer with the cursors. Returns a remark if some are lost."""
+        """Create the next buffer with the cursors. Returns a remark on what may be lost."""
         cursors = rescue.read_cursors(self._buffer_path, self._directory.identity)
         shutil.rmtree(self._new_buffer, ignore_errors=True)  # from an interrupted attempt
         with contextlib.closing(LmdbBuffer.open(self._new_buffer, self._directory.identity)) as buffer:
             buffer.write(BufferWrite(cursors=cursors.intact))
             buffer.sync()
+        remark = self._note_unhandled(cursors)
         note_damage(self._directory.path, self._buffer_path, stopped=True)  # from here on, the old files don't fit together
-        return "" if cursors.complete else "; positions in topics are lost, so its handler may get retained records again"
+        return remark if cursors.complete else f"{remark}; positions in topics are lost, so its handler may get retained records again"
+
+    def _note_unhandled(self, cursors: rescue.Cursors) -> str:
+        """List in the old buffer what handlers may still need. Returns a remark."""
+        handlers = [cursors.intact, *KeptPositions(self._directory.path / HANDLERS_FILE).everything().values()]
+        unhandled = [] if cursors.complete else ["those of unreadable topics"]
+        for name, retained in cursors.retained.items():
+            first = max(retained.start, min((each[name] for each in handlers if name in each), default=0))
+            if name not in CHANNELS and first in retained:
+                unhandled.append(f"{name!r} {first}..{retained[-1]}")
+        if self._has_backlog and not unhandled:
+            unhandled.append("those of a handler without a position")
+        if not unhandled:
+            return ""
+        write_durably(self._buffer_path / UNHANDLED_FILE, "\n".join(unhandled).encode())
+        return (
+            f"; its handlers miss any unhandled records that the other nodes have dropped ({', '.join(unhandled[:3])}), "
+            f"so the old buffer stays until you delete it, with the whole list in {UNHANDLED_FILE}"
+        )
 
     def _swap_buffer(self) -> Path:
         aside = recovery.move_aside(self._buffer_path)

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from coterie.actors.buffer.contract import TopicState
 from coterie.actors.buffer.format import unpack_topic
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.lmdb_env import DATA_FILE, Identity
@@ -24,6 +25,8 @@ from coterie.actors.maintenance.findings import Finding, Reporter, Tell
 from coterie.actors.maintenance.live_steps import LAYOUTS
 from coterie.actors.maintenance.tree_check import finding_of_exit, limit_processor_time
 from coterie.actors.raft import recovery
+from coterie.actors.raft.lmdb_log import LmdbLog
+from coterie.proto.raft_codec import decode_configuration
 
 Line = tuple[str, Any]
 
@@ -37,6 +40,7 @@ class Cursors(NamedTuple):
 
     intact: dict[str, int]
     complete: bool
+    retained: dict[str, range]  # the sequence numbers in each topic
 
 
 def first_damage(where: str, path: Path, identity: Identity) -> str:
@@ -51,7 +55,17 @@ def first_damage(where: str, path: Path, identity: Identity) -> str:
 def read_cursors(path: Path, identity: Identity) -> Cursors:
     """Read the cursors of a damaged buffer. Raises StorageError."""
     lines = _run("cursors", path, identity, None)
-    return Cursors(dict(value for what, value in lines if what == "cursor"), ("complete", True) in lines)
+    topics = {value[0]: TopicState(*value[1]) for what, value in lines if what == "topic"}
+    return Cursors(
+        {name: topic.cursor for name, topic in topics.items() if topic.cursor},
+        ("complete", True) in lines,
+        {name: range(topic.first_seq, topic.next_seq) for name, topic in topics.items()},
+    )
+
+
+def read_voters(path: Path, identity: Identity) -> list[str] | None:
+    """Read the voters of a damaged log, or None if in doubt. Raises StorageError."""
+    return dict(_run("voters", path, identity, None)).get("voters")
 
 
 def salvage_log(path: Path, identity: Identity, applied: tuple[int, int]) -> str:
@@ -103,7 +117,7 @@ def main() -> None:
 
 def _do(job: str, path: Path, identity: Identity, detail: Any, write: Callable[[Line], None], tell: Tell = lambda *_: None) -> None:
     def found(finding: Finding) -> None:
-        if finding.damage:
+        if finding.damage and not finding.may_be_bug:
             # A wrong setting or version is no reason to replace a file. Opening it gives the right error.
             is_mistake = finding.kind == "missing" or finding.remedy == "upgrade coterie" or finding.what.startswith("it belongs to")
             write(("damage", "" if is_mistake else finding.what))
@@ -113,6 +127,8 @@ def _do(job: str, path: Path, identity: Identity, detail: Any, write: Callable[[
             check_store(path, LAYOUTS[detail], identity, Reporter(detail, found, tell))
         elif job == "cursors":
             _write_cursors(path, write)
+        elif job == "voters":
+            _write_voters(path, write)
         else:
             write(("kept", recovery.salvage(path, identity, tuple(detail))))
     except StorageError as error:
@@ -125,6 +141,12 @@ def _write_cursors(path: Path, write: Callable[[Line], None]) -> None:
         for name, topic in view.records("topics", lambda _, body: unpack_topic(body)[1]):
             if not isinstance(topic, ValueError):
                 intact += 1
-                if topic.cursor:
-                    write(("cursor", (name.decode(), topic.cursor)))
+                write(("topic", (name.decode(), topic)))
         write(("complete", "topics" in view.tables() and intact == view.count("topics")))
+
+
+def _write_voters(path: Path, write: Callable[[Line], None]) -> None:
+    with contextlib.closing(LmdbView.open(path, LmdbLog.layout)) as view:
+        intact = [entry for _, entry in recovery.stored_entries(view, "configurations") if not isinstance(entry, ValueError)]
+        if intact and len(intact) == view.count("configurations"):  # an earlier one may show a sole voter that has peers by now
+            write(("voters", [server.id for server in decode_configuration(intact[-1].data or b"").voters()]))

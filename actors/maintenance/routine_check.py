@@ -86,7 +86,7 @@ class RoutineCheck:
             self._save()
 
     def _check(self) -> bool:
-        """Run or continue a check, and return whether both stores are intact."""
+        """Run or continue a check, and return whether it ruled out damage."""
         record = self._record
         share = SHARE if self._interval >= UNPACED_BELOW else 1.0
         try:
@@ -102,7 +102,7 @@ class RoutineCheck:
             self._found(finding)
         if not findings:
             record.finished = time.time()
-        return not findings
+        return all(finding.may_be_bug for finding in findings)
 
     def _stepped(self) -> None:
         if time.monotonic() > self._saved_at + SAVE_EVERY:

@@ -22,6 +22,8 @@ from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import kind_of
 
 STOPPED: Final = "stopped"  # in the note, beside the paths of stores. Version 0.5.0 ignores it
+CRASHED: Final = "crashed"  # the same: the process has crashed since the damage was noted
+BACKLOG: Final = "backlog"  # the same: handlers need records that the other nodes may have dropped
 _CHUNK: Final = 1 << 20  # bytes of the log that are read at a time
 
 
@@ -46,6 +48,23 @@ def note_damage(directory: Path, store: Path, stopped: bool = False) -> None:
     """
     noted = {*noted_damage(directory), str(store), *([STOPPED] if stopped else [])}
     write_durably(directory / DAMAGE_FILE, json.dumps(sorted(noted)).encode())
+
+
+def set_mark(directory: Path, mark: str, present: bool) -> None:
+    """Add a mark to the note, or remove it. Raises OSError."""
+    noted = set(noted_damage(directory))
+    if (mark in noted) != present:
+        write_durably(directory / DAMAGE_FILE, json.dumps(sorted(noted ^ {mark})).encode())
+
+
+def note_crash(directory: Path, store: Path) -> None:
+    """Make the next start check the stores after a crash. Raises OSError.
+
+    A node that was serving around known damage gets one more try, since the crash may have another cause.
+    """
+    noted = noted_damage(directory)
+    note_damage(directory, store, stopped=not noted or CRASHED in noted)
+    set_mark(directory, CRASHED, True)
 
 
 def noted_damage(directory: Path) -> list[str]:

@@ -23,6 +23,7 @@ from coterie.actors.runtime import LightFuture, run_in_thread
 
 NOTICE: Final = 2.0  # seconds before a node leaves, in which it hears of others that found damage at the same time
 RETRY_PAUSE: Final = 30.0  # seconds after a start that could not repair
+BACKLOG_PAUSE: Final = 1.0  # seconds between searches for unhandled records
 HANDOVER_PAUSE: Final = 3.0  # seconds between attempts
 
 
@@ -48,6 +49,9 @@ class DamageControl:
         self._leave_at = time.monotonic() + RETRY_PAUSE if components.damage else -math.inf
         self._hand_over_at = -math.inf
         self._handovers = 0
+        self._backlog: str | None = None  # the last answer to `FindBacklog`
+        self._search: LightFuture | None = None
+        self._search_at = -math.inf
         self._has_old_copies = bool(components.repair)
         if components.repair:
             set_problem(SetProblem("repaired", f"{observed.me} has replaced damaged files: {components.repair}", time.monotonic() + RECENT))
@@ -90,6 +94,8 @@ class DamageControl:
         obstacle = repair_obstacle(me, voters, sound if topology.leader_id else frozenset())
         if not obstacle and BUFFER in self._damage:
             obstacle = lacks_room(self._components.stores["buffer"].path)
+        self._watch_backlog(now)
+        obstacle = obstacle or self._own_obstacle()
         self.heirs = sorted(sound.intersection(voters) - topology.foreign)
         self.leaving = "" if obstacle else self.text
         step = "It restarts to get a good copy" if restarts else "Restart its process, and it gets a good copy"
@@ -103,4 +109,21 @@ class DamageControl:
             self._hand_over_at = now + HANDOVER_PAUSE
             self._handovers += 1  # each in turn, since one may refuse
             self._components.raft.ask(TransferLeadership(self.heirs[self._handovers % len(self.heirs)]), block=False)
-        return restarts and now >= self._leave_at
+        return restarts and now >= self._leave_at and self._backlog is not None
+
+    def _watch_backlog(self, now: float) -> None:
+        if self._search is None and now >= self._search_at:
+            self._search = self._components.replication.find_backlog()
+        if self._search is not None and self._search.done:
+            if self._search.error is None and self._search.get() != self._backlog:
+                self._backlog = self._search.get()
+                self._components.note_backlog(bool(self._backlog))
+            self._search = None
+            self._search_at = now + BACKLOG_PAUSE
+
+    def _own_obstacle(self) -> str:
+        if self._components.repair_failure:
+            return f"the repair failed: {self._components.repair_failure}. Restart the node to try again"
+        if self._backlog:
+            return f"a handler still needs records of {self._backlog!r} that the other nodes may have dropped. Let it catch up"
+        return ""

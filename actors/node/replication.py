@@ -13,7 +13,7 @@ import attrs
 import pykka
 
 from coterie.actors.buffer.contract import BufferState, ReplicationBuffer, RetentionPolicy, StateHead, TopicLimits
-from coterie.actors.buffer.messages import Stored
+from coterie.actors.buffer.messages import FindBacklog, Stored
 from coterie.actors.buffer.snapshots import Extent, StateTransfer
 from coterie.actors.buffer.writer import BufferWriter, BufferWriterMessage
 from coterie.actors.commands.reads import read_from
@@ -392,6 +392,11 @@ class Replication:
     def handlers(self) -> BackupPositions:
         """Return the handlers' stored positions, up to 1 s old. Raises StorageError."""
         return BackupPositions.of(self._cursors, self._buffer)
+
+    def find_backlog(self) -> LightFuture:
+        """Return a future with the answer to `FindBacklog`."""
+        answer: LightFuture = self.writer.ask(FindBacklog(), block=False)
+        return answer
 
     def snapshot_for_backup(self) -> LightFuture:
         """Return the future of a RaftSnapshot without outdated commands."""

@@ -33,11 +33,12 @@ from coterie.actors.disk.owners import refuse_shared
 from coterie.actors.errors import BindFailed, CoterieError, NoQuorum, StorageError, UnknownMember, Unreachable
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, GetMissed
 from coterie.actors.handler import SetHandler, start_handlers
+from coterie.actors.maintenance.findings import Finding
 from coterie.actors.maintenance.live_check import check_running
 from coterie.actors.maintenance.live_steps import BUFFER, LOG
 from coterie.actors.maintenance.repair import describe_damage, open_stores
 from coterie.actors.maintenance.routine_check import RoutineCheck
-from coterie.actors.maintenance.stores import leave_second_cluster, note_damage, read_entries
+from coterie.actors.maintenance.stores import BACKLOG, leave_second_cluster, note_crash, note_damage, read_entries, set_mark
 from coterie.actors.management.client import NodeClient
 from coterie.actors.management.server import ManagementAddresses, ManagementServer, ManagementSettings, OpenServers
 from coterie.actors.management.service import ClusterService
@@ -107,7 +108,7 @@ class Components:
         stores: The stores "raft" and "buffer" of a node with a data directory.
         app_handlers: References of the handlers in `Config.app_handlers`.
         saves_cache: False if the stop is not clean.
-        damage, repair: See `repair.Opened`.
+        damage, repair, repair_failure: See `repair.Opened`.
         crash: The signal and the tracebacks, if the last process of this node has crashed.
     """
 
@@ -150,6 +151,7 @@ class Components:
         self.saves_cache = True
         self.damage: dict[str, str] = {}
         self.repair = ""
+        self.repair_failure = ""
         self.crash = ""
         self.suspicions = Suspicions(self._find_damage, supervisor.send)
         self._saved_cache: SavedCache | None = None
@@ -232,7 +234,10 @@ class Components:
         self._open_quorum_file(directory, buffer_path)
         self._closing.append(self._save_cache)  # runs when the stores are closed, and the directory is still locked
         survey = Survey(config, directory, self.quorum_file.now.cluster, self.tls, self._gossip_security)
-        stores, self.damage, self.repair = open_stores(directory, buffer_path, lambda store: self._closing.append(store.close), survey.ask)
+        opened = open_stores(directory, buffer_path, lambda store: self._closing.append(store.close), survey.ask)
+        stores, self.damage, self.repair, self.repair_failure, found_intact = opened
+        if found_intact:
+            self.suspicions.found_intact()
         self.stores |= {"raft": stores.log, "buffer": stores.buffer}
         for store in stores:
             store.survive_full_disk()
@@ -249,18 +254,24 @@ class Components:
             self.data_path,
             self.stores["buffer"].path,
             self.config.check_interval,
-            lambda finding: self._supervisor.send(DamageFound(finding.where, finding.what)),
+            self._report_finding,
             self._log,
         )
         check.start(self.config.node_id)
         self._closing.append(check.close)
+
+    def _report_finding(self, finding: Finding) -> None:
+        if finding.may_be_bug:
+            self.suspicions.alert(f"{finding.what}, and a check found no damage")
+        else:
+            self._supervisor.send(DamageFound(finding.where, finding.what))
 
     def _watch_crashes(self, directory: DataDir, buffer_path: Path) -> None:
         file = CrashFile(directory.path)
         self.crash = file.read()
         if self.crash:
             self._log.error("the last process of this node crashed, so its files are checked first: %s", self.crash)
-            self.note_damage(buffer_path, stopped=True)
+            self._try(partial(note_crash, directory.path, buffer_path), "noting the crash")
         file.watch()
         self._closing.append(file.close)
 
@@ -547,9 +558,14 @@ class Components:
         if self.directory is not None:
             self._try(partial(note_damage, self.directory.path, store, stopped), "noting the damage")
 
+    def note_backlog(self, present: bool) -> None:
+        """Tell the next start whether a repair would lose unhandled records."""
+        if self.directory is not None:
+            self._try(partial(set_mark, self.directory.path, BACKLOG, present), "noting the backlog")
+
     def _find_damage(self) -> dict[str, str]:
         findings = check_running(self.directory.path, self.stores["buffer"].path) if self.directory is not None else []
-        return {finding.where: finding.what for finding in reversed(findings) if finding.damage}
+        return {finding.where: finding.what for finding in reversed(findings) if finding.damage and not finding.may_be_bug}
 
     def _rule_failed(self, sign: str, read_disk: bool) -> None:
         if not read_disk:

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from coterie import Cluster, CoterieError, HandlerActor, StorageError
+from coterie.actors.disk.lmdb_env import seal
+from coterie.actors.maintenance.stores import note_damage
 from coterie.actors.state.tables import Table
 from tests.ports import free_address
 from tests.product.services import ALONE, flip_stored
+from tests.unit.stored import change, rows
 from tests.waiting import eventually
 
 BODY = b"a waiting message"
@@ -45,7 +49,7 @@ def nodes(tmp_path: Path) -> Iterator[dict[str, Cluster]]:
 
     def node(name: str) -> Cluster:
         addresses = {each: free_address() for each in ("raft_addr", "mgmt_addr", "grpc_addr")}
-        forming = {"seeds_csv": ",".join(gossip.values()), "bootstrap_expect": 3, "auto_join": True}
+        forming = {"seeds_csv": ",".join(gossip.values()), "bootstrap_expect": 3, "auto_join": True, "retain_topics": "orders: records=10"}
         return Cluster(node_id=name, data_dir=tmp_path / name, mem_bind=gossip[name], trailing_entries=32, **addresses, **forming)
 
     with contextlib.ExitStack() as stack:
@@ -139,3 +143,48 @@ def test_a_damaged_record_holds_up_only_its_topic_and_arrives_after_the_repair(d
     with Cluster(**settings, handler=handler):
         eventually(lambda: seen == [b"intact", BODY, b"second", b"third"])
     handler.stop()
+
+
+@pytest.mark.long
+def test_a_repair_waits_for_a_handler_whose_records_the_others_have_dropped(nodes: dict[str, Cluster], tmp_path: Path) -> None:
+    seen = []
+    works = threading.Event()
+
+    class Late(HandlerActor):
+        def handle_sync(self, topic: str, data: bytes) -> None:
+            if not works.is_set():
+                raise ConnectionError
+            seen.append(int(data))
+
+        handle_write = handle_sync
+
+    node = nodes["c"]
+    node.register(handler := Late.start())
+    try:
+        for number in range(100):
+            nodes["a"].publish("orders", b"%d" % number)
+        meet_damage(node, tmp_path / "c")
+        eventually(lambda: warns(node, "still needs records of 'orders'"))
+        works.set()
+        eventually(lambda: warns(node, "has replaced damaged files") and 99 in seen, within=90)
+        assert set(seen) == set(range(100))
+    finally:
+        handler.stop()
+
+
+@pytest.mark.long
+def test_wrong_references_from_a_bug_raise_an_alert_and_cause_no_stop_or_repair(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings = ALONE | {"data_dir": directory, "isolation": "thread"}
+    with Cluster(**settings) as cluster:
+        fill(cluster)
+    key, _ = next(row for row in rows(directory, "buffer", "rows 0") if row[0].startswith(b"i"))
+    change(directory, "buffer", "rows 0", key, seal(key, b"t-missing"))
+    note_damage(directory, directory / "buffer", stopped=True)
+    with Cluster(**settings, check_interval=1) as cluster:
+        eventually(lambda: warns(cluster, "a check found no damage"))
+        monkeypatch.setattr(Table, "add", lambda *_: 1 / 0)
+        with pytest.raises(CoterieError, match="ZeroDivisionError"):
+            cluster.queue("other").put(b"1")
+        assert cluster.queue("mail").length() == 100
+        assert not warns(cluster, "is damaged")
+    assert not list(directory.glob("*.damaged-*"))

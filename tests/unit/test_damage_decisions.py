@@ -41,10 +41,15 @@ def test_a_thousand_failures_of_a_rule_cause_one_check_and_one_alert():
     assert reports[1:] == [DamageFound("replication buffer", "a row")]
 
 
-def test_a_killed_check_is_no_sign_of_damage():
+def test_a_killed_check_proves_neither_damage_nor_its_absence():
     def killed():
         raise StorageError("killed")
 
     reports = []
-    assert Suspicions(killed, reports.append).settle("put failed") == {}
+    suspicions = Suspicions(killed, reports.append)
+    for _ in range(2):
+        with pytest.raises(StorageError, match="could not be checked"):
+            suspicions.settle("put failed")
+    suspicions.found_intact()
+    assert suspicions.settle("put failed") == {}
     assert "could not be checked" in reports[0].text
