@@ -1,4 +1,4 @@
-"""Finds damage in the meta pages and page headers of an LMDB file (LMDB 0.9, data format 1).
+"""Finds damaged meta pages and page headers (LMDB 0.9, data format 1).
 
 LMDB has two meta pages and uses the one with the higher transaction number. These pages have no checksum, so one flipped bit can silently
 undo the latest transaction. But every transaction also stores its number with the list of pages that it freed. So this module compares the
