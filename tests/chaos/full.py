@@ -31,7 +31,7 @@ from tests.ports import free_address
 from tests.waiting import eventually
 
 MOST_MEBIBYTES = 400
-CHECKING = {"check_interval": "30s"}
+CHECKING = {"check_interval": "60s"}  # the shortest at which a check keeps its usual pace
 RELEASES = {"0.4.0": "d521e642", "0.5.0": "14081bf0"}
 
 
@@ -158,6 +158,8 @@ def three_nodes(home: Path, results: int, messages: int) -> None:
     print(f"peak memory in MiB: {peaks}", f"disks in MiB: {disks}", f"digests: {[each[:12] for each in found]}", sep="\n")
     assert len(set(found)) == 1, "the nodes have different states"
     assert max(peaks.values()) <= MOST_MEBIBYTES
+    for server in servers.values():
+        command("check", server.directory)
 
 
 def has_tables(directory: Path) -> bool:
