@@ -98,6 +98,8 @@ class HandlerActor(Actor[Any]):
         handler_topics: The topics of a named or per-process handler, as a pattern with the wildcards `*`, `?` and `[…]` of a shell. Other
             topics don't wait for this handler.
         flush_after_batch: Whether the actor calls the handler's own `flush()` after each batch of messages. None: it does, and warns once.
+        on_receive_forwards: Whether the handler's own `on_receive` also gets the node's messages, and passes them to the inherited one.
+            None: it does if it seems to call that method.
     """
 
     concern = "handler"
@@ -107,6 +109,7 @@ class HandlerActor(Actor[Any]):
     start_at: StartAt = "now"
     handler_topics: str = ALL_TOPICS
     flush_after_batch: bool | None = None
+    on_receive_forwards: bool | None = None
 
     if TYPE_CHECKING:  # a subclass may use these names for values of any type
         log: Any
@@ -131,7 +134,14 @@ class HandlerActor(Actor[Any]):
         # {(node, topic): (first seq, result)} of batches that have run, but whose tells were not confirmed in time.
         self.__withheld: dict[tuple[str, str], tuple[int, Delivered]] = {}
         # An `on_receive` that calls ours may surround the node's calls, for example with a lock. Other overrides never see them.
-        self.__passes_on = calls_inherited(type(self), HandlerActor, "on_receive")
+        self.__passes_on = self.on_receive_forwards
+        # The errors of an override that expects only its own messages, as in `message["command"]`.
+        self.__refusals: tuple[type[Exception], ...] = (AttributeError, LookupError, TypeError)
+        if self.__passes_on is None:
+            self.__passes_on = calls_inherited(type(self), HandlerActor, "on_receive")
+            if not self.__passes_on:
+                self.__passes_on = calls_inherited(type(self), HandlerActor, "on_receive", through_helpers=True)
+                self.__refusals = (Exception,)  # 0.5.0 gave such an override no call of the node, so it may raise anything
         self.__dispatched = False  # whether the current message has reached our `on_receive`
         self.__result: object = None  # what our `on_receive` has returned for the node's current call
         self.__returned_at_once = 0  # batches that a stopping handler returns without another pause
@@ -277,7 +287,7 @@ class HandlerActor(Actor[Any]):
                     return self.__result  # the override has dropped it, and the node would repeat the call forever
                 if self.__dispatched or isinstance(answer, Delivered):
                     return answer
-            except (AttributeError, LookupError, TypeError):  # it may expect only its own messages, as in `message["command"]`
+            except self.__refusals:
                 if self.__dispatched:
                     raise
             finally:

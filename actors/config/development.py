@@ -78,7 +78,7 @@ def apart_from_production(config: Config) -> None:
     """
     project.mark(project.in_production(config))
     if config.development and not frames.in_test_runner() and not Path(config.data_dir).name.startswith(_OF_TESTS):
-        project.refuse_development()
+        project.refuse_development(config)
 
 
 @functools.cache  # the directory is empty only at the first start

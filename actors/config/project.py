@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coterie.actors.config import Config
+from coterie.actors.config.environment import DEVELOPMENT_DIRECTORY
 from coterie.actors.errors import ConfigError
 from coterie.actors.runtime import frames
 
@@ -30,6 +31,8 @@ _marked: Final[dict[tuple[int, int], int]] = {}  # {(device, inode) of a folder:
 
 def in_production(config: Config) -> str:
     """Return the project's folder if `config` has `hosts` outside tests, else ""."""
+    if config.is_client and not config.worker and _django_settings() is None:
+        return ""  # such as a shell that looks at another cluster
     return _folder() if config.hosts and not frames.in_test_runner() else ""
 
 
@@ -46,9 +49,12 @@ def mark(folder: str) -> None:
             undo.pop_all()
 
 
-def refuse_development() -> None:
+def refuse_development(config: Config) -> None:
     """Raise ConfigError if another process runs this project with `hosts`."""
     settings = _django_settings()
+    # Django's settings are also the service's, so a directory in them is no choice of this process.
+    if settings is None and Path(config.data_dir).name != DEVELOPMENT_DIRECTORY:
+        return
     folder = _folder()
     if getattr(settings, "DEBUG", False) or not _is_marked_by_others(folder):
         return
@@ -56,7 +62,7 @@ def refuse_development() -> None:
     if "coterie.django" in sys.modules:
         remedy += ", or put HOSTS and DATA_DIR into settings.COTERIE. For development, set DEBUG = True"
     else:
-        remedy += ". For development, stop the service and its node, or use another folder"
+        remedy += ". For development, stop the service and its node, or pass a data_dir of its own"
     problem = (
         f"is not set, but the project in {folder!r} runs with it on this machine, and would never see the writes to a node for development"
     )

@@ -10,18 +10,42 @@ from itertools import pairwise
 from types import CodeType
 
 
-def calls_inherited(kind: type, base: type, name: str) -> bool:
+def calls_inherited(kind: type, base: type, name: str, through_helpers: bool = False) -> bool:
     """Return whether each override of a method may call the one that it inherits.
 
     It may if its class wraps that method, or looks up the name as `super().on_receive` does.
+
+    Args:
+        through_helpers: Also follow the override into the methods of the application's other classes.
     """
     for subclass in kind.__mro__[: kind.__mro__.index(base)]:
         if not inspect.isfunction(vars(subclass).get(name)):  # no override, or an object whose code is unknown
             continue
         inherited = [getattr(getattr(parent, name, None), "__code__", None) for parent in subclass.__bases__]
-        if not any(code in inherited or _looks_up(code, name) for code in _code_of(vars(subclass).values())):
+        if any(code in inherited or _looks_up(code, name) for code in _code_of(vars(subclass).values())):
+            continue
+        if not (through_helpers and _helper_forwards(kind, base, name, vars(subclass)[name])):
             return False
     return True
+
+
+def _helper_forwards(kind: type, base: type, name: str, override: object) -> bool:
+    """Return whether an override leads to a method that calls a parent's `name`."""
+    namespaces = [vars(each) for each in kind.__mro__ if each not in base.__mro__]
+    parents = {"super", *(each.__name__ for each in kind.__mro__)}
+    original = getattr(base, name).__code__
+    pending = [override]
+    followed = {name}  # the override hides the inherited methods of its name
+    while pending:
+        member = pending.pop()
+        for code in _code_of([member.__func__ if isinstance(member, staticmethod | classmethod) else member]):
+            names_parent = not parents.isdisjoint(code.co_names + code.co_freevars)  # unlike a call of another object's method
+            if code is original or (names_parent and _looks_up(code, name)):
+                return True
+            for helper in set(code.co_names) - followed:
+                followed.add(helper)
+                pending += [namespace[helper] for namespace in namespaces if helper in namespace]
+    return False
 
 
 def _code_of(members: Iterable[object]) -> Iterator[CodeType]:

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from coterie.transport.secret import new_secret
 from tests.ports import free_entry
 from tests.product.scripts import run_script, start_script
 from tests.product.services import clusterctl_run
@@ -27,7 +28,7 @@ PUBLISH = "print(cluster.publish('t', b'', timeout=60).seq)"
 
 @contextlib.contextmanager
 def service(source, cwd, data):
-    variables = {"COTERIE_HOSTS": free_entry(), "COTERIE_DATA": str(data)}
+    variables = {"COTERIE_HOSTS": free_entry()} | ({"COTERIE_DATA": str(data)} if data else {"COTERIE_SECRET": new_secret()})
     source = f"import os, sys; os.environ.update({variables})\n{source}\nprint('runs', flush=True); sys.stdin.read()"
     process = start_script(source, stderr=sys.__stderr__, cwd=cwd)
     with process.stdout, contextlib.ExitStack() as stack:
@@ -75,3 +76,22 @@ def test_django_is_recognised_from_any_folder_and_exempts_debugging_and_tests(tm
         assert run_script(f"{setup}django.conf.settings.DEBUG = True\n{PUBLISH}", cwd=home).stdout == "1\n"
         test = f"import unittest\nclass Test(unittest.TestCase):\n    def test(self): {PUBLISH}\nunittest.main()"
         assert run_script(setup + test, cwd=home).stdout == "1\n"
+
+
+def test_a_client_that_is_no_worker_leaves_the_folder_to_development(tmp_path):
+    with service(PLAIN.replace("(", "(worker=False, "), tmp_path, None):
+        assert run_script(PLAIN + PUBLISH, cwd=tmp_path).stdout == "1\n"
+
+
+def test_beside_a_client_that_works_a_program_needs_its_own_directory(tmp_path):
+    with service(PLAIN, tmp_path, None):
+        assert_refused(run_script(PLAIN + PUBLISH, cwd=tmp_path), tmp_path)
+        assert run_script(PLAIN.replace("(", "(data_dir='scratch', ") + PUBLISH, cwd=tmp_path).stdout == "1\n"
+
+
+@pytest.mark.long
+def test_the_directory_of_the_service_gets_no_node_for_development(tmp_path):
+    with service(PLAIN + "cluster.start()", tmp_path, tmp_path / "data"):
+        done = run_script(PLAIN.replace("(", "(data_dir='data', ") + PUBLISH, cwd=tmp_path)
+        assert (done.returncode, done.stdout) == (1, "")
+        assert "ConfigError" in done.stderr

@@ -5,6 +5,7 @@ import queue
 import subprocess
 import sys
 import threading
+from functools import partial
 
 import pykka
 import pykka.debug
@@ -415,3 +416,73 @@ def test_a_handler_that_calls_its_own_on_receive_sees_only_its_messages(node, st
 
     assert_gets_a_record(node, start(Collecting), "collecting")
     assert seen == [b"1"]
+
+
+class Helpers(Orders):
+    """Gives `around` to subclasses, and records whether it surrounds a record."""
+
+    inside = False
+    alias = HandlerActor.on_receive
+
+    def around(self, call, message):
+        self.inside = True
+        try:
+            return call(message)
+        finally:
+            self.inside = False
+
+    def forward(self, message):
+        return super().on_receive(message)
+
+    def in_two_steps(self, message):
+        return self.forward(message)
+
+    def delegate(self, message):
+        return self.other.on_receive(message)
+
+    def handle_sync(self, topic, data):
+        self.records.put(self.inside)
+
+
+def forward_outside(actor, message):
+    return HandlerActor.on_receive(actor, message)
+
+
+@pytest.mark.parametrize(
+    ("topic", "choice", "find", "surrounds"),
+    [
+        ("helper", None, lambda self: self.forward, True),
+        ("two-helpers", None, lambda self: self.in_two_steps, True),
+        ("alias", None, lambda self: self.alias, True),
+        ("unused-helper", None, lambda self: repr, False),
+        ("delegate", None, lambda self: self.delegate, False),
+        ("says-yes", True, lambda self: partial(forward_outside, self), True),
+        ("says-no", False, lambda self: self.forward, False),
+    ],
+)
+def test_on_receive_surrounds_records_if_its_class_says_so_or_its_helper_forwards(node, start, topic, choice, find, surrounds):
+    seen = []
+
+    class Own(Helpers):
+        on_receive_forwards = choice
+
+        def on_receive(self, message):
+            seen.append(message)
+            return self.around(find(self), message)
+
+    ref = start(Own)
+    register(node, ref, topic)
+    node.publish(topic, b"1")
+    assert (ref.proxy().records.get().get(timeout=WAIT), bool(seen)) == (surrounds, surrounds)
+
+
+def test_records_arrive_if_an_override_with_a_helper_refuses_unknown_messages(node, start):
+    class Strict(Helpers):
+        handle_sync = Orders.handle_sync
+
+        def on_receive(self, message):
+            if message != "mine":
+                raise ValueError(message)
+            return self.forward(message)
+
+    assert_gets_a_record(node, start(Strict), "strict")
