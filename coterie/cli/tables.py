@@ -456,7 +456,9 @@ def queues_view(document: Document) -> RenderableType:
 
 def _queue_table(heading: str, queues: list[Document], several: bool) -> Table:
     """Return a row for each name. If `several`, a second column has its queue."""
-    table = _table(heading, *["queue"] * several, "waiting", "oldest", "delayed", "running", "failed", "workers")
+    # The broker doesn't see whether Celery's tasks run or raise.
+    states = ("unacked", "rejected") if heading == "queue" else ("running", "failed")
+    table = _table(heading, *["queue"] * several, "waiting", "oldest", "delayed", *states, "workers")
     for queue in queues:
         progress = "" if queue.get("Progress") is None else f" ({queue['Progress']:.0%})"
         late = queue.get("Overdue", 0) + queue.get("Frozen", 0)

@@ -137,7 +137,7 @@ def test_the_table_has_each_queue_once_with_its_workers():
     assert printed(tables.queues_view, {"Tasks": queues}) == [
         "task waiting oldest delayed running failed workers",
         "scan 0 0 0 0 7",
-        "queue waiting oldest delayed running failed workers",
+        "queue waiting oldest delayed unacked rejected workers",
         f"{name} 0 0 0 0 7",
     ]
 

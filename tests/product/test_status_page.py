@@ -439,9 +439,14 @@ def test_celery_has_queues_and_messages(browser: Browser) -> None:
             cluster["n1"].queue(name).put(b"", label="shop.send")
         browser.open(f"http://{cluster['n1'].ref.addresses()['http']}/")
         browser.wait_for("Messages of two queues are stuck", "h1")
+        assert browser.run("document.querySelector('#quorum i').className") == "warn"
         for name in ("celery:mail", "celery:scans"):
             consumer.add(name)
-            consumer.get(30).reject("unknown")
+            message = consumer.get(30)
+            browser.wait_for("unacknowledged for", "#running")
+            assert not re.search("[Rr]unning|Failed", browser.text())
+            assert re.search(r"Unacked\s*Rejected", browser.text("#tasks"))
+            message.reject("unknown")
         browser.wait_for("2 messages of 2 queues have failed", "h1")
         browser.wait_for("shop.send", "#failed")
         assert (browser.text("#tasks").count("celery:mail"), browser.text("#tasks").count("1 worker")) == (1, 2)
