@@ -27,7 +27,7 @@ from coterie.actors.management.cache_api import CACHE_OPERATIONS, CacheRemoval, 
 from coterie.actors.management.failures import http_status, to_coterie_error
 from coterie.actors.management.http_streams import Backups, EventFeed, RecordFeed
 from coterie.actors.management.jobs_api import JOB_OPERATIONS
-from coterie.actors.management.private_names import check_map
+from coterie.actors.management.private_names import check_map, shown_lock
 from coterie.actors.management.requests import (
     GO_OPERATIONS,
     OPERATIONS,
@@ -200,7 +200,11 @@ class Endpoints:
         return Response(await asyncio.to_thread(map_body, answer), media_type="application/json")  # a large map takes long
 
     async def locks(self, request: Request) -> Response:
-        return _json(locks_document(await self._service.answer(READ_LOCKS)))
+        document = locks_document(await self._service.answer(READ_LOCKS))
+        for lock in document["locks"]:
+            lock["lock"] = shown_lock(lock["lock"], lock["token"], role_of(request))
+        document["locks"].sort(key=lambda lock: lock["lock"])  # the order must say nothing about hidden keys
+        return _json(document)
 
     async def tasks(self, request: Request) -> Response:
         read, limit = read_tasks(request.query_params)

@@ -1,6 +1,6 @@
-"""The broadcasts and maps of the adapters that the role `read` must not see.
+"""The broadcasts, maps and locks of the adapters that the role `read` must not see.
 
-They have data of tasks. Workers of all versions must agree on these names, so they can't move under one prefix.
+They have data of tasks, or keys of a cache. Workers of all versions must agree on these names, so they can't move under one prefix.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from coterie.transport.tokens import Role
 
 _DIGEST: Final = re.compile("[0-9a-f]{64}")  # replaces a long name of Celery
 _HEAD: Final = re.compile(rb"[0-9a-f]{16}\x00.\x00.", re.DOTALL)  # of each part that `coterie.celery.live` sends
+_CACHE_LOCK: Final = re.compile("cache/[^/]*/")  # precedes the key in the names of `coterie.django.cache_lock`
 
 
 def check_broadcast(name: str, role: Role) -> None:
@@ -37,6 +38,13 @@ def check_map(name: str, role: Role) -> None:
     has_entries = "/celery-beat/" in f"/{name}/"  # `add_periodic_task` names an entry after its arguments
     if role < Role.OPERATE and (has_stamps or has_entries):
         raise _refusal(f"reading the map {name!r:.80}", role)
+
+
+def shown_lock(name: str, token: int, role: Role) -> str:
+    """Return the name of a lock, without a cache's key if the role may not list those."""
+    if role < Role.OPERATE and (found := _CACHE_LOCK.match(name)):
+        return f"{found[0]}(hidden key, token {token})"  # a digest would give away a short key
+    return name
 
 
 def _refusal(what: str, role: Role) -> AccessDenied:

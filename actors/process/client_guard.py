@@ -23,6 +23,7 @@ from coterie.actors.management.private_names import check_broadcast, check_map
 from coterie.actors.memory import live_messages as live
 from coterie.actors.memory.cache_messages import CacheChange, CacheRead
 from coterie.actors.process.client_input import Forbidden
+from coterie.actors.process.client_roles import COMMANDS, REQUESTS, needed_role
 from coterie.actors.process.messages import Attach, ClientHello, CloseWatch, OfferHandler, OpenWatch, StartTracing
 from coterie.actors.process.telemetry import Losses
 from coterie.actors.replication.publish_run import PublishRun
@@ -32,7 +33,6 @@ from coterie.actors.state.messages import (
     MAX_BATCH,
     STATE_COMMANDS,
     FetchMessages,
-    GetDeliveryRules,
     StateBatch,
     StateCommand,
     StateRead,
@@ -76,29 +76,8 @@ _FREQUENT: Final = frozenset(
     | {OpenWatch, CloseWatch}  # a client that moves opens all its watches at once
     | live.LIVE_REQUESTS
 )
-# {request: the lowest role that may send it}
-ROLES: Final[dict[type, Role]] = {
-    **dict.fromkeys((messages.Status, messages.GetFailure, messages.GetAddresses, messages.Read, StateRead), Role.READ),
-    **dict.fromkeys((ClientHello, Attach, OpenWatch, CloseWatch, Losses, StartTracing), Role.READ),
-    **dict.fromkeys((messages.Publish, PublishRun, messages.PublishMany, messages.Apply, messages.Write, *STATE_COMMANDS), Role.OPERATE),
-    CacheRead: Role.READ,  # the leader checks their data, and refuses a change in a `CacheRead`
-    CacheChange: Role.OPERATE,
-    **dict.fromkeys((OfferHandler, FetchMessages, GetDeliveryRules, messages.DeadLetters, messages.Requeue), Role.OPERATE),
-    **dict.fromkeys((live.Listen, live.StopListening, live.LiveDropped), Role.READ),
-    **dict.fromkeys((live.Broadcast, live.SendToOne, live.DiscardKept), Role.OPERATE),
-    **dict.fromkeys((messages.Join, messages.Leave, messages.TransferLeadership, messages.SetRetention, messages.DeleteTopics), Role.ADMIN),
-}
-CLASSES: Final = frozenset({*ROLES, Traced, WatchMap, WatchOwned, messages.RegisterHandler, messages.Retention, CommandSupport, Delivered})
-# The other queries renew leases, or return the error texts of jobs and tasks, or their results in stores.
-_QUERIES_OF_READERS: Final = frozenset({"get", "items", "keys", "maps", "lock", "locks", "task_counts", "age", "progress"})
-# The other commands are those of the leader and of a restore.
-_OPS: Final = frozenset(
-    {
-        *("put", "delete", "acquire", "release", "break_lock", "move_positions", "end_process"),
-        *("register_job", "unregister_job", "claim", "finish", "change_job", "enqueue", "work", "end_attempt", "change_tasks"),
-        *("touch_stored", "incr_stored", "register_actor", "send_mail", "checkpoint", "replace_state", "delete_actor"),
-        *("note_attempt", "put_stored", "delete_stored", "expect_parts", "add_part", "acquire_timed", "extend_lock"),
-    }
+CLASSES: Final = frozenset(
+    {*REQUESTS, Traced, WatchMap, WatchOwned, messages.RegisterHandler, messages.Retention, CommandSupport, Delivered}
 )
 
 
@@ -182,7 +161,7 @@ def _check_commands(message: StateCommand, process: str) -> None:
         if batch.__class__ is not list or not batch:
             raise ValueError("a batch is a list of commands")
         for op, data in batch:
-            if op in commands.OPS and op not in _OPS:
+            if op in commands.OPS and op not in COMMANDS:
                 raise AccessDenied(f"only nodes may send the command {op}")
             unpack(data, brief(op), MAX_QUERY)  # within limits, unlike `decode`
             command: Any = commands.decode(op, data)
@@ -253,7 +232,7 @@ class Guard:
         kind = request.__class__
         if (kind is messages.Publish or kind is PublishRun) and not traced and self.role >= Role.OPERATE:
             return message, reply
-        if kind not in ROLES or (traced and (kind in _FOR_PORT or message.context.__class__ is not SpanContext)):
+        if kind not in REQUESTS or (traced and (kind in _FOR_PORT or message.context.__class__ is not SpanContext)):
             name = request.name if kind is Forbidden else kind.__name__
             raise InvalidRequest(f"a client can't send {name}; send it from a process on the node's machine")
         _check_fields(request)
@@ -285,9 +264,7 @@ class Guard:
 
     def _check_role(self, request: Any) -> None:
         kind = request.__class__
-        needed = ROLES[kind]
-        if (kind is StateRead and request.op not in _QUERIES_OF_READERS) or (kind is OpenWatch and request.request.__class__ is WatchOwned):
-            needed = Role.OPERATE
+        needed = needed_role(request, self.role)
         if self.role < needed:
             role, wanted = self.role.name.lower(), needed.name.lower()
             self._complain("requests above the client's role", f"it has {role}, and {kind.__name__} needs {wanted}")

@@ -193,6 +193,18 @@ def test_an_operator_counts_in_a_store(port: Port) -> None:
         assert (store.incr("home"), store.touch("home", "1h"), store.get("home")) == (42, True, 42)
 
 
+def test_only_an_operator_lists_the_keys_and_locks_of_a_cache(port: Port) -> None:
+    with port.client(TOKENS["read"]) as reader, port.client(TOKENS["operate"]) as operator:
+        operator.cache("sessions").put("cookie", 1)
+        allowed = CacheClient(lambda: operator.ref, lambda: 60.0)
+        assert allowed.run(allowed.scan("sessions", b"", b"")) == ([b"cookie"], b"")
+        refused = CacheClient(lambda: reader.ref, lambda: 60.0)
+        with pytest.raises(AccessDenied, match="operate"):
+            refused.run(refused.scan("sessions", b"", b""))
+        with pytest.raises(AccessDenied, match="operate"):
+            reader.ref.ask(StateRead("locks", pack(())))
+
+
 def test_a_reader_can_t_change_the_cache(port: Port) -> None:
     with port.client(TOKENS["read"]) as reader, port.client(TOKENS["operate"]) as operator:
         operator.cache("roles").put("a", 1)
@@ -200,15 +212,16 @@ def test_a_reader_can_t_change_the_cache(port: Port) -> None:
         for refused in (lambda: cache.put("a", 2), lambda: cache.incr("a"), lambda: cache.delete("a"), cache.clear):
             with pytest.raises(AccessDenied, match=r"the role read does not allow.*operate"):
                 refused()
-        disguised = reader.ref.ask(cache_messages.CacheRead(pack([cache_messages.Operation(cache_messages.CLEAR, "roles", [])])))
+        disguised = operator.ref.ask(cache_messages.CacheRead(pack([cache_messages.Operation(cache_messages.CLEAR, "roles", [])])))
         assert msgpack.unpackb(disguised)[0] == cache_messages.INVALID
         for kind in (cache_messages.QUERY, cache_messages.EXECUTE):
             deletion = cache_messages.Operation(kind, "roles", [], [pack([["DEL", b"a", [], None]])])
-            assert msgpack.unpackb(reader.ref.ask(cache_messages.CacheRead(pack([deletion]))))[0] == cache_messages.INVALID
+            with pytest.raises(AccessDenied, match="operate"):
+                reader.ref.ask(cache_messages.CacheRead(pack([deletion])))
+            assert msgpack.unpackb(operator.ref.ask(cache_messages.CacheRead(pack([deletion]))))[0] == cache_messages.INVALID
         raw = CacheClient(lambda: reader.ref, lambda: 60.0)
         with pytest.raises(AccessDenied, match="operate"):
             raw.run(raw.execute("roles", [Command("GET", b"a"), Command("DEL", b"a")]))
-        assert raw.run(raw.scan("roles", b"", b"")) == ([b"a"], b"")
         assert (cache.ttl("a"), cache.ttl("absent")) == (float("inf"), None)
         assert cache.get("a") == 1
 

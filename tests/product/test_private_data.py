@@ -74,7 +74,7 @@ def test_a_backup_of_a_stopped_node_lacks_what_was_deleted_long_before(tmp_path,
     assert b"STILL-NEEDED" in content and b"GONE-" not in content
 
 
-def test_no_route_of_the_role_read_shows_the_data_of_a_task(tmp_path):
+def test_no_route_of_the_role_read_shows_the_data_of_a_task_or_a_key(tmp_path):
     (tmp_path / "auth").write_text(line_of("read", "reader") + "\n" + line_of("operate", "operator"))
     with LocalCluster(1, **PATIENT) as cluster:
         node = cluster["n1"]
@@ -92,7 +92,13 @@ def test_no_route_of_the_role_read_shows_the_data_of_a_task(tmp_path):
         eventually(lambda: all(task.status() == ending for ending, task in tasks.items()) and tasks["running"].progress())
         ask = partial(node.ref.ask, block=False)
         app = http_app(ClusterService(ask, ask, metrics=node.ref.metrics.text), access=Access(TokenFile(str(tmp_path / "auth"))))
-        with contextlib.closing(HttpServer("127.0.0.1:0", app)) as server:
+        node.cache("sessions").put("SECRET-key", "SECRET-value")
+        node.store("results").put("SECRET-stored", "SECRET-value")
+        with (
+            contextlib.closing(HttpServer("127.0.0.1:0", app)) as server,
+            node.lock("cache/sessions/:1:SECRET-lock"),
+            node.listen("SECRET-group"),
+        ):
 
             def seen(token):
                 paths = [
@@ -109,7 +115,7 @@ def test_no_route_of_the_role_read_shows_the_data_of_a_task(tmp_path):
                     texts = [client.get(f"http://127.0.0.1:{server.port}/{path}").raise_for_status().text for path in paths]
                 return set(re.findall(r"SECRET-(\w+)", " ".join(texts)))
 
-            assert seen("operator") == {"argument", "result", "error", "header", "progress"}
+            assert seen("operator") == {"argument", "result", "error", "header", "progress", "lock"}
             assert seen("reader") == set()
         tasks["running"].cancel()
 

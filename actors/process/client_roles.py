@@ -1,0 +1,81 @@
+"""The lowest role for each thing that a client can ask of a node.
+
+The tables allow, and never forbid: the role `read` gets nothing that is missing here. Before you give it a listing, consider that the
+names of keys may be secrets, such as the ids of sessions. `tests/unit/test_roles.py` fails while an entry is missing.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coterie.actors import messages
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.memory import cache_messages as cache
+from coterie.actors.memory import live_messages as live
+from coterie.actors.memory.cache_commands import commands_of
+from coterie.actors.process.messages import Attach, ClientHello, CloseWatch, OfferHandler, OpenWatch, StartTracing
+from coterie.actors.process.telemetry import Losses
+from coterie.actors.replication.publish_run import PublishRun
+from coterie.actors.state.messages import STATE_COMMANDS, FetchMessages, GetDeliveryRules, StateRead, WatchMap, WatchOwned
+from coterie.proto.errors import WireError
+from coterie.transport.tokens import Role
+
+REQUESTS: Final[dict[type, Role]] = {
+    **dict.fromkeys((messages.Status, messages.GetFailure, messages.GetAddresses, messages.Read), Role.READ),
+    **dict.fromkeys((ClientHello, Attach, CloseWatch, Losses, StartTracing), Role.READ),
+    **dict.fromkeys((StateRead, OpenWatch, cache.CacheRead), Role.READ),  # their content may need more
+    **dict.fromkeys((messages.Publish, PublishRun, messages.PublishMany, messages.Apply, messages.Write), Role.OPERATE),
+    **dict.fromkeys((*STATE_COMMANDS, cache.CacheChange), Role.OPERATE),
+    **dict.fromkeys((OfferHandler, FetchMessages, GetDeliveryRules, messages.DeadLetters, messages.Requeue), Role.OPERATE),
+    **dict.fromkeys((live.Listen, live.StopListening, live.LiveDropped), Role.READ),
+    **dict.fromkeys((live.Broadcast, live.SendToOne, live.DiscardKept), Role.OPERATE),
+    **dict.fromkeys((messages.Join, messages.Leave, messages.TransferLeadership, messages.SetRetention, messages.DeleteTopics), Role.ADMIN),
+}
+WATCHES: Final[dict[type, Role]] = {WatchMap: Role.READ, WatchOwned: Role.OPERATE}
+QUERIES: Final[dict[str, Role]] = {
+    **dict.fromkeys(("get", "items", "keys", "maps", "lock", "task_counts", "age", "progress"), Role.READ),
+    "locks": Role.OPERATE,  # the name of a cache's lock contains its key
+    **dict.fromkeys(("held", "lease"), Role.OPERATE),  # they renew leases
+    # These return arguments, results, states or error texts.
+    **dict.fromkeys(("jobs", "task", "await_task", "shown_task", "tasks", "offered", "peek", "peek_more"), Role.OPERATE),
+    **dict.fromkeys(("stored", "parts", "groups", "actor", "mail", "outcomes"), Role.OPERATE),
+}
+# These need `operate`. The other commands are those of the leader and of a restore.
+COMMANDS: Final = frozenset(
+    {
+        *("put", "delete", "acquire", "release", "break_lock", "move_positions", "end_process"),
+        *("register_job", "unregister_job", "claim", "finish", "change_job", "enqueue", "work", "end_attempt", "change_tasks"),
+        *("touch_stored", "incr_stored", "register_actor", "send_mail", "checkpoint", "replace_state", "delete_actor"),
+        *("note_attempt", "put_stored", "delete_stored", "expect_parts", "add_part", "acquire_timed", "extend_lock"),
+    }
+)
+# A reader must know the key. Every change of the cache is a `CacheChange`.
+CACHE_READS: Final[dict[int, Role]] = {cache.GET: Role.READ, cache.QUERY: Role.READ, cache.SCAN: Role.OPERATE}
+PIPELINE_READS: Final[dict[str, Role]] = dict.fromkeys(("TTL", "GET", "HMGET", "HGETALL", "HLEN", "STRLEN", "TYPE"), Role.READ)
+
+
+def needed_role(request: object, role: Role) -> Role:
+    """Return the role that a client with `role` must reach to send one of `REQUESTS`.
+
+    Raises:
+        InvalidRequest: No role may send this query.
+    """
+    if isinstance(request, StateRead):
+        if request.op not in QUERIES:
+            raise InvalidRequest(f"op={request.op!r:.80}: the shared state has no such query; use {', '.join(QUERIES)}")
+        return QUERIES[request.op]
+    if isinstance(request, OpenWatch):
+        return WATCHES.get(request.request.__class__, Role.NODE)
+    if isinstance(request, cache.CacheRead) and role < Role.OPERATE:  # the others may use the whole cache, so we save the decoding
+        return _for_cache(request.data)
+    return REQUESTS[request.__class__]
+
+
+def _for_cache(data: bytes) -> Role:
+    try:
+        operation, _ = cache.decode_request(data, changes=False)
+        pipeline = commands_of(operation) if operation.kind == cache.QUERY else []
+    except (WireError, TypeError):  # a leader of a later version might understand it
+        return Role.OPERATE
+    of_commands = [PIPELINE_READS.get(command.name, Role.OPERATE) for command in pipeline]
+    return max([CACHE_READS.get(operation.kind, Role.OPERATE), *of_commands])
