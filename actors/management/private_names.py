@@ -1,4 +1,4 @@
-"""The broadcasts, maps and locks of the adapters that the role `read` must not see.
+"""The adapters' broadcasts, maps and locks that the role `read` must not see.
 
 They have data of tasks, or keys of a cache. Workers of all versions must agree on these names, so they can't move under one prefix.
 """
@@ -41,7 +41,7 @@ def check_map(name: str, role: Role) -> None:
 
 
 def shown_lock(name: str, token: int, role: Role) -> str:
-    """Return the name of a lock, without a cache's key if the role may not list those."""
+    """Return a lock's name, without a cache's key if the role may not see it."""
     if role < Role.OPERATE and (found := _CACHE_LOCK.match(name)):
         return f"{found[0]}(hidden key, token {token})"  # a digest would give away a short key
     return name
