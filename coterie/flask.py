@@ -69,7 +69,7 @@ class Cache(BaseCache):
         """Create the backend from the settings of Flask-Caching."""
         settings: dict[str, Any] = {"key_prefix": config.get("CACHE_KEY_PREFIX")}
         if url := config.get("CACHE_REDIS_URL"):
-            settings["url"] = url
+            settings["url"] = _with_database(url, config.get("CACHE_REDIS_DB"))
         elif database := config.get("CACHE_REDIS_DB"):  # it may be all that keeps two caches apart
             settings["url"] = f"coterie:///{database}"
         return cls(*args, **(settings | kwargs))
@@ -157,6 +157,14 @@ class Cache(BaseCache):
 
     def dec(self, key: str, delta: int = 1) -> int:
         return self.inc(key, -delta)
+
+
+def _with_database(url: str, database: object) -> str:
+    """Add the number of a database to a URL. As in redis-py, the URL's own number wins."""
+    _, _, name = cache_name("flask", url).partition("/")
+    if not database or database == "0" or name.isdecimal():
+        return url
+    return f"coterie:///{name}/{database}"
 
 
 def _key(key: object) -> bytes:

@@ -266,13 +266,16 @@ class Keeper:
         return DONE, pack((keys, _CURSOR.pack(self._epoch, bucket) if bucket else b""))
 
     def _execute(self, operation: Operation, now: float) -> Result:
+        execution = Execution(self.store, operation, now)
         try:
             commands = commands_of(operation)
-            replies = Execution(self.store, operation, now).run(commands)
+            replies = execution.run(commands)
         except (WireError, PayloadTooLarge) as error:
             return INVALID, str(error)
+        self.hits += execution.hits
+        self.misses += execution.misses
         if self._source is not None:
-            self._changed.update((operation.cache, command.key) for command in commands if command.changes)
+            self._changed.update((operation.cache, key) for command in commands if command.changes for key in command.keys)
         return DONE, replies
 
     def _get(self, operation: Operation, now: float) -> Result:

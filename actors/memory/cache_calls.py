@@ -16,7 +16,7 @@ import msgpack
 
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded, StorageError, VersionMismatch, describe
 from coterie.actors.memory import cache_messages as wire
-from coterie.actors.memory.cache_commands import Command, operation_of
+from coterie.actors.memory.cache_commands import UNKNOWN_TO_0_5_0, Command, operation_of
 from coterie.actors.memory.cache_messages import (
     BUSY,
     DONE,
@@ -46,6 +46,7 @@ FASTER: Final = 1.25  # and at most at this multiple
 NEVER_FORMED: Final = "a new cluster waits for three replicas; on one host, set COTERIE_HOSTS=localhost or bootstrap_expect=1"
 NODE_DOWN: Final = "the node does not answer, so changes fail at once until it is back"
 OLD_LEADER: Final = "the leader runs a version before 0.5.0, whose cache has no ttl, scans or raw commands; upgrade all nodes"
+OLD_COMMANDS: Final = "nothing was done, because the leader runs 0.5.0, whose cache lacks a command of this call; upgrade all nodes"
 
 _ASSIGNING: Final = (wire.PUT, wire.ADD, wire.EXECUTE)
 _REFUSED: Final = -1  # the link has refused the attempt, and would refuse the next one
@@ -217,7 +218,7 @@ class Caller:
         """Outside tasks, raise NoQuorum unless a read succeeds in the time left."""
         if self._is_patient():
             return
-        data = pack((Operation(wire.GET, operation.cache, [b"coterie.probe"]),))
+        data = pack((Operation(wire.GET, operation.cache, []),))  # a key would count as a miss
         began = self._clock()
         end = began + self._outage.left(timeout, began)
         least = min(timeout, READ_TIMEOUT, self._longest_read(began))
@@ -273,6 +274,8 @@ def _for_kind(operation: Operation, outcome: int, value: Any) -> tuple[int, Any]
     """Recognize the answer of a leader that doesn't know this kind of operation."""
     if outcome == INVALID and operation.kind >= wire.QUERY and value.startswith(wire.UNKNOWN_KIND):
         return OLD_NODES, OLD_LEADER
+    if outcome == INVALID and value.startswith(UNKNOWN_TO_0_5_0):
+        return OLD_NODES, OLD_COMMANDS
     return outcome, value
 
 

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from coterie.actors.errors import PayloadTooLarge
 from coterie.actors.memory import cache_messages as wire
-from coterie.actors.memory.cache_hashes import MARK, RESERVED, Hash
+from coterie.actors.memory.cache_hashes import MARK, RESERVED, Hash, Value
 from coterie.actors.memory.cache_store import Store
 from coterie.proto.errors import WireError
 from coterie.proto.packing import pack, unpack
@@ -21,6 +21,9 @@ from coterie.proto.packing import pack, unpack
 # All other calls wait while a pipeline runs.
 MAX_COMMANDS: Final = 10_000
 MAX_ARGUMENTS: Final = 100_000
+MAX_COPIED: Final = 256 << 20  # bytes. Each APPEND copies its whole value
+
+UNKNOWN_TO_0_5_0: Final = "pipeline: has an invalid command, or too many"  # begins its refusal of a later command
 
 _INTEGER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
 _FLOAT: Final = re.compile(rb"[-+]?(\d{1,400}(\.\d{0,400})?|\.\d{1,400})([eE][-+]?\d{1,3})?")
@@ -38,6 +41,10 @@ class Command(NamedTuple):
     @property
     def changes(self) -> bool:
         return _RULES[self.name].changes
+
+    @property
+    def keys(self) -> list[bytes]:
+        return [self.key, *self.arguments[_RULES[self.name].further_keys]]
 
     @property
     def has_its_arguments(self) -> bool:
@@ -65,17 +72,17 @@ def commands_of(operation: wire.Operation) -> list[Command]:
     except (TypeError, ValueError):
         raise WireError("pipeline: must be one list of commands; see docs/formats.md") from None
     if len(commands) > MAX_COMMANDS or not all(map(_is_command, commands)):
-        raise WireError("pipeline: has an invalid command, or too many; see docs/formats.md")
+        raise WireError("pipeline: a command is invalid, or there are too many; see docs/formats.md")
     if operation.kind == wire.QUERY and any(command.changes for command in commands):  # the role `read` may send a QUERY
         raise WireError("pipeline: a read must not change the cache; send it as a change")
     return commands
 
 
 def _is_command(command: Command) -> bool:
-    name, key, arguments, ttl = command
+    name, _, arguments, ttl = command
     if not (type(name) is str and name in _RULES and wire.is_ttl(ttl)):
         return False
-    return wire.are_bytes([key], wire.MAX_KEY) and wire.are_bytes(arguments, wire.MAX_VALUE) and command.has_its_arguments
+    return wire.are_bytes(arguments, wire.MAX_VALUE) and command.has_its_arguments and wire.are_bytes(command.keys, wire.MAX_KEY)
 
 
 class _Failed(Exception):
@@ -85,12 +92,12 @@ class _Failed(Exception):
 class _Undo:
     """Create it before a change. It copies only the fields that the command names."""
 
-    def __init__(self, store: Store, cache: str, command: Command, now: float) -> None:
-        self._key = command.key
-        self._entry = store.get(cache, command.key, now)
+    def __init__(self, store: Store, cache: str, key: bytes, fields: Sequence[bytes], now: float) -> None:
+        self._key = key
+        self._entry = store.get(cache, key, now)
         self._fields: dict[bytes, bytes | None] = {}
         if self._entry is not None and isinstance(value := self._entry[0], Hash):
-            self._fields = {name: value.fields.get(name) for name in command.arguments}
+            self._fields = {name: value.fields.get(name) for name in fields}
 
     def apply(self, store: Store, cache: str, now: float) -> None:
         store.delete(cache, self._key, now)
@@ -117,20 +124,23 @@ class Execution:
         self._assigned: set[bytes] = set()  # the keys that have got a value from the caller
         # The leader remembers the answer to a change, and only reads may have large answers on a stream.
         self._most_read = wire.MAX_VALUE if operation.kind == wire.QUERY else wire.BATCH_BYTES
-        self._read = 0
+        self._read = self._copied = 0
+        self.hits = self.misses = 0
 
     def run(self, commands: list[Command]) -> bytes:
         """Return the encoded replies. Only that of a failed command is text.
 
         Raises:
-            PayloadTooLarge: The replies are too large. Nothing has changed, or a GET and a DEL would lose their value.
+            PayloadTooLarge: The replies or copies are too large. Nothing has changed, or a GET and a DEL would lose their value.
         """
         replies: list[object] = []
         undos: list[_Undo] = []
-        reads = not all(command.changes for command in commands)
+        may_abort = any(_RULES[command.name].may_abort for command in commands)
         for command in commands:
-            if reads and command.changes:
-                undos.append(_Undo(self._store, self._cache, command, self._now))
+            if may_abort and command.changes:
+                keys = command.keys
+                fields = command.arguments if len(keys) == 1 else ()
+                undos += (_Undo(self._store, self._cache, key, fields, self._now) for key in keys)
             try:
                 replies.append(_RULES[command.name].run(self, command))
             except _Failed as error:
@@ -147,12 +157,14 @@ class Execution:
     def _expiry(self, command: Command) -> float:
         return math.inf if command.ttl is None else self._now + command.ttl
 
-    def _count_read(self, size: int) -> None:
+    def _count_read(self, size: int, is_hit: bool) -> None:
         if self._read + size > self._most_read:
             raise PayloadTooLarge(
                 f"nothing was done, because the replies exceed {self._most_read:,} bytes; read large keys outside the pipeline"
             )
         self._read += size
+        self.hits += is_hit
+        self.misses += not is_hit
 
     def _check_room(self, key: bytes, size: int) -> None:
         if size > (most := min(wire.MAX_VALUE, self._store.room_for(key))):
@@ -178,6 +190,26 @@ class Execution:
         self._store.put(self._cache, command.key, entry[0], new, self._now)
         return True
 
+    def kind(self, command: Command) -> bytes:
+        if (entry := self._store.get(self._cache, command.key, self._now)) is None:
+            return b"none"
+        return b"hash" if isinstance(entry[0], Hash) else b"string"
+
+    def rename(self, command: Command) -> bool:
+        (target,) = command.arguments
+        if (entry := self._store.get(self._cache, command.key, self._now)) is None:
+            raise _Failed("no such key; it may have expired")
+        if command.name == "RENAMENX" and self._store.get(self._cache, target, self._now):
+            return False
+        self._check_room(target, len(entry[0]))
+        self.delete(command)
+        self._assign(target, entry[0], entry[1])
+        return True
+
+    def _assign(self, key: bytes, value: Value, expiry: float) -> None:
+        self._store.put(self._cache, key, value, expiry, self._now)
+        self._assigned.add(key)
+
     # -- strings --------------------------------------------------------------------------------------------------------------
 
     def _string(self, key: bytes) -> tuple[bytes | None, float]:
@@ -189,28 +221,80 @@ class Execution:
 
     def get(self, command: Command) -> bytes | None:
         value, _ = self._string(command.key)
-        self._count_read(len(value or b""))
+        self._count_read(len(value or b""), value is not None)
         return value
 
-    def assign(self, command: Command) -> bool:
-        value, *conditions = command.arguments
+    def get_and_expire(self, command: Command) -> bytes | None:
+        value = self.get(command)
+        self.expire(command)
+        return value
+
+    def length(self, command: Command) -> int:
+        value, _ = self._string(command.key)
+        return len(value or b"")
+
+    def _check_string(self, key: bytes, value: bytes) -> None:
         if value.startswith(MARK):
             raise _Failed(RESERVED)
-        self._check_room(command.key, len(value))
-        if conditions and conditions != [b"NX" if self.ttl(command) is None else b"XX"]:
+        self._check_room(key, len(value))
+
+    def assign(self, command: Command) -> bool:
+        value, *options = command.arguments
+        self._check_string(command.key, value)
+        entry = self._store.get(self._cache, command.key, self._now)
+        if (b"NX" if entry else b"XX") in options:
             return False
-        self._store.put(self._cache, command.key, value, self._expiry(command), self._now)
-        self._assigned.add(command.key)
+        self._assign(command.key, value, entry[1] if entry and b"KEEPTTL" in options else self._expiry(command))
         return True
 
-    def increment(self, command: Command) -> int:
-        by = _integer(command.arguments[0])
+    def store(self, command: Command) -> bytes | bool | None:
+        """SET under another name, because 0.5.0 would misread GET and KEEPTTL."""
+        if b"GET" not in command.arguments[1:]:
+            return self.assign(command)
+        old = self.get(command)
+        self.assign(command)
+        return old
+
+    def assign_all_absent(self, command: Command) -> bool:
+        items = dict(zip(command.keys, command.arguments[::2], strict=True))
+        for key, value in items.items():
+            self._check_string(key, value)
+            if self._store.get(self._cache, key, self._now):
+                return False
+        for key, value in items.items():
+            self._assign(key, value, math.inf)
+        return True
+
+    def swap(self, command: Command) -> bool:
+        expected, new = command.arguments
         value, expiry = self._string(command.key)
-        count = by if value is None else by + _integer(value)
-        if count not in wire.COUNTS:
-            raise _Failed("the count would overflow 64 bits; count in larger units")
-        self._store.put(self._cache, command.key, b"%d" % count, expiry, self._now)
-        return count
+        if value != expected:
+            return False
+        self._check_string(command.key, new)
+        self._assign(command.key, new, expiry)
+        return True
+
+    def append(self, command: Command) -> int:
+        value, expiry = self._string(command.key)
+        value = (value or b"") + command.arguments[0]
+        self._copied += len(value)
+        if self._copied > MAX_COPIED:
+            raise PayloadTooLarge(f"nothing was done, because APPEND would copy over {MAX_COPIED:,} bytes; join the parts first")
+        self._check_string(command.key, value)
+        self._assign(command.key, value, expiry)
+        return len(value)
+
+    def increment(self, command: Command) -> int:
+        value, expiry = self._string(command.key)
+        count = _integer_sum(value, command.arguments[0])
+        self._store.put(self._cache, command.key, count, expiry, self._now)
+        return int(count)
+
+    def increment_by_float(self, command: Command) -> float:
+        value, expiry = self._string(command.key)
+        total = _float_sum(value, command.arguments[0])
+        self._store.put(self._cache, command.key, total, expiry, self._now)
+        return float(total)
 
     # -- hashes ---------------------------------------------------------------------------------------------------------------
 
@@ -234,18 +318,26 @@ class Execution:
     def get_fields(self, command: Command) -> list[bytes | None]:
         value, _ = self._hash(command.key)
         found = [value.fields.get(name) for name in command.arguments]
-        self._count_read(sum(len(each) for each in found if each))
+        self._count_read(sum(len(each) for each in found if each), bool(value.fields))
         return found
 
     def get_all_fields(self, command: Command) -> dict[bytes, bytes]:
         value, _ = self._hash(command.key)
-        self._count_read(value.encoded_size)
+        self._count_read(value.encoded_size, bool(value.fields))
         return value.fields.copy()  # later commands may change them
 
     def assign_fields(self, command: Command) -> int:
         added = self._update(command.key, dict(zip(command.arguments[::2], command.arguments[1::2], strict=True)))
         self._assigned.add(command.key)
         return added
+
+    def assign_absent_field(self, command: Command) -> int:
+        value, _ = self._hash(command.key)
+        return 0 if command.arguments[0] in value.fields else self.assign_fields(command)
+
+    def count_fields(self, command: Command) -> int:
+        value, _ = self._hash(command.key)
+        return len(value.fields)
 
     def delete_fields(self, command: Command) -> int:
         value, expiry = self._hash(command.key)
@@ -255,15 +347,32 @@ class Execution:
             self._store.put(self._cache, command.key, value, expiry, self._now)
         return removed
 
-    def increment_field(self, command: Command) -> float:
+    def increment_field(self, command: Command) -> int:
+        return int(self._add_to_field(command, _integer_sum))
+
+    def increment_field_by_float(self, command: Command) -> float:
+        return float(self._add_to_field(command, _float_sum))
+
+    def _add_to_field(self, command: Command, add: Callable[[bytes | None, bytes], bytes]) -> bytes:
         name, by = command.arguments
         value, _ = self._hash(command.key)
-        total = _DECIMALS.add(_decimal(by), _decimal(value.fields.get(name, b"0")))
-        if not math.isfinite(total):
-            raise _Failed("the sum would overflow a float; count in larger units")
-        text = f"{total:z.17f}".rstrip("0").removesuffix(".")
-        self._update(command.key, {name: text.encode()})
-        return float(text)
+        total = add(value.fields.get(name), by)
+        self._update(command.key, {name: total})
+        return total
+
+
+def _integer_sum(value: bytes | None, by: bytes) -> bytes:
+    count = _integer(by) + (0 if value is None else _integer(value))
+    if count not in wire.COUNTS:
+        raise _Failed("the count would overflow 64 bits; count in larger units")
+    return b"%d" % count
+
+
+def _float_sum(value: bytes | None, by: bytes) -> bytes:
+    total = _DECIMALS.add(_decimal(by), 0 if value is None else _decimal(value))
+    if not math.isfinite(total):
+        raise _Failed("the sum would overflow a float; count in larger units")
+    return f"{total:z.17f}".rstrip("0").removesuffix(".").encode()
 
 
 def _integer(text: bytes) -> int:
@@ -282,18 +391,34 @@ class _Rule(NamedTuple):
     run: Callable[[Execution, Command], object]
     arguments: Sequence[int]  # the valid counts
     changes: bool
+    may_abort: bool = False  # with PayloadTooLarge, after which earlier changes are undone
+    further_keys: slice = slice(0)  # among the arguments
 
 
 _RULES: Final = {
     "DEL": _Rule(Execution.delete, [0], changes=True),
     "TTL": _Rule(Execution.ttl, [0], changes=False),
     "EXPIRE": _Rule(Execution.expire, [0, 1, 2], changes=True),
-    "GET": _Rule(Execution.get, [0], changes=False),
+    "GET": _Rule(Execution.get, [0], changes=False, may_abort=True),
     "SET": _Rule(Execution.assign, [1, 2], changes=True),
     "INCRBY": _Rule(Execution.increment, [1], changes=True),
-    "HMGET": _Rule(Execution.get_fields, range(1, wire.MAX_VALUE), changes=False),
-    "HGETALL": _Rule(Execution.get_all_fields, [0], changes=False),
+    "HMGET": _Rule(Execution.get_fields, range(1, wire.MAX_VALUE), changes=False, may_abort=True),
+    "HGETALL": _Rule(Execution.get_all_fields, [0], changes=False, may_abort=True),
     "HSET": _Rule(Execution.assign_fields, range(2, wire.MAX_VALUE, 2), changes=True),
     "HDEL": _Rule(Execution.delete_fields, range(1, wire.MAX_VALUE), changes=True),
-    "HINCRBYFLOAT": _Rule(Execution.increment_field, [2], changes=True),
+    "HINCRBYFLOAT": _Rule(Execution.increment_field_by_float, [2], changes=True),
+    # Since 0.6.0:
+    "TYPE": _Rule(Execution.kind, [0], changes=False),
+    "RENAME": _Rule(Execution.rename, [1], changes=True, further_keys=slice(1)),
+    "RENAMENX": _Rule(Execution.rename, [1], changes=True, further_keys=slice(1)),
+    "STRLEN": _Rule(Execution.length, [0], changes=False),
+    "GETEX": _Rule(Execution.get_and_expire, [0], changes=True, may_abort=True),
+    "STORE": _Rule(Execution.store, [1, 2, 3, 4], changes=True, may_abort=True),
+    "MSETNX": _Rule(Execution.assign_all_absent, range(1, 2 * MAX_COMMANDS, 2), changes=True, further_keys=slice(1, None, 2)),
+    "SWAP": _Rule(Execution.swap, [2], changes=True),
+    "APPEND": _Rule(Execution.append, [1], changes=True, may_abort=True),
+    "INCRBYFLOAT": _Rule(Execution.increment_by_float, [1], changes=True),
+    "HLEN": _Rule(Execution.count_fields, [0], changes=False),
+    "HSETNX": _Rule(Execution.assign_absent_field, [2], changes=True),
+    "HINCRBY": _Rule(Execution.increment_field, [2], changes=True),
 }

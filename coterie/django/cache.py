@@ -9,10 +9,12 @@ import logging
 import math
 import pickle
 import re
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from numbers import Number
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, cast
 
 import pykka
 from asgiref.sync import sync_to_async
@@ -29,7 +31,7 @@ from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.shared.cache_client import CacheClient, too_large
 from coterie.cluster import connector_of
-from coterie.django.cache_keys import Pattern, escaped, is_shortened, stored_key
+from coterie.django.cache_keys import Pattern, escaped, is_shortened, listable, stored_key
 from coterie.django.project import cluster
 from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
@@ -88,7 +90,8 @@ class Connections(NamedTuple):
     decodes: bool
 
     def get_client(self, write: bool = True, tried: object = None) -> Any:
-        from coterie.django.raw_connection import RawConnection  # it imports redis, which other projects lack
+        with IMPORTING:
+            from coterie.django.raw_connection import RawConnection  # it imports redis, which other projects lack
 
         return RawConnection(_client, self.cache, self.decodes)
 
@@ -241,11 +244,34 @@ class Cache(BaseCache):
             if ignore_key_check:
                 return self._change(lambda client: client.incr(self._name, encoded, delta, None), while_old=delta)
             count = self._change(lambda client: client.incr_existing(self._name, encoded, delta), ignored=_IGNORED)
-        except InvalidRequest as error:  # a ValueError, which Django's callers take for an absent key
-            raise TypeError(str(error)) from None
+        except InvalidRequest:  # the leader adds only whole numbers of 64 bits
+            count = self._change(lambda client: self._add_here(client, encoded, delta, ignore_key_check), _RAISE, ignored=_IGNORED)
         if count is None:
             raise ValueError(f"Key '{key}' not found")
         return None if count is _IGNORED else count
+
+    def _add_here(self, client: CacheClient, key: bytes, delta: Any, creates: bool) -> Steps[Any]:
+        """Add numbers of any type by compare-and-swap. Returns None for an absent key."""
+        # No InvalidRequest: it is a ValueError, which Django's callers take for an absent key.
+        if not isinstance(cast(object, delta), Number):
+            raise TypeError(f"an increment must be a number, got {type(delta).__name__}; use int() or float()")
+        while True:  # a round fails only because another change has succeeded
+            (data,) = yield from client.execute(self._name, [Command("GET", key)])
+            if data is None:
+                if not creates:
+                    return None
+                total = delta
+                command = Command("SET", key, [_dumps(total), b"NX"])
+            elif isinstance(data, bytes) and isinstance(value := self._loads(data), Number):
+                total = value + delta
+                command = Command("SWAP", key, [data, _dumps(total)])
+            else:
+                raise TypeError(f"cache {self._name!r}: the key's value is not a number; delete it, or count under another key")
+            (reply,) = yield from client.execute(self._name, [command])
+            if isinstance(reply, str):
+                raise TypeError(f"cache {self._name!r}: {reply}")
+            if reply:
+                return total
 
     def delete(self, key: object, version: int | None = None) -> Any:
         count = self._change(lambda client: client.delete(self._name, [self._key(key, version)]), while_old=0)
@@ -268,13 +294,33 @@ class Cache(BaseCache):
 
     def ttl(self, key: object, version: int | None = None) -> int | None:
         """Return the seconds left: 0 for an absent key, and None without an expiry."""
+        return self._time_left(key, version, per_second=1)
+
+    def pttl(self, key: object, version: int | None = None) -> int | None:
+        """Like `ttl`, in milliseconds."""
+        return self._time_left(key, version, per_second=1000)
+
+    def _time_left(self, key: object, version: int | None, per_second: int) -> int | None:
         left = self._call(lambda client: client.ttl(self._name, self._key(key, version)), _RAISE)
         if left is None or left is _IGNORED:
             return 0
-        return None if left == math.inf else round(left)
+        return None if left == math.inf else round(left * per_second)
 
     def expire(self, key: object, timeout: Any, version: int | None = None) -> Any:
         return self.touch(key, timeout.total_seconds() if isinstance(timeout, timedelta) else timeout, version)
+
+    def pexpire(self, key: object, timeout: Any, version: int | None = None) -> Any:
+        """Like `expire`, in milliseconds."""
+        is_number = not (timeout is None or timeout is DEFAULT_TIMEOUT or isinstance(timeout, timedelta))
+        return self.expire(key, float(timeout) / 1000 if is_number else timeout, version)
+
+    def expire_at(self, key: object, when: datetime | float, version: int | None = None) -> Any:
+        """Let a key expire at a datetime or a Unix time, by this machine's clock."""
+        return self.touch(key, (when.timestamp() if isinstance(when, datetime) else float(when)) - time.time(), version)
+
+    def pexpire_at(self, key: object, when: datetime | float, version: int | None = None) -> Any:
+        """Like `expire_at`, in milliseconds."""
+        return self.expire_at(key, when if isinstance(when, datetime) else float(when) / 1000, version)
 
     def persist(self, key: object, version: int | None = None) -> Any:
         """Remove the expiry of a key. Returns whether it had one."""
@@ -293,10 +339,8 @@ class Cache(BaseCache):
         """Yield each key that matches a pattern once. `itersize` has no effect."""
         seen = set()  # a scan begins again after a change of leader
         for keys in self._scan(search, version, None):
-            for key in keys or ():
-                if is_shortened(key):
-                    warn_once(f"cache {self._name!r}: `keys` leaves out keys of 1,024 bytes or more; use shorter ones")
-                elif key not in seen:
+            for key in listable(self._name, keys or []):
+                if key not in seen:
                     seen.add(key)
                     yield self._original_key(key.decode(errors="surrogatepass"))
 
@@ -338,7 +382,7 @@ class Cache(BaseCache):
 
     # `BaseCache` runs the other methods in a thread too, since pickling may query the database. It would make these of several calls.
 
-    async def aincr(self, key: object, delta: int = 1, version: int | None = None) -> Any:
+    async def aincr(self, key: object, delta: Any = 1, version: int | None = None) -> Any:
         return await sync_to_async(self.incr)(key, delta, version)
 
     async def ahas_key(self, key: object, version: int | None = None) -> Any:

@@ -8,6 +8,7 @@ from itertools import takewhile
 from typing import Final
 
 from coterie.actors.memory.cache_messages import MAX_KEY
+from coterie.actors.runtime.arguments import warn_once
 
 KEPT: Final = MAX_KEY - 32  # bytes of a long key that precede its digest
 _TOKEN: Final = re.compile(rb"\[(?P<negated>\^?)(?P<members>(?:\\.|[^\]]-.|[^\]])*+)\]?|[*?]|\\?(?P<literal>.)", re.DOTALL)
@@ -20,6 +21,14 @@ def stored_key(key: bytes) -> bytes:
 
 def is_shortened(stored: bytes) -> bool:
     return len(stored) == MAX_KEY
+
+
+def listable(cache: str, stored: list[bytes]) -> list[bytes]:
+    """Return the keys that are stored whole, and warn about the others."""
+    whole = [key for key in stored if not is_shortened(key)]
+    if len(whole) < len(stored):
+        warn_once(f"cache {cache!r}: `keys` leaves out keys of 1,024 bytes or more; use shorter ones")
+    return whole
 
 
 def escaped(text: str) -> str:

@@ -47,6 +47,7 @@ class CacheLock:
         sleep: Has no effect, because waiters queue.
         blocking, blocking_timeout: Whether `acquire` waits, and for how many seconds. None: without a limit.
         thread_local: False lets a thread release what another one has acquired.
+        raise_on_release_error: False lets a `with` block end quietly after its lock has ended.
     """
 
     def __init__(
@@ -59,6 +60,7 @@ class CacheLock:
         blocking: bool = True,
         blocking_timeout: float | None = None,
         thread_local: bool = True,
+        raise_on_release_error: bool = True,
     ) -> None:
         self.name = name
         self.timeout = timeout
@@ -66,6 +68,7 @@ class CacheLock:
         self.blocking = blocking
         self.blocking_timeout = blocking_timeout
         self.thread_local = thread_local
+        self.raise_on_release_error = raise_on_release_error
         self._client, self._cache = client, cache
         self._shared_name = _shared_name(cache, name)
         self._local = threading.local() if thread_local else SimpleNamespace()
@@ -76,7 +79,11 @@ class CacheLock:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.release()
+        try:
+            self.release()
+        except LockError:
+            if self.raise_on_release_error:
+                raise
 
     def acquire(
         self, sleep: float | None = None, blocking: bool | None = None, blocking_timeout: float | None = None, token: object = None

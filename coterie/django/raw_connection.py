@@ -1,47 +1,38 @@
 """The object that `get_redis_connection` returns for coterie's cache.
 
-redis-py turns each method into the words of a command. This module translates those for the cache, and the replies back.
+redis-py turns each method into the words of a command. `raw_commands` translates those, and this module sends them.
 It needs the package redis, which django-redis installs, but it connects to no Redis.
 """
 
 from __future__ import annotations
 
 import logging
-import math
+import re
 from collections.abc import Callable, Sequence
-from itertools import islice
-from typing import Any, Final, NamedTuple, NoReturn, Self
+from itertools import groupby, islice
+from typing import Any, Final, NamedTuple, NoReturn, Self, TypeVar
 
 import pykka
 import redis.exceptions
+import redis.lock
 from redis.commands.core import CoreCommands
 from redis.connection import Encoder
 from redis.exceptions import ResponseError
 
 from coterie.actors.errors import AccessDenied, ConfigError, CoterieError, InvalidRequest, PayloadTooLarge, VersionMismatch, describe
+from coterie.actors.memory.cache_calls import Steps
 from coterie.actors.memory.cache_commands import Command
-from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.service.shared.cache_client import CacheClient
-from coterie.django.cache_keys import Pattern, stored_key
+from coterie.django.cache_keys import Pattern, is_shortened, listable
+from coterie.django.cache_lock import CacheLock
+from coterie.django.raw_commands import Unsupported, scan_options, translate
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
+T = TypeVar("T")
+
 LOG: Final = logging.getLogger("coterie.django")  # in the thread of the caller, so that handlers see its request
-COMMANDS: Final = (
-    "GET",
-    "SET",
-    "DEL",
-    "EXISTS",
-    "INCRBY",
-    "EXPIRE",
-    "TTL",
-    "PING",
-    "HGET",
-    "HMGET",
-    "HSET",
-    "HDEL",
-    "HINCRBYFLOAT",
-    "HSCAN",
-)
+_FOR_WHOLE_CACHE: Final = ("KEYS", "SCAN", "DBSIZE", "FLUSHDB")  # the leader can't run these in one step with others
+_KEEP_REDIS: Final = "turn off the feature that needs it, or keep Redis for that feature"
 _errors: Final = Repeats(FAILURES_EVERY)
 
 
@@ -55,95 +46,17 @@ def _log(subject: object, text: str) -> None:
         LOG.error("%s%s", text, not_logged(held))
 
 
-def _refuse(name: str, error: type[Exception] = UnsupportedCommand) -> NoReturn:
-    text = f"coterie's cache doesn't support {name!r:.80}; turn off the feature that needs it, or keep Redis for that feature"
+def _refuse(name: str, error: type[Exception] = UnsupportedCommand, remedy: str = _KEEP_REDIS) -> NoReturn:
+    text = f"coterie's cache doesn't support {name!r:.80}; {remedy}"
     _log(name, text)
     raise error(text)
 
 
-class _Call(NamedTuple):
-    """The cache's commands for one of Redis. `result` converts their replies."""
+class _Request(NamedTuple):
+    """A command of Redis."""
 
     name: str
-    commands: list[Command]
-    result: Callable[[list[Any]], object] = lambda replies: replies[0]
-
-
-def _translate(name: str, words: list[bytes]) -> _Call:
-    if name == "PING":
-        return _Call(name, [], lambda _: True)
-    if words:
-        if name == "DEL":
-            return _Call(name, [Command("DEL", stored_key(key)) for key in words], sum)
-        if name == "EXISTS":
-            return _Call(name, [Command("TTL", stored_key(key)) for key in words], lambda replies: len(replies) - replies.count(None))
-        call = _translate_for_key(name, stored_key(words[0]), words[1:])
-        if call is not None and call.commands[0].has_its_arguments:
-            return call
-    raise ResponseError(f"{name}: wrong number of arguments; give a key and all that the command needs")
-
-
-def _translate_for_key(name: str, key: bytes, words: list[bytes]) -> _Call | None:
-    match name, words:
-        case "GET" | "INCRBY" | "HMGET" | "HSET" | "HDEL" | "HINCRBYFLOAT", _:
-            return _Call(name, [Command(name, key, words)])
-        case "SET", [value, *options]:
-            return _Call(name, [_set(key, value, options)], lambda replies: replies[0] or None)
-        case "EXPIRE", [seconds, *conditions] if {*map(bytes.upper, conditions)} <= {b"NX", b"XX", b"GT", b"LT"}:
-            return _Call(name, [Command(name, key, [*map(bytes.upper, conditions)], _seconds(seconds))])
-        case "TTL", []:
-            return _Call(name, [Command(name, key)], lambda replies: _ttl(replies[0]))
-        case "HGET", [_]:
-            return _Call(name, [Command("HMGET", key, words)], lambda replies: replies[0][0])
-        case "HSCAN", [_, *options]:
-            return _hscan(key, options)
-    return None
-
-
-def _set(key: bytes, value: bytes, options: list[bytes]) -> Command:
-    arguments = [value]
-    ttl = None
-    words = iter(options)
-    for option in map(bytes.upper, words):
-        if option in (b"NX", b"XX"):
-            arguments.append(option)
-        elif option in (b"EX", b"PX"):
-            ttl = _seconds(next(words, b""), 1000 if option == b"PX" else 1)
-        else:
-            _refuse(f"SET with {option.decode(errors='replace')}")
-    if ttl == 0:
-        raise ResponseError("SET: invalid expire time; give more than 0")
-    return Command("SET", key, arguments, ttl)
-
-
-def _hscan(key: bytes, options: list[bytes]) -> _Call:
-    """Return all fields in one step, as Redis does for a small hash."""
-    pattern = Pattern(b"*")
-    words = iter(options)
-    for option in map(bytes.upper, words):
-        value = next(words, b"")
-        if option == b"MATCH":
-            pattern = Pattern(value)
-        elif option != b"COUNT":
-            _refuse(f"HSCAN with {option.decode(errors='replace')}")
-
-    def result(replies: list[Any]) -> object:
-        return 0, {field: value for field, value in replies[0].items() if pattern.matches(field)}
-
-    return _Call("HSCAN", [Command("HGETALL", key)], result)
-
-
-def _seconds(word: bytes, per_second: int = 1) -> float:
-    try:
-        return max(0, min(int(word), LONGEST * per_second)) / per_second
-    except ValueError:
-        raise ResponseError(f"the time {word!r:.40} is not an integer; give a whole number or a timedelta") from None
-
-
-def _ttl(left: float | None) -> int:
-    if left is None:
-        return -2
-    return -1 if left == math.inf else round(left)
+    words: list[bytes]
 
 
 def _decoded(result: object) -> object:
@@ -155,7 +68,7 @@ def _decoded(result: object) -> object:
 
 
 class RawConnection(CoreCommands):
-    """Has the methods of `redis.Redis`, of which those for `COMMANDS` work."""
+    """Has the methods of `redis.Redis`. docs/cache.md lists those that work."""
 
     def __init__(self, client: CacheClient, cache: str, decodes: bool) -> None:
         self._client = client
@@ -186,37 +99,94 @@ class RawConnection(CoreCommands):
     def register_script(self, script: object) -> NoReturn:
         _refuse("register_script (EVALSHA)")
 
+    def flushall(self, *_: object, **__: object) -> NoReturn:
+        _refuse("FLUSHALL", remedy="call flushdb() for each cache")
+
+    def lock(
+        self,
+        name: str | bytes,
+        timeout: float | None = None,
+        sleep: float = 0.1,
+        blocking: bool = True,
+        blocking_timeout: float | None = None,
+        lock_class: type | None = None,
+        thread_local: bool = True,
+        raise_on_release_error: bool = True,
+    ) -> CacheLock:
+        """Return a lock of the cluster. `cache.lock` takes the same one for its full key."""
+        if lock_class not in (None, redis.lock.Lock):
+            _refuse("lock with lock_class")
+        text = bytes(self._encoder.encode(name)).decode(errors="surrogateescape")
+        return CacheLock(self._client, self._cache, text, timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error)
+
     def pipeline(self, transaction: bool = True, shard_hint: object = None) -> Pipeline:
-        """Return a pipeline. It is atomic, also without `transaction`."""
-        return Pipeline(self._client, self._cache, self._decodes)
+        """Return a pipeline. Only without `transaction` does it take scans and FLUSHDB."""
+        return Pipeline(self._client, self._cache, self._decodes, transaction)
 
     def execute_command(self, *words: Any, **_: Any) -> Any:
-        return self._run([self._call(*words)])[0]
+        return self._run([self._request(*words)])[0]
 
-    def _call(self, command: str | bytes, *words: Any) -> _Call:
+    def _request(self, command: str | bytes, *words: Any) -> _Request:
         name = (command.decode(errors="replace") if isinstance(command, bytes) else command).upper()
-        if name not in COMMANDS:
-            _refuse(name)
-        return _translate(name, [bytes(self._encoder.encode(word)) for word in words])
+        return _Request(name, [bytes(self._encoder.encode(word)) for word in words])
 
-    def _run(self, calls: Sequence[_Call], raise_on_error: bool = True) -> list[Any]:
-        replies = iter(self._send([command for call in calls for command in call.commands]))
+    def _run(self, requests: Sequence[_Request], raise_on_error: bool = True) -> list[Any]:
         results: list[object] = []
-        for call in calls:
-            own = list(islice(replies, len(call.commands)))
-            if own and isinstance(own[0], str):
-                error = ResponseError(f"{own[0]} ({call.name})")
-                if raise_on_error:
-                    raise error
-                results.append(error)
-            else:
-                result = call.result(own)
-                results.append(_decoded(result) if self._decodes else result)
-        return results
-
-    def _send(self, commands: list[Command]) -> list[Any]:
         try:
-            return self._client.run(self._client.execute(self._cache, commands))
+            for is_separate, group in groupby(requests, lambda request: request.name in _FOR_WHOLE_CACHE):
+                part = list(group)
+                results += map(self._run_for_whole_cache, part) if is_separate else self._run_atomically(part)
+        except Unsupported as error:
+            _refuse(str(error))
+        for request, result in zip(requests, results, strict=True):
+            if isinstance(result, ResponseError):
+                result.args = (f"{result} ({request.name})",)
+                if raise_on_error:
+                    raise result
+        return [*map(_decoded, results)] if self._decodes else results
+
+    def _run_atomically(self, requests: list[_Request]) -> list[object]:
+        calls = [translate(*request) for request in requests]
+        replies = iter(self._send(self._client.execute, [command for call in calls for command in call.commands]))
+        return [call.result(list(islice(replies, len(call.commands)))) for call in calls]
+
+    def _run_for_whole_cache(self, request: _Request) -> object:
+        match request:
+            case "FLUSHDB", _:
+                self._send(self._client.clear)
+                return True
+            case "DBSIZE", []:
+                return len(self._all_keys(Pattern(b"*")))
+            case "KEYS", [pattern]:
+                return listable(self._cache, self._all_keys(Pattern(pattern)))
+            case "SCAN", [cursor, *options] if re.fullmatch(rb"\d{1,80}", cursor):
+                return self._scan(int(cursor), scan_options("SCAN", options, b"TYPE"))
+        return ResponseError("invalid cursor, or wrong number of arguments; see the signature in redis-py")
+
+    def _scan(self, number: int, options: dict[bytes, bytes]) -> tuple[int, list[bytes]]:
+        # Redis's cursor is a number. A leading 1 preserves the zeros with which ours may begin.
+        cursor = number.to_bytes((number.bit_length() + 7) // 8)[1:]
+        keys, cursor = self._next_keys(Pattern(options.get(b"MATCH", b"*")), cursor)
+        keys = listable(self._cache, keys)
+        if b"TYPE" in options:
+            kinds = self._send(self._client.execute, [Command("TYPE", key) for key in keys])
+            keys = [key for key, kind in zip(keys, kinds, strict=True) if kind == options[b"TYPE"].lower()]
+        return int.from_bytes(b"\1" + cursor) if cursor else 0, keys
+
+    def _next_keys(self, pattern: Pattern, cursor: bytes) -> tuple[list[bytes], bytes]:
+        keys, cursor = self._send(self._client.scan, pattern.beginning, cursor)
+        return [key for key in keys if is_shortened(key) or pattern.matches(key)], cursor
+
+    def _all_keys(self, pattern: Pattern) -> list[bytes]:
+        found, cursor = self._next_keys(pattern, b"")
+        while cursor:
+            keys, cursor = self._next_keys(pattern, cursor)
+            found += keys
+        return list(dict.fromkeys(found))  # a scan begins again after a change of leader
+
+    def _send(self, call: Callable[..., Steps[T]], *arguments: object) -> T:
+        try:
+            return self._client.run(call(self._cache, *arguments))
         except (CoterieError, pykka.ActorDeadError) as error:  # applications catch the errors of redis-py
             _log(type(error), f"a raw command for the cache {self._cache!r} has failed: {describe(error)}")
             refused = isinstance(error, (AccessDenied, ConfigError, InvalidRequest, PayloadTooLarge, VersionMismatch))
@@ -226,30 +196,41 @@ class RawConnection(CoreCommands):
 class Pipeline(RawConnection):
     """Collects commands, which `execute` runs in one step."""
 
-    def __init__(self, client: CacheClient, cache: str, decodes: bool) -> None:
+    def __init__(self, client: CacheClient, cache: str, decodes: bool, transaction: bool) -> None:
         super().__init__(client, cache, decodes)
-        self._calls: list[_Call] = []
+        self._is_transaction = transaction
+        self._has_multi = False
+        self._requests: list[_Request] = []
 
     def __len__(self) -> int:
-        return len(self._calls)
+        return len(self._requests)
 
     def __bool__(self) -> bool:
         return True  # also while it is empty: callers write `if pipeline:`
 
     def multi(self) -> None:
-        """Do nothing, since each pipeline is a transaction."""
+        self._has_multi = True
 
     def reset(self) -> None:
-        self._calls = []
+        self._has_multi = False
+        self._requests = []
 
     def close(self) -> None:
         self.reset()
 
     def execute_command(self, *words: Any, **_: Any) -> Self:
-        self._calls.append(self._call(*words))
+        request = self._request(*words)
+        if request.name not in _FOR_WHOLE_CACHE:
+            try:
+                translate(*request)  # only a check: the seconds until a date must count from `execute`
+            except Unsupported as error:
+                _refuse(str(error))
+        elif self._is_transaction or self._has_multi:
+            _refuse(f"{request.name} in a transaction", remedy="call it on the connection, or use pipeline(transaction=False)")
+        self._requests.append(request)
         return self
 
     def execute(self, raise_on_error: bool = True) -> list[Any]:
-        calls = self._calls
+        requests = self._requests
         self.reset()
-        return self._run(calls, raise_on_error) if calls else []
+        return self._run(requests, raise_on_error)

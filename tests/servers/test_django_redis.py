@@ -61,7 +61,10 @@ missing = {
     "LPUSH": lambda: raw.lpush("a", 1),
     "ZADD": lambda: raw.pipeline().set("a", 1).zadd("z", {"a": 1}).execute(),
     "WATCH": lambda: raw.pipeline().watch("a"),
-    "KEEPTTL": lambda: raw.set("a", 1, keepttl=True),
+    "IFEQ": lambda: raw.execute_command("SET", "a", 1, "IFEQ", 2),
+    "KEYS in a transaction": lambda: raw.pipeline().keys(),
+    "FLUSHALL": lambda: raw.flushall(),
+    "lock_class": lambda: raw.lock("a", lock_class=dict),
     "EVALSHA": lambda: raw.register_script(""),
     "pubsub": lambda: raw.pubsub(),
     "cache.client.sadd": lambda: cache.client.sadd("a", 1),
@@ -76,6 +79,8 @@ assert not raw.exists("a")
 with ThreadPoolExecutor(4) as pool:
     counts = pool.map(lambda _: raw.pipeline().incr("a").hincrbyfloat("h", "f", 0.1).execute(), range(100))
     assert sorted(counts) == [[number, number / 10] for number in range(1, 101)]
+    sums = pool.map(lambda _: cache.incr("sum", 0.5, ignore_key_check=True), range(40))
+    assert sorted(sums) == [number / 2 for number in range(1, 41)]
 with pytest.raises(redis.ResponseError, match="WRONGTYPE"):
     raw.pipeline().incr("h").incr("a").execute()
 assert (raw.get("a"), list(raw.hscan_iter("h"))) == (b"101", [(b"f", b"10")])
@@ -86,10 +91,19 @@ assert [raw.expire("a", seconds, xx=True, lt=True) for seconds in (3000, 1000)] 
 pages = {f"page:{number}": number for number in range(3000)}
 cache.set_many(pages)
 assert sorted(cache.keys("page:*")) == sorted(pages)
+assert sorted(raw.keys("*page:*")) == sorted(raw.scan_iter("*page:*")) == sorted(f":1:{page}".encode() for page in pages)
+other = get_redis_connection("text").pipeline(transaction=False)
+assert other.keys().flushdb().set("b", 1).scan().execute() == [[":1:n"], True, True, (0, ["b"])]
 with warnings.catch_warnings(action="ignore"):
     long = "page:" + "x" * 2000 + "7"
     cache.set(long, 1)
     assert (cache.delete_pattern("page:*7"), cache.get(long), cache.get("page:8")) == (301, None, 8)
+
+with raw.lock(b":1:import", timeout=1000), raw.lock(bytes([255])):
+    assert not cache.lock("import").acquire(blocking=False)
+with raw.lock(":1:import", raise_on_release_error=False) as lock:
+    lock.release()
+pytest.raises(redis.exceptions.LockError, lock.release)
 cluster.stop()
 print("done")
 """

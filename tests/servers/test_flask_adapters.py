@@ -81,6 +81,13 @@ def test_prefixes_and_names_keep_caches_apart(cluster):
     assert [cache.get("key") for cache in caches] == [None, 1, 2, 3]
 
 
+@pytest.mark.parametrize(("url", "seen"), [("coterie://", [0, 1, 2]), ("coterie:///shop", [0, 1, 2]), ("coterie:///7", [2, 2, 2])])
+def test_databases_keep_caches_apart_unless_the_url_has_a_number(cluster, url, seen):
+    for number in range(3):
+        cache_of(CACHE_REDIS_URL=url, CACHE_REDIS_DB=number).set("key", number)
+    assert [cache_of(CACHE_REDIS_URL=url, CACHE_REDIS_DB=text).get("key") for text in "012"] == seen
+
+
 def limited(url="coterie://", **options):
     app = flask.Flask("shop")
     app.route("/")(lambda: "")

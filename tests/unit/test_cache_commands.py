@@ -157,6 +157,10 @@ def test_a_pipeline_that_reads_too_much_has_no_effect(read):
         *COUNT,
         Command("EXPIRE", b"n", ttl=9.0),
         Command("HSET", b"h", [b"g", b"f"]),
+        Command("RENAME", b"h", [b"new"]),
+        Command("HINCRBY", b"new", [b"i", b"1"]),
+        Command("RENAME", b"new", [b"h"]),
+        Command("MSETNX", b"other", [b"", b"new", b""]),
         Command("HDEL", b"h", [b"f", b"g"]),
         Command("SET", b"h", [b""]),
         Command("SET", b"new", [b""]),
@@ -197,6 +201,7 @@ def test_a_pipeline_with_an_invalid_command_has_no_effect(bad):
 def test_no_string_can_turn_into_a_hash():
     leaders = Leaders()
     assert "mark a hash" in leaders.execute(Command("SET", b"k", [MARK]))[0]
+    assert "mark a hash" in leaders.execute(Command("SET", b"k", [MARK[:5]]), Command("APPEND", b"k", [MARK[5:]]))[1]
     with pytest.raises(InvalidRequest, match="mark a hash"):
         leaders.call(leaders.caller.change(wire.Operation(wire.PUT, "c", [b"k"], [MARK]), 5.0))
 
@@ -210,6 +215,38 @@ def test_scans_and_pipelines_raise_rather_than_miss(answer, error):
     outage.seconds(outage.caller.scan("c", b"", b"", 5.0), error)
     outage.seconds(outage.caller.execute("c", [Command("GET", b"n")], 5.0), error)
     outage.seconds(outage.caller.execute("c", COUNT, 5.0), error)
+
+
+def test_a_command_that_the_leader_lacks_asks_for_the_upgrade():
+    outage = Outage(wire.refusal(wire.INVALID, "pipeline: has an invalid command, or too many; see docs/formats.md"))
+    outage.seconds(outage.caller.execute("c", [Command("HLEN", b"h")], 5.0), VersionMismatch)
+    outage.seconds(outage.caller.execute("c", [Command("APPEND", b"s", [b""])], 5.0), VersionMismatch)
+
+
+def test_only_reads_of_values_count_as_hits_and_misses():
+    leaders = Leaders()
+    impatient = Caller(2, lambda: 0.0, is_patient=lambda: False)
+    leaders.call(impatient.await_leader(wire.Operation(wire.TOUCH, "c", []), 5.0))
+    leaders.execute(*COUNT, Command("GET", b"n"), Command("HGETALL", b"h"), Command("GET", b"absent"))
+    assert (leaders.keeper.status().hits, leaders.keeper.status().misses) == (2, 1)
+
+
+def test_a_slow_handover_overwrites_no_further_key_of_a_command():
+    leaders = Leaders()
+    leaders.execute(*COUNT)
+    leaders.fill()
+    leaders.transfer_slowly()
+    leaders.execute(Command("MSETNX", b"a", [b"new", b"n", b"new"]), Command("RENAME", b"a", [b"h"]))
+    while leaders.requests:
+        leaders.pass_part()
+    assert leaders.execute(Command("GET", b"n"), Command("GET", b"h")) == [b"new", b"new"]
+
+
+def test_a_pipeline_that_would_copy_too_much_has_no_effect():
+    leaders = Leaders()
+    with pytest.raises(InvalidRequest, match="join the parts"):
+        leaders.execute(*[Command("APPEND", b"log", [bytes(1000)])] * 1000)
+    assert leaders.execute(Command("GET", b"log")) == [None]
 
 
 def test_a_pattern_with_many_stars_ends():
