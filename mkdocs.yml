@@ -101,3 +101,4 @@ nav:
       - Management API: management.md
       - Formats: formats.md
       - Architecture: architecture.md
+      - What coterie changes in your process: in-your-process.md

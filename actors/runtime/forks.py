@@ -15,7 +15,7 @@ from collections.abc import Callable
 from os import getpid
 from typing import Any, Final
 
-from coterie.actors.runtime import green, preloading
+from coterie.actors.runtime import green, late_threads, preloading
 from coterie.transport import logs
 
 LOG: Final = logs.Log("coterie.process")
@@ -90,6 +90,7 @@ def own_thread(name: str, work: Callable[[], object], daemon: bool = True) -> th
 
     Green threads survive a fork, so a child would repeat its parent's work. There, `work` gets a GreenletExit.
     """
+    late_threads.allow_if_ended()
     forks = count
 
     def run() -> None:

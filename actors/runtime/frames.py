@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any, Final
 
-from coterie.actors.runtime import forks
+from coterie.actors.runtime import forks, frame_names
 
 _pausing: Final = forks.ProcessLock()  # of the garbage collector
 _TEST_RUNNERS: Final = ("_pytest", "django.test.runner", "unittest.main", "unittest.suite", "unittest.loader")
@@ -21,6 +21,8 @@ _TEST_RUNNERS: Final = ("_pytest", "django.test.runner", "unittest.main", "unitt
 
 def frames_of(*packages: str) -> Iterator[FrameType]:
     """Yield the frames of some packages or modules, in this and the main thread."""
+    for package in packages:
+        frame_names.expect_module(package)
     prefixes = tuple(f"{package}." for package in packages)
     frame: FrameType | None
     for frame in (sys._getframe(), _main_stack()):

@@ -7,6 +7,7 @@ A process with workers gets none, because they may start the cluster. Each worke
 from __future__ import annotations
 
 import atexit
+import contextlib
 import logging
 import os
 import sys
@@ -45,7 +46,8 @@ def expect_start(node: str, in_main: bool) -> None:
     if not _has_workers():
         timer = _timers[node] = _Timer(PATIENCE, _warn, (node,))
         timer.name, timer.daemon = "coterie/unstarted", True
-        timer.start()
+        with contextlib.suppress(RuntimeError):  # Python exits, and refuses threads
+            timer.start()
 
 
 def cancel(node: str) -> None:

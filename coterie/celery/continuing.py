@@ -16,9 +16,10 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Final, TypeVar
 
-from celery import current_app
+from celery import current_app, signals
 
 from coterie.actors.errors import describe
+from coterie.actors.runtime.frame_names import expect
 from coterie.actors.service.accepted import awaiting_outcomes
 from coterie.actors.state import standing
 from coterie.celery import time_limits
@@ -40,20 +41,35 @@ class _Occasion(enum.Enum):
     LOST_TASK = enum.auto()  # the worker reports a task that it has lost, killed or discarded
 
 
-# By (module, function).
-_CALLERS: Final = {
-    ("celery.app.task", "retry"): _Occasion.OUTCOME,
-    ("celery.app.task", "replace"): _Occasion.OUTCOME,
-    ("celery.app.task", "add_to_chord"): _Occasion.PROGRESS,
-    ("celery.app.builtins", "unlock_chord"): _Occasion.OUTCOME,
-    ("celery.worker.request", "on_failure"): _Occasion.LOST_TASK,
-    ("celery.worker.request", "on_timeout"): _Occasion.LOST_TASK,
-    ("celery.worker.request", "_announce_revoked"): _Occasion.LOST_TASK,
+# By (module, qualified name).
+_OCCASIONS: Final = {
+    ("celery.app.task", "Task.retry"): _Occasion.OUTCOME,
+    ("celery.app.task", "Task.replace"): _Occasion.OUTCOME,
+    ("celery.app.task", "Task.add_to_chord"): _Occasion.PROGRESS,
+    ("celery.app.builtins", "add_unlock_chord_task.<locals>.unlock_chord"): _Occasion.OUTCOME,
+    ("celery.worker.request", "Request.on_failure"): _Occasion.LOST_TASK,
+    ("celery.worker.request", "Request.on_timeout"): _Occasion.LOST_TASK,
+    ("celery.worker.request", "Request._announce_revoked"): _Occasion.LOST_TASK,
 }
+_CALLERS: Final = {(module, name.rpartition(".")[2]): occasion for (module, name), occasion in _OCCASIONS.items()}
 _TRACER: Final = "celery.app.trace", "trace_task"
 _FUNCTIONS: Final = frozenset(function for _, function in (*_CALLERS, _TRACER))
 # Celery's tracer calls these functions to store a task's state and to send its next steps.
-_STEPS: Final = frozenset({"apply_async", "_dispatch_callbacks_and_chain", "store_result", "mark_as_done", "on_error"})
+_TRACER_USES: Final = "apply_async|_dispatch_callbacks_and_chain store_result mark_as_done on_error"
+_STEPS: Final = frozenset(_TRACER_USES.replace("|", " ").split())
+
+
+def _check_names(**_: object) -> None:
+    """Warn if this version of Celery lacks a name that `_occasion` looks for."""
+    consequence = "an outage or a full cluster can lose a task's retry, its result or its next step"
+    for module, function in _OCCASIONS:
+        expect(module, function, consequence)
+    expect("celery.app.trace", "build_tracer.<locals>.trace_task", consequence, uses=_TRACER_USES)
+    expect("celery.backends.base", "Backend.store_result", consequence)
+    expect("celery.backends.base", "Backend.mark_as_done", consequence, uses="on_chord_part_return")
+
+
+signals.worker_ready.connect(_check_names)
 
 
 def _has_worker() -> bool:

@@ -9,9 +9,17 @@ import sys
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
+from coterie.actors.runtime.frame_names import expect
+
 _FIELDS: Final = "max_retries", "interval_start", "interval_step", "interval_max"
 _OF_CELERY: Final = 3, 0, 0.2, 1  # the default of `task_publish_retry_policy`
 _OF_CONNECTING: Final = (None, 2, 2, 30), (1, 2, 2, 30)  # kombu's, when it connects on demand
+_IGNORED: Final = "sending may not follow its retry policy during an outage"
+
+expect("kombu.connection", "Connection._ensure_connection", _IGNORED, uses=" ".join(_FIELDS))
+expect("kombu.connection", "Connection.ensure_connection", _IGNORED)
+expect("kombu.connection", "Connection.ensure.<locals>._ensured", _IGNORED, uses=" ".join((*_FIELDS, "retries", "errback", "retry_errors")))
+expect("kombu.pidbox", "Mailbox._publish", _IGNORED)
 
 
 class Policy(NamedTuple):

@@ -10,24 +10,28 @@ from django.apps import AppConfig
 from django.core import checks
 from django.utils.module_loading import autodiscover_modules, import_string
 
-from coterie.django import cache_checks, servers, transactions
+from coterie.django import cache_checks, celery_checks, servers, transactions
 from coterie.django.project import SWITCHES, cluster, our_backends, switch
+from coterie.entry_points.after_import import after_import
 
 
 def _has_celery() -> bool:
-    """Return whether Celery works here. Runs no other module of that name."""
+    """Return whether Celery is installed. Runs no module of that name."""
     try:
         folders = getattr(find_spec("celery"), "submodule_search_locations", None)
-        if not folders or PathFinder.find_spec("canvas", folders) is None:  # a project's own package may have `app` and `signals`
-            return False
-        import_module("celery.app")
+        return bool(folders and PathFinder.find_spec("canvas", folders))  # a project's own package may have `app` and `signals`
     except Exception:  # noqa: BLE001 - a project that uses Celery gets this error from its own import
         return False
-    return True
 
 
-if _has_celery():  # before any `ready`, which may send a task
-    import_module("coterie.entry_points.celery_urls")  # a copy of coterie that pip has not installed lacks its entry points
+def _register_urls() -> None:
+    import_module("coterie.entry_points.celery_urls")
+
+
+# Before any `ready`, which may send a task. A copy of coterie that pip has not installed lacks its entry points.
+if _has_celery():
+    after_import("kombu", _register_urls)
+    import_module("coterie.entry_points.limits_url")
 
 
 class CoterieConfig(AppConfig):
@@ -45,6 +49,8 @@ class CoterieConfig(AppConfig):
             servers.watch()
         checks.register(cache_checks.check_options, checks.Tags.caches)
         checks.register(cache_checks.check_sessions, checks.Tags.caches, deploy=True)
+        checks.register(cache_checks.mention_sessions, checks.Tags.caches)
+        checks.register(celery_checks.check_urls)
         autodiscover_modules("tasks")
         for alias, params in our_backends("TASKS").items():  # a worker serves the queues before it has imported any of their tasks
             import_string(params["BACKEND"])(alias, params)

@@ -52,6 +52,15 @@ def check_sessions(**_: Any) -> list[checks.CheckMessage]:
     return [checks.Warning(text, hint=hint, id="coterie.W102")]
 
 
+def mention_sessions(**_: Any) -> list[checks.CheckMessage]:
+    """Like `check_sessions`, at a level that fails no ordinary check."""
+    try:
+        warnings = check_sessions()
+    except Exception:  # noqa: BLE001 - importing the engine has failed, which must not stop commands that need no sessions
+        return []
+    return [checks.Info(each.msg, hint=each.hint, id="coterie.I102") for each in warnings if not each.is_silenced()]
+
+
 def _is_ours(backend: object) -> bool:
     return isinstance(backend, str) and not backend.startswith("django.") and _inherits(backend, "coterie.django.cache")
 

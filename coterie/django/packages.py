@@ -18,6 +18,8 @@ import django
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
+from coterie.actors.runtime.frame_names import expect
+
 BACKPORT: Final = "django_tasks"
 NAMES: Final = ("django.tasks", BACKPORT) if django.VERSION >= (6,) else (BACKPORT,)
 OLDEST_BACKPORT: Final = (0, 7)  # Wagtail 7.0 pins it
@@ -48,6 +50,8 @@ class Package:
         exceptions = import_module(f"{name}.exceptions")
         utilities = import_module(f"{name}.utils" if name == BACKPORT else "django.utils.json")
         self.backends: Any = root.tasks if is_early else root.task_backends
+        if name != NAMES[0]:  # see `of_caller`
+            expect(name, f"{type(self.backends).__name__}.create_connection", "its backends use the classes of django.tasks")
         self.Task: Any = self._base.Task
         self.DoesNotExist: Any = exceptions.ResultDoesNotExist if is_early else exceptions.TaskResultDoesNotExist
         self.Backend: Any = import_module(f"{name}.backends.base").BaseTaskBackend

@@ -12,6 +12,7 @@ import os
 import sys
 from typing import Final
 
+from coterie.actors.runtime.frame_names import expect
 from coterie.actors.runtime.frames import frames_of, in_test_runner
 
 _TEST_COMMANDS: Final = (["test"], ["testserver"])
@@ -38,6 +39,7 @@ def builds_files() -> bool:
 
 
 def _runs_command(commands: tuple[list[str], ...]) -> bool:
+    expect("django.core.management", "ManagementUtility.execute", "`manage.py test` may load apps with the real cluster", uses="self argv")
     callers = (frame.f_locals.get("self") for frame in frames_of("django.core.management") if frame.f_code.co_name == "execute")
     return any(getattr(caller, "argv", [])[1:2] in commands for caller in callers)
 
@@ -67,6 +69,8 @@ def in_server() -> bool:
 
 
 def _in_our_celery_worker() -> bool:
+    if any(frames_of("celery.bin.worker")):
+        expect("celery.bin.worker", "worker.callback", "a worker may start despite invalid settings", uses="app", named="worker")
     apps = filter(None, (frame.f_locals.get("app") for frame in frames_of("celery.bin.worker")))
     return any(_names_coterie(getattr(app.conf, setting, None)) for app in apps for setting in _CELERY_SETTINGS)
 

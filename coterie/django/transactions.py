@@ -49,8 +49,12 @@ def install() -> None:
     """Let tasks wait for the transactions of Django."""
     if deferred.TRANSACTIONS.begin is not _begin:
         deferred.TRANSACTIONS.begin, deferred.TRANSACTIONS.in_thread = _begin, _in_thread
-        with patching("BaseDatabaseWrapper.run_and_clear_commit_hooks", "an on_commit callback that raises drops the tasks after it"):
-            BaseDatabaseWrapper.run_and_clear_commit_hooks = _sending_all(BaseDatabaseWrapper.run_and_clear_commit_hooks)
+
+
+@functools.cache
+@patching("BaseDatabaseWrapper.run_and_clear_commit_hooks", "an on_commit callback that raises drops the tasks after it")
+def _watch_commits() -> None:
+    BaseDatabaseWrapper.run_and_clear_commit_hooks = _sending_all(BaseDatabaseWrapper.run_and_clear_commit_hooks)
 
 
 def checked(name: str, on_commit: object) -> bool:
@@ -82,6 +86,7 @@ def _begin(on_commit: bool | None) -> Callable[[Deferred], None] | None:
 
 
 def _hold(waited: list[Any], task: Deferred) -> None:
+    _watch_commits()
     callbacks = [_Send(task, connection) for connection in waited]
     task.wanted = lambda: all(each.is_wanted() for each in callbacks)
     for _ in callbacks[1:]:  # the task comes with one hold

@@ -35,8 +35,19 @@ from django.core.management.commands import runserver
 from django.db.backends.base.base import BaseDatabaseWrapper
 empty("gunicorn.workers.base", "uvicorn.server", "daphne.server")
 del runserver.Command.on_bind, BaseDatabaseWrapper.run_and_clear_commit_hooks
-settings.configure(INSTALLED_APPS=["coterie.django"], COTERIE={"node_id": "n1", "bootstrap": True, "data_dir": "data"})
+databases = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+ours = {"node_id": "n1", "bootstrap": True, "data_dir": "data", "ON_COMMIT": True}
+settings.configure(INSTALLED_APPS=["coterie.django"], DATABASES=databases, COTERIE=ours)
 django.setup()
+from django.db import transaction
+from coterie.django import cluster
+
+@cluster.task
+def work() -> None: ...
+
+with transaction.atomic():
+    work.enqueue()
+    transaction.set_rollback(True)
 print(42)
 """
 CELERY = """
@@ -78,5 +89,5 @@ def test_a_program_runs_without_the_targets(program, targets, tmp_path):
 
 def test_the_manual_lists_every_patch():
     source = "".join(path.read_text() for package in ("actors", "coterie") for path in (ROOT / package).rglob("*.py"))
-    section = (ROOT / "docs" / "architecture.md").read_text().partition("## Patches of foreign code")[2].partition("\n## ")[0]
+    section = (ROOT / "docs" / "in-your-process.md").read_text().partition("## All patches")[2].partition("\n## ")[0]
     assert set(re.findall(r'\bpatching\(\s*"([^"]+)"', source)) == set(re.findall(r"(?m)^\| `([^`]+)`", section))

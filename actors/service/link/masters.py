@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from coterie.actors.runtime import forks, preloading
+from coterie.actors.runtime import forks, frame_names, preloading
 from coterie.actors.runtime.frames import frames_of
 
 MASTER_PATIENCE: Final = 3.0  # seconds for a master to react to a signal
@@ -43,7 +43,12 @@ def notice() -> None:
     global _gunicorn  # noqa: PLW0603 - a fact about the process
     if _gunicorn is not None and _gunicorn.worker is not None:
         return
-    for frame in frames_of("gunicorn.arbiter") if "gunicorn.arbiter" in sys.modules else ():
+    if "gunicorn.arbiter" not in sys.modules:
+        frame_names.expect_module("gunicorn.arbiter")
+        return
+    # `green.in_blocking_master` relies on this check too.
+    frame_names.expect("gunicorn.arbiter", "Arbiter.spawn_worker", "coterie takes a worker for its master", uses="self worker")
+    for frame in frames_of("gunicorn.arbiter"):
         worker = frame.f_locals.get("worker") if frame.f_code.co_name == "spawn_worker" else None
         listeners: frozenset[str] = frozenset()
         with contextlib.suppress(OSError):

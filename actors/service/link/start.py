@@ -17,7 +17,7 @@ from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import ConfigError, CoterieError, Unreachable
 from coterie.actors.messages import GetFailure, Status
-from coterie.actors.runtime import forks, frozen_time, green
+from coterie.actors.runtime import forks, frozen_time, green, late_threads
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import Link, innermost, users
 from coterie.actors.service.runners.children import role
@@ -28,6 +28,7 @@ SILENCE: Final = 0.25  # seconds without an answer after which a node may hang
 
 def open_link(config: Config) -> Link:
     """Start a node or connect to one. See `ClusterSupervisor.start`."""
+    late_threads.allow_if_ended()
     frozen_time.keep_real_clocks()
     config = development.apart_from_tests(config)
     client = config.is_client or users.is_other_user(config)

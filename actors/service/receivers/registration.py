@@ -24,6 +24,7 @@ from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import Link, in_thread
+from coterie.actors.service.runners import shutdown
 from coterie.actors.service.runners.loop import EventLoop
 from coterie.transport.logs import Log
 
@@ -142,6 +143,7 @@ class Registration:
             self._stop_class(host.handler_name)
             if (before := self._retire(host.handler_name)) is not None:
                 before.handler.stop(block=False)
+            shutdown.watch_main_thread()
             self._hosts = [*(each for each in self._hosts if each.actor is not None), started]
         return host.registered
 
@@ -164,6 +166,7 @@ class Registration:
                 if not before.function.actor.is_alive() or before.function.each == function.each == "node":
                     finish_records([before.handler], HANDLER_PATIENCE)  # otherwise the new actor would repeat the last batch
             if function.each == "cluster":
+                shutdown.watch_main_thread()
                 handler = ActorTurnHandler.start(function, ref, self._open_locks(ref))
             else:
                 handler = ActorHandler.start(function)
@@ -264,6 +267,7 @@ class Registration:
             with IMPORTING:
                 from coterie.actors.service.receivers.turns import TurnHandler
 
+            shutdown.watch_main_thread()
             handler = self._turns[name] = TurnHandler.start(function, ref, self._locks_of(ref))
         else:
             handler = ObjectHandler.start(function)

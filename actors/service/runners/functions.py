@@ -75,7 +75,6 @@ class Functions:
     uses_children = True  # if not, `process=True` has no effect
 
     def __init__(self, blocking: bool = True, unstarted: Callable[[], object] = lambda: None) -> None:
-        shutdown.prepare()
         self._blocking, self._unstarted = blocking, unstarted
         self.loop = EventLoop()
         self.receivers = Registration(self.loop, blocking)
@@ -225,6 +224,7 @@ class Functions:
 
     def configure(self, config: Config) -> Config:
         """Return the configuration with a handler for each topic function."""
+        shutdown.prepare()
         reminders.cancel(config.node_id)
         self.loop.use_running()
         if role.is_child():
@@ -305,6 +305,7 @@ class Functions:
         if self._blocking and preloading.in_master() and not in_thread(self._ref):  # a long task would delay or endanger the forks
             self._withheld = True
             return
+        shutdown.watch_main_thread()
         self.update_children()
         with IMPORTING:
             from coterie.actors.service.runners.actor import Add, RunnerActor

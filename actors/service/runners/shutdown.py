@@ -19,15 +19,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Protocol
 
-from coterie.actors.runtime import forks, run_in_thread
+from coterie.actors.runtime import forks, late_threads, run_in_thread
 from coterie.actors.runtime.patches import patching
 from coterie.actors.service.link import ending, masters
 
 JOIN_PATIENCE: Final = 5.0  # seconds that the hand-over waits for the threads that Python joins, which may work for a function
 THREAD_CHECK: Final = 0.1  # seconds between checks whether the application's threads have ended
 POOL_MODULES: Final = ("concurrent.futures.thread", "concurrent.futures.process")
-# These versions refuse new threads as soon as the main thread ends. The others do so only after `atexit`.
-REFUSES_THREADS: Final = sys.implementation.name == "cpython" and (3, 12) <= sys.version_info[:3] < (3, 12, 3)
 
 _threading: Final[Any] = threading  # for its private names
 
@@ -53,10 +51,10 @@ _watched: Final[weakref.WeakSet[Stoppable]] = weakref.WeakSet()
 
 
 def prepare() -> None:
-    """Make sure that a cluster can still start after the main thread has ended."""
-    if REFUSES_THREADS:
-        _install()
-        _allow_threads()
+    """Let a cluster that starts now create threads, even if the main thread ends."""
+    if late_threads.REFUSES_THREADS:
+        watch_main_thread()
+        late_threads.allow()
 
 
 def watch(functions: Stoppable) -> None:
@@ -72,9 +70,14 @@ def has_ended() -> bool:
 
 
 @functools.cache
-def _install() -> None:
+def watch_main_thread() -> None:
+    """Begin the grace periods when the main thread ends."""
     with patching("threading._shutdown", "functions can't use thread pools in their grace period"):
         _threading._shutdown = partial(_shut_down, _threading._shutdown)
+
+
+@functools.cache
+def _install() -> None:
     atexit.register(_at_exit)
 
 
@@ -119,7 +122,7 @@ def _end(drained: list[Stoppable]) -> None:
 
 def _shut_down(original: Callable[[], object]) -> None:
     """Replace `threading._shutdown`, which closes the pools and joins all threads."""
-    _allow_threads()
+    late_threads.allow()
     forks.notice()
     if not any(functions.busy for functions in tuple(_watched)):
         original()
@@ -193,33 +196,6 @@ def _outlast_threads(close: Callable[[], None]) -> None:
         with contextlib.suppress(RuntimeError):  # it is just starting
             threads[0].join(THREAD_CHECK)
     _drain_before(close)
-
-
-def _allow_threads() -> None:
-    """Let Python 3.12.0 to 3.12.2 start threads at its end, as all others do.
-
-    They offer no hook before they set the flag that refuses threads, and nothing else reads that flag. These versions no longer change,
-    so its place in the interpreter's state is fixed.
-    """
-    if not REFUSES_THREADS:
-        return
-    with patching("PyInterpreterState.finalizing", "no thread can start after the main thread has ended"):
-        import ctypes
-
-        class State(ctypes.Structure):  # the beginning of `struct _is`
-            _fields_ = (
-                ("next", ctypes.c_void_p),
-                ("id", ctypes.c_int64),
-                ("id_refcount", ctypes.c_int64),
-                ("requires_idref", ctypes.c_int),
-                ("id_mutex", ctypes.c_void_p),
-                ("initialized", ctypes.c_int),
-                ("finalizing", ctypes.c_int),
-            )
-
-        state = State.from_address(ctypes.PYFUNCTYPE(ctypes.c_void_p)(("PyInterpreterState_Get", ctypes.pythonapi))())
-        if (state.id, state.initialized, state.finalizing) == (0, 1, 1):
-            state.finalizing = 0
 
 
 # -- servers that end without Python's shutdown -------------------------------------------------------------------------------------

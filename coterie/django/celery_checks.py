@@ -1,0 +1,65 @@
+"""A system check for settings that name coterie, but that Celery doesn't follow.
+
+It looks only at an app that the project has created, and connects to nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Any, Final
+
+from django.conf import settings
+from django.core import checks
+
+# For each setting of Celery: the names that projects give it, and its name for an app without a namespace.
+_SETTINGS: Final = {
+    "broker_url": (("CELERY_BROKER_URL", "BROKER_URL"), "BROKER_URL"),
+    "result_backend": (("CELERY_RESULT_BACKEND", "RESULT_BACKEND"), "CELERY_RESULT_BACKEND"),
+}
+
+
+def check_urls(**_: Any) -> list[checks.CheckMessage]:
+    """Report each setting with `coterie://` that Celery ignores."""
+    if not (apps := _apps()):
+        return []
+    from coterie.entry_points.celery_urls import names_coterie  # only now, because it needs kombu
+
+    found: list[checks.CheckMessage] = []
+    for key, (usual, plain) in _SETTINGS.items():
+        names = dict.fromkeys([*usual, *(_name_for(app, key, plain) for app in apps)])
+        if not (given := [name for name in names if names_coterie(getattr(settings, name, None))]):
+            continue
+        try:
+            is_used = any(all(map(names_coterie, _urls(app, key))) for app in apps)
+        except Exception:  # noqa: BLE001, S112 - Celery reports invalid settings itself, and other commands must still run
+            continue
+        if not is_used:  # the message omits the other URL, which may have a password
+            text = f"{given[0]} names coterie, but Celery uses another {key}."
+            found.append(checks.Info(text, hint=_hint(key, _name_for(apps[0], key, plain), given), id="coterie.I103"))
+    return found
+
+
+def _apps() -> list[Any]:
+    """Return the project's apps, without the one that Celery creates as a fallback."""
+    apps = getattr(sys.modules.get("celery._state"), "_apps", ())
+    return sorted((app for app in apps if app.main != "default" or app.set_as_current), key=lambda app: str(app.main))
+
+
+def _name_for(app: Any, key: str, plain: str) -> str:
+    return f"{app.namespace.rstrip('_')}_{key}".upper() if app.namespace else plain
+
+
+def _urls(app: Any, key: str) -> list[object]:
+    if key == "broker_url":
+        return [app.conf.broker_read_url, app.conf.broker_write_url]
+    return [app.backend_cls or app.conf.result_backend]
+
+
+def _hint(key: str, read: str, given: list[str]) -> str:
+    if os.environ.get(variable := f"CELERY_{key.upper()}"):
+        return f"The environment variable {variable} overrides the settings. Change or remove it."
+    if read not in given:
+        return f"This Celery app reads {read}, if it reads Django's settings. Set that to the same URL."
+    others = ", and any broker_read_url or broker_write_url" if key == "broker_url" else ""
+    return f"Let the Celery app read Django's settings. Remove the URL that its own code sets{others}."
