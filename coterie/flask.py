@@ -160,7 +160,7 @@ class Cache(BaseCache):
 
 
 def _with_database(url: str, database: object) -> str:
-    """Add the number of a database to a URL. As in redis-py, the URL's own number wins."""
+    """Add a database to a URL. As in redis-py, the URL's own number wins."""
     _, _, name = cache_name("flask", url).partition("/")
     if not database or database == "0" or name.isdecimal():
         return url

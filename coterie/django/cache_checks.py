@@ -24,6 +24,7 @@ _TIMEOUT: Final = 'Remove it. COTERIE = {"REQUEST_TIMEOUT": ...} limits the wait
 _HINTS: Final = {
     "IGNORE_EXCEPTIONS": _IGNORE,
     "IGNORE_EXC": _IGNORE,  # of pymemcache
+    "DB": 'Keep caches apart by their LOCATION, such as "coterie:///1".',
     "MAX_ENTRIES": _SIZE,
     "CULL_FREQUENCY": _SIZE,
     "SOCKET_TIMEOUT": _TIMEOUT,

@@ -1,4 +1,4 @@
-"""Translates commands of Redis for the cache, and the replies into redis-py's results.
+"""Translates commands of Redis for the cache, and the replies back.
 
 Where the commands of 0.5.0 can do the same atomically, a translation uses those. It then works during an upgrade too.
 """
@@ -33,7 +33,7 @@ class Call(NamedTuple):
 
 
 def translate(name: str, words: list[bytes]) -> Call:
-    """Translate a command. Raises Unsupported, or ResponseError for missing arguments."""
+    """Translate a command. Raises Unsupported, or ResponseError for its arity."""
     if name not in _TRANSLATORS:
         raise Unsupported(name)
     try:
