@@ -34,71 +34,71 @@ validation:
 nav:
   - Home: index.md
   - Start here:
-      - Tutorial: tutorial.md
-      - Concepts: concepts.md
-      - Actors: actors.md
-      - Tasks: tasks.md
-      - Jobs: jobs.md
-      - Topics: topics.md
-      - Maps: maps.md
-      - Testing: testing.md
-      - Guarantees: guarantees.md
-      - Outages: outages.md
-      - Deployment: deployment.md
-      - Operations: operations.md
+      - Tutorial: start/tutorial.md
+      - Concepts: start/concepts.md
+      - Actors: guide/actors.md
+      - Tasks: guide/tasks.md
+      - Jobs: guide/jobs.md
+      - Topics: guide/topics.md
+      - Maps: guide/maps.md
+      - Testing: guide/testing.md
+      - Guarantees: reference/guarantees.md
+      - Outages: reference/outages.md
+      - Deployment: operate/deployment.md
+      - Operations: operate/runbooks.md
   - Set up:
-      - Django: setups/django.md
-      - FastAPI: setups/fastapi.md
-      - Flask, gunicorn and uWSGI: setups/wsgi.md
-      - Flask-Caching, Flask-Limiter and slowapi: setups/flask-extensions.md
-      - Several processes: processes.md
-      - Clients: clients.md
+      - Django: reference/django-details.md
+      - FastAPI: guide/fastapi.md
+      - Flask, gunicorn and uWSGI: guide/wsgi.md
+      - Flask-Caching, Flask-Limiter and slowapi: guide/flask-extensions.md
+      - Several processes: reference/processes.md
+      - Clients: guide/clients.md
   - More on tasks:
-      - Workers: workers.md
-      - Hooks and Sentry: hooks.md
-      - Stopping: stopping.md
-      - Tasks and your database: recipes/database.md
-      - Autoscaling with KEDA: recipes/autoscaling.md
+      - Workers: guide/workers.md
+      - Hooks and Sentry: guide/hooks.md
+      - Stopping: reference/stopping.md
+      - Tasks and your database: guide/database.md
+      - Autoscaling with KEDA: operate/autoscaling.md
   - Instead of Redis:
-      - Will my application run?: applications.md
-      - From Celery: from-celery.md
-      - "Celery: the broker": celery-broker.md
-      - "Celery: results and beat": celery-results.md
-      - Cache: cache.md
-      - Broadcasts: broadcasts.md
-      - Locks: locks.md
-      - Stores: stores.md
-      - Rate limits: recipes/rate-limits.md
-      - Cache invalidation: recipes/cache-invalidation.md
-      - WebSocket fan-out: recipes/websockets.md
+      - Will my application run?: reference/applications.md
+      - From Celery: guide/celery.md
+      - "Celery: the broker": reference/celery-broker.md
+      - "Celery: results and beat": reference/celery-results.md
+      - Cache: guide/cache.md
+      - Broadcasts: guide/broadcasts.md
+      - Locks: guide/locks.md
+      - Stores: guide/stores.md
+      - Rate limits: guide/rate-limits.md
+      - Cache invalidation: guide/cache-invalidation.md
+      - WebSocket fan-out: guide/websockets.md
   - Go deeper:
-      - Actors in detail: actor-details.md
-      - The supervisor: supervisor.md
-      - Values: values.md
-      - Dead letters: dead-letters.md
-      - Handlers: handlers.md
-      - Replicated commands and reads: replicated-commands.md
+      - Actors in detail: reference/actor-details.md
+      - The supervisor: guide/supervisor.md
+      - Values: reference/values.md
+      - Dead letters: guide/dead-letters.md
+      - Handlers: reference/handlers.md
+      - Replicated commands and reads: guide/replicated-commands.md
   - Operate:
-      - Status page: status-page.md
-      - Operating tasks: operating-tasks.md
-      - Monitoring: monitoring.md
-      - Logs and traces: logging.md
-      - Troubleshooting: troubleshooting.md
-      - Versions and upgrades: upgrades.md
-      - TLS and gossip keys: tls.md
-      - Forming a cluster: quorum.md
-      - Three nodes by hand: by-hand.md
-      - راه‌اندازی دستی سه نود: fa/by-hand.md
+      - Status page: operate/status-page.md
+      - Operating tasks: operate/operating-tasks.md
+      - Monitoring: reference/monitoring.md
+      - Logs and traces: reference/logging.md
+      - Troubleshooting: operate/troubleshooting.md
+      - Versions and upgrades: operate/upgrades.md
+      - TLS and gossip keys: reference/tls.md
+      - Forming a cluster: reference/quorum.md
+      - Three nodes by hand: reference/by-hand.md
+      - راه‌اندازی دستی سه نود: reference/by-hand-fa.md
   - Choose:
-      - When you outgrow coterie: outgrow.md
-      - Benchmarks: benchmarks.md
-      - Known failures: known-failures.md
-      - Migration from go-cluster: migration.md
+      - When you outgrow coterie: reference/limits.md
+      - Benchmarks: internals/benchmarks.md
+      - Known failures: internals/known-failures.md
+      - Migration from go-cluster: reference/migration.md
   - Reference:
-      - API: api.md
-      - Configuration: configuration.md
-      - Command line: cli.md
-      - Management API: management.md
-      - Formats: formats.md
-      - Architecture: architecture.md
-      - What coterie changes in your process: in-your-process.md
+      - API: reference/api.md
+      - Configuration: reference/configuration.md
+      - Command line: reference/cli.md
+      - Management API: reference/management.md
+      - Formats: internals/formats.md
+      - Architecture: internals/architecture.md
+      - What coterie changes in your process: reference/in-your-process.md

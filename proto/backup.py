@@ -1,4 +1,4 @@
-"""The file format of backups (docs/formats.md, "Backup").
+"""The file format of backups (docs/internals/formats.md, "Backup").
 
 A backup contains a snapshot, and the later entries of the Raft log.
 

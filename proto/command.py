@@ -1,4 +1,4 @@
-"""Encodes and decodes commands (docs/formats.md, "Command").
+"""Encodes and decodes commands (docs/internals/formats.md, "Command").
 
 Commands are records of a reserved topic, a *command channel*. `coterie.commands` has the commands for the application's handler.
 `coterie.state` has those for the node's own handler, which holds the maps, locks and jobs.

@@ -1,6 +1,6 @@
 """Encodes and decodes snapshots of a handler's state, as blocks of msgpack.
 
-See docs/formats.md, "Handler state".
+See docs/internals/formats.md, "Handler state".
 
     block = [1, [row...]]        the rows of the command sessions, sorted by index; these blocks come first
           | [2, [chunk...]]      the chunks that `handle_snapshot` returned, in order

@@ -1,6 +1,6 @@
 """Encodes and decodes the frames that carry broadcasts between two nodes.
 
-The node that has messages opens the stream. Each frame is a msgpack list that begins with its kind. See `docs/formats.md`.
+The node that has messages opens the stream. Each frame is a msgpack list that begins with its kind. See `docs/internals/formats.md`.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A request is one byte for the type of the RPC, followed by a map. An answer is the error as a string, which is empty on success, followed by
 a map. Messages contain no length and no id, so `raft_stream` separates them. Keys that begin with `Coterie` are our own, and Go ignores
-them. docs/formats.md lists them.
+them. docs/internals/formats.md lists them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The file format of snapshots (docs/formats.md, "Snapshot").
+"""The file format of snapshots (docs/internals/formats.md, "Snapshot").
 
 A snapshot contains the replicated state up to a log entry, as a sequence of frames.
 

@@ -1,6 +1,6 @@
 """Encodes and decodes log entries that change topics or their retention.
 
-See docs/formats.md, "Topic commands".
+See docs/internals/formats.md, "Topic commands".
 
     delete   [3, 1, [topic, …]]
     retain   [3, 2, pattern, records | nil, bytes | nil, milliseconds | nil]

@@ -1,7 +1,7 @@
 """All metrics with their types and labels.
 
 `CONTRACT` has the metrics of go-cluster, which existing dashboards and alerts read; it never changes.
-`OURS` has our additions, which docs/monitoring.md and `deploy/` use.
+`OURS` has our additions, which docs/reference/monitoring.md and `deploy/` use.
 """
 
 from __future__ import annotations

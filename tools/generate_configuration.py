@@ -1,4 +1,4 @@
-"""`make reference`: writes `docs/configuration.md` and `actors/config/keywords.py` from `Config`."""
+"""`make reference`: writes `docs/reference/configuration.md` and `actors/config/keywords.py` from `Config`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from coterie.cli import commands
 from coterie.cli.run import flag_of
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGE = ROOT / "docs" / "configuration.md"
+PAGE = ROOT / "docs/reference/configuration.md"
 KEYWORDS = ROOT / "actors" / "config" / "keywords.py"
 FIELDS = [field for field in attrs.fields(Config) if field.name in SETTINGS]
 
@@ -53,7 +53,7 @@ cluster = Cluster.from_env(retain_age="7d")
 | variables | the process |
 |---|---|
 | none | uses [a node for development](#on-a-laptop) in `./.coterie` |
-| `COTERIE_HOSTS=localhost` and `COTERIE_DATA` | uses the only node, on [one host](deployment.md#one-host) |
+| `COTERIE_HOSTS=localhost` and `COTERIE_DATA` | uses the only node, on [one host](../operate/deployment.md#one-host) |
 | `COTERIE_HOSTS`, `COTERIE_SECRET` and `COTERIE_DATA` | is a replica, and uses a node on its own machine |
 | `COTERIE_HOSTS` and `COTERIE_SECRET` | is a client, without a node or a disk |
 | `COTERIE_ID`, with `COTERIE_JOIN` or `COTERIE_BOOTSTRAP` and others | uses a node that you set up by hand |
@@ -81,7 +81,7 @@ Other unknown names get a warning, except those that Kubernetes sets for a servi
 
 ## On a laptop
 
-Without variables, the first request starts one node, and logs a warning with the address of its [status page](status-page.md):
+Without variables, the first request starts one node, and logs a warning with the address of its [status page](../operate/status-page.md):
 
 ```text
 coterie runs a single node for development in /home/me/shop/.coterie, because COTERIE_HOSTS is not set; status page: http://127.0.0.1:40913/

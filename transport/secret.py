@@ -1,6 +1,6 @@
 """Reads and checks the secret of a cluster, and derives keys from it.
 
-The derivation is a format (docs/formats.md): all versions must get the same keys. No error of this module contains a secret.
+The derivation is a format (docs/internals/formats.md): all versions must get the same keys. No error of this module contains a secret.
 """
 
 from __future__ import annotations

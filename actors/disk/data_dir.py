@@ -1,4 +1,4 @@
-"""A node's data directory, its identity and its lock (docs/formats.md).
+"""A node's data directory, its identity and its lock (docs/internals/formats.md).
 
 A new node writes `node.json` first. So if a directory has other files but no `node.json`, it does not belong to a node. The LMDB
 environments repeat the random `incarnation_id` of `node.json`. This shows whether a log or buffer is left over from an earlier directory of

@@ -1,6 +1,6 @@
 """Checks that all records of a replication buffer are intact and consistent.
 
-See docs/formats.md, "Replication buffer".
+See docs/internals/formats.md, "Replication buffer".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Checks that all records of a Raft log are intact and consistent.
 
-See docs/formats.md, "Raft log".
+See docs/internals/formats.md, "Raft log".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Checks the rows of the shared state against their indexes and stored counts.
 
-See docs/formats.md, "Tables" and "Actors". A reference costs one look-up, so memory doesn't grow with the rows.
+See docs/internals/formats.md, "Tables" and "Actors". A reference costs one look-up, so memory doesn't grow with the rows.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ _DECIMALS: Final = decimal.Context(prec=40)  # with floats, 0.1 + 0.2 would diff
 
 
 class Command(NamedTuple):
-    """One step of a pipeline. docs/formats.md lists the arguments and replies."""
+    """One step of a pipeline. docs/internals/formats.md lists the arguments and replies."""
 
     name: str
     key: bytes
@@ -70,9 +70,9 @@ def commands_of(operation: wire.Operation) -> list[Command]:
         (data,) = operation.values or []
         commands = [Command(*each) for each in unpack(data, "pipeline", MAX_ARGUMENTS)]
     except (TypeError, ValueError):
-        raise WireError("pipeline: must be one list of commands; see docs/formats.md") from None
+        raise WireError("pipeline: must be one list of commands; see docs/internals/formats.md") from None
     if len(commands) > MAX_COMMANDS or not all(map(_is_command, commands)):
-        raise WireError("pipeline: a command is invalid, or there are too many; see docs/formats.md")
+        raise WireError("pipeline: a command is invalid, or there are too many; see docs/internals/formats.md")
     if operation.kind == wire.QUERY and any(command.changes for command in commands):  # the role `read` may send a QUERY
         raise WireError("pipeline: a read must not change the cache; send it as a change")
     return commands

@@ -1,7 +1,7 @@
 """The content of the file in which a sole voter keeps its cache across a stop.
 
 The file has a header, and then the parts of a handover. A handover may break off anywhere, so each intact beginning of the file is valid.
-Nothing here touches a disk or a clock. See docs/formats.md.
+Nothing here touches a disk or a clock. See docs/internals/formats.md.
 """
 
 from __future__ import annotations

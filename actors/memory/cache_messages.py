@@ -1,4 +1,4 @@
-"""The requests of the cache, and their encoding. See docs/formats.md.
+"""The requests of the cache, and their encoding. See docs/internals/formats.md.
 
 A process encodes an operation, and only the leader decodes it. The nodes between them pass on the bytes.
 """
@@ -116,7 +116,7 @@ def decode_request(data: bytes, changes: bool) -> tuple[Operation, Fence | None]
     except (TypeError, LookupError):
         raise WireError("request for the cache: must be a list of an operation and, for a change, its fence") from None
     if not _is_operation(operation) or (operation.kind in READS) == changes or (fence is not None and not _is_fence(fence)):
-        raise WireError("request for the cache: has an invalid field; see the protocol in docs/formats.md")
+        raise WireError("request for the cache: has an invalid field; see the protocol in docs/internals/formats.md")
     return operation, fence
 
 

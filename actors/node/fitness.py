@@ -50,7 +50,7 @@ SOLE_VOTER: Final = (
 )
 NO_HEALTHY_QUORUM: Final = (
     "the other voters form no healthy quorum that could replace them. Start or repair those, or add a replica; "
-    'see "Damaged files" in docs/troubleshooting.md'
+    'see "Damaged files" in docs/operate/troubleshooting.md'
 )
 
 

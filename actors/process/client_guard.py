@@ -148,7 +148,9 @@ _FIELDS: Final[dict[type, dict[str, Callable[[Any], bool]]]] = {
 def _check_fields(message: Any) -> None:
     for field, valid in _FIELDS.get(message.__class__, {}).items():
         if not valid(value := getattr(message, field)):
-            raise InvalidRequest(f"{type(message).__name__}.{field}={brief(value)} is not valid; see the protocol in docs/formats.md")
+            raise InvalidRequest(
+                f"{type(message).__name__}.{field}={brief(value)} is not valid; see the protocol in docs/internals/formats.md"
+            )
         if value.__class__ in _FIELDS:
             _check_fields(value)
 

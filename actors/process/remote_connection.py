@@ -1,7 +1,7 @@
 """The connection between a node and a client on another machine.
 
 It carries the frames of the local socket over TCP, with or without TLS. Both sides send heartbeats, because a connection to a machine that
-has vanished stays open. docs/formats.md, "Clients", describes the protocol.
+has vanished stays open. docs/internals/formats.md, "Clients", describes the protocol.
 """
 
 from __future__ import annotations

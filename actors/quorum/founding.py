@@ -1,7 +1,7 @@
 """Decides whether a node without a Raft log may form a cluster now.
 
 `FirstNode` implements `bootstrap`: one node forms the cluster alone. `Founding` implements `bootstrap_expect`: several empty nodes form the
-cluster together. docs/quorum.md describes both for users, and docs/architecture.md explains why there is never a second cluster.
+cluster together. docs/reference/quorum.md describes both for users, and docs/internals/architecture.md explains why there is never a second cluster.
 """
 
 from __future__ import annotations

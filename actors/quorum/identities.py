@@ -130,7 +130,7 @@ def two_clusters(cluster: str, servers: Iterable[ServerView], strange: Mapping[s
     ours = {server.id for server in servers}
     return [
         f"{member} is a server of this cluster ({cluster}) but has the log of another one ({other}). It lost its disk and formed its own cluster. "
-        f"Restart {member} with the other nodes as seeds; see docs/quorum.md"
+        f"Restart {member} with the other nodes as seeds; see docs/reference/quorum.md"
         if member in ours
         else f"{member} belongs to another cluster ({other}, this one is {cluster}). The two don't exchange records. "
         "Stop the cluster that you don't want, empty its data directories, and start its nodes with nodes of this cluster as seeds"

@@ -1,7 +1,7 @@
 """Decides when identical replicas, which have `hosts`, found their cluster.
 
-Nobody knows how many replicas there are, so no majority can be counted. Instead, every node that any of them knows must agree. docs/quorum.md
-states what this relies on, and docs/architecture.md why it is enough.
+Nobody knows how many replicas there are, so no majority can be counted. Instead, every node that any of them knows must agree. docs/reference/quorum.md
+states what this relies on, and docs/internals/architecture.md why it is enough.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Keeps a server *in doubt* while it may lack entries that it once acknowledged.
 
 A server in doubt grants no votes and does not campaign, and its answers count towards no quorum. "A server that forgot" in
-`docs/architecture.md` explains why. This module contains the part of the server in doubt, and the positions that its peers remember.
+`docs/internals/architecture.md` explains why. This module contains the part of the server in doubt, and the positions that its peers remember.
 `leader.on_doubt_changed` is the leader's part.
 """
 
@@ -144,7 +144,7 @@ def _over_without_help(node: Node, doubt: Doubt, index: int) -> bool:
 
     Such leaders are hashicorp/raft and coterie before 0.9. The doubt ends when the log has the lost entries again, or has a committed entry
     of a later term. That is safe if the server kept its term and vote. After the loss of a whole disk a risk remains: see
-    docs/guarantees.md.
+    docs/reference/guarantees.md.
     """
     if node.term < doubt.term or not 0 < node.leader_commit <= index:  # a heartbeat of hashicorp/raft has no commit index
         return False

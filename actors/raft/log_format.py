@@ -1,4 +1,4 @@
-"""The records of the Raft log on disk (docs/formats.md, "Raft log").
+"""The records of the Raft log on disk (docs/internals/formats.md, "Raft log").
 
 `pack_entries` and `unpack_records` run for every entry, so for speed they also handle the checksum of `lmdb_env.seal`. The other functions
 pack and unpack only the body of a record. Numbers are big-endian, so that the keys sort in the order of the indexes.

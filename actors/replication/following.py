@@ -1,7 +1,7 @@
 """Streams committed records from the leader to members outside the quorum.
 
 `FollowHub` serves the streams on the leader. `StreamFollower` keeps a stream open on each of these members. The leader reads the records
-from its replication buffer, so a slow member costs it no memory. docs/architecture.md explains why these members are not Raft learners.
+from its replication buffer, so a slow member costs it no memory. docs/internals/architecture.md explains why these members are not Raft learners.
 """
 
 from __future__ import annotations

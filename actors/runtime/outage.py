@@ -1,7 +1,7 @@
 """The state machine that decides how long calls wait in an outage.
 
 Each link has one. It has no clock, thread or socket: callers report events with the time, and get seconds back.
-docs/outages.md states the rule.
+docs/reference/outages.md states the rule.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Keeps the application running if a patch of foreign code misses its target.
 
-Install every such patch in a block `with patching(…)`, and list it in docs/in-your-process.md.
+Install every such patch in a block `with patching(…)`, and list it in docs/reference/in-your-process.md.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def patching(target: str, consequence: str) -> Iterator[None]:
     The block must read its targets before it changes any of them. This also decorates a function that returns None.
 
     Args:
-        target: The name of the patch in docs/in-your-process.md.
+        target: The name of the patch in docs/reference/in-your-process.md.
         consequence: The effect on the application if the patch is absent.
     """
     try:

@@ -1,6 +1,6 @@
 """Watches the leases of this process's items: locks, runs and tasks alike.
 
-Pure code: it reaches the node and the time only through `HolderPorts`. docs/guarantees.md, "Leases", has the rules.
+Pure code: it reaches the node and the time only through `HolderPorts`. docs/reference/guarantees.md, "Leases", has the rules.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Translates the errors of an outage into those that kombu and Celery expect.
 
-The link decides how long a call waits. See docs/outages.md.
+The link decides how long a call waits. See docs/reference/outages.md.
 """
 
 from __future__ import annotations

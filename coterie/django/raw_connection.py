@@ -68,7 +68,7 @@ def _decoded(result: object) -> object:
 
 
 class RawConnection(CoreCommands):
-    """Has the methods of `redis.Redis`. docs/cache.md lists those that work."""
+    """Has the methods of `redis.Redis`. docs/guide/cache.md lists those that work."""
 
     def __init__(self, client: CacheClient, cache: str, decodes: bool) -> None:
         self._client = client

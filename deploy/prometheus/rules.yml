@@ -1,4 +1,4 @@
-# Alert rules for coterie clusters. docs/monitoring.md says what to do for each alert.
+# Alert rules for coterie clusters. docs/reference/monitoring.md says what to do for each alert.
 #
 # Use one job per cluster, because rules about a whole cluster group by `job`. Check and test the rules with
 #   promtool check rules rules.yml && promtool test rules rules_test.yml rules_days_test.yml
@@ -18,7 +18,7 @@ groups:
         annotations:
           summary: "Topic {{ $labels.topic }}: the slowest member is {{ $value }} records behind"
           description: "For 10 minutes a member has been more than 1000 records behind the leader {{ $labels.instance }} on {{ $labels.topic }}. At repl_window records, publishing waits for it."
-          runbook: docs/monitoring.md#goclusterreplicationlag
+          runbook: docs/reference/monitoring.md#goclusterreplicationlag
 
       - alert: GoClusterNoSubscribers
         expr: >-
@@ -30,7 +30,7 @@ groups:
         annotations:
           summary: "No member acknowledges records to the leader {{ $labels.instance }}"
           description: "For 5 minutes no other member has acknowledged a record. Published records reach nobody else."
-          runbook: docs/monitoring.md#goclusternosubscribers
+          runbook: docs/reference/monitoring.md#goclusternosubscribers
 
   - name: coterie-cluster
     rules:
@@ -42,7 +42,7 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} cannot be scraped"
           description: "The management API of {{ $labels.instance }} has not answered for a minute. The process has ended, hangs, or is unreachable."
-          runbook: docs/monitoring.md#coterienodedown
+          runbook: docs/reference/monitoring.md#coterienodedown
 
       # A node that has stopped for a deploy refuses the connection at once. These scrapes end at their timeout.
       - alert: CoterieNodeSilent
@@ -53,7 +53,7 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} is frozen, or its incoming connections are dropped"
           description: "For 30 seconds each scrape of {{ $labels.instance }} has timed out. Check its process, its host and its firewall."
-          runbook: docs/monitoring.md#coterienodesilent
+          runbook: docs/reference/monitoring.md#coterienodesilent
 
       # Healthy followers are cut off too, until an unreachable leader has handed over. So that cause must last longer.
       - alert: CoterieNodeUnfit
@@ -70,7 +70,7 @@ groups:
             {{- else if eq $labels.cause "unreachable" }}its incoming connections are dropped or refused
             {{- else }}it can't reach the leader{{ end }}
           description: "The node is not ready, and can't replace a voter that fails. It continues by itself after the repair."
-          runbook: docs/monitoring.md#coterienodeunfit
+          runbook: docs/reference/monitoring.md#coterienodeunfit
 
       - alert: CoterieNoTargets
         expr: >-
@@ -82,7 +82,7 @@ groups:
         annotations:
           summary: "Prometheus scrapes no node of {{ or $labels.job `any cluster` }}"
           description: "For 5 minutes Prometheus has had no target here. No other alert about these nodes can fire."
-          runbook: docs/monitoring.md#coterienotargets
+          runbook: docs/reference/monitoring.md#coterienotargets
 
       - alert: CoterieNoLeader
         expr: sum by (job) (go_cluster_is_leader) == 0
@@ -92,7 +92,7 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.job }} has no leader"
           description: "No reachable node has led for 30 seconds. An election takes a second or two. Publishes and writes wait, and fail at their deadlines."
-          runbook: docs/monitoring.md#coterienoleader
+          runbook: docs/reference/monitoring.md#coterienoleader
 
       - alert: CoterieNoQuorum
         expr: max by (job) (coterie_voters_live) < floor(max by (job) (coterie_voters) / 2) + 1
@@ -102,7 +102,7 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.job }} has no quorum: {{ $value }} voters are alive"
           description: "Too few voters are alive to decide anything. Writes fail until enough of them are back."
-          runbook: docs/monitoring.md#coterienoquorum
+          runbook: docs/reference/monitoring.md#coterienoquorum
 
       - alert: CoterieTwoLeaders
         expr: sum by (job) (go_cluster_is_leader) > 1
@@ -112,7 +112,7 @@ groups:
         annotations:
           summary: "Job {{ $labels.job }} has {{ $value }} leaders"
           description: "Either two clusters share this job, or a node without seeds formed a second cluster."
-          runbook: docs/monitoring.md#coterietwoleaders
+          runbook: docs/reference/monitoring.md#coterietwoleaders
 
       - alert: CoterieVoterDown
         expr: coterie_voters - coterie_voters_live > 0 and on (job, instance) go_cluster_is_leader == 1
@@ -122,7 +122,7 @@ groups:
         annotations:
           summary: "{{ $value }} voters don't answer the leader {{ $labels.instance }}"
           description: "The cluster still has a quorum. The status shows how many more voters may fail."
-          runbook: docs/monitoring.md#coterievoterdown
+          runbook: docs/reference/monitoring.md#coterievoterdown
 
       - alert: CoterieFewVoters
         expr: >-
@@ -134,7 +134,7 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.job }} has {{ $value }} voters"
           description: "With fewer than three voters, one failure stops the cluster."
-          runbook: docs/monitoring.md#coteriefewvoters
+          runbook: docs/reference/monitoring.md#coteriefewvoters
 
       - alert: CoterieLeaderUnknown
         expr: coterie_leader_known == 0
@@ -144,7 +144,7 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} knows no leader"
           description: "For a minute {{ $labels.instance }} has known no leader. If other nodes have one, a firewall or the network cuts this node off from them."
-          runbook: docs/monitoring.md#coterieleaderunknown
+          runbook: docs/reference/monitoring.md#coterieleaderunknown
 
       - alert: CoterieLeadershipFlaps
         expr: max by (job) (increase(go_cluster_leader_changes_total[10m])) > 8
@@ -153,7 +153,7 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.job }} changes its leader again and again"
           description: "A node saw {{ $value | humanize }} leader changes within 10 minutes. Each election counts as two."
-          runbook: docs/monitoring.md#coterieleadershipflaps
+          runbook: docs/reference/monitoring.md#coterieleadershipflaps
 
       - alert: CoterieNodeFailed
         expr: coterie_failed == 1
@@ -162,7 +162,7 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} has failed"
           description: "Its disk or one of its actors failed. It neither votes nor serves requests. Its status shows the reason."
-          runbook: docs/monitoring.md#coterienodefailed
+          runbook: docs/reference/monitoring.md#coterienodefailed
 
       - alert: CoterieClockSkew
         expr: max by (job, member) (abs(coterie_clock_offset_seconds)) >= 2
@@ -172,7 +172,7 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.member }} is off by {{ $value | humanizeDuration }}"
           description: "Delayed tasks and jobs start at the wrong time. Locks and the order of writes don't depend on this clock."
-          runbook: docs/monitoring.md#coterieclockskew
+          runbook: docs/reference/monitoring.md#coterieclockskew
 
       - alert: CoteriePeerBehind
         expr: coterie_raft_peer_lag > 10000
@@ -182,7 +182,7 @@ groups:
         annotations:
           summary: "Raft server {{ $labels.node }} is {{ $value }} entries behind"
           description: "For 10 minutes {{ $labels.node }} has not caught up with the leader {{ $labels.instance }}. Until then it can't replace a failed server."
-          runbook: docs/monitoring.md#coteriepeerbehind
+          runbook: docs/reference/monitoring.md#coteriepeerbehind
 
   - name: coterie-backup
     rules:
@@ -197,7 +197,7 @@ groups:
         annotations:
           summary: "A snapshot of {{ $labels.instance }} failed ({{ $labels.purpose }})"
           description: "Purpose `node`: a server that is far behind can't catch up. Purpose `backup`: there is no new backup. The log of {{ $labels.instance }} has the reason."
-          runbook: docs/monitoring.md#coteriesnapshotfailed
+          runbook: docs/reference/monitoring.md#coteriesnapshotfailed
 
       # Compares the latest backup with the time of a scrape 26 hours ago. The range also finds a backup from before a restart.
       - alert: CoterieBackupTooOld
@@ -210,7 +210,7 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.job }} has had no backup for 26 hours"
           description: "No node of {{ $labels.job }} has sent a complete backup within 26 hours. Backups of stopped nodes don't count."
-          runbook: docs/monitoring.md#coteriebackuptooold
+          runbook: docs/reference/monitoring.md#coteriebackuptooold
 
   - name: coterie-disk
     rules:
@@ -222,7 +222,7 @@ groups:
         annotations:
           summary: "Commits on {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           description: "One batch in a hundred takes more than half a second from packing to commit. Disks, network or processors of a quorum are slow."
-          runbook: docs/monitoring.md#coteriecommitslow
+          runbook: docs/reference/monitoring.md#coteriecommitslow
 
       - alert: CoterieFsyncSlow
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(coterie_fsync_seconds_bucket[5m]))) > 0.1
@@ -232,7 +232,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} to sync"
           description: "One transaction of the Raft log in a hundred takes more than 100 ms. A disk that is too slow costs the leadership."
-          runbook: docs/monitoring.md#coteriefsyncslow
+          runbook: docs/reference/monitoring.md#coteriefsyncslow
 
       - alert: CoterieDiskStalled
         expr: coterie_storage_stalled_seconds > 3
@@ -241,7 +241,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} ({{ $labels.store }}) has not answered for {{ $value | humanizeDuration }}"
           description: "A write waits for a disk that hangs. The node neither leads nor votes until the disk answers."
-          runbook: docs/monitoring.md#coteriediskstalled
+          runbook: docs/reference/monitoring.md#coteriediskstalled
 
       - alert: CoterieDiskNearlyFull
         expr: coterie_storage_room_bytes < 0.1 * coterie_storage_disk_bytes or coterie_storage_room_bytes < 2 * coterie_storage_reserve_bytes
@@ -251,7 +251,7 @@ groups:
         annotations:
           summary: "{{ $value | humanize1024 }}B left on the disk of {{ $labels.instance }} ({{ $labels.store }})"
           description: "If a quorum has less space than disk_reserve, the cluster refuses publishes. The nodes keep running."
-          runbook: docs/monitoring.md#coteriedisknearlyfull
+          runbook: docs/reference/monitoring.md#coteriedisknearlyfull
 
       - alert: CoterieDiskFull
         expr: coterie_storage_room_bytes < coterie_storage_reserve_bytes
@@ -261,7 +261,7 @@ groups:
         annotations:
           summary: "{{ $value | humanize1024 }}B left on the disk of {{ $labels.instance }} ({{ $labels.store }})"
           description: "The free space is below disk_reserve. This node stores no new entries. If a quorum is in this state, the cluster refuses publishes."
-          runbook: docs/monitoring.md#coteriediskfull
+          runbook: docs/reference/monitoring.md#coteriediskfull
 
       - alert: CoterieNoRoomToRebuild
         expr: >-
@@ -273,7 +273,7 @@ groups:
         annotations:
           summary: "The smallest disk of {{ $labels.job }} can't hold the records of the largest node"
           description: "If the node with the smallest disk lost its data, it couldn't get them back: its disk holds only {{ $value | humanize1024 }}B."
-          runbook: docs/monitoring.md#coterienoroomtorebuild
+          runbook: docs/reference/monitoring.md#coterienoroomtorebuild
 
       - alert: CoterieSharedMapsNearlyFull
         expr: max by (job) (coterie_maps_bytes / coterie_maps_limit_bytes) >= 0.8
@@ -283,7 +283,7 @@ groups:
         annotations:
           summary: "The maps of {{ $labels.job }} use {{ $value | humanizePercentage }} of their limit"
           description: "At the limit, the cluster refuses new keys and larger values in all maps."
-          runbook: docs/monitoring.md#coteriesharedmapsnearlyfull
+          runbook: docs/reference/monitoring.md#coteriesharedmapsnearlyfull
 
       - alert: CoterieMapNearlyFull
         expr: coterie_storage_used_bytes / coterie_storage_map_bytes > 0.9
@@ -293,7 +293,7 @@ groups:
         annotations:
           summary: "The {{ $labels.store }} file of {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its address space"
           description: "The address space doubles by itself. If it is limited (ulimit -v, a container), that can fail, and the node stops serving."
-          runbook: docs/monitoring.md#coteriemapnearlyfull
+          runbook: docs/reference/monitoring.md#coteriemapnearlyfull
 
   - name: coterie-delivery
     rules:
@@ -305,7 +305,7 @@ groups:
         annotations:
           summary: "The handler of {{ $labels.instance }} has not returned for {{ $value | humanizeDuration }}"
           description: "A message has waited that long for the application's handler. The node keeps its records."
-          runbook: docs/monitoring.md#coteriehandlerstalled
+          runbook: docs/reference/monitoring.md#coteriehandlerstalled
 
       # The node forgets a named handler after a minute. The second part keeps the alert for somebody to see.
       - alert: CoterieHandlerEnded
@@ -318,7 +318,7 @@ groups:
         annotations:
           summary: "A handler of {{ $labels.instance }} has ended"
           description: "No process handles its records. The log of the node names the handler."
-          runbook: docs/monitoring.md#coteriehandlerended
+          runbook: docs/reference/monitoring.md#coteriehandlerended
 
       - alert: CoterieTopicStandsStill
         expr: max by (job, node, topic) (coterie_slow_member) > 0
@@ -328,7 +328,7 @@ groups:
         annotations:
           summary: "{{ $labels.topic }} stands still on {{ $labels.node }}"
           description: "For 15 minutes the handler has processed no record of this topic."
-          runbook: docs/monitoring.md#coterietopicstandsstill
+          runbook: docs/reference/monitoring.md#coterietopicstandsstill
 
       - alert: CoterieTopicBlocked
         expr: max by (job, node, topic) (coterie_slow_member) > 0
@@ -338,7 +338,7 @@ groups:
         annotations:
           summary: "The handler of {{ $labels.node }} makes no progress on {{ $labels.topic }}"
           description: "Publishing continues without {{ $labels.node }}. Its records wait on its disk until that is full. The status shows the handler's error."
-          runbook: docs/monitoring.md#coterietopicblocked
+          runbook: docs/reference/monitoring.md#coterietopicblocked
 
       - alert: CoterieDeliveryLag
         expr: coterie_delivery_lag > 1000
@@ -348,7 +348,7 @@ groups:
         annotations:
           summary: "The handler of {{ $labels.instance }} is {{ $value }} records behind on {{ $labels.topic }}"
           description: "The node has the records, but its handler is slower than the publishers, or hangs."
-          runbook: docs/monitoring.md#coteriedeliverylag
+          runbook: docs/reference/monitoring.md#coteriedeliverylag
 
       - alert: CoterieHandlerFails
         expr: >-
@@ -360,7 +360,7 @@ groups:
         annotations:
           summary: "The handler of {{ $labels.instance }} keeps failing on {{ $labels.topic }}"
           description: "For 5 minutes more than one call in ten has failed. Later records of {{ $labels.topic }} wait. The status names the record and the error."
-          runbook: docs/monitoring.md#coteriehandlerfails
+          runbook: docs/reference/monitoring.md#coteriehandlerfails
 
       - alert: CoterieDeadLetters
         expr: >-
@@ -372,7 +372,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has new dead letters of {{ $labels.topic }}"
           description: "The handler failed on them too often. They are in the dead-letter topic, with the reason."
-          runbook: docs/monitoring.md#coteriedeadletters
+          runbook: docs/reference/monitoring.md#coteriedeadletters
 
       - alert: CoterieReplicationGap
         expr: >-
@@ -388,7 +388,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has missed records permanently"
           description: "Records were removed before this node's handler had them. The node was away for longer than the retention, or its handler made no progress until the disk was full."
-          runbook: docs/monitoring.md#coteriereplicationgap
+          runbook: docs/reference/monitoring.md#coteriereplicationgap
 
       - alert: CoteriePublishesLost
         expr: >-
@@ -400,7 +400,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} dropped publishes or entries: {{ $labels.reason }}"
           description: "In the last 10 minutes a publish failed that nobody waited for, a response had no recipient, or an entry was unknown."
-          runbook: docs/monitoring.md#coteriepublisheslost
+          runbook: docs/reference/monitoring.md#coteriepublisheslost
 
   # All nodes have these series. The rules use the leader's, because a node that is cut off keeps old values.
   - name: coterie-tasks
@@ -413,7 +413,7 @@ groups:
         annotations:
           summary: "The tasks of {{ $labels.job }} use {{ $value | humanizePercentage }} of their limit"
           description: "At the limit, enqueue raises Overloaded for all tasks."
-          runbook: docs/monitoring.md#coterietaskqueuenearlyfull
+          runbook: docs/reference/monitoring.md#coterietaskqueuenearlyfull
 
       - alert: CoterieTasksDropped
         expr: max by (job, task) (coterie_task_dropped_timestamp_seconds > 0 and on (job, instance) go_cluster_is_leader == 1) > time() - 900
@@ -422,7 +422,7 @@ groups:
         annotations:
           summary: "Failed tasks of {{ $labels.task }} were dropped"
           description: "Failed tasks have filled their space. Each further failure drops the oldest one, with its arguments."
-          runbook: docs/monitoring.md#coterietasksdropped
+          runbook: docs/reference/monitoring.md#coterietasksdropped
 
       - alert: CoterieTasksStandStill
         expr: >-
@@ -434,7 +434,7 @@ groups:
         annotations:
           summary: "The tasks of {{ $labels.task }} stand still"
           description: "A task has waited for {{ $value | humanizeDuration }}, and none has succeeded for 15 minutes."
-          runbook: docs/monitoring.md#coterietasksstandstill
+          runbook: docs/reference/monitoring.md#coterietasksstandstill
 
       - alert: CoterieTasksWithoutWorker
         expr: >-
@@ -446,7 +446,7 @@ groups:
         annotations:
           summary: "No process runs {{ $labels.task }}, and {{ $value }} tasks wait"
           description: "For 5 minutes no process has registered this task. Nothing is lost."
-          runbook: docs/monitoring.md#coterietaskswithoutworker
+          runbook: docs/reference/monitoring.md#coterietaskswithoutworker
 
       - alert: CoterieTasksWaitLong
         expr: >-
@@ -458,7 +458,7 @@ groups:
         annotations:
           summary: "A task of {{ $labels.task }} has waited for {{ $value | humanizeDuration }}"
           description: "All slots are busy, or an earlier task of its key hangs or is retried."
-          runbook: docs/monitoring.md#coterietaskswaitlong
+          runbook: docs/reference/monitoring.md#coterietaskswaitlong
 
       - alert: CoterieTaskFreezesProcess
         expr: max by (job, task, kind) (coterie_task_troubles{kind="frozen"} > 0 and on (job, instance) go_cluster_is_leader == 1)
@@ -467,7 +467,7 @@ groups:
         annotations:
           summary: "A task of {{ $labels.task }} has frozen its process"
           description: "It is past its timeout, and its process doesn't answer. The status names both."
-          runbook: docs/monitoring.md#coterietaskfreezesprocess
+          runbook: docs/reference/monitoring.md#coterietaskfreezesprocess
 
       - alert: CoterieTasksOverdue
         expr: max by (job, task, kind) (coterie_task_troubles{kind="overdue"} > 0 and on (job, instance) go_cluster_is_leader == 1)
@@ -477,7 +477,7 @@ groups:
         annotations:
           summary: "{{ $value }} threads of {{ $labels.task }} run past their timeout"
           description: "Each keeps its slot until it returns. The status names the tasks and their processes."
-          runbook: docs/monitoring.md#coterietasksoverdue
+          runbook: docs/reference/monitoring.md#coterietasksoverdue
 
       - alert: CoterieTaskSuspects
         expr: max by (job, task, kind) (coterie_task_troubles{kind="suspect"} > 0 and on (job, instance) go_cluster_is_leader == 1)
@@ -486,7 +486,7 @@ groups:
         annotations:
           summary: "{{ $value }} tasks of {{ $labels.task }} may kill their processes"
           description: "Their processes have died under them repeatedly. They fail at the tenth death in a row."
-          runbook: docs/monitoring.md#coterietasksuspects
+          runbook: docs/reference/monitoring.md#coterietasksuspects
 
       - alert: CoterieTasksCutOff
         expr: max by (job, task, kind) (coterie_task_troubles{kind="cut_off"} > 0 and on (job, instance) go_cluster_is_leader == 1)
@@ -495,7 +495,7 @@ groups:
         annotations:
           summary: "Stops cut off {{ $value }} tasks of {{ $labels.task }} again and again"
           description: "They take longer than their grace period, and may never finish."
-          runbook: docs/monitoring.md#coterietaskscutoff
+          runbook: docs/reference/monitoring.md#coterietaskscutoff
 
       - alert: CoterieTasksUndecodable
         expr: max by (job, task, kind) (coterie_task_troubles{kind="undecodable"} > 0 and on (job, instance) go_cluster_is_leader == 1)
@@ -505,7 +505,7 @@ groups:
         annotations:
           summary: "Workers can't decode {{ $value }} tasks of {{ $labels.task }}"
           description: "They wait for a worker of another version, and fail after about 10 minutes without one."
-          runbook: docs/monitoring.md#coterietasksundecodable
+          runbook: docs/reference/monitoring.md#coterietasksundecodable
 
       - alert: CoterieWorkersDisagree
         expr: max by (job, task, kind) (coterie_task_troubles{kind=~"options|functions"} > 0 and on (job, instance) go_cluster_is_leader == 1)
@@ -515,7 +515,7 @@ groups:
         annotations:
           summary: "The workers of {{ $labels.task }} have different {{ $labels.kind }}"
           description: "This has lasted for 15 minutes, which is longer than most deploys."
-          runbook: docs/monitoring.md#coterieworkersdisagree
+          runbook: docs/reference/monitoring.md#coterieworkersdisagree
 
       - alert: CoterieResultsDropped
         expr: max by (job, task) (coterie_task_evicted_timestamp_seconds > 0 and on (job, instance) go_cluster_is_leader == 1) > time() - 900
@@ -524,7 +524,7 @@ groups:
         annotations:
           summary: "Results of {{ $labels.task }} were dropped before their time"
           description: "Their ids no longer prevent a second enqueue, and result() no longer finds them."
-          runbook: docs/monitoring.md#coterieresultsdropped
+          runbook: docs/reference/monitoring.md#coterieresultsdropped
 
       - alert: CoterieTasksFailed
         expr: max by (job, task) (coterie_tasks{state="failed"} and on (job, instance) go_cluster_is_leader == 1) > 0
@@ -533,7 +533,7 @@ groups:
         annotations:
           summary: "{{ $value }} tasks of {{ $labels.task }} have failed for good"
           description: "They keep their arguments until somebody retries or deletes them."
-          runbook: docs/monitoring.md#coterietasksfailed
+          runbook: docs/reference/monitoring.md#coterietasksfailed
 
       - alert: CoterieTasksPaused
         expr: >-
@@ -545,7 +545,7 @@ groups:
         annotations:
           summary: "{{ $labels.task }} is paused, and a task has waited for {{ $value | humanizeDuration }}"
           description: "No task of this name starts until somebody resumes it."
-          runbook: docs/monitoring.md#coterietaskspaused
+          runbook: docs/reference/monitoring.md#coterietaskspaused
 
       - alert: CoterieLockHeldLong
         expr: max by (job) (coterie_lock_oldest_seconds and on (job, instance) go_cluster_is_leader == 1) >= 3600
@@ -555,7 +555,7 @@ groups:
         annotations:
           summary: "A lock of {{ $labels.job }} has had its holder for {{ $value | humanizeDuration }}"
           description: "A process that hangs keeps its locks, because its node renews them."
-          runbook: docs/monitoring.md#coterielockheldlong
+          runbook: docs/reference/monitoring.md#coterielockheldlong
 
   - name: coterie-named-actors
     rules:
@@ -569,7 +569,7 @@ groups:
         annotations:
           summary: "The actor {{ $labels.name }} stands still"
           description: "For 15 minutes it has hung, has been unable to start, or has had no process with its class."
-          runbook: docs/monitoring.md#coterienamedactorstandsstill
+          runbook: docs/reference/monitoring.md#coterienamedactorstandsstill
 
       - alert: CoterieNamedActorProblem
         expr: >-
@@ -581,7 +581,7 @@ groups:
         annotations:
           summary: "The actor {{ $labels.name }} has a problem: {{ $labels.problem }}"
           description: "The warning in `coterie status` has the cause and the remedy."
-          runbook: docs/monitoring.md#coterienamedactorproblem
+          runbook: docs/reference/monitoring.md#coterienamedactorproblem
 
   - name: coterie-jobs
     rules:
@@ -595,7 +595,7 @@ groups:
         annotations:
           summary: "The job {{ $labels.job_name }} stands still"
           description: "For 15 minutes its run has been overdue, or no process has run it."
-          runbook: docs/monitoring.md#coteriejobstandsstill
+          runbook: docs/reference/monitoring.md#coteriejobstandsstill
 
       - alert: CoterieJobFails
         expr: >-
@@ -607,7 +607,7 @@ groups:
         annotations:
           summary: "The job {{ $labels.job_name }} fails"
           description: "Runs that have failed since its last success: {{ $value }}. A failed run is not repeated."
-          runbook: docs/monitoring.md#coteriejobfails
+          runbook: docs/reference/monitoring.md#coteriejobfails
 
       - alert: CoterieJobHangs
         expr: >-
@@ -618,7 +618,7 @@ groups:
         annotations:
           summary: "The job {{ $labels.job_name }} may hang"
           description: "Its run takes unusually long, and no later run begins until it ends."
-          runbook: docs/monitoring.md#coteriejobhangs
+          runbook: docs/reference/monitoring.md#coteriejobhangs
 
       - alert: CoterieJobWithoutProcess
         expr: >-
@@ -630,7 +630,7 @@ groups:
         annotations:
           summary: "No process runs the job {{ $labels.job_name }}"
           description: "For 5 minutes no process has registered this job."
-          runbook: docs/monitoring.md#coteriejobwithoutprocess
+          runbook: docs/reference/monitoring.md#coteriejobwithoutprocess
 
   - name: coterie-node
     rules:
@@ -642,7 +642,7 @@ groups:
         annotations:
           summary: "{{ $labels.concern }} of {{ $labels.instance }} has processed no message for {{ $value | humanizeDuration }}"
           description: "An actor of the node hangs. For raft and buffer, suspect the disk. For all actors, suspect the processor."
-          runbook: docs/monitoring.md#coterieactorstalled
+          runbook: docs/reference/monitoring.md#coterieactorstalled
 
       - alert: CoterieDataLost
         expr: coterie_problem{kind="data_lost"} == 1
@@ -651,7 +651,7 @@ groups:
         annotations:
           summary: "The files of {{ $labels.instance }} were deleted or replaced"
           description: "The node refuses all requests, because its next start would not find what it stores."
-          runbook: docs/monitoring.md#coteriedatalost
+          runbook: docs/reference/monitoring.md#coteriedatalost
 
       - alert: CoterieDamage
         expr: coterie_problem{kind=~"damaged|repaired|rule_failed"} == 1
@@ -660,7 +660,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has found or suspected damage ({{ $labels.kind }})"
           description: "Its status says what is damaged, and whether the repair needs you. Check its disk."
-          runbook: docs/monitoring.md#coteriedamage
+          runbook: docs/reference/monitoring.md#coteriedamage
 
       - alert: CoterieNodeRestarted
         expr: coterie_problem{kind=~"killed|failed"} == 1
@@ -669,7 +669,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has restarted without stopping ({{ $labels.kind }})"
           description: "The node runs again. Its status says whether it had failed, or which signal killed it."
-          runbook: docs/monitoring.md#coterienoderestarted
+          runbook: docs/reference/monitoring.md#coterienoderestarted
 
       - alert: CoterieSettingsRefused
         expr: coterie_problem{kind="settings_refused"} == 1
@@ -679,7 +679,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} can't start with the settings of its new workers"
           description: "The node keeps its old settings. After the next restart of the whole service, it would stay down."
-          runbook: docs/monitoring.md#coteriesettingsrefused
+          runbook: docs/reference/monitoring.md#coteriesettingsrefused
 
       - alert: CoterieActorCrashed
         expr: >-
@@ -691,7 +691,7 @@ groups:
         annotations:
           summary: "{{ $labels.concern }} of {{ $labels.instance }} crashed and was restarted"
           description: "The log has the traceback. Please report it."
-          runbook: docs/monitoring.md#coterieactorcrashed
+          runbook: docs/reference/monitoring.md#coterieactorcrashed
 
       - alert: CoterieGossipUnhealthy
         expr: coterie_gossip_health_score >= 3
@@ -701,7 +701,7 @@ groups:
         annotations:
           summary: "Gossip of {{ $labels.instance }} is unhealthy (score {{ $value }})"
           description: "Members don't answer its probes, or suspect it. The node loses packets, or gets too little processor time."
-          runbook: docs/monitoring.md#coteriegossipunhealthy
+          runbook: docs/reference/monitoring.md#coteriegossipunhealthy
 
       - alert: CoterieGossipPacketsDropped
         expr: sum by (job, instance, reason) (increase(coterie_gossip_packets_dropped_total[10m])) > 10
@@ -710,7 +710,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} dropped {{ $value | humanize }} gossip packets: {{ $labels.reason }}"
           description: "Another program or cluster sends packets here, or this node can't send or is too slow."
-          runbook: docs/monitoring.md#coteriegossippacketsdropped
+          runbook: docs/reference/monitoring.md#coteriegossippacketsdropped
 
       - alert: CoterieEventsMissed
         expr: increase(coterie_events_missed_total[10m]) > 0
@@ -719,7 +719,7 @@ groups:
         annotations:
           summary: "A listener on {{ $labels.instance }} missed {{ $value | humanize }} events"
           description: "The listener reads events too slowly, and its queue is bounded."
-          runbook: docs/monitoring.md#coterieeventsmissed
+          runbook: docs/reference/monitoring.md#coterieeventsmissed
 
       - alert: CoterieTopicsTogether
         expr: coterie_topics_unlabelled > 0
@@ -729,7 +729,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} shows {{ $value }} topics as one series"
           description: "There are more topics than metric_topics. Alerts can't name the others."
-          runbook: docs/monitoring.md#coterietopicstogether
+          runbook: docs/reference/monitoring.md#coterietopicstogether
 
       - alert: CoterieLogRecordsDropped
         expr: increase(coterie_log_records_dropped_total[10m]) > 0
@@ -738,7 +738,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} lost {{ $value | humanize }} log records"
           description: "The target of the process's log blocks, or is too slow."
-          runbook: docs/monitoring.md#coterielogrecordsdropped
+          runbook: docs/reference/monitoring.md#coterielogrecordsdropped
 
       - alert: CoterieCertificateExpires
         expr: >-
@@ -749,7 +749,7 @@ groups:
         annotations:
           summary: "Certificate {{ $labels.certificate }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "Replace the file. The node reloads it by itself, except under the systemd unit, which needs a restart."
-          runbook: docs/monitoring.md#coteriecertificateexpires
+          runbook: docs/reference/monitoring.md#coteriecertificateexpires
 
       - alert: CoterieCertificateExpiresSoon
         expr: >-
@@ -760,4 +760,4 @@ groups:
         annotations:
           summary: "Certificate {{ $labels.certificate }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "After that, the nodes refuse each other, and the cluster has no quorum."
-          runbook: docs/monitoring.md#coteriecertificateexpires
+          runbook: docs/reference/monitoring.md#coteriecertificateexpires

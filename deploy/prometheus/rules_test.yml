@@ -302,7 +302,7 @@ tests:
             exp_annotations:
               summary: "Node n1:17946 can't serve: its incoming connections are dropped or refused"
               description: "The node is not ready, and can't replace a voter that fails. It continues by itself after the repair."
-              runbook: docs/monitoring.md#coterienodeunfit
+              runbook: docs/reference/monitoring.md#coterienodeunfit
 
   - name: "the targets of a job disappear; another job stays"
     interval: 15s
@@ -338,7 +338,7 @@ tests:
             exp_annotations:
               summary: Prometheus scrapes no node of any cluster
               description: "For 5 minutes Prometheus has had no target here. No other alert about these nodes can fire."
-              runbook: docs/monitoring.md#coterienotargets
+              runbook: docs/reference/monitoring.md#coterienotargets
 
   - name: "two of three voters remain; a cluster of one node is fine"
     interval: 15s
@@ -1300,7 +1300,7 @@ tests:
             exp_annotations:
               summary: The handler of n2:17946 has not returned for 1m 30s
               description: "A message has waited that long for the application's handler. The node keeps its records."
-              runbook: docs/monitoring.md#coteriehandlerstalled
+              runbook: docs/reference/monitoring.md#coteriehandlerstalled
       - alertname: CoterieDiskNearlyFull
         eval_time: 8m
         exp_alerts:
@@ -1308,7 +1308,7 @@ tests:
             exp_annotations:
               summary: 8B left on the disk of n2:17946 (raft)
               description: "If a quorum has less space than disk_reserve, the cluster refuses publishes. The nodes keep running."
-              runbook: docs/monitoring.md#coteriedisknearlyfull
+              runbook: docs/reference/monitoring.md#coteriedisknearlyfull
 
   - name: a clock is off
     interval: 15s

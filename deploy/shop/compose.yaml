@@ -1,4 +1,4 @@
-# The tutorial's shop: three identical replicas, and any number of workers. docs/deployment.md has the commands.
+# The tutorial's shop: three identical replicas, and any number of workers. docs/operate/deployment.md has the commands.
 name: shop
 
 x-variables: &variables

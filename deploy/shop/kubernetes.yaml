@@ -1,4 +1,4 @@
-# The tutorial's shop: three identical replicas, and clients that scale with the load. docs/deployment.md has the commands.
+# The tutorial's shop: three identical replicas, and clients that scale with the load. docs/operate/deployment.md has the commands.
 # It needs the secret `shop`, with the key `secret`.
 apiVersion: v1
 kind: Service

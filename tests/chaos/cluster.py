@@ -193,7 +193,7 @@ class ChaosCluster(ProcessCluster):
     def _positions_spread(self) -> bool:
         """Wait until each server has seen all others at positions beyond their present ones. Return False if the leader changes meanwhile.
 
-        Only then can the cluster notice that a server returns with an earlier copy: see "What is not covered" in docs/guarantees.md.
+        Only then can the cluster notice that a server returns with an earlier copy: see "What is not covered" in docs/reference/guarantees.md.
         """
         leader = self.in_order(self.nodes)[0]
         term = leader.status(local=True)["term"]

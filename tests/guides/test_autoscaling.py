@@ -15,7 +15,7 @@ from tests.product.prometheus import MISSING
 
 
 def test_the_workers_name_the_cluster_and_a_queue_of_the_shop() -> None:
-    (manifest,) = [each for each in blocks(ROOT / "docs/recipes/autoscaling.md") if each.kind == "yaml"]
+    (manifest,) = [each for each in blocks(ROOT / "docs/operate/autoscaling.md") if each.kind == "yaml"]
     command = next(yaml.safe_load_all(manifest.text))["spec"]["template"]["spec"]["containers"][0]["command"]
     module, _, name = command[2].partition(":")
     source = f"from {module} import {name} as found; print(*{{task.options.queue for task in found._functions.tasks.values()}})"
@@ -31,7 +31,7 @@ def test_the_workers_name_the_cluster_and_a_queue_of_the_shop() -> None:
     ids=["a stale follower", "an unused queue", "no leader"],
 )
 def test_the_query_follows_the_leader(tmp_path: Path, leader: int, backlogs: tuple[int, ...], expected: list[int]) -> None:
-    (manifest,) = [each for each in blocks(ROOT / "docs/recipes/autoscaling.md") if each.kind == "yaml"]
+    (manifest,) = [each for each in blocks(ROOT / "docs/operate/autoscaling.md") if each.kind == "yaml"]
     query = list(yaml.safe_load_all(manifest.text))[1]["spec"]["triggers"][0]["metadata"]["query"]
     series = {f'go_cluster_is_leader{{job="shop",instance="{n}"}}': value for n, value in enumerate((leader, 0))}
     series |= {f'coterie_queue_backlog{{job="shop",instance="{n}",queue="default"}}': value for n, value in enumerate(backlogs)}

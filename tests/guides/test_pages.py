@@ -64,7 +64,7 @@ def test_every_command_of_a_page_runs_as_written(tmp_path: Path, page: Path) -> 
 
 def test_the_tutorial_runs_on_a_laptop(tmp_path: Path) -> None:
     """The rest starts many processes, so only `make long` runs the whole page."""
-    laptop, heading, _ = (ROOT / "docs/tutorial.md").read_text().partition("## 4. Run three replicas")
+    laptop, heading, _ = (ROOT / "docs/start/tutorial.md").read_text().partition("## 4. Run three replicas")
     assert heading
     page = tmp_path / "tutorial.md"
     page.write_text(f"```console\n$ export COTERIE_TIMEOUT=60s\n```\n{laptop}")  # a busy machine may need more than the command's 3 s
@@ -75,7 +75,7 @@ def test_the_tutorial_runs_on_a_laptop(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_the_walk_by_hand_also_runs_with_nodes_in_threads(tmp_path: Path) -> None:
     """As written, its programs have a `data_dir`, so their nodes are processes."""
-    text, programs = re.subn("data_dir=", 'isolation="thread", data_dir=', (ROOT / "docs/by-hand.md").read_text())
+    text, programs = re.subn("data_dir=", 'isolation="thread", data_dir=', (ROOT / "docs/reference/by-hand.md").read_text())
     assert programs
     page = tmp_path / "by-hand.md"
     page.write_text(text)
@@ -119,7 +119,7 @@ def test_the_readme_has_the_settings_that_the_page_for_django_runs() -> None:
             for line in block.text.splitlines()
             if '"BACKEND"' in line
         ]
-        for page in ("README.md", "docs/setups/django.md")
+        for page in ("README.md", "docs/reference/django-details.md")
     )
     assert len(readme) == 3
     assert readme == django
@@ -127,7 +127,7 @@ def test_the_readme_has_the_settings_that_the_page_for_django_runs() -> None:
 
 @pytest.mark.smoke
 def test_the_tutorial_shows_the_files_of_the_shop() -> None:
-    shown = {block.title: block.text for block in blocks(ROOT / "docs/tutorial.md") if block.title}
+    shown = {block.title: block.text for block in blocks(ROOT / "docs/start/tutorial.md") if block.title}
     assert shown == {name: (ROOT / "examples" / name).read_text() for name in ("shop/app.py", "shop/test_app.py")}
 
 
@@ -152,7 +152,7 @@ def test_blocks_are_read_with_the_comments_before_them(tmp_path: Path) -> None:
 
 
 def test_the_persian_walk_has_the_same_programs_and_commands_and_sections() -> None:
-    english, persian = ROOT / "docs/by-hand.md", ROOT / "docs/fa/by-hand.md"
+    english, persian = ROOT / "docs/reference/by-hand.md", ROOT / "docs/reference/by-hand-fa.md"
     bare = [(b.kind, b.title, b.comments, b.text) for b in blocks(english)]
     assert bare == [(b.kind, b.title, b.comments, b.text) for b in blocks(persian)]
     headings = [re.findall(r"^#+", page.read_text(), re.M) for page in (english, persian)]

@@ -37,7 +37,7 @@ class Browser:
 
 
 def test_all_websockets_get_a_message(tmp_path: Path) -> None:
-    program = blocks(ROOT / "docs/recipes/websockets.md")[0]
+    program = blocks(ROOT / "docs/guide/websockets.md")[0]
     (tmp_path / program.title).write_text(program.text)
     spec = importlib.util.spec_from_file_location("chat", tmp_path / program.title)
     assert spec is not None and spec.loader is not None

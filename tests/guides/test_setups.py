@@ -24,11 +24,11 @@ from tests.waiting import eventually
 
 PATIENCE = 60.0
 PAGES = {
-    "celery": "from-celery.md",
-    "django": "setups/django.md",
-    "fastapi": "setups/fastapi.md",
-    "flask": "setups/wsgi.md",
-    "gunicorn": "setups/wsgi.md",
+    "celery": "guide/celery.md",
+    "django": "reference/django-details.md",
+    "fastapi": "guide/fastapi.md",
+    "flask": "guide/wsgi.md",
+    "gunicorn": "guide/wsgi.md",
 }
 ENVIRONMENT = {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
 

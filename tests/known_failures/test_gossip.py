@@ -1,4 +1,4 @@
-"""Known failures of gossip clusters: one test per row of docs/known-failures.md."""
+"""Known failures of gossip clusters: one test per row of docs/internals/known-failures.md."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """How hashicorp/raft and memberlist behave in our known failures.
 
-The situations are those of docs/known-failures.md.
+The situations are those of docs/internals/known-failures.md.
 
 `tests/interop/go/originals` runs the nodes in one process, with the newest releases. If a test fails here, the original has changed: update its row.
 The tests that the row names first show how our nodes behave.

@@ -1,6 +1,6 @@
 """Known failures of similar systems that need real processes.
 
-One test per row of docs/known-failures.md.
+One test per row of docs/internals/known-failures.md.
 """
 
 from __future__ import annotations

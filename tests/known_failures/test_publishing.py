@@ -1,6 +1,6 @@
 """Known failures of publishing in similar systems.
 
-One test per row of docs/known-failures.md.
+One test per row of docs/internals/known-failures.md.
 """
 
 from __future__ import annotations

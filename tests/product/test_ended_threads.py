@@ -1,6 +1,6 @@
 """The probes and the status report an actor or thread that has ended.
 
-The list is the table in docs/architecture.md.
+The list is the table in docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from coterie import Cluster, Config, HandlerActor, Status
 from tests.product.commands import clusterctl
 from tests.waiting import eventually
 
-PAGE = (Path(__file__).parents[2] / "docs" / "architecture.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/internals/architecture.md").read_text()
 WAIT = 20.0
 
 

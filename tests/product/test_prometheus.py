@@ -80,7 +80,7 @@ def test_rules_and_dashboards_query_only_existing_metrics() -> None:
 
 
 def test_every_alert_has_a_severity_and_a_runbook() -> None:
-    guide = (ROOT / "docs/monitoring.md").read_text()
+    guide = (ROOT / "docs/reference/monitoring.md").read_text()
     anchors = {
         re.sub(r"[^\w\- ]", "", line.lstrip("#").strip().lower()).replace(" ", "-") for line in guide.splitlines() if line[:1] == "#"
     }
@@ -90,7 +90,7 @@ def test_every_alert_has_a_severity_and_a_runbook() -> None:
         assert rule["labels"]["severity"] in ("info", "warning", "critical"), rule["alert"]
         assert set(rule["annotations"]) == {"summary", "description", "runbook"}, rule["alert"]
         page, _, anchor = rule["annotations"]["runbook"].partition("#")
-        assert page == "docs/monitoring.md" and anchor in anchors, rule["alert"]
+        assert page == "docs/reference/monitoring.md" and anchor in anchors, rule["alert"]
 
 
 def test_every_alert_fires_in_a_promtool_scenario() -> None:

@@ -89,5 +89,5 @@ def test_a_program_runs_without_the_targets(program, targets, tmp_path):
 
 def test_the_manual_lists_every_patch():
     source = "".join(path.read_text() for package in ("actors", "coterie") for path in (ROOT / package).rglob("*.py"))
-    section = (ROOT / "docs" / "in-your-process.md").read_text().partition("## All patches")[2].partition("\n## ")[0]
+    section = (ROOT / "docs/reference/in-your-process.md").read_text().partition("## All patches")[2].partition("\n## ")[0]
     assert set(re.findall(r'\bpatching\(\s*"([^"]+)"', source)) == set(re.findall(r"(?m)^\| `([^`]+)`", section))

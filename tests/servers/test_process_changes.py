@@ -1,4 +1,4 @@
-"""A program gets exactly the changes that docs/in-your-process.md lists for it."""
+"""A program gets exactly the changes that docs/reference/in-your-process.md lists for it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from tests.servers.support import SETTINGS
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "in-your-process.md"
+PAGE = ROOT / "docs/reference/in-your-process.md"
 ACTORS = f"""
 from coterie import ClusterActor, ClusterSupervisor, Config, RegisterHandler
 

@@ -3,7 +3,7 @@
 The real `ReplicaFounding`, `RecentSeeds` and `SeedSchedule` run on a model of gossip with late and lost messages. Raft is reduced to who has a log.
 Replicas start late, crash, move, swap addresses and are replaced by empty ones. The worst faults come right after a founding.
 
-DNS keeps only the promise that docs/quorum.md asks for: the views overlap. Each replica is shown one other, its parent in a random tree, and
+DNS keeps only the promise that docs/reference/quorum.md asks for: the views overlap. Each replica is shown one other, its parent in a random tree, and
 the root keeps its disk. All else in an answer is random, stale or missing.
 
 Checked: there is never a second founding, a replica that waits says why, and a cluster exists once the faults end.

@@ -1,7 +1,7 @@
 """Replicas that a platform replaces, and that are slow or die at each step of joining.
 
 Raft, `QuorumPolicy`, `PendingChanges` and `Newcomer` are the real code. Gossip and the manager's timer are models.
-The platform follows docs/quorum.md: it destroys the next replica, with its disk, as soon as all replicas are ready.
+The platform follows docs/reference/quorum.md: it destroys the next replica, with its disk, as soon as all replicas are ready.
 """
 
 from __future__ import annotations

@@ -206,7 +206,7 @@ def test_no_string_can_turn_into_a_hash():
         leaders.call(leaders.caller.change(wire.Operation(wire.PUT, "c", [b"k"], [MARK]), 5.0))
 
 
-OF_0_4_0 = wire.refusal(wire.INVALID, "request for the cache: a field is not valid; see the protocol in docs/formats.md")
+OF_0_4_0 = wire.refusal(wire.INVALID, "request for the cache: a field is not valid; see the protocol in docs/internals/formats.md")
 
 
 @pytest.mark.parametrize(("answer", "error"), [(NO_LEADER, NoQuorum), (OF_0_4_0, VersionMismatch)])
@@ -218,7 +218,7 @@ def test_scans_and_pipelines_raise_rather_than_miss(answer, error):
 
 
 def test_a_command_that_the_leader_lacks_asks_for_the_upgrade():
-    outage = Outage(wire.refusal(wire.INVALID, "pipeline: has an invalid command, or too many; see docs/formats.md"))
+    outage = Outage(wire.refusal(wire.INVALID, "pipeline: has an invalid command, or too many; see docs/internals/formats.md"))
     outage.seconds(outage.caller.execute("c", [Command("HLEN", b"h")], 5.0), VersionMismatch)
     outage.seconds(outage.caller.execute("c", [Command("APPEND", b"s", [b""])], 5.0), VersionMismatch)
 

@@ -208,7 +208,7 @@ def test_errors_and_messages_exist(page: Path) -> None:
 
 
 def test_known_failures_name_existing_tests() -> None:
-    lines = text_of(ROOT / "docs/known-failures.md").splitlines()
+    lines = text_of(ROOT / "docs/internals/known-failures.md").splitlines()
     rows = [line for line in lines if line.startswith("| ") and not line.startswith("| failure |")]
     assert len(rows) == 40
     for row in rows:
@@ -225,7 +225,7 @@ def test_troubleshooting_lists_every_public_error() -> None:
         for name in coterie.__all__
         if isinstance(getattr(coterie, name), type) and issubclass(getattr(coterie, name), coterie.CoterieError)
     }
-    first = re.findall(r"^\| (`.*?) \|", text_of(ROOT / "docs/troubleshooting.md"), re.M)
+    first = re.findall(r"^\| (`.*?) \|", text_of(ROOT / "docs/operate/troubleshooting.md"), re.M)
     assert public - {"CoterieError"} <= set(re.findall(r"\w+", " ".join(first)))
 
 
@@ -260,7 +260,9 @@ def test_metrics_and_settings_in_the_pages_exist() -> None:
 
 
 def test_monitoring_page_lists_every_metric_with_type_and_labels() -> None:
-    rows = re.findall(r"^\| `((?:coterie|go_cluster)_\w+)` \| (\w+) \|(.*?)\| \S.* \|$", text_of(ROOT / "docs/monitoring.md"), re.M)
+    rows = re.findall(
+        r"^\| `((?:coterie|go_cluster)_\w+)` \| (\w+) \|(.*?)\| \S.* \|$", text_of(ROOT / "docs/reference/monitoring.md"), re.M
+    )
     written = {name: (kind, tuple(sorted(re.findall(r"`(\w+)`", labels)))) for name, kind, labels in rows}
     assert len(written) == len(rows)
     assert written == {**CONTRACT, **OURS}

@@ -69,7 +69,7 @@ def test_the_derivation_is_that_of_the_page_on_formats() -> None:
         "c637fb4286098aaaf26713ed3c8574b257eb74297b3d0b269cb7e045e330ddff",
         "fa545f93",
     ]
-    page = (Path(__file__).parents[2] / "docs/formats.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/internals/formats.md").read_text()
     assert [value for value in (OLD, *derived) if value not in page] == []
 
 

@@ -35,7 +35,7 @@ def batches_of(topic: str, count: int) -> list[StoredBatch]:
 
 
 def frame_by_frame(*topics: list[StoredBatch], frames: dict[int, bytes] | None = None) -> bytes:
-    """Encode a snapshot as docs/formats.md describes it. `frames` replace those of the batches at these positions."""
+    """Encode a snapshot as docs/internals/formats.md describes it. `frames` replace those of the batches at these positions."""
     heads = [encode_frame(TOPIC, batches[0].topic, batches[-1].first_seq + batches[-1].count, 1) for batches in topics]
     rest = [(frames or {}).get(at) or encode_frame(BATCH, *batch) for batches in topics for at, batch in enumerate(batches)]
     return b"".join([MAGIC, encode_frame(HEAD, *APPLIED), *heads, *rest, encode_frame(END, 1 + len(heads) + len(rest))])

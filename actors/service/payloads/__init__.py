@@ -1,7 +1,7 @@
 """Encodes values as JSON so that they come back equal, and decodes them.
 
 Maps and typed topics use this package. Bytes stay unchanged.
-A writer reads its own JSON back and compares, unless a shortcut shows that the value is safe. See `docs/values.md`.
+A writer reads its own JSON back and compares, unless a shortcut shows that the value is safe. See `docs/reference/values.md`.
 """
 
 from __future__ import annotations

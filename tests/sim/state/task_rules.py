@@ -1,4 +1,4 @@
-"""Checks the five rules of docs/tasks.md against what the functions and processes really did.
+"""Checks the five rules of docs/guide/tasks.md against what the functions and processes really did.
 
 The text of a violation begins with its rule:
 

@@ -1,4 +1,4 @@
-"""Checks the promises of docs/tasks.md against what the functions really did.
+"""Checks the promises of docs/guide/tasks.md against what the functions really did.
 
 `task_rules` checks the five rules, and `task_order` which task gets a slot. Attempts are items, so `truth` checks their leases.
 This module follows the commands for all of them, and checks the other promises. The text of a violation begins with its promise:

@@ -1,4 +1,4 @@
-"""Checks the promises of leases, views and expiry (docs/guarantees.md).
+"""Checks the promises of leases, views and expiry (docs/reference/guarantees.md).
 
 It applies each command when the first node learns of its commit, and compares that state with what the processes believe.
 A belief only fades between steps. So a check after each commit and after each turn of a process covers every moment.

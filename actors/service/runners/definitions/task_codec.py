@@ -1,6 +1,6 @@
 """Encodes a task's call and result by the annotations of its function.
 
-The worker makes exactly the call that the caller made. `docs/formats.md` describes the two forms of the arguments.
+The worker makes exactly the call that the caller made. `docs/internals/formats.md` describes the two forms of the arguments.
 The named form is that of version 0.2.0. Workers of that version refuse the exact form, so it serves only calls that need it.
 """
 

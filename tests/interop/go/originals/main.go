@@ -1,4 +1,4 @@
-// Command originals runs hashicorp/raft and hashicorp/memberlist in the situations of docs/known-failures.md, with all nodes in one process.
+// Command originals runs hashicorp/raft and hashicorp/memberlist in the situations of docs/internals/known-failures.md, with all nodes in one process.
 // It prints the findings as a JSON object.
 //
 //	originals hang | diverged | slow | restart | highest
