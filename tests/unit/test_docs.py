@@ -237,10 +237,10 @@ def test_api_page_is_up_to_date() -> None:
     assert generate_api.PAGE.read_text() == generate_api.page(), "run `make reference`"
 
 
-def test_navigation_readme_and_index_link_every_page() -> None:
+def test_the_navigation_and_the_index_link_every_page() -> None:
     pages = {page.relative_to(ROOT / "docs").as_posix() for page in (ROOT / "docs").rglob("*.md")}
     assert sorted(re.findall(r":\s(\S+\.md)$", text_of(ROOT / "mkdocs.yml").partition("\nnav:")[2], re.M)) == sorted(pages)
-    assert pages - {"index.md"} <= set(re.findall(r"\]\(docs/([\w/-]+\.md)", text_of(ROOT / "README.md")))
+    assert "](docs/index.md)" in text_of(ROOT / "README.md")
     linked = set(re.findall(r"\]\(([\w/-]+\.md)", text_of(ROOT / "docs/index.md")))
     assert pages - {"index.md"} == linked
 
