@@ -1,4 +1,4 @@
-"""The forwarder of docs/reference/limits.md, against a real NATS server."""
+"""The forwarder of docs/reference/outgrow.md, against a real NATS server."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Setup:
     def __init__(self, directory: Path, stack: contextlib.ExitStack) -> None:
         self._directory, self._stack, self._port = directory, stack, free_port()
         self.url = f"nats://127.0.0.1:{self._port}"
-        (program,) = (block for block in blocks(ROOT / "docs/reference/limits.md") if block.title)
+        (program,) = (block for block in blocks(ROOT / "docs/reference/outgrow.md") if block.title)
         (directory / program.title).write_text(program.text)
         self.nats = self.start_nats()
         self.cluster = stack.enter_context(Cluster.from_env(request_timeout=WAIT))
