@@ -91,7 +91,7 @@ coterie runs a single node for development in /home/me/shop/.coterie, because CO
   To begin anew, stop the application and delete the directory.
 - The node listens on free ports of loopback, so several projects can run at once. After a restart, it takes the same ports if they are free.
 - The node serves only you and root. Your browser and commands need no token, and other users of the machine are refused. Outside Linux, this needs `lsof`.
-- The node continues while uvicorn, Flask, Django's `runserver` or `gunicorn --reload` reloads your code, and ends after the server.
+- The node continues while uvicorn, Flask, Django's `runserver` or `gunicorn --reload` reloads your code, and ends after the web server.
   It restarts if your edit changes a setting.
 - `coterie status` and the other commands find the node from the project's folder and its subfolders.
 - Keywords that describe production, such as `bootstrap_expect`, have no effect.

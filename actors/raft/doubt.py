@@ -1,6 +1,6 @@
 """Keeps a server *in doubt* while it may lack entries that it once acknowledged.
 
-A server in doubt grants no votes and does not campaign, and its answers count towards no quorum. "A server that forgot" in
+A server in doubt grants no votes and does not campaign, and its answers count towards no quorum. "A node that forgot" in
 `docs/internals/architecture.md` explains why. This module contains the part of the server in doubt, and the positions that its peers remember.
 `leader.on_doubt_changed` is the leader's part.
 """

@@ -317,7 +317,7 @@ def on_doubt_changed(node: Node, progress: Progress, token: int) -> None:
     """Handle the start or end of a follower's doubt. `token` is 0 at the end.
 
     A follower in doubt may lack entries that it acknowledged. To catch up, it must store the no-op that we append here. The other voters
-    must commit that no-op without its help: see "A server that forgot" in docs/internals/architecture.md. The follower changes its token each time it
+    must commit that no-op without its help: see "A node that forgot" in docs/internals/architecture.md. The follower changes its token each time it
     loses entries, because an earlier no-op then proves nothing.
     """
     progress.doubt = token
