@@ -24,7 +24,7 @@ from tests.waiting import eventually
 
 PATIENCE = 60.0
 PAGES = {
-    "celery": "guide/celery.md",
+    "celery": "reference/celery-to-tasks.md",
     "django": "reference/django-details.md",
     "fastapi": "guide/fastapi.md",
     "flask": "guide/wsgi.md",
