@@ -664,6 +664,6 @@ def _next_steps(node: str, servers: dict[str, Document]) -> list[str]:
     if sum(not server["non_voter"] for server in servers.values()) > 2:
         steps.append(
             "If there are three or more voters, servers with shorter logs can outvote the server with the longest log. To keep the longest log, first make the "
-            "server with the greatest term and entry the only voter (see docs/operate/runbooks.md)."
+            "server with the greatest term and entry the only voter (see docs/reference/recovery.md)."
         )
     return steps

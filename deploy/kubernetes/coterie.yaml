@@ -1,5 +1,5 @@
 # Three nodes: kubectl apply -f deploy/kubernetes/coterie.yaml
-# They need the secret `coterie-certs` with certificates and the gossip key. docs/operate/deployment.md shows how to make it.
+# They need the secret `coterie-certs` with certificates and the gossip key. docs/reference/platforms.md shows how to make it.
 apiVersion: v1
 kind: Service
 metadata:

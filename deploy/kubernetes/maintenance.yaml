@@ -1,4 +1,4 @@
-# A pod for commands on the files of a stopped node, such as `coterie recover`. See docs/operate/deployment.md.
+# A pod for commands on the files of a stopped node, such as `coterie recover`. See docs/reference/platforms.md.
 # For a node other than coterie-0, change the name of the claim.
 apiVersion: v1
 kind: Pod

@@ -1,4 +1,4 @@
-# The tutorial's shop on one host: three containers that share a volume. docs/operate/deployment.md has the commands.
+# The tutorial's shop on one host: three containers that share a volume. docs/operate/one-host.md has the commands.
 name: shop-on-one-host
 
 x-service: &service

@@ -146,7 +146,7 @@ def test_the_runbook_recovers_the_last_node_of_a_cluster(tmp_path: Path) -> None
         cluster.nodes[0].ask("publish", topic="orders", data="1")
         left = cluster.nodes[0]
         cluster.stop()
-        commands = re.findall(r"\$ kubectl exec (?:-i )?coterie-maintenance -- (.*)", (ROOT / "docs/operate/deployment.md").read_text())
+        commands = re.findall(r"\$ kubectl exec (?:-i )?coterie-maintenance -- (.*)", (ROOT / "docs/reference/platforms.md").read_text())
         assert [shlex.split(command)[1] for command in commands] == ["check", "-c", "recover", "recover"]
         (tmp_path / "scratch").mkdir()
         (tmp_path / "peers.json").write_text(json.dumps([{"id": left.name, "address": left.raft_addr}]))

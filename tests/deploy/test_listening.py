@@ -158,7 +158,7 @@ def test_a_compose_node_refuses_clients_without_a_certificate(machine: Machines,
 @pytest.mark.parametrize("machine", [POD], indirect=True)
 def test_a_kubernetes_pod_refuses_clients_without_a_certificate(machine: Machines, tmp_path: Path) -> None:
     """Its secret comes from the commands of the deployment page."""
-    text = (ROOT / "docs/operate/deployment.md").read_text()
+    text = (ROOT / "docs/reference/platforms.md").read_text()
     made = re.search(r"^\$ coterie (tls init --dir pods .*)$", text, re.M)
     assert made is not None
     subprocess.run([CLUSTERCTL, *made[1].split()], cwd=tmp_path, check=True, capture_output=True)

@@ -30,7 +30,7 @@ WAIT = 90.0
 
 
 def test_the_page_quotes_the_unit_and_no_unit_stops_for_a_killed_child() -> None:
-    (quoted,) = [block.text for block in blocks(ROOT / "docs/operate/deployment.md") if block.kind == "ini"]
+    (quoted,) = [block.text for block in blocks(ROOT / "docs/operate/one-host.md") if block.kind == "ini"]
     assert set(quoted.splitlines()) <= set((ROOT / "deploy/systemd/shop.service").read_text().splitlines())
     assert all("\nOOMPolicy=continue\n" in unit.read_text() for unit in (ROOT / "deploy/systemd").iterdir())
 

@@ -78,7 +78,7 @@ class Site:
 
     def install(self) -> None:
         """Create the project, with the settings and commands of the page."""
-        page = blocks(ROOT / "docs/operate/deployment.md")
+        page = blocks(ROOT / "docs/operate/one-host.md")
         (settings,) = [block.text for block in page if '"DATA_DIR"' in block.text]
         (setup,) = [block for block in page if "enable --now shop-node" in block.text]
         self.run("useradd --system --create-home shop && mkdir -p /srv/shop/shipped /srv/shop/held")

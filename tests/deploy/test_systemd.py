@@ -39,7 +39,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Booted]:
     (made / "machine").mkdir()
     with Booted(made / "machine", download_wheels(made)) as machine:
         machine.run(f"ip link add eth0 type veth peer name switch && ip link set switch up && ip link set eth0 up && {NETWORK}")
-        follow_page(machine, "operate/deployment.md")
+        follow_page(machine, "reference/platforms.md")
         yield machine
 
 
@@ -116,7 +116,7 @@ def test_an_invalid_configuration_stops_the_unit_for_good(stopped: Booted) -> No
 
 def test_restore_and_scheduled_backup_work_as_documented(stopped: Booted) -> None:
     stopped.run(f"echo COTERIE_JOIN= >> /etc/coterie/n1.env; rm -rf {STATE}/*; systemctl start {UNIT}; rm -f /var/backups/*")
-    follow_page(stopped, "operate/runbooks.md")
+    follow_page(stopped, "reference/recovery.md")
     wait_active(stopped)
     # A time zone in which it is a few seconds before three o'clock.
     west = int(time.time()) % 86400 - (3 * 3600 - 5)

@@ -225,7 +225,7 @@ def test_troubleshooting_lists_every_public_error() -> None:
         for name in coterie.__all__
         if isinstance(getattr(coterie, name), type) and issubclass(getattr(coterie, name), coterie.CoterieError)
     }
-    first = re.findall(r"^\| (`.*?) \|", text_of(ROOT / "docs/operate/troubleshooting.md"), re.M)
+    first = re.findall(r"^\| (`.*?) \|", text_of(ROOT / "docs/reference/errors.md"), re.M)
     assert public - {"CoterieError"} <= set(re.findall(r"\w+", " ".join(first)))
 
 
