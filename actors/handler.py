@@ -28,7 +28,7 @@ from coterie.actors.messages import DeadLetter, Each, RegisterHandler, StartAt
 from coterie.actors.reserve import require_spare
 from coterie.actors.runtime import Actor, LightFuture, Ref
 from coterie.actors.runtime.databases import FreshConnections
-from coterie.actors.runtime.overrides import calls_inherited, needs_no_arguments
+from coterie.actors.runtime.overrides import calls_inherited, locks_taken, needs_no_arguments
 from coterie.actors.runtime.registry import InternalEntry
 from coterie.actors.told import Outcome, Told
 from coterie.actors.tracing import TRACING, attributes_of, context_of
@@ -58,6 +58,7 @@ LOST_RECORD: Final[record_batch.Record] = [b"", None, {REQUEUED: "0", FOR_HANDLE
 OF_PROCESS: Final = "\0"  # separates the name of a per-process handler from its process, if several processes share the node
 NAMED: Final = "handler-state-"  # prefix of the files in which a handler's state passes to another process
 _UNTRACED: Final = contextlib.nullcontext()
+_warned_of_helper: Final[weakref.WeakSet[type]] = weakref.WeakSet()
 _warned_of_flush: Final[weakref.WeakSet[type]] = weakref.WeakSet()
 
 
@@ -134,14 +135,9 @@ class HandlerActor(Actor[Any]):
         # {(node, topic): (first seq, result)} of batches that have run, but whose tells were not confirmed in time.
         self.__withheld: dict[tuple[str, str], tuple[int, Delivered]] = {}
         # An `on_receive` that calls ours may surround the node's calls, for example with a lock. Other overrides never see them.
-        self.__passes_on = self.on_receive_forwards
+        self.__guess: bool | None = None  # made at the node's first call, unless `on_receive_forwards` is set
         # The errors of an override that expects only its own messages, as in `message["command"]`.
         self.__refusals: tuple[type[Exception], ...] = (AttributeError, LookupError, TypeError)
-        if self.__passes_on is None:
-            self.__passes_on = calls_inherited(type(self), HandlerActor, "on_receive")
-            if not self.__passes_on:
-                self.__passes_on = calls_inherited(type(self), HandlerActor, "on_receive", through_helpers=True)
-                self.__refusals = (Exception,)  # 0.5.0 gave such an override no call of the node, so it may raise anything
         self.__dispatched = False  # whether the current message has reached our `on_receive`
         self.__result: object = None  # what our `on_receive` has returned for the node's current call
         self.__returned_at_once = 0  # batches that a stopping handler returns without another pause
@@ -275,11 +271,35 @@ class HandlerActor(Actor[Any]):
     def _actor_receiver(self) -> Callable[[object], object]:
         return self.__route
 
+    def __passes_on(self) -> bool:
+        if self.on_receive_forwards is not None:
+            return self.on_receive_forwards
+        if self.__guess is None:
+            self.__guess = calls_inherited(type(self), HandlerActor, "on_receive") or self.__guess_from_helpers()
+        return self.__guess
+
+    def __guess_from_helpers(self) -> bool:
+        kind = type(self)
+        if not calls_inherited(kind, HandlerActor, "on_receive", through_helpers=True):
+            return False
+        # 0.5.0 gave such an override no call of the node. So it may raise anything, or hold a lock that the methods take too.
+        self.__refusals = (Exception,)
+        forwards = locks_taken(kind, HandlerActor, "on_receive").isdisjoint(locks_taken(kind, HandlerActor, *METHODS))
+        if kind not in _warned_of_helper:
+            _warned_of_helper.add(kind)
+            self._actor_log.warning(
+                "%s.on_receive seems to forward through a helper, and coterie assumes on_receive_forwards = %s; "
+                "set it in the class: True if on_receive should surround the node's calls, or False if it should get only your messages",
+                kind.__name__,
+                forwards,
+            )
+        return forwards
+
     def __route(self, message: object) -> object:
         """Handle a call of the node, whatever an override of `on_receive` does."""
         if message.__class__ not in self.__methods:
             return self.on_receive(message)
-        if self.__passes_on:
+        if self.__passes_on():
             self.__dispatched = False
             try:
                 answer = self.on_receive(message)

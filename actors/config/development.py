@@ -76,7 +76,7 @@ def apart_from_production(config: Config) -> None:
 
     Raises ConfigError.
     """
-    project.mark(project.in_production(config))
+    project.mark(project.in_production(config), config.is_client)
     if config.development and not frames.in_test_runner() and not Path(config.data_dir).name.startswith(_OF_TESTS):
         project.refuse_development(config)
 

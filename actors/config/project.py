@@ -25,51 +25,54 @@ _TEST_LOCK: Final = 36  # F_OFD_GETLK, which builds of Python for old kernels la
 _SET_LOCK: Final = 37  # F_OFD_SETLK
 _LOCK: Final = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
 _BYTE: Final = 0xC07E  # of the folder; all versions must agree on it
+_CLIENT_BYTE: Final = _BYTE + 1  # clients lock this one instead
 
 _marked: Final[dict[tuple[int, int], int]] = {}  # {(device, inode) of a folder: the descriptor that locks it}
 
 
 def in_production(config: Config) -> str:
     """Return the project's folder if `config` has `hosts` outside tests, else ""."""
-    if config.is_client and not config.worker and _django_settings() is None:
-        return ""  # such as a shell that looks at another cluster
     return _folder() if config.hosts and not frames.in_test_runner() else ""
 
 
-def mark(folder: str) -> None:
+def mark(folder: str, is_client: bool = False) -> None:
     """Show that a project runs with `hosts`, until this process and its forks end."""
     if not folder or not _SUPPORTED:
         return
     with contextlib.suppress(OSError), contextlib.ExitStack() as undo:  # the service works without the mark
-        if _own_mark(folder) is None:
+        if (descriptor := _own_mark(folder)) is None:
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
             undo.callback(os.close, descriptor)
-            _lock(descriptor, _SET_LOCK, fcntl.F_RDLCK)
-            _marked[_identity(os.fstat(descriptor))] = descriptor
-            undo.pop_all()
+        _lock(descriptor, _SET_LOCK, fcntl.F_RDLCK, _CLIENT_BYTE if is_client else _BYTE)
+        _marked[_identity(os.fstat(descriptor))] = descriptor
+        undo.pop_all()
 
 
 def refuse_development(config: Config) -> None:
     """Raise ConfigError if another process runs this project with `hosts`."""
     settings = _django_settings()
-    # Django's settings are also the service's, so a directory in them is no choice of this process.
-    if settings is None and Path(config.data_dir).name != DEVELOPMENT_DIRECTORY:
+    if getattr(settings, "DEBUG", False):
         return
     folder = _folder()
-    if getattr(settings, "DEBUG", False) or not _is_marked_by_others(folder):
+    # A client has no data directory, so code that names one is another program. But Django's settings are also the service's.
+    has_own_directory = settings is None and Path(config.data_dir).name != DEVELOPMENT_DIRECTORY
+    has_node = _is_marked_by_others(folder, _BYTE)
+    if not has_node and (has_own_directory or not _is_marked_by_others(folder, _CLIENT_BYTE)):
         return
     remedy = "Give this process the COTERIE_* variables of the service"
     if "coterie.django" in sys.modules:
         remedy += ", or put HOSTS and DATA_DIR into settings.COTERIE. For development, set DEBUG = True"
+    elif has_node:
+        remedy += ". For development, stop the service and its node, or use another folder"
     else:
-        remedy += ". For development, stop the service and its node, or pass a data_dir of its own"
+        remedy += ". For development, stop the service, or pass a data_dir of its own"
     problem = (
         f"is not set, but the project in {folder!r} runs with it on this machine, and would never see the writes to a node for development"
     )
     raise ConfigError("COTERIE_HOSTS", "", f"{problem}. {remedy}")
 
 
-def _is_marked_by_others(folder: str) -> bool:
+def _is_marked_by_others(folder: str, byte: int) -> bool:
     if not folder or not _SUPPORTED:
         return False
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
@@ -77,7 +80,7 @@ def _is_marked_by_others(folder: str) -> bool:
         if descriptor is None:
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
             stack.callback(os.close, descriptor)
-        return _lock(descriptor, _TEST_LOCK, fcntl.F_WRLCK) != fcntl.F_UNLCK
+        return _lock(descriptor, _TEST_LOCK, fcntl.F_WRLCK, byte) != fcntl.F_UNLCK
     return False
 
 
@@ -93,9 +96,9 @@ def _identity(found: os.stat_result) -> tuple[int, int]:
     return found.st_dev, found.st_ino
 
 
-def _lock(descriptor: int, command: int, kind: int) -> int:
+def _lock(descriptor: int, command: int, kind: int, byte: int) -> int:
     """Set or test the lock. A test returns the kind of the lock that conflicts."""
-    return int(_LOCK.unpack(fcntl.fcntl(descriptor, command, _LOCK.pack(kind, os.SEEK_SET, _BYTE, 1, 0)))[0])
+    return int(_LOCK.unpack(fcntl.fcntl(descriptor, command, _LOCK.pack(kind, os.SEEK_SET, byte, 1, 0)))[0])
 
 
 def _folder() -> str:

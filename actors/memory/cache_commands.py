@@ -31,7 +31,7 @@ _DECIMALS: Final = decimal.Context(prec=40)  # with floats, 0.1 + 0.2 would diff
 
 
 class Command(NamedTuple):
-    """One step of a pipeline. docs/internals/formats.md lists the arguments and replies."""
+    """One step of a pipeline. docs/internals/formats.md has arguments and replies."""
 
     name: str
     key: bytes
@@ -160,7 +160,8 @@ class Execution:
     def _count_read(self, size: int, is_hit: bool) -> None:
         if self._read + size > self._most_read:
             raise PayloadTooLarge(
-                f"nothing was done, because the replies exceed {self._most_read:,} bytes; read large keys outside the pipeline"
+                f"nothing was done, because the replies exceed {self._most_read:,} bytes; "
+                "read each large value alone with GET or HGET, and change it in a separate call"
             )
         self._read += size
         self.hits += is_hit
@@ -335,6 +336,11 @@ class Execution:
         value, _ = self._hash(command.key)
         return 0 if command.arguments[0] in value.fields else self.assign_fields(command)
 
+    def field_length(self, command: Command) -> int | None:
+        value, _ = self._hash(command.key)
+        content = value.fields.get(command.arguments[0])
+        return None if content is None else len(content)
+
     def count_fields(self, command: Command) -> int:
         value, _ = self._hash(command.key)
         return len(value.fields)
@@ -419,6 +425,7 @@ _RULES: Final = {
     "APPEND": _Rule(Execution.append, [1], changes=True, may_abort=True),
     "INCRBYFLOAT": _Rule(Execution.increment_by_float, [1], changes=True),
     "HLEN": _Rule(Execution.count_fields, [0], changes=False),
+    "HSTRLEN": _Rule(Execution.field_length, [1], changes=False),
     "HSETNX": _Rule(Execution.assign_absent_field, [2], changes=True),
     "HINCRBY": _Rule(Execution.increment_field, [2], changes=True),
 }

@@ -51,7 +51,7 @@ COMMANDS: Final = frozenset(
 )
 # A reader must know the key. Every change of the cache is a `CacheChange`.
 CACHE_READS: Final[dict[int, Role]] = {cache.GET: Role.READ, cache.QUERY: Role.READ, cache.SCAN: Role.OPERATE}
-PIPELINE_READS: Final[dict[str, Role]] = dict.fromkeys(("TTL", "GET", "HMGET", "HGETALL", "HLEN", "STRLEN", "TYPE"), Role.READ)
+PIPELINE_READS: Final[dict[str, Role]] = dict.fromkeys(("TTL", "GET", "HMGET", "HGETALL", "HLEN", "HSTRLEN", "STRLEN", "TYPE"), Role.READ)
 
 
 def needed_role(request: object, role: Role) -> Role:

@@ -31,21 +31,40 @@ def calls_inherited(kind: type, base: type, name: str, through_helpers: bool = F
 
 def _helper_forwards(kind: type, base: type, name: str, override: object) -> bool:
     """Return whether an override leads to a method that calls a parent's `name`."""
-    namespaces = [vars(each) for each in kind.__mro__ if each not in base.__mro__]
     parents = {"super", *(each.__name__ for each in kind.__mro__)}
     original = getattr(base, name).__code__
+    for code in _with_helpers(kind, base, name, override):
+        names_parent = not parents.isdisjoint(code.co_names + code.co_freevars)  # unlike a call of another object's method
+        if code is original or (names_parent and _looks_up(code, name)):
+            return True
+    return False
+
+
+def locks_taken(kind: type, base: type, *methods: str) -> set[str]:
+    """Return each `x` of `with x` or `x.acquire` in overrides and their helpers."""
+    overrides = [(name, vars(each)[name]) for each in kind.__mro__ if each not in base.__mro__ for name in methods if name in vars(each)]
+    found = set()
+    for name, override in overrides:
+        for code in _with_helpers(kind, base, name, override):
+            steps = (step for step in dis.get_instructions(code) if step.opname not in ("COPY", "EXTENDED_ARG"))
+            for owner, step in pairwise(steps):
+                if isinstance(owner.argval, str) and (step.opname in ("BEFORE_WITH", "LOAD_SPECIAL") or step.argval == "acquire"):
+                    found.add(owner.argval)
+    return found
+
+
+def _with_helpers(kind: type, base: type, name: str, override: object) -> Iterator[CodeType]:
+    """Yield the code of an override, and of the application's methods that it uses."""
+    namespaces = [vars(each) for each in kind.__mro__ if each not in base.__mro__]
     pending = [override]
     followed = {name}  # the override hides the inherited methods of its name
     while pending:
         member = pending.pop()
         for code in _code_of([member.__func__ if isinstance(member, staticmethod | classmethod) else member]):
-            names_parent = not parents.isdisjoint(code.co_names + code.co_freevars)  # unlike a call of another object's method
-            if code is original or (names_parent and _looks_up(code, name)):
-                return True
+            yield code
             for helper in set(code.co_names) - followed:
                 followed.add(helper)
                 pending += [namespace[helper] for namespace in namespaces if helper in namespace]
-    return False
 
 
 def _code_of(members: Iterable[object]) -> Iterator[CodeType]:

@@ -32,7 +32,7 @@ class ClusterBase(Decorators):
         self._functions = Functions(blocking, (lambda: None) if role.is_child() else remind)
         role.created(self)
         if "django.conf" not in sys.modules:  # otherwise the settings, which name the project, may not be loaded yet
-            project.mark(project.in_production(self.__given))  # a server may connect only at its first request
+            project.mark(project.in_production(self.__given), self.__given.is_client)  # a server may connect only at its first request
         ending.prepare(self.__given)
         shutdown.watch_server()
         if self.__given.app_handlers not in (None, [], ()) and not role.is_child():

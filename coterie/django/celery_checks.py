@@ -31,7 +31,7 @@ def check_urls(**_: Any) -> list[checks.CheckMessage]:
         if not (given := [name for name in names if names_coterie(getattr(settings, name, None))]):
             continue
         try:
-            is_used = any(all(map(names_coterie, _urls(app, key))) for app in apps)
+            is_used = any(_may_use_coterie(app, key) for app in apps)
         except Exception:  # noqa: BLE001, S112 - Celery reports invalid settings itself, and other commands must still run
             continue
         if not is_used:  # the message omits the other URL, which may have a password
@@ -50,10 +50,30 @@ def _name_for(app: Any, key: str, plain: str) -> str:
     return f"{app.namespace.rstrip('_')}_{key}".upper() if app.namespace else plain
 
 
-def _urls(app: Any, key: str) -> list[object]:
-    if key == "broker_url":
-        return [app.conf.broker_read_url, app.conf.broker_write_url]
-    return [app.backend_cls or app.conf.result_backend]
+def _may_use_coterie(app: Any, key: str) -> bool:
+    from coterie.entry_points.celery_urls import names_coterie
+
+    if (conf := _configuration(app)) is None:
+        return True
+    urls = [conf.broker_read_url, conf.broker_write_url] if key == "broker_url" else [app.backend_cls or conf.result_backend]
+    return all(map(names_coterie, urls))
+
+
+def _configuration(app: Any) -> Any:
+    """Return an app's settings, or None if only the application's code can tell.
+
+    The first read of `app.conf` runs the application's hooks, which may need tables that `migrate` has yet to create.
+    """
+    from celery.app.utils import detect_settings
+    from celery.utils.collections import force_mapping
+
+    if app.configured:
+        return app.conf
+    source = app._config_source or os.environ.get("CELERY_CONFIG_MODULE")
+    reads_django = source is settings or source in ("django.conf:settings", "django.conf.settings")
+    if (source and not reads_django) or app._pending_defaults or app.on_configure.receivers:
+        return None
+    return detect_settings(force_mapping(settings) if reads_django else None, app._preconf, app._preconf_set_by_auto, app.namespace)
 
 
 def _hint(key: str, read: str, given: list[str]) -> str:

@@ -5,6 +5,8 @@ Where the commands of 0.5.0 can do the same atomically, a translation uses those
 
 from __future__ import annotations
 
+import functools
+import logging
 import math
 import re
 import time
@@ -145,9 +147,9 @@ def _for_hashes(name: str, words: list[bytes]) -> Call | None:
         case "HGET", [key, field]:
             return _one("HMGET", key, field, convert=lambda values: values[0])
         case "HEXISTS", [key, field]:
-            return _one("HMGET", key, field, convert=lambda values: values[0] is not None)
+            return _one("HSTRLEN", key, field, convert=lambda length: length is not None)
         case "HSTRLEN", [key, field]:
-            return _one("HMGET", key, field, convert=lambda values: len(values[0] or b""))
+            return _one("HSTRLEN", key, field, convert=lambda length: length or 0)
         case "HKEYS", [key]:
             return _one("HGETALL", key, convert=list)
         case "HVALS", [key]:
@@ -207,7 +209,14 @@ def _seconds_left(unit: bytes, number: int) -> float:
     seconds = number / (1000 if unit.startswith(b"P") else 1)
     if unit.endswith(b"AT"):  # the leader's clock has no date
         seconds -= time.time()
+    if seconds > LONGEST:
+        _warn_of_longest_expiry()  # no error, because 0.5.0 accepts it
     return float(max(0, min(seconds, LONGEST)))
+
+
+@functools.cache  # once in a process
+def _warn_of_longest_expiry() -> None:
+    logging.getLogger("coterie.django").warning("coterie's cache shortens an expiry to its limit of 31 years; give a shorter one, or none")
 
 
 def _time_reply(name: str, left: float | None) -> int:

@@ -21,7 +21,7 @@ from redis.exceptions import ResponseError
 
 from coterie.actors.errors import AccessDenied, ConfigError, CoterieError, InvalidRequest, PayloadTooLarge, VersionMismatch, describe
 from coterie.actors.memory.cache_calls import Steps
-from coterie.actors.memory.cache_commands import Command
+from coterie.actors.memory.cache_commands import MAX_COMMANDS, Command
 from coterie.actors.service.shared.cache_client import CacheClient
 from coterie.django.cache_keys import Pattern, is_shortened, listable
 from coterie.django.cache_lock import CacheLock
@@ -32,6 +32,7 @@ T = TypeVar("T")
 
 LOG: Final = logging.getLogger("coterie.django")  # in the thread of the caller, so that handlers see its request
 _FOR_WHOLE_CACHE: Final = ("KEYS", "SCAN", "DBSIZE", "FLUSHDB")  # the leader can't run these in one step with others
+_FOR_EACH_KEY: Final = ("DEL", "UNLINK", "EXISTS", "TOUCH", "MGET")  # outside a transaction, these take any number of keys
 _KEEP_REDIS: Final = "turn off the feature that needs it, or keep Redis for that feature"
 _errors: Final = Repeats(FAILURES_EVERY)
 
@@ -58,6 +59,10 @@ class _Request(NamedTuple):
     name: str
     words: list[bytes]
 
+    @property
+    def needs_parts(self) -> bool:
+        return self.name in _FOR_WHOLE_CACHE or (self.name in _FOR_EACH_KEY and len(self.words) > MAX_COMMANDS)
+
 
 def _decoded(result: object) -> object:
     if isinstance(result, (list, tuple)):
@@ -68,7 +73,7 @@ def _decoded(result: object) -> object:
 
 
 class RawConnection(CoreCommands):
-    """Has the methods of `redis.Redis`. docs/guide/cache.md lists those that work."""
+    """Has the methods of `redis.Redis`. docs/reference/redis.md says which work."""
 
     def __init__(self, client: CacheClient, cache: str, decodes: bool) -> None:
         self._client = client
@@ -130,12 +135,12 @@ class RawConnection(CoreCommands):
         name = (command.decode(errors="replace") if isinstance(command, bytes) else command).upper()
         return _Request(name, [bytes(self._encoder.encode(word)) for word in words])
 
-    def _run(self, requests: Sequence[_Request], raise_on_error: bool = True) -> list[Any]:
+    def _run(self, requests: Sequence[_Request], raise_on_error: bool = True, is_transaction: bool = False) -> list[Any]:
         results: list[object] = []
         try:
-            for is_separate, group in groupby(requests, lambda request: request.name in _FOR_WHOLE_CACHE):
+            for is_separate, group in groupby(requests, lambda request: request.needs_parts and not is_transaction):
                 part = list(group)
-                results += map(self._run_for_whole_cache, part) if is_separate else self._run_atomically(part)
+                results += map(self._run_in_parts, part) if is_separate else self._run_atomically(part)
         except Unsupported as error:
             _refuse(str(error))
         for request, result in zip(requests, results, strict=True):
@@ -149,6 +154,15 @@ class RawConnection(CoreCommands):
         calls = [translate(*request) for request in requests]
         replies = iter(self._send(self._client.execute, [command for call in calls for command in call.commands]))
         return [call.result(list(islice(replies, len(call.commands)))) for call in calls]
+
+    def _run_in_parts(self, request: _Request) -> object:
+        if request.name in _FOR_WHOLE_CACHE:
+            return self._run_for_whole_cache(request)
+        call = translate(*request)
+        replies = []
+        for first in range(0, len(call.commands), MAX_COMMANDS):
+            replies += self._send(self._client.execute, call.commands[first : first + MAX_COMMANDS])
+        return call.result(replies)
 
     def _run_for_whole_cache(self, request: _Request) -> object:
         match request:
@@ -232,5 +246,6 @@ class Pipeline(RawConnection):
 
     def execute(self, raise_on_error: bool = True) -> list[Any]:
         requests = self._requests
+        is_transaction = self._is_transaction or self._has_multi
         self.reset()
-        return self._run(requests, raise_on_error)
+        return self._run(requests, raise_on_error, is_transaction)

@@ -78,13 +78,9 @@ def test_django_is_recognised_from_any_folder_and_exempts_debugging_and_tests(tm
         assert run_script(setup + test, cwd=home).stdout == "1\n"
 
 
-def test_a_client_that_is_no_worker_leaves_the_folder_to_development(tmp_path):
-    with service(PLAIN.replace("(", "(worker=False, "), tmp_path, None):
-        assert run_script(PLAIN + PUBLISH, cwd=tmp_path).stdout == "1\n"
-
-
-def test_beside_a_client_that_works_a_program_needs_its_own_directory(tmp_path):
-    with service(PLAIN, tmp_path, None):
+@pytest.mark.parametrize("worker", [False, True])
+def test_beside_a_client_a_program_needs_its_own_directory(tmp_path, worker):
+    with service(PLAIN.replace("(", f"(worker={worker}, "), tmp_path, None):
         assert_refused(run_script(PLAIN + PUBLISH, cwd=tmp_path), tmp_path)
         assert run_script(PLAIN.replace("(", "(data_dir='scratch', ") + PUBLISH, cwd=tmp_path).stdout == "1\n"
 
@@ -95,3 +91,8 @@ def test_the_directory_of_the_service_gets_no_node_for_development(tmp_path):
         done = run_script(PLAIN.replace("(", "(data_dir='data', ") + PUBLISH, cwd=tmp_path)
         assert (done.returncode, done.stdout) == (1, "")
         assert "ConfigError" in done.stderr
+
+
+def test_beside_a_service_with_a_node_another_directory_is_refused_too(tmp_path):
+    with service(PLAIN, tmp_path, tmp_path / "data"):
+        assert_refused(run_script(PLAIN.replace("(", "(data_dir='fallback', ") + PUBLISH, cwd=tmp_path), tmp_path)

@@ -486,3 +486,39 @@ def test_records_arrive_if_an_override_with_a_helper_refuses_unknown_messages(no
             return self.forward(message)
 
     assert_gets_a_record(node, start(Strict), "strict")
+
+
+@pytest.mark.parametrize("choice", [None, False, True])
+def test_init_may_choose_and_only_a_guess_through_helpers_warns(node, start, caplog, choice):
+    class Late(Helpers):
+        def __init__(self):
+            super().__init__()
+            self.on_receive_forwards = choice
+
+        def on_receive(self, message):
+            return self.around(self.forward, message)
+
+    for topic in (f"late-{choice}", f"later-{choice}"):
+        ref = start(Late)
+        register(node, ref, topic)
+        node.publish(topic, b"1")
+        assert ref.proxy().records.get().get(timeout=WAIT) is (choice is not False)
+    eventually(lambda: sum("on_receive_forwards" in text for text in caplog.messages) == (choice is None))
+
+
+def test_a_helper_does_not_surround_a_method_that_takes_the_same_lock(node, start):
+    class Locking(Helpers):
+        guard = threading.Lock()
+
+        def on_receive(self, message):
+            with self.guard:
+                return self.forward(message)
+
+        def handle_sync(self, topic, data):
+            self.records.put(b"deadlock" if self.guard.locked() else self.guarded(data))
+
+        def guarded(self, data):
+            with self.guard:
+                return data
+
+    assert_gets_a_record(node, start(Locking), "same-lock")

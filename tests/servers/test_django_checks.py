@@ -48,9 +48,11 @@ OURS, OTHER = "coterie://", "memory://:password@"
 
 def hints(namespace=None, own={}, **given):
     with override_settings(**given), Celery("shop") as app:
-        app.config_from_object("django.conf:settings", namespace=namespace, force=True)
+        app.config_from_object("django.conf:settings", namespace=namespace)
         app.conf.update(own)
         found = run_checks()
+        assert not app.configured  # that would run the application's hooks
+        assert app.conf.task_default_queue and app.configured and run_checks() == found
     assert all((each.id, each.level) == ("coterie.I103", INFO) and "password" not in str(each) for each in found)
     return " ".join(each.hint for each in found)
 

@@ -68,7 +68,7 @@ missing = {
     "EVALSHA": lambda: raw.register_script(""),
     "pubsub": lambda: raw.pubsub(),
     "cache.client.sadd": lambda: cache.client.sadd("a", 1),
-    "10,001 commands": lambda: raw.delete(*range(10_001)),
+    "10,001 commands": lambda: raw.pipeline().delete(*range(10_001)).execute(),
 }
 for name, call in missing.items():
     with unittest.TestCase().assertLogs("coterie.django", "ERROR") as logs, pytest.raises(Exception, match=name):
@@ -87,6 +87,19 @@ assert (raw.get("a"), list(raw.hscan_iter("h"))) == (b"101", [(b"f", b"10")])
 conditions = [(1000, "xx"), (1000, "gt"), (1000, "nx"), (2000, "nx"), (2000, "lt"), (2000, "gt")]
 assert [raw.expire("a", seconds, **{name: True}) for seconds, name in conditions] == [False, False, True, False, False, True]
 assert [raw.expire("a", seconds, xx=True, lt=True) for seconds in (3000, 1000)] == [False, True]
+
+many = range(10_001)
+for remove in (raw.delete, raw.unlink, lambda *keys: raw.pipeline(transaction=False).delete(*keys).execute()[0]):
+    raw.mset({0: "first", 10_000: "last"})
+    assert raw.mget(many) == [b"first", *[None] * 9999, b"last"]
+    assert (raw.exists(*many), remove(*many), raw.exists(0, 10_000)) == (2, 2, 0)
+raw.pipeline().set("large", bytes(600_000)).hset("wide", mapping={"f": bytes(600_000), "empty": ""}).execute()
+fields = raw.pipeline().hexists("wide", "f").hexists("wide", "empty").hexists("wide", "no").hstrlen("wide", "f")
+assert fields.delete("wide").execute() == [True, True, False, 600_000, 1]
+pytest.raises(redis.ResponseError, raw.getdel, "large").match("with GET .* a separate call")
+with unittest.TestCase().assertLogs("coterie.django", "WARNING") as logs:
+    assert raw.expire("large", 10**11) and raw.expire("large", 10**12)
+assert ["31 years" in line for line in logs.output] == [True]
 
 pages = {f"page:{number}": number for number in range(3000)}
 cache.set_many(pages)

@@ -165,7 +165,7 @@ def test_a_pipeline_that_reads_too_much_has_no_effect(read):
         Command("SET", b"h", [b""]),
         Command("SET", b"new", [b""]),
     ]
-    with pytest.raises(InvalidRequest, match="outside the pipeline"):
+    with pytest.raises(InvalidRequest, match="in a separate call"):
         leaders.execute(*changes, read, Command("DEL", read.key))
     assert (leaders.execute(*everything), leaders.keeper.status().used) == before
 
