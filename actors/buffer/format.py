@@ -1,4 +1,4 @@
-"""The records of the replication buffer on disk, as described in docs/internals/formats.md.
+"""The records of the replication buffer on disk. See docs/internals/formats.md.
 
 The writer adds a checksum to each record (`lmdb_env.seal`). Numbers are big-endian, so that keys sort like numbers.
 """

@@ -1,4 +1,4 @@
-"""The replication buffer on disk, in LMDB. docs/internals/formats.md describes its tables.
+"""The replication buffer on disk, in LMDB. See docs/internals/formats.md.
 
 LMDB's metasync is off, so that a commit needs only one sync. A power failure can therefore lose the last transactions. The node then reads
 their content from the Raft log, which is only compacted up to the last `sync`. The remembered message ids of format 1 are also kept in

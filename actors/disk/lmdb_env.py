@@ -1,4 +1,4 @@
-"""An LMDB environment for the Raft log or replication buffer (docs/internals/formats.md).
+"""An LMDB environment for the log or the buffer (docs/internals/formats.md).
 
 One thread writes, and any thread may read. Values have checksums, since LMDB 0.9 has none. After a failed write the contents of the disk
 are uncertain. So no later write is allowed until the environment is opened again.

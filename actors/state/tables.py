@@ -53,7 +53,7 @@ class BrokenReference(StorageError):
 
 
 class Kind(NamedTuple, Generic[V]):
-    """Describes a table, or one table for each name. docs/internals/formats.md lists them all."""
+    """Describes a table, or one for each name. See docs/internals/formats.md."""
 
     letter: bytes  # begins the keys in the storage
     encode: Callable[[V], bytes] = pack

@@ -14,7 +14,7 @@ from coterie.actors.state.tables import END
 
 
 class Remains(NamedTuple):
-    """The intact part of a stored state. docs/internals/formats.md describes its rows."""
+    """The intact part of a stored state. See docs/internals/formats.md."""
 
     storage: Storage  # a copy of the intact rows, in which a search is safe
     damaged: list[Row]
