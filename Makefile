@@ -11,14 +11,20 @@ PYTEST := COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest
 # In this mode, pytest-xdist repeats a test whose worker has crashed.
 BY_FILE := --dist loadfile --max-worker-restart 1
 # The slow tests that CI runs: upgrades, Go peers, and the examples of earlier releases.
-INTEGRATION := tests/chaos/test_upgrade.py tests/chaos/test_upgrade_tasks.py tests/interop tests/chaos/test_earlier_examples.py
+INTEGRATION := tests/features/upgrades/test_upgrade.py tests/features/upgrades/test_upgrade_tasks.py tests/interop tests/features/upgrades/test_earlier_examples.py
 # Of those, `make long` runs this one instead. CI has the releases before and after it.
-MIDDLE_UPGRADE := 'tests/chaos/test_upgrade_tasks.py::test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs[0.3.0]'
+MIDDLE_UPGRADE := 'tests/features/upgrades/test_upgrade_tasks.py::test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs[0.3.0]'
 # The quick tests that `make lowest` leaves out: simulators, pages, and rules that use dependencies only as other tests do.
-OWN_RULES := sim histories scenarios guides product/test_isolation.py servers/test_channels.py servers/test_django.py wire/test_lzw_codec.py \
-	$(patsubst %,unit/test_%.py,benchmarks command_delivery dead_letters docs founding gocluster_follower gocluster_quorum job_runner layout \
-	membership_actor raft_refused_connections replication_all_acks replication_delivery replication_forwarding replication_publisher \
-	replication_publish_many replication_reads state_actor state_leases state_limits task_policies)
+OWN_RULES := sim histories scenarios guides features/broadcasts/test_channels.py features/django/test_django.py \
+	features/node/test_isolation.py unit/actors/delivery/test_command_delivery.py unit/actors/delivery/test_dead_letters.py \
+	unit/actors/delivery/test_replication_delivery.py unit/actors/delivery/test_replication_reads.py \
+	unit/actors/gocluster/test_gocluster_follower.py unit/actors/gocluster/test_gocluster_quorum.py \
+	unit/actors/membership/test_membership_actor.py unit/actors/quorum/test_founding.py unit/actors/raft/test_raft_refused_connections.py \
+	unit/actors/replication/test_replication_all_acks.py unit/actors/replication/test_replication_forwarding.py \
+	unit/actors/replication/test_replication_publish_many.py unit/actors/replication/test_replication_publisher.py \
+	unit/actors/service/test_job_runner.py unit/actors/state/test_state_actor.py unit/actors/state/test_state_leases.py \
+	unit/actors/state/test_state_limits.py unit/actors/state/test_task_policies.py unit/proto/test_lzw_codec.py unit/test_benchmarks.py \
+	unit/test_docs.py unit/test_layout.py
 
 .DEFAULT_GOAL := help
 .PHONY: help install test lint types contracts quick rest alone lowest lowest-install peers integration long sim chaos chaos-actors chaos-tasks chaos-celery chaos-full chaos-damage chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
@@ -80,7 +86,7 @@ types: install
 contracts: install
 	$(BIN)/lint-imports --no-cache
 
-# tests/levels.py decides which tests belong to `quick`, `rest` and `alone`.
+# tests/support/levels.py decides which tests belong to `quick`, `rest` and `alone`.
 # The first command compiles the tests, which each worker would otherwise do at the same time. The second one reports the errors.
 quick: install
 	@$(PYTEST) --level quick --collect-only -qq >/dev/null || true
@@ -162,7 +168,7 @@ endurance: install
 	$(BIN)/python -m tests.chaos.endurance
 
 stress: install
-	$(BIN)/python -m tests.product.stress
+	$(BIN)/python -m tests.chaos.stress
 
 bench: install
 	$(BIN)/python -m benchmarks
@@ -183,7 +189,7 @@ package: wheel
 	cd build/trial && bin/python -m examples.demo --isolation process
 
 screenshots: install
-	SCREENSHOTS=docs/images $(BIN)/python -m pytest -m long tests/product/test_status_page.py
+	SCREENSHOTS=docs/images $(BIN)/python -m pytest -m long tests/features/management/test_status_page.py
 
 reference: install
 	$(BIN)/python -m tools.generate_configuration

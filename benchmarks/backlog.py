@@ -25,7 +25,7 @@ from benchmarks.rows import Row, absolute, info, ratio, report
 from coterie import Cluster, NoQuorum
 from coterie.actors.state.messages import StateRead, request
 from coterie.actors.state.tasks.commands import ChangeTasks
-from tests.product.nodes import node_of
+from tests.support.processes.nodes import node_of
 
 SIZES = (50_000, 500_000)
 BATCH = 10_000  # tasks that one cycle enqueues and runs

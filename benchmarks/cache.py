@@ -25,9 +25,9 @@ from coterie import Cluster
 from coterie.transport.secret import new_secret
 from tests.chaos.filling import Server
 from tests.chaos.full import addresses
-from tests.ports import free_port
-from tests.product.nodes import node_of
-from tests.waiting import eventually
+from tests.support.ports import free_port
+from tests.support.processes.nodes import node_of
+from tests.support.waiting import eventually
 
 ROUNDS, CALLS = 5, 1000
 VALUE = b"x" * 200

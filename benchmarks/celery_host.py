@@ -19,7 +19,7 @@ from collections.abc import Callable
 from celery import Celery, chord, group
 
 from benchmarks import common, rows, tasks
-from tests.ports import free_address
+from tests.support.ports import free_address
 
 MODULE = "benchmarks.celery_host"
 URL = "BENCHMARK_URL"

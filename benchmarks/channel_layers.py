@@ -24,8 +24,8 @@ from typing import Any
 from benchmarks.host import leader
 from benchmarks.hosts import kill_node, three_hosts
 from benchmarks.rows import info, ratio, report
-from tests.ports import free_port
-from tests.websocket import WebSocket
+from tests.support.ports import free_port
+from tests.support.websocket import WebSocket
 
 SOCKETS = 1000
 SENDS = 20

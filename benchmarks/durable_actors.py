@@ -31,9 +31,9 @@ from benchmarks.common import TIMEOUT, Process, one_by_one
 from benchmarks.hosts import kill_node, mebibytes
 from benchmarks.rows import Row, info, report
 from coterie import Cluster
-from tests.ports import free_address, free_entry, free_port
-from tests.product.nodes import node_of
-from tests.waiting import eventually
+from tests.support.ports import free_address, free_entry, free_port
+from tests.support.processes.nodes import node_of
+from tests.support.waiting import eventually
 
 THREADS = 16
 MESSAGES = 3200  # for each rate

@@ -16,7 +16,7 @@ from benchmarks.rows import Row, info, ratio, report
 from coterie import Cluster
 from tests.chaos.filling import PATIENCE, Server, add_messages, add_results, anonymous_mebibytes, check_results
 from tests.chaos.full import addresses, repeating
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 def echo(text: str) -> str:

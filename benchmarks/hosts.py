@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tests.ports import free_address
-from tests.product.nodes import node_of
+from tests.support.ports import free_address
+from tests.support.processes.nodes import node_of
 
 ROOT = Path(__file__).parents[1]
 # Before 3.14, Python doesn't tell the system the names of threads. 15 is PR_SET_NAME, which keeps 15 bytes.

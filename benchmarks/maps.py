@@ -25,7 +25,7 @@ from benchmarks import publish
 from benchmarks.rows import Row, absolute, info, ratio, report
 from coterie.locks import Lock, Locks
 from coterie.maps import AsyncMap, Map, Maps
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 ROUNDS = 5
 IN_FLIGHT = {1: 200, 256: 20_000}  # {requests in flight: number of requests in a round}

@@ -18,7 +18,7 @@ from pysyncobj import SyncObj, SyncObjConf, replicated
 
 from benchmarks import common
 from coterie.actors.runtime import LightFuture
-from tests.ports import free_address
+from tests.support.ports import free_address
 
 MODULE = "benchmarks.pysyncobj_peer"
 SETTINGS: Final[dict[str, Any]] = {

@@ -24,7 +24,7 @@ from typing import NamedTuple
 from rich.console import Console
 
 from benchmarks import common, hosts, rows, tasks, trials
-from tests.product.nodes import node_of
+from tests.support.processes.nodes import node_of
 
 THIS = "this checkout"
 ROUNDS = 5

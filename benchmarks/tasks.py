@@ -28,8 +28,8 @@ from typing import Any, NamedTuple
 from benchmarks import common, hosts, rows
 from benchmarks.task_app import CHILDREN, THREADS, VARIABLE
 from coterie.transport.secret import new_secret
-from tests.ports import free_address
-from tests.product.nodes import node_of
+from tests.support.ports import free_address
+from tests.support.processes.nodes import node_of
 
 APP = "benchmarks.task_app"
 TASKS = 10_000

@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 from benchmarks import common, rows
-from tests.product.nodes import node_of
+from tests.support.processes.nodes import node_of
 
 WORKERS = 4
 ROUNDS = 5

@@ -16,14 +16,23 @@ import pytest
 
 from coterie.actors.service import reminders
 from coterie.transport import logs
-from tests import borrowed, patience
-from tests.campaigns import share
+from tests.support import borrowed, patience
+from tests.support.campaigns import share
 
-pytest_plugins = ["tests.levels", "tests.failures", "tests.deadlocks"]
+pytest_plugins = ["tests.support.levels", "tests.support.failures", "tests.support.deadlocks"]
+pytest.register_assert_rewrite(
+    "tests.chaos.upgrades",
+    "tests.interop.raft_steps",
+    "tests.support.cores.cache_outage",
+    "tests.support.django_project",
+    "tests.support.processes.json_answers",
+    "tests.support.releases",
+    "tests.support.tutorial_ports",
+)
 
 MEMORY: Final = Path("/dev/shm")
 MEMORY_NEEDED: Final = 4 << 30  # bytes
-IMPATIENT: Final = frozenset({"chaos", "deploy", "interop"})  # these folders mix in nodes that `patience` can't reach
+IMPATIENT: Final = frozenset({"chaos", "deploy", "interop", "upgrades"})  # these folders mix in nodes that `patience` can't reach
 
 # Many container images set this variable. Each of the hundreds of processes that the tests start would compile all modules again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

@@ -3,7 +3,7 @@
     python -m tools.make_data_dir_stores DIRECTORY
 
 Version 0.4.0 wrote `stores` in format 7, and 0.5.0 wrote `tables` in format 8. Keep them as they are.
-tests/product/test_stored_tasks.py checks the content.
+tests/features/compatibility/test_stored_tasks.py checks the content.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
     python -m tools.make_data_dir_suspects DIRECTORY
 
-Version 0.3.0 wrote the files in the repository. Keep them as they are. tests/product/test_stored_tasks.py checks the content.
+Version 0.3.0 wrote the files in the repository. Keep them as they are. tests/features/compatibility/test_stored_tasks.py checks the content.
 In that version, a task whose process had died twice was a suspect, and ran alone in a process.
 """
 

@@ -2,7 +2,7 @@
 
     python tools/make_data_dir_tasks.py DIRECTORY
 
-Version 0.2.0 wrote the files in the repository. Keep them as they are. tests/product/test_stored_tasks.py checks the content.
+Version 0.2.0 wrote the files in the repository. Keep them as they are. tests/features/compatibility/test_stored_tasks.py checks the content.
 """
 
 from __future__ import annotations

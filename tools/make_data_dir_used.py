@@ -3,7 +3,7 @@
     python -m tools.make_data_dir_used [directory]
 
 Keep the directory in the repository as it is. To compare, or to test another platform, make another one elsewhere.
-tests/product/test_used_directory.py checks the content.
+tests/features/compatibility/test_used_directory.py checks the content.
 """
 
 from __future__ import annotations

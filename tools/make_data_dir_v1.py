@@ -3,7 +3,7 @@
     python -m tools.make_data_dir_v1 [directory]
 
 Keep the directory in the repository as it is. To compare, or to test another platform, make another one elsewhere: LMDB's files depend on the machine's page
-size, word size and byte order (here 4 KiB, 64 bit, little-endian). tests/unit/test_format_v1.py checks the content.
+size, word size and byte order (here 4 KiB, 64 bit, little-endian). tests/unit/actors/disk/test_format_v1.py checks the content.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
     python tools/make_rule_digests.py FILE
 
 Version 0.3.0 wrote the file in the repository. Keep it and the streams as they are: other digests mean that this version would diverge
-from older nodes in one cluster, or replay an old log differently. tests/unit/test_earlier_rules.py compares them.
+from older nodes in one cluster, or replay an old log differently. tests/unit/actors/state/test_earlier_rules.py compares them.
 """
 
 from __future__ import annotations

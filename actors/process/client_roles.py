@@ -1,7 +1,7 @@
 """The lowest role for each thing that a client can ask of a node.
 
 The tables allow, and never forbid: the role `read` gets nothing that is missing here. Before you give it a listing, consider that the
-names of keys may be secrets, such as the ids of sessions. `tests/unit/test_roles.py` fails while an entry is missing.
+names of keys may be secrets, such as the ids of sessions. `tests/unit/actors/process/test_roles.py` fails while an entry is missing.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The Raft log: how it is stored, and how the core sees it.
 
 `RaftLog` is the interface of the storage, which only the Raft actor writes. `MemoryLog` and `LmdbLog` implement it, and
-tests/unit/test_raft_log_contract.py tests both. The core sees the log through `LogCache` and `Configurations`, which also contain what is
+tests/unit/actors/raft/test_raft_log_contract.py tests both. The core sees the log through `LogCache` and `Configurations`, which also contain what is
 not stored yet.
 """
 

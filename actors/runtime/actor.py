@@ -159,7 +159,7 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
 
     The rule for borrowed threads: a sender that keeps deadlines lends its thread with `may_block=False`, since a disk can hang. While
     `may_block` is False, the actor touches no disk and fires no timer. It calls `finish_later`, and its own thread does such work. The
-    same holds for every actor to which it lends the thread in turn. The tests fail on a violation (tests/borrowed.py).
+    same holds for every actor to which it lends the thread in turn. The tests fail on a violation (tests/support/borrowed.py).
     """
 
     use_daemon_thread: ClassVar[bool] = True

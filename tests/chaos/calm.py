@@ -17,8 +17,8 @@ import time
 from pathlib import Path
 
 from benchmarks.rows import absolute, info, report
-from tests.product.failover import pause
-from tests.product.nodes import Node, ProcessCluster
+from tests.support.processes.failover import pause
+from tests.support.processes.nodes import Node, ProcessCluster
 
 
 class ElectionCounter:

@@ -19,7 +19,7 @@ from tests.chaos.histories import check_lists, read_operations
 from tests.chaos.hosts import Host
 from tests.chaos.keys import check_keys
 from tests.chaos.registers import check_registers
-from tests.product.checks import check_same
+from tests.support.processes.checks import check_same
 
 CHECK_EVERY: Final = 10  # rounds between two checks
 HOLDERS: Final = 3  # times that the lock must be granted after each repair

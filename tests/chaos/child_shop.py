@@ -7,7 +7,7 @@ import os
 import subprocess
 
 from coterie import Cluster
-from tests.product import child_functions
+from tests.support.processes import child_functions
 
 cluster = Cluster(**json.loads(os.environ.get("SETTINGS", '{"node_id": "none"}')))
 

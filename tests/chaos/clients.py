@@ -24,7 +24,7 @@ from typing import Any, Final
 import pykka
 
 from coterie import CoterieError, Indeterminate, NoQuorum, NotLeader, Overloaded, Publish
-from tests.lines import complete_lines
+from tests.support.lines import complete_lines
 
 LISTS: Final = ("list/a", "list/b", "list/c")
 REFUSED: Final = (NoQuorum, NotLeader, Overloaded)  # certainly not carried out

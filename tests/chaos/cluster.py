@@ -20,10 +20,10 @@ from tests.chaos.faults import Copy, Cut, Fault, Freeze, Kill, Part, Pause, Repl
 from tests.chaos.hosts import Host, Worker
 from tests.chaos.locks import JOB_SOCKET, LOCK_SOCKET, Resource
 from tests.chaos.network import Network
-from tests.deploy.networks import missing_requirement
-from tests.product.failover import first_write
-from tests.product.nodes import CommandFailed, Node, NodeFailed, ProcessCluster
-from tests.waiting import eventually
+from tests.support.networks import missing_requirement
+from tests.support.processes.failover import first_write
+from tests.support.processes.nodes import CommandFailed, Node, NodeFailed, ProcessCluster
+from tests.support.waiting import eventually
 
 PROGRESS: Final = 10.0  # seconds after the repair until every node must accept writes
 STARTING: Final = 60.0  # seconds for the start of a process on a busy machine

@@ -27,9 +27,9 @@ from coterie import Cluster
 from coterie.actors.disk.presence import RUNNING_FILE
 from coterie.testing import wait_for_tasks
 from coterie.transport.secret import new_secret
-from tests.ports import free_entry, free_port
-from tests.product.nodes import node_of
-from tests.waiting import eventually
+from tests.support.ports import free_entry, free_port
+from tests.support.processes.nodes import node_of
+from tests.support.waiting import eventually
 
 PATIENCE: Final = 120.0
 PAUSE: Final = 0.1  # seconds between two requests

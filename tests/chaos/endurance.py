@@ -22,8 +22,8 @@ from typing import Any, Final, NamedTuple
 
 from coterie import Publish
 from tests.chaos.calm import quiet
-from tests.product.nodes import Node, ProcessCluster
-from tests.product.worker import Recorder, Worker, main
+from tests.support.processes.nodes import Node, ProcessCluster
+from tests.support.processes.worker import Recorder, Worker, main
 
 RATE: Final = 200  # publishes per second of all nodes together
 TOPICS: Final = [f"orders.{number}" for number in range(10)]

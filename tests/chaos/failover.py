@@ -26,9 +26,9 @@ import pytest
 
 from tests.interop.go_node import GoNode
 from tests.interop.support import PeerError, build_programs
-from tests.product.failover import first_write
-from tests.product.nodes import Node, ProcessCluster
-from tests.waiting import eventually
+from tests.support.processes.failover import first_write
+from tests.support.processes.nodes import Node, ProcessCluster
+from tests.support.waiting import eventually
 
 PROMISED: Final = {"killed": 0.6, "paused": 2.5}  # seconds, the median
 TIMEOUT: Final = 60.0

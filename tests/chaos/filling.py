@@ -16,7 +16,7 @@ from coterie import Cluster, CoterieError
 from coterie.actors.state.commands import Done, decode_result, encode
 from coterie.actors.state.messages import MAX_BATCH, request_encoded
 from coterie.actors.state.stores.commands import PutStored
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
 DAY = 86_400.0

@@ -6,7 +6,7 @@ import os
 import sys
 
 from tests.chaos.node import ChaosWorker
-from tests.product import worker
+from tests.support.processes import worker
 
 RUNS_NODE = False  # a worker starts a new interpreter for its node, so the hashes of texts differ between the nodes
 

@@ -26,9 +26,9 @@ from coterie.actors.maintenance.stopped import stopped_node
 from coterie.actors.maintenance.stores import read_entries
 from coterie.actors.state.commits import stored_state
 from tests.chaos.filling import PATIENCE, ROOT, Server, add_messages, add_results, anonymous_mebibytes, check_results, drain
-from tests.chaos.test_upgrade import checkout
-from tests.ports import free_address
-from tests.waiting import eventually
+from tests.support.ports import free_address
+from tests.support.releases import checkout
+from tests.support.waiting import eventually
 
 MOST_MEBIBYTES = 400
 CHECKING = {"check_interval": "60s"}  # the shortest at which a check keeps its usual pace

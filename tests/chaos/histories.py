@@ -14,7 +14,7 @@ from typing import Any
 import attrs
 
 from tests.chaos.clients import whole_lines
-from tests.product.checks import History
+from tests.support.processes.checks import History
 
 FOREVER = 1 << 63
 

@@ -14,8 +14,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
-from tests.product.nodes import Delivery, Node, node_of, pause_process
-from tests.product.template import Template, template
+from tests.support.processes.nodes import Delivery, Node, node_of, pause_process
+from tests.support.processes.template import Template, template
 
 WORKERS: Final = 2
 # Version 0.1.0 logs this when the leader's snapshot overtakes a state of its own, and goes on. Today's code has no such file.

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from coterie import LockLost, LockTimeout, Run, RunLost
 from tests.chaos.clients import Client, History
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 LOCK_SOCKET: Final = "lock.sock"
 JOB_SOCKET: Final = "job.sock"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from tests.deploy.networks import Machines
+from tests.support.networks import Machines
 
 UNUSED_ADDRESS = "02:00:00:00:ff:ff"
 

@@ -1,4 +1,4 @@
-"""The chaos test's worker: `tests.product.worker` with clients.
+"""The chaos test's worker: `tests.support.processes.worker` with clients.
 
 The tests of upgrades run this package with an earlier version too, so the clients use only the public API.
 """
@@ -17,7 +17,7 @@ from tests.chaos.clients import Client, Flood, History, Publisher, Retrier, left
 from tests.chaos.keys import MAP, KeyClient
 from tests.chaos.locks import JOB_SOCKET, LOCK_SOCKET, JobClient, LockClient
 from tests.chaos.registers import MapClient, RegisterClient, Registers
-from tests.product.worker import Worker, main
+from tests.support.processes.worker import Worker, main
 
 
 class ChaosWorker(Worker):

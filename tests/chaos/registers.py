@@ -19,7 +19,7 @@ from tests.chaos.clients import TIMEOUT, Client
 from tests.histories.checker import check
 from tests.histories.history import READ, History, load
 from tests.histories.models import Register
-from tests.product.worker import Recorder
+from tests.support.processes.worker import Recorder
 
 SPAN: Final = 4  # how long a register is used, in seconds
 CONSISTENCIES: Final = ("linearizable", "lease", "logged")  # for reads; "logged" sends the read through the log as a command

@@ -27,8 +27,8 @@ from tests.chaos import remote_checks as checks
 from tests.chaos.__main__ import tell
 from tests.chaos.network import Network
 from tests.chaos.remote_program import TTL
-from tests.deploy.networks import missing_requirement
-from tests.waiting import eventually
+from tests.support.networks import missing_requirement
+from tests.support.waiting import eventually
 
 NODES: Final = ("n1", "n2", "n3")
 CLIENTS: Final = ("c1", "c2", "c3", "c4", "c5")

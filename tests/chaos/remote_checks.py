@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.actors.service.shared.views import RESOLUTION
-from tests.lines import complete_lines
+from tests.support.lines import complete_lines
 
 History = dict[str, list[list[Any]]]  # {kind: [[client, values…], …]}; the rows of one client are in order
 

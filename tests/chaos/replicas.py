@@ -28,9 +28,9 @@ from typing import Any, Final
 
 from coterie.transport.secret import new_secret
 from tests.chaos.replica import DOMAIN, NAME
-from tests.deploy.networks import HOSTS, SUBNET, Machines, ip, missing_requirement
-from tests.product.nodes import node_of
-from tests.waiting import eventually
+from tests.support.networks import HOSTS, SUBNET, Machines, ip, missing_requirement
+from tests.support.processes.nodes import node_of
+from tests.support.waiting import eventually
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PROGRAM: Final = (sys.executable, "-m", "tests.chaos.replica")

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import attrs
 
 from tests.chaos.task_clients import TTL
-from tests.lines import complete_lines
+from tests.support.lines import complete_lines
 
 REPORTING: Final = 2.0  # seconds after the end of a function in which a fault may still keep the cluster from learning of it
 ROUNDING: Final = 0.005  # seconds; due times are milliseconds of another clock

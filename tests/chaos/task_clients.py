@@ -22,7 +22,7 @@ import coterie
 from coterie import Indeterminate, RunLost
 from coterie.actors.state import messages
 from tests.chaos.clients import REFUSED
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 TTL: Final = 3.0  # seconds; shorter than many faults, so that leases end
 KEYS: Final = 60  # all clients share them

@@ -27,7 +27,7 @@ from tests.chaos.cluster import ChaosCluster
 from tests.chaos.faults import Draw, Fault, Freeze, Kill
 from tests.chaos.hosts import Host, Worker
 from tests.chaos.task_checks import Outage, check_tasks, read_tasks
-from tests.lines import complete_lines
+from tests.support.lines import complete_lines
 
 HOSTS: Final = 3
 FAULTS: Final = (

@@ -16,7 +16,7 @@ import pytest
 from benchmarks.hosts import kill_node, three_hosts
 from coterie import Cluster, TaskFailed
 from tests.chaos import child_shop
-from tests.waiting import PATIENT, eventually
+from tests.support.waiting import PATIENT, eventually
 
 ROOT = Path(__file__).parents[2]
 TASKS, KILLS, PATIENCE = 5000, 6, 400

@@ -9,7 +9,7 @@ import pytest
 
 from tests.chaos.clients import History, left_open
 from tests.chaos.histories import FOREVER, Operation, check_lists, read_operations
-from tests.product.checks import Record
+from tests.support.processes.checks import Record
 
 
 def append(name: str, began: int, ended: int = FOREVER, outcome: str = "ok", seq: int = 0, target: str = "l") -> Operation:

@@ -11,8 +11,8 @@ import pytest
 from tests.chaos import campaign, tasks
 from tests.chaos.faults import WORKERS
 from tests.chaos.network import Network
-from tests.deploy.networks import missing_requirement
-from tests.waiting import eventually
+from tests.support.networks import missing_requirement
+from tests.support.waiting import eventually
 
 NAMES = ("n1", "n2", "n3")
 

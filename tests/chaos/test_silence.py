@@ -13,7 +13,7 @@ import pytest
 
 from coterie.transport.raft_client import ANSWER_TIMEOUT
 from tests.chaos.network import Network
-from tests.deploy.networks import missing_requirement
+from tests.support.networks import missing_requirement
 
 pytestmark = pytest.mark.alone
 

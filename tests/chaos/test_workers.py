@@ -19,10 +19,10 @@ import pytest
 
 from coterie import Cluster, Config, LeaderChanged, MemberFailed
 from tests.guides.shell import ROOT
-from tests.lines import complete_lines
-from tests.ports import free_address, free_port
-from tests.product.nodes import node_of
-from tests.waiting import eventually
+from tests.support.lines import complete_lines
+from tests.support.ports import free_address, free_port
+from tests.support.processes.nodes import node_of
+from tests.support.waiting import eventually
 
 ROUNDS = int(os.environ.get("ROUNDS", "30"))
 WORKERS = 4

@@ -12,8 +12,8 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from tests.product.commands import ROOT
-from tests.waiting import eventually
+from tests.support.processes.commands import ROOT
+from tests.support.waiting import eventually
 
 BOOT_TIMEOUT: Final = 60.0
 SOURCE: Final = "/srv/coterie"  # a copy of the repository on the machine

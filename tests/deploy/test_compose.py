@@ -19,10 +19,10 @@ import pytest
 
 from coterie.actors.config import Config
 from coterie.transport.addresses import parse_address
-from tests.deploy.manifests import COMPOSE, DOCKERFILE, called, check_command, command_of, compose
-from tests.deploy.networks import SUBNET, Machines, missing_requirement
-from tests.product.commands import CLUSTERCTL, Program
-from tests.waiting import eventually
+from tests.support.manifests import COMPOSE, DOCKERFILE, called, check_command, command_of, compose
+from tests.support.networks import SUBNET, Machines, missing_requirement
+from tests.support.processes.commands import CLUSTERCTL, Program
+from tests.support.waiting import eventually
 
 NODES = ("n1", "n2", "n3")
 JOINS = ("join-n2", "join-n3")

@@ -19,25 +19,10 @@ import yaml
 
 from coterie.actors.config import Config
 from coterie.transport.addresses import parse_address
-from tests.deploy.manifests import KUBERNETES, MAINTENANCE, check_command, compose, kubernetes
-from tests.product.commands import CLUSTERCTL, ROOT
-from tests.product.nodes import process_cluster
-
-OBJECTS = kubernetes()
-SET = OBJECTS["StatefulSet", "coterie"]
-POD = SET["spec"]["template"]["spec"]
-NODE, JOIN = POD["containers"]
-
-
-def environment(container: dict[str, Any], pod: str = "coterie-1") -> dict[str, str]:
-    """Return the container's environment, as the kubelet makes it."""
-    found = {"POD_NAME": pod, "COTERIE_RAFT_ADDR": f"{pod}.coterie.shop.svc.cluster.local:9520"}  # as the start script sets it
-    for entry in container["env"]:
-        if "value" in entry:
-            found[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda m: found[m[1]], entry["value"])
-        elif "secretKeyRef" in entry["valueFrom"]:
-            found[entry["name"]] = "00" * 32
-    return found
+from tests.support.manifests import KUBERNETES, MAINTENANCE, check_command, compose
+from tests.support.pods import JOIN, NODE, OBJECTS, POD, SET, environment
+from tests.support.processes.commands import CLUSTERCTL, ROOT
+from tests.support.processes.nodes import process_cluster
 
 
 def ports(objects: list[dict[str, Any]], key: str) -> dict[str, tuple[int, str]]:

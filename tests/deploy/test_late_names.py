@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from coterie.transport.secret import new_secret
-from tests.deploy.networks import HOSTS, Machines, missing_requirement
-from tests.product.commands import CLUSTERCTL, Program
-from tests.waiting import eventually
+from tests.support.networks import HOSTS, Machines, missing_requirement
+from tests.support.processes.commands import CLUSTERCTL, Program
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.root, pytest.mark.timeout(200)]
 

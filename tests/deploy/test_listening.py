@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from coterie.transport.addresses import is_loopback, plain_ip
-from tests.deploy.manifests import command_of, compose
-from tests.deploy.networks import Machines, missing_requirement
-from tests.deploy.test_kubernetes import NODE, environment
 from tests.guides.page import blocks
-from tests.product.commands import CLUSTERCTL, ROOT, Program
-from tests.waiting import eventually
+from tests.support.manifests import command_of, compose
+from tests.support.networks import Machines, missing_requirement
+from tests.support.pods import NODE, environment
+from tests.support.processes.commands import CLUSTERCTL, ROOT, Program
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.root, pytest.mark.timeout(200)]
 

@@ -18,11 +18,11 @@ import pytest
 import yaml
 
 from coterie.transport.secret import new_secret
-from tests.deploy.networks import Machines, missing_requirement
 from tests.guides.page import blocks
-from tests.product.commands import CLUSTERCTL, ROOT, Program
-from tests.product.nodes import node_of
-from tests.waiting import eventually
+from tests.support.networks import Machines, missing_requirement
+from tests.support.processes.commands import CLUSTERCTL, ROOT, Program
+from tests.support.processes.nodes import node_of
+from tests.support.waiting import eventually
 
 SERVICES = yaml.safe_load((ROOT / "deploy/shop/one-host.yaml").read_text())["services"]
 PATH = f"{Path(CLUSTERCTL).parent}:{os.environ['PATH']}"

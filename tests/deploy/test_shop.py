@@ -22,9 +22,9 @@ import yaml
 from coterie import Config
 from coterie.actors.config.hosts import parse_hosts
 from coterie.transport.secret import new_secret
-from tests.deploy.networks import HOSTS, Machines, missing_requirement
-from tests.product.commands import CLUSTERCTL, ROOT, Program
-from tests.waiting import eventually
+from tests.support.networks import HOSTS, Machines, missing_requirement
+from tests.support.processes.commands import CLUSTERCTL, ROOT, Program
+from tests.support.waiting import eventually
 
 SHOP = ROOT / "deploy/shop"
 SERVICES = yaml.safe_load((SHOP / "compose.yaml").read_text())["services"]

@@ -10,8 +10,8 @@ import pytest
 
 from tests.deploy.booted import Booted, download_wheels, missing_requirement
 from tests.guides.page import blocks
-from tests.product.commands import ROOT
-from tests.waiting import eventually
+from tests.support.processes.commands import ROOT
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

@@ -19,7 +19,7 @@ import threading
 from pathlib import Path
 from typing import Final
 
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 ROOT: Final = Path(__file__).parents[2]
 END: Final = "\x01end of command"

@@ -11,7 +11,7 @@ import yaml
 
 from tests.guides.page import blocks
 from tests.guides.shell import ROOT
-from tests.product.prometheus import MISSING
+from tests.support.processes.prometheus import MISSING
 
 
 def test_the_workers_name_the_cluster_and_a_queue_of_the_shop() -> None:

@@ -17,9 +17,9 @@ import pytest
 from coterie import Cluster
 from tests.guides.page import blocks
 from tests.guides.shell import ROOT
-from tests.ports import free_port
-from tests.product.commands import Program
-from tests.waiting import eventually
+from tests.support.ports import free_port
+from tests.support.processes.commands import Program
+from tests.support.waiting import eventually
 
 NATS_SERVER = shutil.which("nats-server", path=f"{os.environ['PATH']}:/usr/sbin")
 WAIT = 90.0

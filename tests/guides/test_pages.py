@@ -10,8 +10,8 @@ import pytest
 
 from tests.guides.page import Block, blocks, runs
 from tests.guides.shell import ROOT, SERVERS, Shell, may_unshare
-from tests.ports import documented_ports
-from tests.product.test_tutorial import taken_port
+from tests.support.ports import documented_ports
+from tests.support.tutorial_ports import taken_port
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")), *sorted((ROOT / "examples").glob("*.md"))]
 RUNNING = [page for page in PAGES if any(map(runs, blocks(page)))]

@@ -11,18 +11,16 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
-import httpx
 import pytest
 
 from tests.guides.page import Block, blocks
 from tests.guides.shell import ROOT
-from tests.ports import free_port
-from tests.product.nodes import node_of
-from tests.waiting import eventually
+from tests.support.ports import free_port
+from tests.support.processes.nodes import node_of
+from tests.support.waiting import eventually
+from tests.support.web_answers import PATIENCE, answer
 
-PATIENCE = 60.0
 PAGES = {
     "celery": "reference/celery-to-tasks.md",
     "django": "reference/django-details.md",
@@ -95,19 +93,6 @@ def served(directory: Path, command: str, **environment: str) -> Iterator[str]:
         if node := node_of(directory / ".coterie"):  # it would end later by itself
             with contextlib.suppress(ProcessLookupError):
                 os.kill(node, signal.SIGKILL)
-
-
-def answer(method: str, url: str) -> Any:
-    """Return the answer of a server that may still start."""
-
-    def ask() -> httpx.Response | None:
-        try:
-            response = httpx.request(method, url, timeout=PATIENCE, verify=False)  # which saves the time to load certificates
-        except httpx.TransportError:
-            return None
-        return response if response.status_code == 200 else None
-
-    return eventually(ask, f"{method} {url}", within=PATIENCE).json()
 
 
 @pytest.mark.parametrize(

@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.campaigns import share
 from tests.histories.checker import check, check_key, smallest
 from tests.histories.history import OPEN, History, Operation, load
 from tests.histories.models import REFUSED, AppendList, Register
-from tests.speed import at_most
+from tests.support.campaigns import share
+from tests.support.speed import at_most
 
 
 def op(action, argument, result, called, returned, process="c"):

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.interop.support import LinePeer
-from tests.ports import free_address
+from tests.support.ports import free_address
 
 
 class GoNode:

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.raft.lmdb_log import LmdbLog
 from tests.interop.go_node import GoNode
-from tests.product.nodes import CommandFailed, Node, ProcessCluster
-from tests.waiting import eventually
+from tests.support.processes.nodes import CommandFailed, Node, ProcessCluster
+from tests.support.waiting import eventually
 
 Rows = list[dict[str, Any]]
 

@@ -15,7 +15,7 @@ from coterie.actors.raft.settings import Settings
 from coterie.actors.runtime import Actor, Crash, LightFuture, Ref
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.transport.tls import Tls
-from tests.ports import free_address
+from tests.support.ports import free_address
 
 
 class Recorder(Actor):

@@ -8,12 +8,12 @@ from leaves, so `believes` reads the states from a push/pull.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
 import pytest
 
 from coterie.proto.gossip_messages import ALIVE, DEAD, LEFT
+from tests.interop.gossip_steps import all_see_all, meta_of, wait_for
 from tests.interop.our_gossip import GossipPeer
 from tests.interop.support import LinePeer, believes
 
@@ -21,33 +21,8 @@ pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(300)]
 
 StartGo = Callable[..., LinePeer]
 StartOurs = Callable[..., GossipPeer]
-Member = LinePeer | GossipPeer
 
 FAILURE = 20.0  # seconds for the probe, the suspicion (4 s, more on a busy machine) and the gossip
-
-
-def meta_of(name: str) -> str:
-    return f'{{"mgmt":"{name}.test:17946"}}'
-
-
-def wait_for(watcher: Member, kind: str, name: str, meta: str | None = None, *, within: float = 10.0, since: int = 0) -> None:
-    """Wait until `watcher` reports a join, update, failure or leave of `name`.
-
-    Go nodes report failures as leaves.
-    """
-    if isinstance(watcher, GossipPeer):
-        watcher.wait_for(kind, name, meta, within=within, since=since)
-        return
-    kind = "leave" if kind == "failed" else kind
-    watcher.wait_for(kind, lambda line: line["node"] == name and meta in (None, line["meta"]), within=within, since=since)
-
-
-def all_see_all(members: list[Member], within: float) -> None:
-    deadline = time.monotonic() + within
-    for watcher in members:
-        for other in members:
-            if other is not watcher:
-                wait_for(watcher, "join", other.name, meta_of(other.name), within=max(0.0, deadline - time.monotonic()))
 
 
 def test_go_members_and_ours_see_each_other_and_new_metadata(go_member: StartGo, our_member: StartOurs) -> None:

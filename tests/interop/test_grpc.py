@@ -22,9 +22,9 @@ from coterie.actors.errors import HandlerFailed
 from coterie.actors.gocluster.follower import FROM
 from coterie.actors.handler import Record
 from coterie.proto.grpc_standard import HEALTH, REFLECTION
-from tests.authority import Authority, Files
 from tests.interop.support import LinePeer, PeerEvent
-from tests.waiting import eventually
+from tests.support.authority import Authority, Files
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(300)]
 

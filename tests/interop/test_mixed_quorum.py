@@ -13,9 +13,9 @@ import pytest
 
 from tests.interop.go_node import GoNode
 from tests.interop.mixed import join, make_go_lead, roster, wait_rosters
-from tests.product.checks import check_same
-from tests.product.nodes import CommandFailed, Node, ProcessCluster
-from tests.waiting import eventually
+from tests.support.processes.checks import check_same
+from tests.support.processes.nodes import CommandFailed, Node, ProcessCluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(300)]
 

@@ -16,10 +16,10 @@ import pytest
 from tests.interop.go_node import GoNode
 from tests.interop.mixed import Stored, join, make_go_lead, same_logs, stored_by_go, stored_by_ours, wait_rosters, who_leads
 from tests.interop.support import PeerError
-from tests.product.checks import check_outcomes, check_same
-from tests.product.failover import first_write
-from tests.product.nodes import Node, ProcessCluster
-from tests.waiting import eventually
+from tests.support.processes.checks import check_outcomes, check_same
+from tests.support.processes.failover import first_write
+from tests.support.processes.nodes import Node, ProcessCluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(900)]
 

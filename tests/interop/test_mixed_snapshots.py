@@ -16,14 +16,14 @@ from typing import Any
 import pytest
 
 from coterie.actors.maintenance.check import inspect
-from tests.http import fetch
 from tests.interop.go_node import GoNode
 from tests.interop.mixed import make_go_lead, roster, wait_rosters
 from tests.interop.support import PeerError
-from tests.product.checks import check_same
-from tests.product.failover import first_write
-from tests.product.nodes import Node, ProcessCluster
-from tests.waiting import eventually
+from tests.support.http import fetch
+from tests.support.processes.checks import check_same
+from tests.support.processes.failover import first_write
+from tests.support.processes.nodes import Node, ProcessCluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(240)]
 

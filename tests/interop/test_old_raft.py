@@ -13,8 +13,8 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from tests.interop.our_raft import RaftPeer
+from tests.interop.raft_steps import agree, apply, lead
 from tests.interop.support import LinePeer, build_old_quorum
-from tests.interop.test_raft import agree, apply, lead
 
 pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(300)]
 

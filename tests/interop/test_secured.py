@@ -16,13 +16,13 @@ from coterie.actors.errors import Unreachable
 from coterie.actors.membership.messages import GetMembership, MembershipView
 from coterie.proto.gossip_security import Security
 from coterie.transport.tls import Tls
-from tests.authority import NAMES, Authority, Files
+from tests.interop.gossip_steps import all_see_all, meta_of
 from tests.interop.our_gossip import GossipPeer
 from tests.interop.our_raft import RaftPeer
+from tests.interop.raft_steps import agree, apply, lead, new_leader
 from tests.interop.support import LinePeer, PeerError
-from tests.interop.test_gossip import all_see_all, meta_of
-from tests.interop.test_raft import agree, apply, lead, new_leader
-from tests.waiting import eventually
+from tests.support.authority import NAMES, Authority, Files
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(300)]
 

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from tests.ports import free_address
-from tests.product.checks import check_same
-from tests.product.nodes import Node, ProcessCluster, process_cluster
-from tests.waiting import eventually
+from tests.support.ports import free_address
+from tests.support.processes.checks import check_same
+from tests.support.processes.nodes import Node, ProcessCluster, process_cluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 

@@ -11,7 +11,7 @@ import json
 import pytest
 
 from coterie import Cluster, Config, cli
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 FREE = {"raft_addr": "127.0.0.1:0", "mem_bind": "127.0.0.1:0", "mgmt_addr": "127.0.0.1:0"}
 

@@ -28,8 +28,8 @@ from coterie.proto.errors import WireError
 from coterie.proto.gossip_codec import decode_packet, encode_message
 from coterie.proto.gossip_messages import ALIVE, DEAD, LEFT, SUSPECT, VSN, Alive, Dead, IndirectPing, NodeState, Ping, Suspect
 from coterie.proto.gossip_stream import StreamDecoder
-from tests.unit.membership_helpers import ME, Bench, address, alive
-from tests.wire.go_gossip import encode_compressed
+from tests.support.cores.membership import ME, Bench, address, alive
+from tests.support.wire.go_gossip import encode_compressed
 
 JUMP = GossipSettings().incarnation_jump
 

@@ -13,10 +13,10 @@ import time
 import pytest
 
 from coterie import AsyncCluster, Cluster, Config, HandlerActor, Indeterminate, Overloaded, Publish
-from tests.product.checks import check_delivered_once, check_outcomes, check_same
-from tests.product.failover import first_write, wait_leader_elsewhere
-from tests.product.nodes import CommandFailed, process_cluster
-from tests.waiting import eventually
+from tests.support.processes.checks import check_delivered_once, check_outcomes, check_same
+from tests.support.processes.failover import first_write, wait_leader_elsewhere
+from tests.support.processes.nodes import CommandFailed, process_cluster
+from tests.support.waiting import eventually
 
 TOPICS = ["a", "b"]
 

@@ -13,8 +13,8 @@ import pytest
 from coterie.actors.errors import Indeterminate, NoQuorum, Overloaded
 from coterie.actors.messages import Publish
 from coterie.actors.replication.publish_queue import Limits
-from tests.unit.replication_support import cluster
-from tests.waiting import eventually
+from tests.support.cores.replication import cluster
+from tests.support.waiting import eventually
 
 WAIT = 10.0
 

@@ -18,7 +18,7 @@ from tests.sim.bugs import planted
 from tests.sim.disk import SimDisk
 from tests.sim.kernel import InvariantViolated
 from tests.sim.raft_world import run
-from tests.unit.raft_cluster import Member, RaftCluster, header
+from tests.support.cores.raft_cluster import Member, RaftCluster, header
 
 
 def test_a_leader_with_a_frozen_disk_loses_its_leadership() -> None:

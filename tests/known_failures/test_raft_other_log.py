@@ -1,6 +1,6 @@
 """A follower whose log conflicts with the end of the leader's snapshot."""
 
-from tests.unit.raft_cluster import RaftCluster
+from tests.support.cores.raft_cluster import RaftCluster
 
 
 def test_a_snapshot_replaces_a_conflicting_log_and_is_installed_once() -> None:

@@ -19,8 +19,8 @@ from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.proto.raft_messages import COMMAND, LogEntry
-from tests.ports import free_address
-from tests.waiting import eventually
+from tests.support.ports import free_address
+from tests.support.waiting import eventually
 
 WAIT = 10.0
 ADDRESSES = ("raft_addr", "mem_bind", "mgmt_addr")

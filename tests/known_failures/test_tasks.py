@@ -9,10 +9,10 @@ import pytest
 
 from coterie.proto.command import STATE_TOPIC
 from coterie.testing import LocalCluster, wait_for_tasks
-from tests.lines import complete_lines
-from tests.product.conftest import directory, forked_nodes, services
-from tests.product.services import kill_node
-from tests.waiting import eventually
+from tests.support.lines import complete_lines
+from tests.support.processes.fixtures import directory, forked_nodes, services
+from tests.support.processes.services import kill_node
+from tests.support.waiting import eventually
 
 __all__ = ["directory", "forked_nodes", "services"]
 pytestmark = pytest.mark.usefixtures("forked_nodes")

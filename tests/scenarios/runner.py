@@ -68,7 +68,9 @@ from coterie.proto.raft_messages import (
     VoteRequest,
 )
 from tests.sim.disk import SimDisk
-from tests.unit.raft_cluster import Member, RaftCluster, header
+from tests.support.cores.raft_cluster import Member, RaftCluster, header
+
+FILES = sorted((Path(__file__).parent / "raft").glob("*.txt"))
 
 KINDS = {NOOP: "noop", BARRIER: "barrier", CONFIGURATION: "conf"}
 

@@ -7,9 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.scenarios.runner import Scenario, play, rewritten, steps
-
-FILES = sorted((Path(__file__).parent / "raft").glob("*.txt"))
+from tests.scenarios.runner import FILES, Scenario, play, rewritten, steps
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)

@@ -7,10 +7,10 @@ from functools import partial
 
 import pytest
 
-from tests.campaigns import share_of
 from tests.sim.finding import find
 from tests.sim.state.actor_bugs import BROKEN
 from tests.sim.state.actor_world import run
+from tests.support.campaigns import share_of
 
 # A seed that finds each bug, if not 0. A change of the code may change what a seed does, and the test then searches for another.
 FOUND_BY = {"storing_without_the_token": 1, "outbox_resent_without_its_barrier": 30, "reply_overtakes_the_outbox": 3}

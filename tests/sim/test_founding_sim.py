@@ -5,10 +5,10 @@ Correct code passes, and every planted bug breaks the promise that it should.
 
 import pytest
 
-from tests.campaigns import share_of
 from tests.sim.finding import find
 from tests.sim.founding_bugs import BROKEN
 from tests.sim.founding_world import run
+from tests.support.campaigns import share_of
 
 # A seed that finds each bug. A change of the code may change what a seed does, and the test then searches for another.
 FOUND_BY = {

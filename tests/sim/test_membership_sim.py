@@ -10,8 +10,8 @@ import pytest
 from coterie.actors.membership.members import Suspicion
 from coterie.actors.membership.updates import Updates
 from coterie.proto.gossip_messages import ALIVE, DEAD, LEFT
-from tests.campaigns import share_of
 from tests.sim.membership_world import MembershipWorld, run_membership
+from tests.support.campaigns import share_of
 
 
 @pytest.mark.campaign

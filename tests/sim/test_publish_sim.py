@@ -13,12 +13,12 @@ from coterie.actors.replication.ack_window import AllAcks, Window
 from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.message_ids import LogClock
 from coterie.actors.replication.state_machine import StateMachine
-from tests.campaigns import share_of
 from tests.sim.acks_world import AllAcked
 from tests.sim.handler_writes import HandlerWrite
 from tests.sim.kernel import InvariantViolated
 from tests.sim.publish_world import Publishing, PublishState
 from tests.sim.raft_world import run
+from tests.support.campaigns import share_of
 
 
 @pytest.mark.campaign

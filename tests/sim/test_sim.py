@@ -8,14 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns import SHARE, share_of
-from tests.scenarios.runner import play
-from tests.scenarios.test_scenarios import FILES
+from tests.scenarios.runner import FILES, play
 from tests.sim.bugs import BUGS, planted
 from tests.sim.coverage import missing
 from tests.sim.kernel import InvariantViolated
 from tests.sim.raft_world import RaftWorld, run
 from tests.sim.smaller import smaller
+from tests.support.campaigns import SHARE, share_of
 
 SEEDS_FOR_A_BUG = 200
 

@@ -7,11 +7,11 @@ from functools import partial
 
 import pytest
 
-from tests.campaigns import share_of
 from tests.sim.finding import find
 from tests.sim.state import clients
 from tests.sim.state.bugs import FOCUS, PROMISES, PROMISES_TO_CLIENTS
 from tests.sim.state.world import run
+from tests.support.campaigns import share_of
 
 # A seed that finds each bug. A change of the code may change what a seed does, and the test then searches for another.
 FOUND_BY: dict[str, int] = {

@@ -7,10 +7,10 @@ from functools import partial
 
 import pytest
 
-from tests.campaigns import share_of
 from tests.sim.finding import find
 from tests.sim.state.task_bugs import BROKEN
 from tests.sim.state.task_world import run
+from tests.support.campaigns import share_of
 
 # A seed that finds each bug, if not 0. A change of the code may change what a seed does, and the test then searches for another.
 FOUND_BY: dict[str, int] = {

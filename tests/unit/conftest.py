@@ -15,8 +15,8 @@ import pytest
 
 from coterie import cli
 from coterie.actors.maintenance import check
-from tests.product.commands import MODULE
-from tests.product.scripts import start_script
+from tests.support.processes.commands import MODULE
+from tests.support.processes.scripts import start_script
 
 
 class Ran(NamedTuple):
@@ -47,7 +47,7 @@ def clusterctl(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPat
 
 @pytest.fixture
 def forked_readers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Save the imports of the process that reads a stopped node's files. The tests in `tests/product` start it as usual."""
+    """Save the imports of the process that reads a stopped node's files. The tests in `tests/features` start it as usual."""
 
     @contextlib.contextmanager
     def forked(module: str, *arguments: str) -> Iterator[Any]:

@@ -14,7 +14,7 @@ import coterie
 from coterie.actors.config import Config
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.raft.messages import RaftReport
-from tests.metrics_contract import CONTRACT, OURS, declared
+from tests.support.metrics_contract import CONTRACT, OURS, declared
 from tools import (
     generate_api,
     generate_cli_reference,

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from graphlib import TopologicalSorter
+from pathlib import Path
 
 import grimp
+
+ROOT = Path(__file__).parents[2]
+# The text is searched, so that programs in strings count too.
+IMPORT = re.compile(r"\b(?:from (?:tests\b|\.)[\w.]* import (?:\([^)]*|[\w, ]+)|import tests\.[\w.]+)")
 
 
 def test_no_modules_import_each_other() -> None:
@@ -13,3 +19,14 @@ def test_no_modules_import_each_other() -> None:
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     order = list(TopologicalSorter(imports).static_order())
     assert order.index("coterie.actors.errors") < order.index("coterie.cluster")
+
+
+def test_nothing_imports_a_test_file() -> None:
+    found = [
+        f"{path.relative_to(ROOT)}: {statement}"
+        for folder in ("benchmarks", "tests", "tools")
+        for path in (ROOT / folder).rglob("*.py")
+        for statement in IMPORT.findall(path.read_text())
+        if re.search(r"\b(test_\w+|conftest)\b", statement)
+    ]
+    assert not found, "move what these files share to tests/support"

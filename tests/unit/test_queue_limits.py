@@ -29,11 +29,11 @@ from coterie.actors.service.link.requests import _memory
 from coterie.logs import BackgroundHandler
 from coterie.transport import background, logs
 from coterie.transport.quota import Quota
-from tests.product.services import ALONE
-from tests.unit.actors import actor_of
-from tests.unit.replication_support import Notes, cluster
-from tests.unit.test_replication_delivery import publish
-from tests.waiting import eventually
+from tests.support.cores.actors import actor_of
+from tests.support.cores.publishing import publish
+from tests.support.cores.replication import Notes, cluster
+from tests.support.processes.services import ALONE
+from tests.support.waiting import eventually
 
 WAIT = 30.0
 MIB = 1 << 20

@@ -12,8 +12,8 @@ import pytest
 from coterie import Cluster
 from coterie.logs import JsonFormatter, TextFormatter
 from coterie.testing import LocalCluster
-from tests.product.commands import CLUSTERCTL, Program
-from tests.waiting import eventually
+from tests.support.processes.commands import CLUSTERCTL, Program
+from tests.support.waiting import eventually
 
 HOSTILE = "\x1b[2J\x9b\u200f\u202e\nforged"
 SHOWN = r"\x1b[2J\x9b\u200f\u202e\nforged"

@@ -28,8 +28,8 @@ from tests.chaos.bank.program import SENDERS
 from tests.chaos.bank.stage import MACHINES, Bank
 from tests.chaos.network import Network
 from tests.chaos.remote import NODES, PATIENCE
-from tests.deploy.networks import missing_requirement
-from tests.waiting import eventually
+from tests.support.networks import missing_requirement
+from tests.support.waiting import eventually
 
 MOST_MEBIBYTES: Final = 250
 ALL_SENDERS: Final = SENDERS * len(MACHINES)

@@ -18,9 +18,9 @@ from tests.chaos.bank.accounts import ACCOUNTS, FIRST, Book
 from tests.chaos.bank.program import ALLOWED
 from tests.chaos.network import Network
 from tests.chaos.remote import NODES, PATIENCE, Stage
-from tests.lines import complete_lines
-from tests.product.nodes import node_of
-from tests.waiting import eventually
+from tests.support.lines import complete_lines
+from tests.support.processes.nodes import node_of
+from tests.support.waiting import eventually
 
 CLIENT: Final = "c1"
 MACHINES: Final = (*NODES, CLIENT)

@@ -22,7 +22,7 @@ from tests.chaos.celery_tasks.hosts import CELERY, CeleryCluster
 from tests.chaos.faults import Fault, Kill, Pause, Stop
 from tests.chaos.hosts import Host
 from tests.chaos.tasks import draw, run_and_report
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 WARM_UP: Final = 1.0  # seconds at most before each fault
 DRAINING: Final = 120.0  # seconds after the last round until all tasks must have ended

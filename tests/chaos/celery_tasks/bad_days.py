@@ -21,15 +21,15 @@ from typing import Final
 
 from coterie import Cluster
 from coterie.celery import process
-from tests.celery import orders
-from tests.celery.world import Orders
 from tests.chaos.campaign import Tell
 from tests.chaos.celery_tasks.hosts import POOLS
 from tests.chaos.tasks import run_and_report
-from tests.ports import free_address
-from tests.product.disks import missing_requirement
-from tests.product.nodes import node_of
-from tests.waiting import eventually
+from tests.support.celery import orders
+from tests.support.celery.world import Orders
+from tests.support.ports import free_address
+from tests.support.processes.disks import missing_requirement
+from tests.support.processes.nodes import node_of
+from tests.support.waiting import eventually
 
 RESERVE: Final = 128 << 20
 ORDERS: Final = 5  # of each way, in each incident

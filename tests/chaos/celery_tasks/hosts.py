@@ -16,7 +16,7 @@ from tests.chaos.celery_tasks.app import SETTINGS
 from tests.chaos.celery_tasks.checks import NOTES, read_notes
 from tests.chaos.cluster import STARTING, ChaosCluster
 from tests.chaos.hosts import Host, Worker
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 POOLS: Final = ("prefork", "threads", "gevent")  # one for each host
 CONCURRENCY: Final = 4

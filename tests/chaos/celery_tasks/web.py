@@ -17,7 +17,7 @@ from coterie import Cluster
 from coterie.celery import process
 from tests.chaos.celery_tasks.app import app, collect, note, work
 from tests.chaos.node import ChaosWorker
-from tests.product.worker import main
+from tests.support.processes.worker import main
 
 LONGEST_COUNTDOWN: Final = 25.0  # seconds; a message with more than 10 first waits in the cluster
 

@@ -24,8 +24,8 @@ from tests.chaos.damage.contents import Answers, fill, read_all
 from tests.chaos.damage.files import Harm, choose, fingerprint
 from tests.chaos.filling import ROOT, Server
 from tests.chaos.full import addresses, digests
-from tests.ports import free_address
-from tests.waiting import eventually
+from tests.support.ports import free_address
+from tests.support.waiting import eventually
 
 # The short log stands for a node that has run for hours, and the interval for a day.
 SETTINGS = {"trailing_entries": "32", "check_interval": "5s"}

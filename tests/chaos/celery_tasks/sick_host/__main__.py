@@ -27,9 +27,9 @@ from tests.chaos.celery_tasks.sick_host.checks import HELD, RELEASE, ROUND, SERV
 from tests.chaos.celery_tasks.sick_host.site import Site
 from tests.chaos.remote import NODES
 from tests.chaos.tasks import run_and_report
-from tests.deploy import networks
-from tests.product import disks, prometheus
-from tests.waiting import eventually
+from tests.support import networks
+from tests.support.processes import disks, prometheus
+from tests.support.waiting import eventually
 
 FAULTS: Final = {"disk": Site.full_disk, "firewall": Site.firewall, "frozen": Site.frozen_node}
 ROLES: Final = ("leader", "follower")

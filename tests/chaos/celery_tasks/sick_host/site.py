@@ -23,10 +23,10 @@ from coterie.transport.secret import new_secret
 from tests.chaos.bank.stage import MACHINES
 from tests.chaos.celery_tasks.sick_host.checks import HELD, NOTES, ROUND, Note
 from tests.chaos.remote import NODES
-from tests.deploy.networks import SUBNET, Machines, ip
-from tests.lines import complete_lines
-from tests.product.nodes import node_of, pause_process
-from tests.product.prometheus import Prometheus
+from tests.support.lines import complete_lines
+from tests.support.networks import SUBNET, Machines, ip
+from tests.support.processes.nodes import node_of, pause_process
+from tests.support.processes.prometheus import Prometheus
 
 SHOP: Final = "tests.chaos.celery_tasks.sick_host.shop"
 POOLS: Final = dict(zip(MACHINES, ("prefork", "threads", "prefork", "threads"), strict=True))

@@ -1,0 +1,96 @@
+"""A task without `acks_late` runs once, although its worker's node freezes."""
+
+import contextlib
+import os
+import signal
+from pathlib import Path
+
+import kombu.pools
+import pytest
+
+from coterie import Cluster
+from coterie.celery import process
+from tests.support.celery.world import Shop, celery_cluster
+from tests.support.processes.nodes import node_of, pause_process
+from tests.support.processes.services import ALONE
+from tests.support.waiting import TIMEOUT, eventually
+
+WAITS = "a task waits until the cluster takes"
+BACKLOG = list(range(8))
+
+
+def pools(*others):
+    return pytest.mark.parametrize("pool", ["prefork", *(pytest.param(each, marks=pytest.mark.long) for each in others)])
+
+
+def numbers(shop):
+    return sorted(note for note in shop.notes() if isinstance(note, int))
+
+
+@contextlib.contextmanager
+def frozen_with_backlog(shop, pool, **options):
+    """Start a worker, and freeze its node just before a prefetched task has its turn."""
+    shop.env["COTERIE_REQUEST_TIMEOUT"] = "2"
+    shop.tasks["note"].delay("first")
+    shop.tasks["hold"].delay("gate")
+    for number in BACKLOG:
+        shop.tasks["note"].apply_async([number], **options)
+    worker = shop.worker("-P", pool, "-c", "1", "--without-gossip")
+    shop.await_note(["gate", False])
+    node = node_of(Path(shop.cluster.config.data_dir))
+    pause_process(node)
+    try:
+        (shop.home / "gate").touch()
+        yield worker
+    finally:
+        os.kill(node, signal.SIGCONT)
+
+
+@pytest.fixture
+def shop(tmp_path):
+    with celery_cluster(tmp_path) as cluster, contextlib.closing(Shop(cluster, tmp_path, "alone", ttl=300)) as shop:
+        yield shop
+
+
+@pools("threads", "solo", "gevent")
+def test_prefetched_tasks_run_once_if_another_host_takes_them_over(tmp_path, pool):
+    with contextlib.ExitStack() as stack:
+        first = stack.enter_context(Cluster(**ALONE, data_dir=tmp_path / "n1"))
+        for name in ("n2", "n3"):
+            settings = ALONE | {"node_id": name, "bootstrap": False, "seeds_csv": first.ref.addresses()["gossip"]}
+            last = stack.enter_context(Cluster(**settings, data_dir=tmp_path / name))
+            first.join(name, last.ref.addresses()["raft"])
+        process.use(first)
+        stack.callback(kombu.pools.reset)
+        stack.callback(process.use, None)
+        healthy, sick = (stack.enter_context(contextlib.closing(Shop(each, tmp_path, "three", ttl=4))) for each in (first, last))
+        with frozen_with_backlog(sick, pool) as worker:
+            other = healthy.worker("-P", "solo", "--without-gossip")
+            eventually(lambda: healthy.counts() == {})
+            other.terminate()
+            assert other.wait(TIMEOUT) == 0
+        healthy.tasks["note"].delay("last")
+        sick.await_note("last")
+        worker.terminate()
+        assert worker.wait(TIMEOUT) == 0
+        assert numbers(sick) == BACKLOG
+
+
+@pools("threads")
+def test_a_warm_shutdown_keeps_a_task_whose_acknowledgement_is_under_way(shop, pool):
+    with frozen_with_backlog(shop, pool) as worker:
+        eventually(lambda: WAITS in shop.log())
+        assert numbers(shop) == []
+        worker.terminate()
+        eventually(lambda: "Warm shutdown" in shop.log())
+    assert worker.wait(TIMEOUT) == 0
+    assert numbers(shop)[0] == 0
+    assert len(numbers(shop)) + shop.counts().get("waiting", 0) == len(BACKLOG)
+
+
+@pools("gevent")
+def test_the_wait_does_not_use_up_a_time_limit(shop, pool):
+    with frozen_with_backlog(shop, pool, soft_time_limit=1, time_limit=2):
+        eventually(lambda: ("limit begins again" if pool == "prefork" else WAITS) in shop.log())
+    eventually(lambda: numbers(shop) == BACKLOG)
+    assert "enqueued again" in shop.log()

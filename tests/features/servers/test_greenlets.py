@@ -1,0 +1,136 @@
+"""A service whose threads gevent or eventlet has replaced with greenlets."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.processes.programs import output_of
+
+PATCH = """
+import os, signal, subprocess, sys, threading, time, warnings
+
+def patch():
+    warnings.simplefilter("ignore")
+    if sys.argv[1] == "eventlet":
+        import eventlet
+        eventlet.monkey_patch()
+    else:
+        from gevent import monkey
+        monkey.patch_all()
+
+def together(work, count):
+    threads = [threading.Thread(target=work) for _ in range(count)]
+    [thread.start() for thread in threads]
+    [thread.join() for thread in threads]
+
+def wait_for(condition):
+    while not condition():
+        time.sleep(0.01)
+"""
+
+PATCHED_LATE = """
+
+from coterie import Cluster, ConfigError, DeadlineExceeded
+
+cluster = Cluster(SETTINGS, data_dir="data")
+counts, handled, turns = cluster.map("counts", int), [], []
+cluster.on("hits")(lambda data: handled.append(int(data)))
+patch()
+
+def add():
+    counts.view.get("n")
+    with cluster.lock("counter"):
+        number = counts.get("n", 0) + 1
+        counts.put("n", number)
+        cluster.publish("hits", number)
+
+def take_turns():
+    while True:
+        turns.append(os.path.exists("data/node.sock"))
+        time.sleep(0.001)
+
+threading.Thread(target=take_turns, daemon=True).start()
+together(add, 5)
+wait_for(lambda: len(handled) == 5)
+print(handled, counts.view["n"])
+print("others ran during the start:", turns.count(False) > 20)
+
+node = int(open("data/LOCK").read())
+os.kill(node, signal.SIGSTOP)
+os.waitid(os.P_PID, node, os.WSTOPPED)
+try:
+    cluster.publish("large", bytes(900_000), timeout=0.05)
+except DeadlineExceeded:
+    print("deadline")
+os.kill(node, signal.SIGCONT)
+
+try:
+    Cluster(SETTINGS).start()
+except ConfigError as error:
+    assert f"because {sys.argv[1]} has replaced threads" in str(error) and "set a data_dir" in str(error), error
+else:
+    print("a node runs in a thread")
+cluster.stop()
+"""
+
+
+@pytest.mark.parametrize("library", ["gevent", pytest.param("eventlet", marks=pytest.mark.long)])
+def test_a_cluster_that_was_created_before_patching_serves_many_greenlets(tmp_path, library):
+    assert output_of(tmp_path, PATCH + PATCHED_LATE, library) == "[1, 2, 3, 4, 5] 5\nothers ran during the start: True\ndeadline\n"
+
+
+FORKED = """
+patch()
+from coterie import Cluster
+
+cluster, parent, runs_in, handled = Cluster(SETTINGS, data_dir="data"), os.getpid(), [], []
+cluster.on("hits", each="process")(lambda data: handled.append(data))
+
+@cluster.job()
+def always(run):
+    while not run.stopping.wait(0.001):
+        runs_in.append(os.getpid())
+
+def watch_for_children():
+    while True:
+        if os.getpid() != parent:
+            open("woke in a child", "w").close()
+        time.sleep(0)
+
+cluster.start()
+wait_for(lambda: runs_in)
+threading.Thread(target=watch_for_children, daemon=True).start()
+subprocess.run(["true"], check=True)
+print("a subprocess ran greenlets:", os.path.exists("woke in a child"), flush=True)
+
+if (child := os.fork()) == 0:
+    for number in range(20):
+        cluster.publish("hits", b"%d" % number)
+    wait_for(lambda: len(handled) >= 20)
+    print("the child ran the job:", runs_in.count(os.getpid()) > 1, len(handled), flush=True)
+    cluster.stop()
+    os._exit(0)
+assert os.waitpid(child, 0)[1] == 0
+wait_for(lambda: len(handled) >= 20)
+print(cluster.publish("hits", b"last").seq)
+cluster.stop()
+"""
+
+
+def test_the_greenlets_of_a_cluster_end_in_a_forked_child(tmp_path):
+    assert output_of(tmp_path, PATCH + FORKED, "gevent") == "a subprocess ran greenlets: False\nthe child ran the job: False 20\n21\n"
+
+
+RUNNING = """
+from coterie.actors.runtime import run_in_thread
+
+end = threading.Event()
+run_in_thread("before", end.wait)
+patch()
+for _ in range(2):
+    run_in_thread("after", lambda: None).get(timeout=30)
+"""
+
+
+def test_patching_while_threads_of_a_cluster_run_logs_the_remedy_once(tmp_path):
+    assert output_of(tmp_path, PATCH + RUNNING, "gevent").count("start the cluster after patching") == 1

@@ -1,0 +1,170 @@
+"""The examples of earlier releases run unchanged with the current code."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import functools
+import io
+import os
+import signal
+import subprocess
+import sys
+import tarfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.support.ports import free_address, free_port
+from tests.support.processes.commands import ROOT, Program
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.long
+
+RELEASES = ("45ca5a3", "b4580e9", "3150772", "0cf8f4b3", "d521e642", "14081bf0")
+TIMEOUT = 120.0
+
+
+@functools.cache
+def examples_of(commit: str) -> dict[str, bytes]:
+    """Return the Python files in `examples`, or none if the clone lacks the commit."""
+    archive = subprocess.run(["git", "archive", commit, "examples"], cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        return {}
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        return {each.name: files.extractfile(each).read() for each in files if each.name.endswith(".py")}
+
+
+@contextlib.contextmanager
+def started(folder: Path, *arguments: str) -> Iterator[Program]:
+    program = Program(sys.executable, "-m", *arguments, cwd=folder)
+    try:
+        yield program
+    finally:
+        program.kill()
+
+
+def output_of(folder: Path, *arguments: str) -> list[str]:
+    with (folder / "output").open("w+") as output:  # buffered, because the first demo fails if the lines of two threads mix
+        process = subprocess.Popen([sys.executable, "-m", *arguments], cwd=folder, stdout=output, stderr=output, start_new_session=True)
+        try:
+            assert process.wait(TIMEOUT) == 0, (folder / "output").read_text()
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+    return (folder / "output").read_text().splitlines()
+
+
+def hello(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    lines = output_of(folder, "examples.hello")
+    assert [line for line in lines if line.startswith(("hello", "published"))] == ["hello world", "published as number 1 of greetings"]
+    # The first version stops without waiting for its handler, so it may miss the record, with its own release too.
+    assert "greetings: hello, cluster" in lines or 'acks="all"' not in (folder / "examples" / "hello.py").read_text()
+
+
+def demo(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "Traceback" not in "".join(output_of(folder, "examples.demo"))
+
+
+def its_tests(folder: Path, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
+    assert "passed" in output_of(folder, "pytest", "-q", "-p", "no:django", path)[-1]
+
+
+def fastapi_app(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"ID": "n1", "BOOTSTRAP": "1", **{name: free_address() for name in ("RAFT_ADDR", "MEM_BIND", "MGMT_ADDR")}}.items():
+        monkeypatch.setenv(f"COTERIE_{name}", value)
+    port = free_port()
+    client = httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=TIMEOUT)
+    with client, started(folder, "uvicorn", "examples.fastapi_app:app", "--port", str(port)) as program:
+        program.wait_line("Uvicorn running on", TIMEOUT)
+        assert client.post("/orders/o1").json()["seq"] == 1
+        eventually(lambda: client.get("/orders").json() == ["o1"], "the order is listed", within=TIMEOUT)
+        assert client.post("/reserve/7").json() == {"answer": "reserve 7"}
+        assert program.stop(signal.SIGINT, TIMEOUT) in (0, -signal.SIGINT) and "Traceback" not in program.text, program.text
+
+
+def first_node(count: int) -> tuple[list[int], tuple[str, ...]]:
+    ports = [free_port() for _ in range(count)]
+    return ports, ("n1", "--ports", ",".join(map(str, ports)), "--seed", f"127.0.0.1:{ports[1]}")
+
+
+def kv(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ports, arguments = first_node(4)
+    client = httpx.Client(base_url=f"http://127.0.0.1:{ports[3]}", trust_env=False, timeout=TIMEOUT)
+    with client, started(folder, "examples.kv", *arguments) as program:
+        program.wait_line("READY n1", TIMEOUT)
+        assert client.put("/colour", content="blue").json()["done"]
+        assert client.put("/colour?if=red", content="green").status_code == 409
+        assert client.get("/colour").json()["value"] == "blue"
+
+
+def leader_job(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with started(folder, "examples.leader_job", *first_node(3)[1], "--ledger", "ledger.json") as program:
+        program.wait_line("JOB n1 token=2 count=1", TIMEOUT)
+        assert program.stop(signal.SIGTERM, TIMEOUT) == 0, program.text
+
+
+def actor_service(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ports, arguments = first_node(4)
+    client = httpx.Client(base_url=f"http://127.0.0.1:{ports[3]}", trust_env=False, timeout=TIMEOUT)
+    with client, started(folder, "examples.actor_service", *arguments, "--data", "data") as program:
+        program.wait_line("READY n1", TIMEOUT)
+        assert client.get("/write").text.endswith("payload=hello")
+        assert client.get("/publish").text == "ok"
+        program.wait_line("SYNC topic=demo.topic data=sync-data", TIMEOUT)
+        assert program.stop(signal.SIGTERM, TIMEOUT) == 0, program.text
+
+
+# {the files of an example: its check}
+CHECKS = {
+    ("demo.py", "demo_host.py", "three_node_service.py"): demo,
+    ("actor_service.py", "three_node_service.py"): actor_service,
+    ("hello.py",): hello,
+    ("fastapi_app.py",): fastapi_app,
+    ("kv.py", "three_node_service.py"): kv,
+    ("leader_job.py", "three_node_service.py"): leader_job,
+    ("test_with_cluster.py",): functools.partial(its_tests, path="examples/test_with_cluster.py"),
+    ("shop/test_app.py", "shop/app.py"): functools.partial(its_tests, path="examples/shop/test_app.py"),
+}
+
+
+def code_of(source: bytes) -> str:
+    """Return a program without its comments and docstrings, which change more often than its code."""
+    tree = ast.parse(source)
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) and ast.get_docstring(node):
+            node.body[0] = ast.Pass()
+    return ast.dump(tree)
+
+
+def versions() -> list[object]:
+    """Return each version of each example, with the first release that has it."""
+    found = {}
+    for names in CHECKS:
+        for commit in RELEASES:
+            sources = tuple(examples_of(commit).get(f"examples/{name}", b"") for name in names)
+            if sources[0]:  # its other files may have come later
+                found.setdefault(tuple(map(code_of, sources)), pytest.param(commit, names, id=f"{names[0]}-{commit}"))
+    return list(found.values())
+
+
+@pytest.mark.parametrize("commit", RELEASES)
+def test_every_example_of_a_release_has_a_check(commit: str) -> None:
+    if not examples_of(commit):
+        pytest.skip(f"this takes a git clone that has commit {commit}")
+    assert {path for path, source in examples_of(commit).items() if not path.endswith("__init__.py")} <= {
+        f"examples/{name}" for names in CHECKS for name in names
+    }
+
+
+@pytest.mark.parametrize(("commit", "names"), versions())
+def test_an_earlier_example_runs(commit: str, names: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for path, source in examples_of(commit).items():
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_bytes(source)
+    monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{ROOT}")  # the earlier examples, with the current package
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    CHECKS[names](tmp_path, monkeypatch)

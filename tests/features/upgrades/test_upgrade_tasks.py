@@ -1,0 +1,125 @@
+"""Upgrade hosts from the versions with tasks, one by one, under the load of all features."""
+
+from __future__ import annotations
+
+import random
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.chaos.campaign import Campaign
+from tests.chaos.cluster import ChaosCluster
+from tests.chaos.full import has_tables
+from tests.chaos.hosts import Host, Worker
+from tests.chaos.task_checks import Outage, check_tasks, read_tasks
+from tests.chaos.tasks import DRAINING, TaskCluster, check_log
+from tests.chaos.upgrades import leave_behind, make_leader, runs_from, use_shared_state, with_current_clients
+from tests.support.processes.nodes import CommandFailed, Node
+from tests.support.releases import WITH_TASKS, checkout
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+RELEASES = {"0.2.0": WITH_TASKS, "0.3.0": "0cf8f4b3", "0.4.0": "d521e642", "0.5.0": "14081bf0"}  # their logs have the formats 5 to 8
+TASKS = 600  # at least
+STEP = 50  # tasks between two steps
+
+
+class BusyCluster(TaskCluster):
+    """Its workers have the clients of tasks, and those of records, commands, maps, locks, jobs and the cache."""
+
+    spare_retries = 30
+    ttl = 10.0  # the default. With less, a worker that a busy machine pauses loses its lease, and its task rightly runs twice
+
+    def begin_clients(self, workers: list[Worker], **options: bool) -> None:
+        ChaosCluster.begin_clients(self, workers)
+        super().begin_clients(workers)
+
+
+class BusyCampaign(Campaign):
+    check_log = staticmethod(check_log)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(tmp_path: Path, release: str) -> None:
+    """Each version leads while the other follows. A new worker uses an old node, and at the end an old worker uses a new one."""
+    old = with_current_clients(checkout(RELEASES[release], tmp_path / "old"))
+    # A short log and frequent states, so that the versions exchange snapshots with tasks.
+    cluster = BusyCluster(tmp_path, 3, None, 1.0, trailing_entries=10, command_snapshot_every=100)
+    campaign = BusyCampaign(cluster, random.Random(0), print, ())
+    first, second, third = cluster.nodes
+    outages = []
+
+    def load() -> None:
+        cluster.enqueue(2 * STEP, 6.0)  # bounded, or a slow machine would get ever more work
+
+    def work() -> None:
+        goal = cluster.acknowledged() + STEP
+        load()
+        eventually(lambda: cluster.acknowledged() > goal, f"{STEP} more tasks are enqueued", within=60)
+
+    def replace(host: Host, source: Path = Node.source, guest: Path | None = None, behind: bool = False) -> None:
+        load()
+        for worker in host.workers:  # a stopped cluster refuses them
+            worker.ask("tasks-allow", count=0, seconds=0.0)
+            worker.ask("tasks-enqueued")
+        began, leads = time.monotonic(), cluster.leader() is host
+        host.stop(30)
+        host.install(source)
+        if behind:
+            leave_behind(cluster, host)
+        host.workers[1].source = guest or source
+        host.workers[0].start()
+        host.start()
+        cluster.begin_clients(host.workers)
+        cluster.wait_progress()
+        outages.append(Outage(began, time.monotonic(), frozenset(worker.label for worker in host.workers), leads))
+        work()
+
+    try:
+        for node in cluster.nodes:
+            node.install(old)
+        cluster.start()
+        cluster.begin_clients(cluster.workers())
+        make_leader(cluster, first)
+        work()
+        use_shared_state(cluster)
+        replace(second, behind=True)
+        assert [runs_from(node, old) for node in cluster.nodes] == [True, False, True]
+        make_leader(cluster, second)
+        replace(third, old, guest=Node.source, behind=True)  # a restart, after which an old node reads what a new one wrote
+        assert runs_from(third, old)
+        use_shared_state(cluster)
+        replace(third)
+        make_leader(cluster, first)
+        use_shared_state(cluster)
+        if release in ("0.4.0", "0.5.0"):
+            assert third.ask("use-store") == "value"
+            replace(third, old)  # going back works until the last node is upgraded
+            replace(third)
+        else:
+            with pytest.raises(CommandFailed, match=r"InvalidRequest: .*\(n1\)"):
+                third.ask("use-store")
+        replace(first, guest=old)
+        assert not any(runs_from(node, old) for node in cluster.nodes)
+        assert third.ask("use-store") == "value", "stores work"
+        replace(second)
+        use_shared_state(cluster)
+        while cluster.acknowledged() <= TASKS:
+            work()
+        cluster.enqueue(0, 0.0)
+        cluster.each(lambda worker: worker.ask("tasks-enqueued", wait=DRAINING), cluster.workers())
+        campaign.check()
+        first.ask("tasks-done", wait=DRAINING + 10, within=DRAINING)
+        tasks = read_tasks(tmp_path.glob("*.tasks"))
+        results = [node.ask("task-results", wait=DRAINING, ids=[task.id for task in tasks if task.id]) for node in cluster.nodes]
+    finally:
+        cluster.close()
+    assert all(has_tables(node.data) for node in cluster.nodes), "format 8 has begun"
+    assert results[0] == results[1] == results[2], "the nodes have applied the log differently"
+    figures = check_tasks(tasks, results[0], outages)
+    print(dict(figures), *campaign.figures.lines(), sep="\n")
+    assert figures["acknowledged"] > TASKS
+    assert campaign.figures.outcomes["ok"] > 300
+    assert campaign.figures.keys["ok"] > 50
+    assert campaign.figures.snapshots

@@ -1,7 +1,0 @@
-"""The program of the template for services and `coterie`. It imports no code of a node."""
-
-from tests.product.scripts import main
-
-__all__ = ["main"]
-
-RUNS_NODE = False

@@ -1,0 +1,1 @@
+"""Celery applications, and a cluster with their workers."""

@@ -1,0 +1,1 @@
+"""Drive the parts of a node without starting one."""

@@ -1,0 +1,1 @@
+"""Hostile clients, and the clusters that must withstand them."""

@@ -1,0 +1,1 @@
+"""Start, drive and observe real nodes, services and commands."""

@@ -1,0 +1,122 @@
+"""Fill the disks of three nodes at full speed, then free space, again and again.
+
+    python -m tests.support.processes.full_disks --rounds 100
+
+The leader refuses publishes with the reason, no node ends, and publishing resumes by itself after retention is lowered or topics are deleted.
+At the end, every acknowledged record was delivered on every node, at its seq.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import tempfile
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from tests.support.processes.checks import check_outcomes, check_same
+from tests.support.processes.disks import Mounts, Tmpfs
+from tests.support.processes.nodes import CommandFailed, ProcessCluster
+from tests.support.waiting import eventually
+
+SIZE: Final = "48m"
+TOPICS: Final = ("a", "b", "c", "d")
+REFUSED: Final = "publishes and commands are refused"
+
+
+def fill(cluster: ProcessCluster, name: str) -> list[str]:
+    """Publish on every node until the leader refuses because the disks of a quorum are full. Return the publishers.
+
+    Before that, a leader whose own disk is full may refuse for a moment, until another node leads.
+    """
+    publishers = [
+        node.load(f"{name}-{node.name}", topics=TOPICS, size=[1000, 60_000], in_flight=32, pause=0.001, timeout=20)
+        for node in cluster.nodes
+    ]
+
+    def refused() -> bool:
+        try:
+            cluster.nodes[0].ask("publish", topic="a", data="")
+        except CommandFailed as error:
+            if error.name in ("Indeterminate", "NoQuorum"):
+                return False  # the leader has changed
+            reason = re.match(r"DiskFull: .*disks of (n\d(?:, n\d)*) .*delete topics or lower the retention", str(error))
+            assert reason is not None, error
+            return "," in reason[1]
+        return False
+
+    eventually(refused, "publishes are refused with the reason", within=90)
+    for node, publisher in zip(cluster.nodes, publishers, strict=True):
+        node.load_done(publisher, stop=True)
+    return publishers
+
+
+def ask_leader(cluster: ProcessCluster, command: str, **arguments: Any) -> None:
+    """Send a command to the leader. Repeats it if the leadership changes meanwhile."""
+
+    def done() -> bool:
+        try:
+            cluster.leader().ask(command, **arguments)
+        except CommandFailed as error:
+            assert error.name in ("NotLeader", "Indeterminate", "NoQuorum"), error
+            return False
+        return True
+
+    eventually(done, f"the leader carries out {command}", within=30)
+
+
+def free_space(cluster: ProcessCluster, delete: bool) -> None:
+    if delete:
+        ask_leader(cluster, "delete_topics", topics=TOPICS)
+    else:
+        ask_leader(cluster, "set_retention", pattern="*", size=1 << 20)
+
+
+def run(directory: Path, mounts: Mounts, rounds: int) -> dict[str, int]:
+    """Return how many publishes had which outcome."""
+    cluster = ProcessCluster(directory)
+    for node in cluster.nodes:
+        disk = Tmpfs(mounts, directory / f"disk-{node.name}", SIZE)
+        node.machine, node.config["data_dir"] = mounts.prefix, str(disk.path / "data")
+    publishers: list[str] = []
+    try:
+        cluster.start()
+        processes = [node.process for node in cluster.nodes]
+        for number in range(rounds):
+            began = time.monotonic()
+            publishers += fill(cluster, f"round{number}")
+            assert all(node.running for node in cluster.nodes)
+            cluster.wait_settled(60)
+            free_space(cluster, delete=bool(number % 2))
+            after = cluster.nodes[number % 3]
+            eventually(
+                lambda: not any(REFUSED in warning for warning in cluster.leader().status(local=True)["warnings"]),
+                "the leader accepts publishes again",
+                within=30,
+            )
+            publishers.append(after.load(f"after{number}", topics=TOPICS, count=50, timeout=20))
+            assert after.load_done(f"after{number}")["acked"] == 50
+            if not number % 2:
+                ask_leader(cluster, "set_retention", pattern="*")
+            print(f"round {number + 1}: {time.monotonic() - began:.1f} s", flush=True)
+        cluster.wait_settled(60)
+        assert processes == [node.process for node in cluster.nodes] and all(node.running for node in cluster.nodes), (
+            "no node was restarted"
+        )
+        return check_outcomes(check_same(cluster.nodes), cluster.nodes, publishers)
+    finally:
+        for node in cluster.nodes:
+            node.kill()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--rounds", type=int, default=20)
+    rounds = parser.parse_args().rounds
+    with tempfile.TemporaryDirectory() as directory, Mounts() as mounts:
+        print(f"{rounds} rounds: {run(Path(directory), mounts, rounds)}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,45 @@
+"""Runs programs and web servers that use a cluster, and ends their nodes."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+from tests.support.processes.nodes import node_of
+
+PATIENCE = 60
+SETTINGS = 'node_id="n1", bootstrap=True, raft_addr="127.0.0.1:0", mem_bind="127.0.0.1:0", mgmt_addr="127.0.0.1:0", request_timeout=30'
+
+
+@contextlib.contextmanager
+def running(directory: Path, *command: str, **environment: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a command in `directory`, with its output in the file `output` there."""
+    with (directory / "output").open("wb") as output:
+        process = subprocess.Popen(
+            command, cwd=directory, env=os.environ | environment, stdout=output, stderr=output, start_new_session=True
+        )
+    try:
+        yield process
+    except BaseException:
+        print((directory / "output").read_text()[-5000:])
+        raise
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+        if node := node_of(directory / "data"):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(node, signal.SIGKILL)
+
+
+def output_of(directory: Path, source: str, *arguments: str, **environment: str) -> str:
+    """Run a program in which SETTINGS stands for those of a node. It must succeed."""
+    (directory / "program.py").write_text(source.replace("SETTINGS", SETTINGS))
+    with running(directory, sys.executable, "program.py", *arguments, **environment) as process:
+        assert process.wait(PATIENCE) == 0
+    return (directory / "output").read_text()

@@ -1,0 +1,51 @@
+"""The log and the status of a server around a snapshot."""
+
+import io
+import math
+from types import SimpleNamespace
+
+import pytest
+
+from coterie.actors.errors import DiskFull
+from coterie.actors.raft.log import MemoryLog
+from coterie.actors.raft.messages import SnapshotArrived, SnapshotSent
+from coterie.actors.raft.settings import Settings
+from coterie.actors.raft.snapshot_manager import SnapshotManager
+from coterie.actors.runtime.futures import refused, succeeded
+from coterie.proto.raft_messages import NOOP, LogEntry, SnapshotResponse
+from coterie.transport.logs import Log
+from tests.support.cores.snapshot_requests import YOU, request
+
+
+def ignore(*_):
+    pass
+
+
+def managing(log, answer, **core):
+    settings = Settings(trailing_entries=10)
+    manager = SnapshotManager("n1", log, settings, None, lambda _: answer, ignore, lambda done, call: call(done), Log("coterie.test"), None)
+    manager.core = SimpleNamespace(room=0, log=SimpleNamespace(total_bytes=0), snapshot_sent=ignore, not_installed=ignore, **core)
+    return manager
+
+
+@pytest.mark.parametrize("end", [{"match": 95}, {"connected": False}], ids=["caught up", "gone"])
+def test_the_log_keeps_the_entries_after_a_snapshot_for_its_follower(end):
+    log = MemoryLog()
+    log.append([LogEntry(index, 1, NOOP, None, None, b"") for index in range(1, 101)])
+    follower = SimpleNamespace(match=20, connected=True)
+    manager = managing(log, succeeded(100), last_index=100, commit=100, handed_out=100, followers={"n2": follower})
+    manager.sent(SnapshotSent("n2", None, 20, SnapshotResponse(YOU, 1, True)))
+    manager.look()
+    manager.compact(math.inf)
+    assert log.first_index <= 21
+    vars(follower).update(end)
+    manager.compact(math.inf)
+    assert log.first_index == 91
+
+
+def test_a_follower_says_that_a_snapshot_does_not_fit_until_it_has_caught_up():
+    manager = managing(MemoryLog(), refused(DiskFull("it needs 9 MiB more")), commit=0, applied=0)
+    manager.arrived(SnapshotArrived(None, request(1), io.BytesIO(b"x"), ""))
+    assert "keeps its old state" in manager.waits_for and "9 MiB" in manager.waits_for
+    manager.core.commit = request(1).last_index
+    assert not manager.waits_for

@@ -1,0 +1,245 @@
+"""Deduplication by the log's time, and the switch to its format."""
+
+from __future__ import annotations
+
+import io
+from unittest import mock
+
+import attrs
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from coterie.actors.buffer.contract import BufferWrite
+from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.snapshots import check, dump, restore
+from coterie.actors.errors import Overloaded
+from coterie.actors.messages import Publish
+from coterie.actors.replication.formats import Formats
+from coterie.actors.replication.message_ids import (
+    DEDUPE_WINDOW,
+    MIN_REMEMBERED_IDS,
+    MIN_REMEMBERED_MS,
+    LogClock,
+    MessageIds,
+    dedupe_key,
+    digest_of,
+)
+from coterie.actors.replication.messages import Topology
+from coterie.actors.replication.state_machine import StateMachine, recovered
+from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry
+from tests.support.campaigns import share
+from tests.support.cores.replication import cluster
+from tests.support.waiting import eventually
+
+WAIT = 10.0
+
+
+def with_ids(*ids, topic="t"):
+    return [encode_batch(topic, 0, [[b"x", message_id, None] for message_id in ids])]
+
+
+# -- the state machine ------------------------------------------------------------------------------------------------------------
+
+
+def test_retry_within_the_covered_time_is_a_duplicate_however_many_ids_follow():
+    """In format 1, 70,000 other ids were enough to forget the first one."""
+    machine = StateMachine()
+    first = machine.apply(1, 1, with_ids("pay-1"), log_time=1000)[0]
+    for index in range(2, 9):
+        machine.apply(index, 1, with_ids(*(f"{index}-{n}" for n in range(10_000))), log_time=1000 + index)
+    retried = machine.apply(9, 1, with_ids("pay-1"), log_time=1000 + MIN_REMEMBERED_MS)[0]
+    assert retried.duplicates == {0: (first.first_seq, 1)}
+
+
+def test_with_few_other_ids_an_id_is_remembered_for_longer():
+    machine = StateMachine()
+    machine.apply(1, 1, with_ids("a"), log_time=0)
+    for index in range(2, 20):
+        machine.apply(index, 1, with_ids(f"{index}"), log_time=index * MIN_REMEMBERED_MS)
+    assert machine.apply(20, 1, with_ids("a"), log_time=30 * MIN_REMEMBERED_MS)[0].duplicates == {0: (1, 1)}
+    assert MIN_REMEMBERED_IDS >= DEDUPE_WINDOW, "it must remember at least as many as format 1"
+
+
+entries = st.lists(
+    st.tuples(st.integers(0, 60), st.lists(st.sampled_from("abcdefghijkl"), min_size=1, max_size=4)), min_size=1, max_size=40
+)
+
+
+@settings(max_examples=share(60), deadline=None)
+@given(entries, st.integers(0, 40), st.integers(0, 12))
+def test_ids_are_remembered_for_a_time_and_number_also_after_a_restart_and_a_snapshot(log, cut, switch):
+    """The log begins with `switch` entries of format 1.
+
+    The follower restarts after the entry `cut`.
+    """
+    with mock.patch.multiple(MessageIds, min_ms=100, min_ids=4):
+        machine, follower, buffer = StateMachine(), StateMachine(), MemoryBuffer()
+        now, published = 0, []  # (log time, id) of each record
+        for index, (pause, ids) in enumerate(log, 1):
+            now += pause
+            log_time = now if index > switch else None
+            placed = machine.apply(index, 1, with_ids(*ids), log_time=log_time)
+            assert follower.apply(index, 1, with_ids(*ids), log_time=log_time) == placed
+            for position, message_id in enumerate(ids):
+                if position in placed[0].duplicates:
+                    seq, _ = placed[0].duplicates[position]
+                    assert published[seq - 1][1] == message_id
+                    continue
+                assert message_id not in [one for when, one in published if now - when <= 100], "forgotten too early"
+                assert message_id not in [one for _, one in published[-4:]], "forgotten too early"
+                published.append((now, message_id))
+            if index == cut:
+                stored(follower, buffer)
+                follower = recovered(buffer)[0]
+        stored(follower, buffer)
+        assert machine.ids.count <= len(published[-4:]) + 12 * 5, "old generations must be dropped"
+        for restarted in (recovered(buffer)[0], recovered(through_a_snapshot(buffer))[0]):
+            assert remembered(restarted) == remembered(machine)
+
+
+def stored(machine, buffer):
+    """Write the changes as the buffer's writer does."""
+    outcome = machine.take_changes()
+    before = {remembered.message_id for remembered in buffer.load().dedupe}
+    entered = dict(outcome.ids)
+    buffer.write(
+        BufferWrite(
+            batches=outcome.batches,
+            applied=machine.applied,
+            dedupe_drop=[key for key in entered if key in before],
+            dedupe_add=[remembered for remembered in entered.values() if remembered is not None],
+            id_blocks=outcome.id_blocks,
+            first_generation=outcome.first_generation,
+        )
+    )
+
+
+def through_a_snapshot(buffer):
+    other, content = MemoryBuffer(), io.BytesIO()
+    dump(buffer, content)
+    content.seek(0)
+    restore(other, content, check(content), b"mark")
+    return other
+
+
+def remembered(machine):
+    """Return everything that decides whether a later record is a duplicate."""
+    ids = machine.ids
+    found = {message_id: ids.find(digest_of(dedupe_key("t", message_id))) for message_id in "abcdefghijkl"}
+    return machine._recent_ids, found, ids.count, ids.time, ids.first_generation
+
+
+def test_clock_of_the_log_continues_with_the_next_leader():
+    first, second = LogClock(), LogClock()
+    assert [first.read(now, 1, 0) for now in (500.0, 500.25, 502.0)] == [0, 250, 2000]
+    assert second.read(7.0, 2, 2000) == 2000, "the clock of another machine has another start"
+    assert second.read(8.0, 2, 2000) == 3000
+    assert first.read(900.0, 3, 3000) == 3000, "time without a leader does not count"
+    assert first.read(900.1, 3, 5000) == 5000, "entries of an earlier leader were applied in between"
+
+
+# -- the cluster ------------------------------------------------------------------------------------------------------------------
+
+ALL = frozenset({"n1", "n2", "n3"})
+
+
+def publish(node, message_id, timeout=WAIT):
+    return node.publisher.ask(Publish("t", message_id.encode(), message_id=message_id, timeout=timeout), timeout=WAIT)
+
+
+def formats(raft):
+    return [entry.data[1] for entry in raft.log]
+
+
+def test_new_format_is_used_only_when_every_server_supports_it():
+    with cluster("n1", "n2", "n3") as (n1, n2, n3, raft):
+        n1.links.reads["n3"] = 1
+        seen = [node.handle() for node in (n1, n2, n3)]
+        for node in (n1, n2, n3):
+            node.topology("n1", term=2, servers=ALL)
+        first = [publish(node, f"old-{number}") for number, node in enumerate((n1, n2, n3) * 3)]
+        assert set(formats(raft)) == {1}, "one server runs an earlier version"
+
+        n1.links.reads["n3"] = 2  # n3 is upgraded and announces itself again
+        number = 0
+
+        def switched():
+            nonlocal number
+            number += 1
+            publish(n2, f"between-{number}")
+            return formats(raft)[-1] == 2
+
+        eventually(switched)
+        assert [publish(node, f"old-{n}") for n, node in enumerate((n3, n1, n2) * 3)] == first, "earlier ids must still be known"
+        assert formats(raft)[-9:] == [2] * 9
+        plain = n1.publisher.ask(Publish("t", b"plain"), timeout=WAIT)
+        assert formats(raft)[-1] == 1, "records without ids don't need the new format"
+        eventually(lambda: all(len(had) == plain.seq for had in seen))
+        assert seen[0] == seen[1] == seen[2]
+
+        n1.links.reads["n3"] = 1  # a downgrade: the log keeps its format, and the status shows a warning
+        warning = eventually(lambda: n1.view().warnings)[0]
+        assert "n3" in warning and "upgrade" in warning
+        publish(n1, "after")
+        assert formats(raft)[-1] == 2
+
+
+@pytest.mark.parametrize(("makes", "written"), [({"go": False}, 2), ({}, 1)])
+def test_go_node_does_not_prevent_the_new_format(makes, written):
+    with cluster("n1", "n2") as (n1, _, raft):
+        n1.topology("n1", term=2, servers=frozenset({"n1", "n2", "go"}), makes=makes)
+
+        def last():
+            publish(n1, f"id-{len(raft.log)}")
+            return formats(raft)[-1]
+
+        if written == 2:
+            eventually(lambda: last() == 2)
+        else:
+            eventually(lambda: "n2" in n1.replication.subscribers.refs)
+            assert {last() for _ in range(20)} == {1}
+
+
+def test_server_that_was_silent_must_report_its_format_again():
+    """It may run an earlier version when it returns."""
+    machine, topology = StateMachine(), Topology(term=1, leader_id="n1", leads=True, live=ALL, servers=ALL)
+    formats = Formats("n1", machine)
+    formats.set_topology(topology)
+    for node in ("n2", "n3"):
+        assert formats.writes == 1 and formats.log_time(1.0, 1) is None
+        formats.heard(node, 2)
+    assert formats.writes == 2 and formats.log_time(1.0, 1) == 0
+    formats.set_topology(attrs.evolve(topology, silent=frozenset({"n3"})))
+    assert formats.writes == 1
+    machine.apply(1, 1, with_ids("a"), log_time=0)
+    assert formats.log_time(2.0, 1) == 1000, "a log that has the new format keeps it"
+
+
+def test_with_too_many_ids_only_publishes_with_an_id_are_refused():
+    with cluster("n1") as (n1, raft), mock.patch.object(MessageIds, "max_ids", 5):
+        n1.topology("n1", term=2, servers=frozenset({"n1"}))
+        for number in range(5):
+            publish(n1, f"{number}")
+        with pytest.raises(Overloaded, match="without message_id"):
+            publish(n1, "6")
+        assert n1.publisher.ask(Publish("t", b"plain"), timeout=WAIT).seq == 6
+        assert decode_timed(raft.log[0].data)[0] is not None
+
+
+def test_format_matches_the_documentation():
+    batch = encode_batch("t", 7, [b"ab"])
+    data = encode_entry([batch.data], 300)
+    assert data == bytes.fromhex("93 02 cd012c 93 a1 74 07 91 c4 02 6162")
+    assert decode_timed(data) == (300, [batch])
+
+
+def test_an_older_server_that_is_only_paused_holds_back_the_first_task() -> None:
+    everyone = frozenset({"n1", "n2", "n3"})
+    topology = Topology(leader_id="n1", leads=True, live=everyone, servers=everyone, silent=frozenset({"n3"}), older=frozenset({"n3"}))
+    formats = Formats("n1", StateMachine())
+    formats.set_topology(topology)
+    formats.heard("n2", 5)
+    assert "without tasks (n3)" in str(formats.refusal_of_tasks())
+    formats.heard("n3", 5)  # it was upgraded, and gossip is slower than its report
+    assert formats.refusal_of_tasks() is None
