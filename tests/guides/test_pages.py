@@ -64,8 +64,9 @@ def test_every_command_of_a_page_runs_as_written(tmp_path: Path, page: Path) -> 
 
 def test_the_tutorial_runs_on_a_laptop(tmp_path: Path) -> None:
     """The rest starts many processes, so only `make long` runs the whole page."""
-    laptop, heading, _ = (ROOT / "docs/start/tutorial.md").read_text().partition("## 4. Run three replicas")
+    laptop, heading, rest = (ROOT / "docs/start/tutorial.md").read_text().partition("## 4. Run three replicas")
     assert heading
+    laptop += rest[rest.index("## 7. Use tasks") :]
     page = tmp_path / "tutorial.md"
     page.write_text(f"```console\n$ export COTERIE_TIMEOUT=60s\n```\n{laptop}")  # a busy machine may need more than the command's 3 s
     with documented_ports():
@@ -127,7 +128,7 @@ def test_the_readme_has_the_settings_that_the_page_for_django_runs() -> None:
 
 @pytest.mark.smoke
 def test_the_tutorial_shows_the_files_of_the_shop() -> None:
-    shown = {block.title: block.text for block in blocks(ROOT / "docs/start/tutorial.md") if block.title}
+    shown = {block.title: block.text for block in blocks(ROOT / "docs/start/tutorial.md") if block.title.startswith("shop/")}
     assert shown == {name: (ROOT / "examples" / name).read_text() for name in ("shop/app.py", "shop/test_app.py")}
 
 
