@@ -17,7 +17,7 @@ theme:
       scheme: slate
       primary: teal
       toggle: {icon: material/weather-sunny, name: Light}
-  features: [navigation.sections, navigation.top, toc.follow, content.code.copy, search.suggest]
+  features: [navigation.tabs, navigation.sections, navigation.top, toc.follow, content.code.copy, search.suggest]
 extra_css: [stylesheets/extra.css]
 markdown_extensions:
   - admonition
@@ -33,72 +33,98 @@ validation:
   links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}
 nav:
   - Home: index.md
-  - Start here:
+  - Start:
       - Tutorial: start/tutorial.md
+      - Django and Celery: start/django.md
       - Concepts: start/concepts.md
-      - Actors: guide/actors.md
-      - Tasks: guide/tasks.md
-      - Jobs: guide/jobs.md
-      - Topics: guide/topics.md
-      - Maps: guide/maps.md
-      - Testing: guide/testing.md
-      - Guarantees: reference/guarantees.md
-      - Outages: reference/outages.md
-      - Deployment: operate/deployment.md
-      - Operations: operate/runbooks.md
-  - Set up:
-      - Django: reference/django-details.md
-      - FastAPI: guide/fastapi.md
-      - Flask, gunicorn and uWSGI: guide/wsgi.md
-      - Flask-Caching, Flask-Limiter and slowapi: guide/flask-extensions.md
-      - Several processes: reference/processes.md
-      - Clients: guide/clients.md
-  - More on tasks:
-      - Workers: guide/workers.md
-      - Hooks and Sentry: guide/hooks.md
-      - Stopping: reference/stopping.md
-      - Tasks and your database: guide/database.md
-      - Autoscaling with KEDA: operate/autoscaling.md
-  - Instead of Redis:
-      - Will my application run?: reference/applications.md
-      - From Celery: guide/celery.md
-      - "Celery: the broker": reference/celery-broker.md
-      - "Celery: results and beat": reference/celery-results.md
-      - Cache: guide/cache.md
-      - Broadcasts: guide/broadcasts.md
-      - Locks: guide/locks.md
-      - Stores: guide/stores.md
-      - Rate limits: guide/rate-limits.md
-      - Cache invalidation: guide/cache-invalidation.md
-      - WebSocket fan-out: guide/websockets.md
-  - Go deeper:
-      - Actors in detail: reference/actor-details.md
-      - The supervisor: guide/supervisor.md
-      - Values: reference/values.md
-      - Dead letters: guide/dead-letters.md
-      - Handlers: reference/handlers.md
-      - Replicated commands and reads: guide/replicated-commands.md
+  - Guide:
+      - Actors and messages:
+          - Actors: guide/actors.md
+          - The supervisor: guide/supervisor.md
+          - Topics: guide/topics.md
+          - Dead letters: guide/dead-letters.md
+          - Broadcasts: guide/broadcasts.md
+          - Replicated commands and reads: guide/replicated-commands.md
+      - Background work:
+          - Tasks: guide/tasks.md
+          - Workers: guide/workers.md
+          - Jobs: guide/jobs.md
+          - Celery: guide/celery.md
+          - Hooks and Sentry: guide/hooks.md
+          - Tasks and your database: guide/database.md
+      - Shared state:
+          - Maps: guide/maps.md
+          - Locks: guide/locks.md
+          - Cache: guide/cache.md
+          - Stores: guide/stores.md
+      - Your service:
+          - Testing: guide/testing.md
+          - Clients: guide/clients.md
+          - FastAPI: guide/fastapi.md
+          - Flask, gunicorn and uWSGI: guide/wsgi.md
+          - Flask-Caching, Flask-Limiter and slowapi: guide/flask-extensions.md
+      - Recipes:
+          - Rate limits: guide/rate-limits.md
+          - Cache invalidation: guide/cache-invalidation.md
+          - WebSocket fan-out: guide/websockets.md
   - Operate:
+      - One host: operate/one-host.md
+      - Three hosts: operate/deployment.md
+      - Runbooks: operate/runbooks.md
+      - Versions and upgrades: operate/upgrades.md
+      - Troubleshooting: operate/troubleshooting.md
       - Status page: operate/status-page.md
       - Operating tasks: operate/operating-tasks.md
-      - Monitoring: reference/monitoring.md
-      - Logs and traces: reference/logging.md
-      - Troubleshooting: operate/troubleshooting.md
-      - Versions and upgrades: operate/upgrades.md
-      - TLS and gossip keys: reference/tls.md
-      - Forming a cluster: reference/quorum.md
-      - Three nodes by hand: reference/by-hand.md
-      - راه‌اندازی دستی سه نود: reference/by-hand-fa.md
-  - Choose:
-      - When you outgrow coterie: reference/limits.md
-      - Benchmarks: internals/benchmarks.md
-      - Known failures: internals/known-failures.md
-      - Migration from go-cluster: reference/migration.md
+      - Autoscaling with KEDA: operate/autoscaling.md
   - Reference:
-      - API: reference/api.md
-      - Configuration: reference/configuration.md
-      - Command line: reference/cli.md
-      - Management API: reference/management.md
-      - Formats: internals/formats.md
+      - Interfaces:
+          - API: reference/api.md
+          - Configuration: reference/configuration.md
+          - Command line: reference/cli.md
+          - Management API: reference/management.md
+          - Monitoring: reference/monitoring.md
+          - Errors and warnings: reference/errors.md
+      - Promises and limits:
+          - Guarantees: reference/guarantees.md
+          - Limits: reference/limits.md
+          - Outages: reference/outages.md
+          - Differences from Redis: reference/redis.md
+          - What coterie changes in your process: reference/in-your-process.md
+          - Will my application run?: reference/applications.md
+          - When you outgrow coterie: reference/outgrow.md
+      - Features in detail:
+          - Actors in detail: reference/actor-details.md
+          - The supervisor in detail: reference/supervisor-details.md
+          - Topics in detail: reference/topic-details.md
+          - Handlers: reference/handlers.md
+          - Replicated commands in detail: reference/command-details.md
+          - Values: reference/values.md
+          - Tasks and workers in detail: reference/task-details.md
+          - Jobs in detail: reference/job-details.md
+          - Shared state in detail: reference/state-details.md
+          - Clients in detail: reference/client-details.md
+          - Testing in detail: reference/testing-details.md
+      - Frameworks in detail:
+          - Django in detail: reference/django-details.md
+          - Web servers and Flask in detail: reference/web-details.md
+          - "Celery: the broker": reference/celery-broker.md
+          - "Celery: results and beat": reference/celery-results.md
+          - From Celery to coterie's tasks: reference/celery-to-tasks.md
+      - Hosts and clusters:
+          - Several processes: reference/processes.md
+          - Stopping: reference/stopping.md
+          - Platforms: reference/platforms.md
+          - TLS and gossip keys: reference/tls.md
+          - Forming a cluster: reference/quorum.md
+          - Storage: reference/storage.md
+          - Backups and recovery: reference/recovery.md
+          - Logs and traces: reference/logging.md
+          - Upgrades from earlier versions: reference/earlier-upgrades.md
+          - Migration from go-cluster: reference/migration.md
+          - Three nodes by hand: reference/by-hand.md
+          - راه‌اندازی دستی سه نود: reference/by-hand-fa.md
+  - Internals:
       - Architecture: internals/architecture.md
-      - What coterie changes in your process: reference/in-your-process.md
+      - Formats: internals/formats.md
+      - Benchmarks: internals/benchmarks.md
+      - Known failures of similar systems: internals/known-failures.md

@@ -53,7 +53,7 @@ SECTIONS = (
     Section(MESSAGES, ""),
     Section("Events", "EventStream Event LeaderInfo", coterie.Event),
     Section(
-        "Errors", "CoterieError", BaseException, "[Troubleshooting](../operate/troubleshooting.md#errors) says what to do about each error."
+        "Errors", "CoterieError", BaseException, "[Troubleshooting](errors.md#errors) says what to do about each error."
     ),
     Section("Logging: `coterie.logs`", "logs.configure logs.JsonFormatter logs.TextFormatter logs.BackgroundHandler logs.QuietLibraries"),
     Section(

@@ -53,7 +53,7 @@ cluster = Cluster.from_env(retain_age="7d")
 | variables | the process |
 |---|---|
 | none | uses [a node for development](#on-a-laptop) in `./.coterie` |
-| `COTERIE_HOSTS=localhost` and `COTERIE_DATA` | uses the only node, on [one host](../operate/deployment.md#one-host) |
+| `COTERIE_HOSTS=localhost` and `COTERIE_DATA` | uses the only node, on [one host](../operate/one-host.md) |
 | `COTERIE_HOSTS`, `COTERIE_SECRET` and `COTERIE_DATA` | is a replica, and uses a node on its own machine |
 | `COTERIE_HOSTS` and `COTERIE_SECRET` | is a client, without a node or a disk |
 | `COTERIE_ID`, with `COTERIE_JOIN` or `COTERIE_BOOTSTRAP` and others | uses a node that you set up by hand |
