@@ -184,5 +184,5 @@ spec:
         resources:
           requests:
             # Full default limits take 4 to 5 GiB, and a backup or a snapshot as much again. Raise it with COTERIE_BACKLOG_SIZE.
-            # Waiting tasks and results need no more memory: a node with millions of them has about 150 MiB.
+            # Waiting tasks and results are on disk. See "Memory and disk" in docs/reference/limits.md.
             storage: 10Gi
