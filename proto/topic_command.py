@@ -1,6 +1,6 @@
 """Encodes and decodes log entries that change topics or their retention.
 
-See docs/internals/formats.md, "Topic commands".
+See docs/internals/formats.md, "Topic command".
 
     delete   [3, 1, [topic, …]]
     retain   [3, 2, pattern, records | nil, bytes | nil, milliseconds | nil]
