@@ -459,7 +459,7 @@ def _read_peers(path: Path) -> Configuration:
 def recover(
     data_dir: Path, peers: Path | None, alone: bool, dry_run: bool, copy_to: Path | None, repl_buffer_dir: Path | None, output: str | None
 ) -> None:
-    """Replace a permanently lost quorum, or repair a damaged single host.
+    """Replace a lost quorum, or repair a damaged single host.
 
     Use this only as a last resort, if too few servers are left for a quorum.
     Stop all remaining servers, then run the command on each of them with the same file, or on only one with --alone.

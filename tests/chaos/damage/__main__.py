@@ -27,8 +27,8 @@ from tests.chaos.full import addresses, digests
 from tests.support.ports import free_address
 from tests.support.waiting import eventually
 
-# The short log stands for a node that has run for hours, and the interval for a day.
-SETTINGS = {"trailing_entries": "32", "check_interval": "5s"}
+# The short log and retention stand for a node that has run for hours, and the interval for a day.
+SETTINGS = {"trailing_entries": "32", "retain_bytes": "4MiB", "check_interval": "5s"}
 PATIENCE = 120.0
 ROWS_OF_A_PAGE = 100  # at most
 
