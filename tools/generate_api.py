@@ -52,9 +52,7 @@ SECTIONS = (
     Section("Handlers", "HandlerActor Record"),
     Section(MESSAGES, ""),
     Section("Events", "EventStream Event LeaderInfo", coterie.Event),
-    Section(
-        "Errors", "CoterieError", BaseException, "[Troubleshooting](errors.md#errors) says what to do about each error."
-    ),
+    Section("Errors", "CoterieError", BaseException, "[Errors and warnings](errors.md#errors) says what to do about each error."),
     Section("Logging: `coterie.logs`", "logs.configure logs.JsonFormatter logs.TextFormatter logs.BackgroundHandler logs.QuietLibraries"),
     Section(
         "Tests: `coterie.testing`",
