@@ -83,6 +83,9 @@ STREAM_PATIENCE: Final = 60.0  # seconds for the receiver of a streamed snapshot
 STREAM_RATE: Final = 1 << 20
 WATCH_EVERY: Final = 0.1  # seconds between two checks of a streamed snapshot
 
+# Returns the first record of a topic that any handler needs. The buffer itself has only the cursors of the main handler.
+Unhandled = Callable[[str, TopicState], int]
+
 
 class Extent(StrEnum):
     """The content of a snapshot."""
@@ -358,10 +361,10 @@ class _Frames:
         return (values[0] for found, values in snapshot.read_runs(self._stream, batches=False) if found == kind)
 
 
-def restore(buffer: ReplicationBuffer, stream: IO[bytes], content: Content, mark: bytes) -> None:
+def restore(buffer: ReplicationBuffer, stream: IO[bytes], content: Content, mark: bytes, unhandled: Unhandled | None = None) -> None:
     """Replace the content of `buffer` with a checked snapshot, in one transaction.
 
-    Before that, other transactions remove the records that the snapshot does not retain and the handler has already handled, since their
+    Before that, other transactions remove the records that the snapshot does not retain and all handlers have handled, since their
     topic may have been deleted. They also store its rows in a new storage, and many batches as `restore_arriving` does.
 
     Args:
@@ -376,7 +379,7 @@ def restore(buffer: ReplicationBuffer, stream: IO[bytes], content: Content, mark
     state = buffer.load()
     restart, known = _places(state, content.topics)
     trims = [
-        (topic, min(first_seq, stored.cursor or first_seq))
+        (topic, _first_kept(topic, stored, first_seq, unhandled))
         for topic, (_, first_seq) in content.topics.items()
         if topic not in CHANNELS and topic not in restart and (stored := state.topics.get(topic)) is not None
     ]
@@ -391,7 +394,7 @@ def restore(buffer: ReplicationBuffer, stream: IO[bytes], content: Content, mark
                 rows.take(block)
         if content.batch_bytes > AT_ONCE_BYTES:
             buffer.write(BufferWrite(reached=reached(buffer, buffer.load())))
-            _make_way(buffer, state, {topic: content.topics[topic] for topic in restart})
+            _make_way(buffer, state, {topic: content.topics[topic] for topic in restart}, unhandled)
             restart = {}
             batches = _write_steps(buffer, batches)
         buffer.write(_last_write(state, content, mark, blocks, rows.storage, batches, restart))
@@ -417,7 +420,12 @@ def _write_steps(buffer: ReplicationBuffer, batches: Iterable[StoredBatch]) -> l
 
 
 def restore_arriving(
-    buffer: ReplicationBuffer, stream: IO[bytes], applied: tuple[int, int], mark: bytes, has_room: Callable[[], bool]
+    buffer: ReplicationBuffer,
+    stream: IO[bytes],
+    applied: tuple[int, int],
+    mark: bytes,
+    has_room: Callable[[], bool],
+    unhandled: Unhandled | None = None,
 ) -> Content:
     """Install a snapshot while it arrives, for a disk too full for a second copy.
 
@@ -437,11 +445,17 @@ def restore_arriving(
         DiskFull, Overloaded: See `restore`. The rows of the shared state always need a second copy.
     """
     with closing(_newer_rows(buffer)) as rows:
-        return _restore_arriving(buffer, stream, applied, mark, has_room, rows)
+        return _restore_arriving(buffer, stream, applied, mark, has_room, unhandled, rows)
 
 
 def _restore_arriving(
-    buffer: ReplicationBuffer, stream: IO[bytes], applied: tuple[int, int], mark: bytes, has_room: Callable[[], bool], rows: ArrivingRows
+    buffer: ReplicationBuffer,
+    stream: IO[bytes],
+    applied: tuple[int, int],
+    mark: bytes,
+    has_room: Callable[[], bool],
+    unhandled: Unhandled | None,
+    rows: ArrivingRows,
 ) -> Content:
     state, checked = buffer.load(), SnapshotCheck(buffer)
     new_topics: dict[str, tuple[int, int]] = {}
@@ -461,7 +475,7 @@ def _restore_arriving(
         elif kind == SHARED_ROWS:
             # Other topics may free the room for the rows. The old states need their commands if the rows don't fit.
             if others := {topic: new_topics.pop(topic) for topic in list(new_topics) if topic not in CHANNELS}:
-                known |= _make_way(buffer, state, others)
+                known |= _make_way(buffer, state, others, unhandled)
                 _find_room(buffer, others, has_room)
             blocks.setdefault(STATE_TOPIC, [])
             rows.take(values[0])
@@ -473,7 +487,7 @@ def _restore_arriving(
         elif kind in CHANNEL_OF and CHANNEL_OF[kind] in blocks:
             blocks[CHANNEL_OF[kind]].append(values[0])
         if new_topics:
-            known |= _make_way(buffer, state, new_topics)
+            known |= _make_way(buffer, state, new_topics, unhandled)
             new_topics = {}
         if kind == BATCH:
             lacking = list(BatchRun(*values).batches(known[values[0]]))
@@ -504,8 +518,16 @@ def _find_room(buffer: ReplicationBuffer, topics: Mapping[str, tuple[int, int]],
         raise OSError(errno.ENOSPC, "the disk has no room for the snapshot; free space on it")
 
 
-def _make_way(buffer: ReplicationBuffer, state: BufferState, topics: Mapping[str, tuple[int, int]]) -> dict[str, int]:
-    """Remove the records that neither the snapshot retains nor the handler needs.
+def _first_kept(topic: str, stored: TopicState, retained: int, unhandled: Unhandled | None) -> int:
+    """Return the first record that the snapshot retains or a handler needs."""
+    first = min(retained, stored.cursor or retained)
+    return first if unhandled is None or topic in CHANNELS else min(first, unhandled(topic, stored))
+
+
+def _make_way(
+    buffer: ReplicationBuffer, state: BufferState, topics: Mapping[str, tuple[int, int]], unhandled: Unhandled | None
+) -> dict[str, int]:
+    """Remove the records that neither the snapshot retains nor a handler needs.
 
     Returns:
         For each topic, the first seq that the buffer lacks, or 0 if the topic restarts.
@@ -515,7 +537,7 @@ def _make_way(buffer: ReplicationBuffer, state: BufferState, topics: Mapping[str
     for topic, (_, first_seq) in topics.items():
         stored = state.topics.get(topic)
         if stored is not None and stored.batches:
-            trims.append((topic, stored.next_seq if topic in restart else min(first_seq, stored.cursor or first_seq)))
+            trims.append((topic, stored.next_seq if topic in restart else _first_kept(topic, stored, first_seq, unhandled)))
     while buffer.write(BufferWrite(trim=trims)):
         pass
     buffer.write(BufferWrite(restart=restart))

@@ -299,7 +299,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         stream = cast(IO[bytes], _UntilStop(message.content, self.cancelled))
         if not message.content.seekable():
             with self._installing():
-                content = restore_arriving(self._buffer, stream, message.applied, message.mark, self._has_room)
+                content = restore_arriving(self._buffer, stream, message.applied, message.mark, self._has_room, self._unhandled)
             return self._became(content)
         try:
             content = check(stream, self._buffer)
@@ -308,7 +308,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         if content.applied != message.applied:
             raise InvalidRequest(f"the snapshot ends at {content.applied}, but {message.applied} was announced")
         with self._installing():
-            restore(self._buffer, stream, content, message.mark)
+            restore(self._buffer, stream, content, message.mark, self._unhandled)
         return self._became(content)
 
     @contextmanager
