@@ -5,6 +5,7 @@ Commands name messages and outputs by their numbers. So an empty one, which has 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from typing import Final
 
@@ -12,7 +13,7 @@ import msgspec
 
 from coterie.actors.maintenance.salvage.losses import Loss
 from coterie.actors.maintenance.salvage.part import Part, Remains
-from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, ActorRecord, Checkpoint, Message, Output, SentOutbox, size_of
+from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, ActorRecord, Message, Output, SentOutbox, size_of
 from coterie.actors.state.actors.receipts import NO_REPLY, WAITS
 from coterie.actors.state.actors.table import Outgoing
 from coterie.actors.state.commands import Command
@@ -33,9 +34,8 @@ class Actors(Part):
         self._mail: list[tuple[ActorRecord, int]] = []  # the lost messages
         self._outputs: dict[int, str] = {}  # {number of a lost output: its actor, or ""}
         self._orphans: list[bytes] = []  # the tickets of both
-        # If a lost output was a message, the later ones of some mailbox have had higher numbers.
-        self._certain: dict[str, int] | None = None  # {actor: its last message before that output was sent}
-        self._shifted: set[str] = set()
+        self._filler = os.urandom(16)  # the data of a lost `tell`, until `finish` empties that message
+        self._receivers: set[str] = set()  # of those
 
     def load(self) -> Iterator[None]:
         old = self._old
@@ -104,21 +104,22 @@ class Actors(Part):
             yield
 
     def screen(self, command: Command) -> Command:
-        if isinstance(command, SentOutbox) and self._certain is None and any(number <= command.through for number in self._outputs):
-            self._certain = {actor.name: actor.received for actor in self._actors.values()}
-        if not isinstance(command, Checkpoint) or self._certain is None or (actor := self._actors.get(command.actor)) is None:
-            return command
-        certain = self._certain.get(actor.name, command.handled)
-        if command.handled <= certain or command.follows != actor.revision:
-            return command
-        self._shifted.add(actor.name)
-        while actor.received < command.handled <= actor.received + len(self._outputs):
-            actor.received += 1
-            self._add_empty(actor, actor.received)
-        # No caller may get the reply to another message.
-        return command._replace(replies={seq: reply if seq <= certain else NO_ANSWER for seq, reply in command.replies.items()})
+        for tell in command.tells if isinstance(command, SentOutbox) else ():
+            if tell.row in self._outputs and tell.row > self._actors.sent:
+                output = Output("tell", tell.actor, self._filler, ticket=tell.ticket, keep=tell.keep)
+                self._actors.outbox.replace(number_key(tell.row), NO_OUTPUT._replace(output=output))
+                self._receivers.add(tell.actor)
+        return command
+
+    def _remove_fillers(self) -> None:
+        for name in self._receivers.intersection(self._actors):
+            self._actors.lose_mail(name, self._filler)
+        outbox = self._actors.outbox
+        for key in [key for key, outgoing in outbox.items() if outgoing.output.data == self._filler]:  # dead letters
+            outbox.replace(key, NO_OUTPUT)
 
     def finish(self) -> Iterator[Loss]:
+        self._remove_fillers()
         for name in self._actors:
             if self._actors.state_of(name) == NO_STATE:  # no later checkpoint has had a state
                 self._actors.lose_state(name)
@@ -127,7 +128,7 @@ class Actors(Part):
         for actor, seq in waiting:
             yield Loss("mailboxes", actor.name, str(seq), "this message is lost")
         for actor, seq in self._mail:
-            if seq <= actor.handled and actor.name not in self._shifted:  # those are reported below
+            if seq <= actor.handled:
                 yield Loss("replies", actor.name, str(seq), "the actor has handled this message, but any reply to it is lost")
         for ticket in self._orphans:
             if len(waiting) == len(self._mail) and not self._outputs:  # its message has had no effect, so a repeat must arrive
@@ -137,8 +138,6 @@ class Actors(Part):
         for number, name in self._outputs.items():
             text = "a record, message or reply is lost" if number > self._actors.sent else "a message or reply may be lost"
             yield Loss("outbox", name, str(number), text)
-        for name in sorted(self._shifted):
-            yield Loss("mailboxes", name, "", "its latest replies are lost, and it may skip a message for each lost row of the outbox")
         if count := self._old.missing(b"R"):
             yield Loss("replies", "", "", f"stored replies of actors are lost: {count}")
         if self._old.missing(b"T") and self._old.missing(b"X"):

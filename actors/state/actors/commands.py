@@ -171,6 +171,15 @@ class Checkpoint(NamedTuple):
     attempt: Attempt | None = None
 
 
+class SentTell(NamedTuple):
+    """The address of a message in the outbox."""
+
+    row: Number
+    actor: Text
+    ticket: Ticket
+    keep: Seconds
+
+
 class SentOutbox(NamedTuple):
     """Remove the outbox up to a row. Its records are in the same log entry.
 
@@ -180,6 +189,7 @@ class SentOutbox(NamedTuple):
     through: Number
     term: Number
     number: Number
+    tells: tuple[SentTell, ...] = ()  # only for `coterie recover`, which must number later messages although a row is lost
 
 
 class ReplaceState(NamedTuple):

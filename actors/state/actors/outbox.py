@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Final
 
 from coterie.actors.replication.messages import ProposeEntry, Topology
-from coterie.actors.state.actors.commands import Output, SentOutbox, size_of
+from coterie.actors.state.actors.commands import Output, SentOutbox, SentTell, size_of
 from coterie.actors.state.actors.table import PAGE_BYTES, PAGE_MESSAGES, ActorTable
 from coterie.actors.state.commands import RETRY, encode
 from coterie.actors.state.ports import Ports
@@ -56,7 +56,9 @@ class OutboxSender:
         if self._awaited is None:
             self._awaited = self._number
             outputs = _first_outputs(table)
-        command = SentOutbox(table.sent + len(outputs), self._topology.term, self._number)
+        rows = enumerate(outputs, table.sent + 1)
+        tells = tuple(SentTell(row, output.target, output.ticket, output.keep) for row, output in rows if output.kind == "tell")
+        command = SentOutbox(table.sent + len(outputs), self._topology.term, self._number, tells)
         records = {STATE_TOPIC: [encode_command(*encode(command), NO_ORIGIN, 0)], **_by_topic(outputs)}
         self._ports.propose_entry(ProposeEntry(command.term, records))
 

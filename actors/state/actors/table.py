@@ -304,6 +304,15 @@ class ActorTable(dict[str, ActorRecord]):
         self._store(self[name], b"")  # unlike no state, this keeps a function of that name from moving its positions
         self[name].lost = "its state"
 
+    def lose_mail(self, name: str, data: bytes) -> None:
+        """Empty the messages with this data. Only `coterie recover` calls this."""
+        mailbox = self._mailboxes[name]
+        for key, waiting in [row for row in mailbox.items() if row[1].message.data == data]:
+            mailbox.replace(key, _Waiting(waiting.message._replace(data=None), b"", 0))
+            self[name].mail_bytes -= len(data)
+            if waiting.ticket:  # a repeat must arrive
+                self.receipts.tickets.remove(waiting.ticket)
+
     def delete(self, command: DeleteActor, index: int) -> Result:
         name = command.actor
         if (actor := self.get(name)) is None:

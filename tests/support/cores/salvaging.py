@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from coterie.actors.buffer.contract import BufferWrite, NewState, StateHead, StoredBatch
@@ -17,13 +18,14 @@ from coterie.actors.maintenance.pending import replayed
 from coterie.actors.maintenance.stopped import stopped_node
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState
-from coterie.actors.state.actors.commands import Checkpoint, Mail, Output, RegisterActor, SendMail, ticket_of
+from coterie.actors.state.actors.commands import Checkpoint, Mail, Output, RegisterActor, SendMail, decode_for_actor, ticket_of
+from coterie.actors.state.actors.outbox import OutboxSender
 from coterie.actors.state.commands import Acquire, Command, PutKey, Refused, decode_result, encode
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.stores.commands import AddPart, ExpectParts, PutStored
 from coterie.actors.state.tasks.commands import EndAttempt, Enqueue, Work
-from coterie.proto.command import STATE_TOPIC, encode_command
+from coterie.proto.command import STATE_TOPIC, decode_command, encode_command
 from coterie.proto.command_state import chunk_blocks
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Configuration, LogEntry, Server
@@ -38,7 +40,7 @@ BUDGET = 1 << 20
 class History:
     """The commands of a used cluster. Further ones follow its stored state."""
 
-    def __init__(self) -> None:
+    def __init__(self, receiver: str = "billing", ticket: bytes = b"") -> None:
         self.state = SharedState()
         self.batches: list[StoredBatch] = []
         self.do(SetLimits())
@@ -58,7 +60,7 @@ class History:
         mail = [Mail(b"%d" % 10**number, None, ticket_of("billing", str(number)), 600, True) for number in range(4)]
         self.do(SendMail("billing", mail))
         self.checkpoint(b'{"total":1}', 1)
-        self.checkpoint(b'{"total":11}', 2, Output("publish", "totals", b"11"), Output("tell", "billing", b"50000"))
+        self.checkpoint(b'{"total":11}', 2, Output("publish", "totals", b"11"), Output("tell", receiver, b"50000", ticket=ticket))
         chunks, changes = self.state.begin_commit()
         self._blocks = [*StateSessions().blocks(), *chunk_blocks(chunks)]
         self._changes = list(changes)
@@ -86,6 +88,17 @@ class History:
         positions = {"orders": 3} if handled == 1 else {}
         command = Checkpoint("billing", token, actors["billing"].revision, state, handled, positions, replies, list(outputs), "letters")
         self.do(command._replace(topics=topics))
+
+    def send_outbox(self) -> None:
+        """Apply the commands with which a leader empties the outbox."""
+        entries = []
+        sender = OutboxSender(SimpleNamespace(propose_entry=entries.append))
+        while self.state.actors.outbox:
+            sender.send(self.state.actors, 0.0)
+            record = decode_command(entries.pop().records[STATE_TOPIC][0])
+            command = decode_for_actor(record.op, record.data)
+            self.do(command)
+            sender.applied(command)
 
     def store(self, path: Path, first_command: int = 2, first_entry: int = 30, unapplied: int = 0) -> Path:
         servers = encode_configuration(Configuration((Server("n1", "127.0.0.1:9520"),)))

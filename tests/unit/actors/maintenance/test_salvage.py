@@ -19,7 +19,7 @@ from coterie.actors.maintenance.check import inspect
 from coterie.actors.maintenance.salvage.build import build
 from coterie.actors.maintenance.salvage.losses import Unsalvageable
 from coterie.actors.maintenance.stopped import stopped_node
-from coterie.actors.state.actors.commands import SentOutbox
+from coterie.actors.state.actors.commands import Mail, SendMail, ticket_of
 from coterie.actors.state.commands import PutKey
 from coterie.actors.state.stores.commands import AddPart, IncrStored
 from coterie.actors.state.tasks.commands import Work
@@ -150,12 +150,37 @@ def test_second_salvage_applies_no_command_twice(tmp_path: Path) -> None:
 
 def test_actor_keeps_the_state_that_it_built_on_a_lost_output(tmp_path: Path) -> None:
     history = History()
-    history.do(SentOutbox(3, 1, 1))
+    history.send_outbox()
     history.checkpoint(b'{"total":51111}', 5)
     path = history.store(tmp_path / "n1")
     damage(path, b"O", b"50000")
     new, losses = salvaged(path)
-    assert (differences(history, new), losses) == (set(), {("outbox", "billing", "2"), ("mailboxes", "billing", "")})
+    assert (differences(history, new), losses) == (set(), {("outbox", "billing", "2")})
+
+
+@pytest.mark.parametrize(
+    ("tell", "handled", "left"),
+    [
+        ({}, 5, {6: b"intact"}),
+        ({"ticket": b"new"}, 4, {5: None, 6: b"intact"}),
+        ({"ticket": ticket_of("billing", "0")}, 4, {5: b"intact"}),
+        ({"receiver": "nobody"}, 4, {5: b"intact"}),
+    ],
+    ids=["handled", "waiting", "repeat", "dead letter"],
+)
+def test_lost_tell_costs_its_receiver_no_other_message(tmp_path: Path, tell: dict, handled: int, left: dict) -> None:
+    history = History(**tell)
+    history.send_outbox()
+    history.do(SendMail("billing", [Mail(b"intact")]))
+    history.checkpoint(None, handled)
+    path = history.store(tmp_path / "n1")
+    damage(path, b"O", b"50000")
+    new, losses = salvaged(path)
+    with state_in(new) as state:
+        assert {each.seq: each.data for each in state.actors.mail("billing", 0).messages} == left
+        assert state.actors.sent == history.state.actors.sent
+        assert not state.actors.receipts.knows(b"new")
+    assert losses == {("outbox", "billing", "2")}
 
 
 @pytest.mark.parametrize(
