@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import sys
 import threading
 from typing import Final
@@ -10,6 +12,21 @@ from coterie.actors.runtime.patches import patching
 
 # These versions refuse new threads as soon as the main thread ends. The others do so only after `atexit`.
 REFUSES_THREADS: Final = sys.implementation.name == "cpython" and (3, 12) <= sys.version_info[:3] < (3, 12, 3)
+
+
+@functools.cache
+def prepare() -> None:
+    """Let threads that outlive the main one start others, which may use a cluster."""
+    if REFUSES_THREADS:
+        allow_if_ended()
+        consequence = "no thread can start after the main thread has ended"
+        with patching("threading._register_atexit", consequence), contextlib.suppress(RuntimeError):  # Python is past that point
+            threading._register_atexit(_allow_if_continuing)  # type: ignore[attr-defined]
+
+
+def _allow_if_continuing() -> None:
+    if any(not thread.daemon and thread is not threading.main_thread() for thread in threading.enumerate()):
+        allow()
 
 
 def allow_if_ended() -> None:

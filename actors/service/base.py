@@ -12,6 +12,7 @@ import attrs
 
 from coterie.actors.config import Config, check_names, project
 from coterie.actors.config.keywords import ConfigKeywords
+from coterie.actors.runtime import late_threads
 from coterie.actors.service import reminders
 from coterie.actors.service.link import ending
 from coterie.actors.service.runners import shutdown
@@ -34,6 +35,7 @@ class ClusterBase(Decorators):
         if "django.conf" not in sys.modules:  # otherwise the settings, which name the project, may not be loaded yet
             project.mark(project.in_production(self.__given), self.__given.is_client)  # a server may connect only at its first request
         ending.prepare(self.__given)
+        late_threads.prepare()
         shutdown.watch_server()
         if self.__given.app_handlers not in (None, [], ()) and not role.is_child():
             remind()
