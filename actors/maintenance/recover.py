@@ -15,6 +15,7 @@ from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.delivery.positions import KeptPositions
 from coterie.actors.disk.data_dir import CACHE_FILE, HANDLERS_FILE, POSITIONS_FILE, RESERVE, DataDir
 from coterie.actors.disk.flush import flush
+from coterie.actors.disk.lmdb_env import DATA_FILE
 from coterie.actors.disk.platform_files import paths_below
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.configuration import check_among, forced_entries, forced_state
@@ -123,14 +124,7 @@ def recover(directory: Path, buffer_path: Path | None, configuration: Configurat
 def copy_directory(directory: Path, buffer_path: Path | None, target: Path, tell: Tell, without: Path | None = None) -> None:
     """Copy a data directory and sync the copy. Raises StorageError."""
     remedy = "nothing was changed; name another place with --copy-to"
-    parts = [
-        (directory, target),
-        *([(buffer_path, target / "buffer-elsewhere")] if buffer_path is not None and buffer_path.exists() else []),
-    ]
-    files = [
-        (file, to / file.relative_to(part)) for part, to in parts for file in paths_below(part) if file.is_file() and not file.is_symlink()
-    ]
-    files = [(file, to) for file, to in files if file != directory / CACHE_FILE]  # it has sessions, and the copy may stay for long
+    files = _files_to_copy(directory, buffer_path, target)
     if without is not None:
         files = [(file, to) for file, to in files if without.resolve() not in file.resolve().parents]
     total, done = sum(file.stat().st_size for file, _ in files), 0
@@ -151,3 +145,18 @@ def copy_directory(directory: Path, buffer_path: Path | None, target: Path, tell
             shutil.copystat(file, to)
     except OSError as error:
         raise StorageError(f"{target}: the copy failed ({error.strerror}); {remedy}") from None
+
+
+def _files_to_copy(directory: Path, buffer_path: Path | None, target: Path) -> list[tuple[Path, Path]]:
+    """Return each file with the path of its copy."""
+    parts = [(directory, target)]
+    if buffer_path is not None and buffer_path.exists():
+        parts.append((buffer_path, target / "buffer-elsewhere"))
+    files = {}
+    for part, to in parts:
+        # Only the databases are read through links, since a recovery changes them wherever they are.
+        databases = [part / store / DATA_FILE for store in ("raft", "buffer", ".")]
+        others = [file for file in paths_below(part) if not file.is_symlink()]
+        files |= {to / file.relative_to(part): file for file in (*databases, *others) if file.is_file()}
+    files.pop(target / CACHE_FILE, None)  # it has sessions, and the copy may stay for long
+    return [(file, to) for to, file in files.items()]

@@ -120,7 +120,7 @@ def lacks_room(buffer_path: Path) -> str:
     if not os.access(buffer_path.parent, os.W_OK):
         return f"a second copy of {buffer_path} can't be created; let this user write to {buffer_path.parent}"
     try:
-        missing = (buffer_path / DATA_FILE).stat().st_blocks * 512 - shutil.disk_usage(buffer_path).free
+        missing = (buffer_path / DATA_FILE).stat().st_blocks * 512 - shutil.disk_usage(buffer_path.parent).free
     except OSError:
         return ""
     return f"the disk has no room for a second copy of {buffer_path}; free {(missing >> 20) + 1} MiB" if missing > 0 else ""

@@ -45,8 +45,7 @@ SICKNESSES: Final = {
 # Why a node keeps damaged files. Only the first may name that command, which would split a cluster.
 SOLE_VOTER: Final = (
     "it is the only voter, so no other node can replace them. Stop it, and run `coterie recover --alone` on its data directory, "
-    "which drops only what is damaged; `--dry-run` shows the loss. But if the cluster has a learner, first try that command on "
-    "the stopped learner, whose copy may be intact, and then let this node join it with an empty directory"
+    "which drops only what is damaged; `--dry-run` shows the loss"
 )
 NO_HEALTHY_QUORUM: Final = (
     "the other voters form no healthy quorum that could replace them. Start or repair those, or add a replica; "

@@ -446,6 +446,7 @@ def _read_peers(path: Path) -> Configuration:
     metavar="FILE",
 )
 @click.option("--alone", is_flag=True, help="Make this node the only server, instead of --peers. Other nodes then join it.")
+@click.option("--quorum-lost", is_flag=True, help="With --alone, accept a damaged node although its cluster has other voters.")
 @click.option("--dry-run", is_flag=True, help="Show what would change, without changing anything.")
 @flag(
     "copy-to",
@@ -457,7 +458,14 @@ def _read_peers(path: Path) -> Configuration:
 @BUFFER_DIR
 @OUTPUT
 def recover(
-    data_dir: Path, peers: Path | None, alone: bool, dry_run: bool, copy_to: Path | None, repl_buffer_dir: Path | None, output: str | None
+    data_dir: Path,
+    peers: Path | None,
+    alone: bool,
+    quorum_lost: bool,
+    dry_run: bool,
+    copy_to: Path | None,
+    repl_buffer_dir: Path | None,
+    output: str | None,
 ) -> None:
     """Replace a lost quorum, or repair a damaged single host.
 
@@ -469,7 +477,7 @@ def recover(
     from coterie.actors.maintenance.configuration import peers_document
     from coterie.actors.maintenance.own_files import LOST_FILE
     from coterie.actors.maintenance.recover import plan, recover
-    from coterie.actors.maintenance.salvage.swap import preview, salvage, unreported_losses
+    from coterie.actors.maintenance.salvage.swap import Salvaged, preview, salvage, unreported_losses
 
     if alone == (peers is not None):
         raise CommandError("give either --alone, for a quorum of only this node, or --peers, for several servers")
@@ -480,12 +488,13 @@ def recover(
         if finding["kind"] in ("node.json", "quorum.json"):
             raise CommandError(f"{refusal}; {finding['remedy']}", REFUSED)
         if not alone:
-            raise CommandError(f"{refusal}. Recover another server, or restore a backup with `coterie restore`", REFUSED)
+            raise CommandError(f"{refusal}. If this server has the latest log, use --alone --quorum-lost instead of --peers", REFUSED)
     copy: Path | None = None
+    salvaged: Salvaged | None = None
     with _as_command_errors():
         losses = unreported_losses(data_dir)
         if dry_run and damage:
-            with preview(data_dir, repl_buffer_dir, copy_to, progress()) as (repaired, losses):
+            with preview(data_dir, repl_buffer_dir, copy_to, quorum_lost, progress()) as (repaired, salvaged):
                 planned = plan(repaired, None, _only_server(repaired, None))
         elif dry_run:
             planned = plan(data_dir, repl_buffer_dir, listed or _only_server(data_dir, repl_buffer_dir))
@@ -493,9 +502,12 @@ def recover(
             beside = data_dir.absolute()
             copy = copy_to or beside.with_name(f"{beside.name}.before-recover-{datetime.now(UTC):%Y%m%dT%H%M%SZ}")
             if damage:
-                losses = salvage(data_dir, repl_buffer_dir, copy, progress())
+                salvaged = salvage(data_dir, repl_buffer_dir, copy, quorum_lost, progress())
             configuration = listed or _only_server(data_dir, repl_buffer_dir)
             planned = recover(data_dir, repl_buffer_dir, configuration, None if damage else copy, progress())
+    if salvaged is not None:
+        losses = salvaged.losses
+        planned = salvaged.with_original_log(planned)
     before, after = planned.hard_state
     document: dict[str, Any] = {
         "path": str(data_dir),

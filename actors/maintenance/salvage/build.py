@@ -1,6 +1,7 @@
 """Builds a new data directory from a damaged one, which it only reads.
 
-Damaged pages can crash LMDB, so this runs as a child process: `python -m … DIRECTORY BUFFER TARGET`. It prints one JSON object.
+Damaged pages can crash LMDB, so this runs as a child process: `python -m … DIRECTORY BUFFER TARGET [--quorum-lost]`.
+It prints one JSON object.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+from coterie.actors.buffer.format import unpack_batch
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import NODE_FILE, read_node
 from coterie.actors.disk.lmdb_env import DATA_FILE, Identity
@@ -22,19 +24,29 @@ from coterie.actors.maintenance.salvage.log import OldLog
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.salvage.records import OldBuffer, copy_records
 from coterie.actors.maintenance.salvage.shared import copy_shared_state
+from coterie.actors.maintenance.stopped import stopped_node
+from coterie.actors.raft.log_format import KEY_DOUBT
 
 
 class HasPeers(StorageError):
     """The node is not the only voter of its cluster."""
 
 
-def build(directory: Path, buffer_path: Path, target: Path) -> list[Loss]:
-    """Fill the empty directory `target`. Raises Unsalvageable or HasPeers."""
+def build(directory: Path, buffer_path: Path, target: Path, quorum_lost: bool = False) -> list[Loss]:
+    """Fill the empty directory `target`.
+
+    Raises:
+        Unsalvageable: The files lack something that no other data can replace.
+        HasPeers: Other voters could repair the node, unless `quorum_lost` says that they can't.
+    """
     identity, _ = read_node(directory)
     with closing(OldLog(directory / "raft", identity)) as log:
-        if log.voters != [identity.node_id]:
+        has_peers = log.voters != [identity.node_id]
+        if has_peers and not quorum_lost:
             raise HasPeers(", ".join(log.voters))
         with _unless_log_suffices(log), closing(_find_buffer(buffer_path, identity, log.first)) as old:
+            if has_peers and _was_catching_up(log, old):
+                raise Unsalvageable("the node was still catching up with its leader, so its files don't fit together. Recover another node")
             log.is_whole &= old.applied[0] <= log.last  # an interrupted run may have replaced only the buffer
             log.write(target / "raft", old.applied)
             losses = copy_records(old, log, target / "buffer", identity)
@@ -46,6 +58,14 @@ def build(directory: Path, buffer_path: Path, target: Path) -> list[Loss]:
     shutil.rmtree(target / "scratch")
     shutil.copyfile(directory / NODE_FILE, target / NODE_FILE)
     return losses
+
+
+def _was_catching_up(log: OldLog, old: OldBuffer) -> bool:
+    """Return whether a follower has lost entries, or has data that its log lacks."""
+    index, term = old.applied
+    has_other_history = any(entry.index == index and entry.term != term for entry in log.entries())
+    has_later_records = any(unpack_batch("", 0, body).index > index for _, body in old.rows("batches"))
+    return KEY_DOUBT in log.meta or has_other_history or has_later_records
 
 
 @contextmanager
@@ -70,10 +90,12 @@ def _find_buffer(path: Path, identity: Identity, first_entry: int) -> OldBuffer:
 
 
 def main(arguments: Sequence[str]) -> None:
-    directory, buffer_path, target = map(Path, arguments)
+    directory, buffer_path, target = map(Path, arguments[:3])
     answer: dict[str, object]
     try:
-        answer = {"losses": build(directory, buffer_path, target)}
+        losses = build(directory, buffer_path, target, "--quorum-lost" in arguments[3:])
+        with stopped_node(target, None) as node:  # before the fence, so that an operator can compare it with other logs
+            answer = {"losses": losses, "log": (node.first, *node.last, node.applied[0])}
         fence(target)
     except HasPeers as error:
         answer = {"voters": str(error)}

@@ -17,7 +17,9 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
+
+import attrs
 
 from coterie.actors.disk.data_dir import DAMAGE_FILE, DataDir, locked_for_reading, make_directory, read_node, write_durably
 from coterie.actors.disk.flush import flush
@@ -27,7 +29,7 @@ from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.check import check_directory
 from coterie.actors.maintenance.findings import Tell
 from coterie.actors.maintenance.own_files import LOST_FILE
-from coterie.actors.maintenance.recover import copy_directory
+from coterie.actors.maintenance.recover import Plan, copy_directory
 from coterie.actors.maintenance.salvage.losses import Loss
 from coterie.actors.maintenance.tree_check import CRASHES
 
@@ -36,18 +38,33 @@ RESTORE: Final = "create a new directory from a backup with `coterie restore`"
 ROOM: Final = "If the disk is full or read-only, name a place on another one with --copy-to"
 
 
+class Salvaged(NamedTuple):
+    """What the new files lack, and the log from which they were built."""
+
+    losses: list[Loss]
+    first: int
+    last: tuple[int, int]
+    applied: int
+
+    def with_original_log(self, plan: Plan) -> Plan:
+        """Return a plan whose log an operator can compare with those of other nodes."""
+        return attrs.evolve(plan, first=self.first, last=self.last, applied=self.applied)
+
+
 @contextlib.contextmanager
-def preview(directory: Path, buffer_path: Path | None, copy_to: Path | None, tell: Tell) -> Iterator[tuple[Path, list[Loss]]]:
+def preview(
+    directory: Path, buffer_path: Path | None, copy_to: Path | None, quorum_lost: bool, tell: Tell
+) -> Iterator[tuple[Path, Salvaged]]:
     """Give a temporary, salvaged copy of a directory, and what it lacks."""
     with (
         _explained(directory, "nothing was changed. " + ROOM),
         locked_for_reading(directory),
         tempfile.TemporaryDirectory(prefix="coterie-salvage-", dir=copy_to.parent if copy_to else None) as work,
     ):
-        yield Path(work), _build(directory, buffer_path, Path(work), tell)
+        yield Path(work), _build(directory, buffer_path, Path(work), quorum_lost, tell)
 
 
-def salvage(directory: Path, buffer_path: Path | None, copy_to: Path, tell: Tell) -> list[Loss]:
+def salvage(directory: Path, buffer_path: Path | None, copy_to: Path, quorum_lost: bool, tell: Tell) -> Salvaged:
     """Copy a damaged directory, and replace its log and buffer. Raises StorageError."""
     identity, _ = read_node(directory)
     work = copy_to.with_name(f"coterie-salvage-{identity.incarnation_id[:8]}-{directory.stat().st_ino}")
@@ -56,9 +73,9 @@ def salvage(directory: Path, buffer_path: Path | None, copy_to: Path, tell: Tell
             shutil.rmtree(work, ignore_errors=True)  # of a run that was killed
             work.mkdir(mode=0o700)
             cleanup.callback(shutil.rmtree, work, ignore_errors=True)
-            losses = _build(directory, buffer_path, work, tell)
+            salvaged = _build(directory, buffer_path, work, quorum_lost, tell)
             copy_directory(directory, buffer_path, copy_to, tell, without=work)
-            report = json.dumps([loss._asdict() for loss in losses], indent=1).encode()
+            report = json.dumps([loss._asdict() for loss in salvaged.losses], indent=1).encode()
             write_durably(copy_to / LOST_FILE, report)
         # The buffer is first, because a second run may need entries that the new log lacks.
         places = {"buffer": buffer_path or directory / "buffer", "raft": directory / "raft"}
@@ -72,7 +89,7 @@ def salvage(directory: Path, buffer_path: Path | None, copy_to: Path, tell: Tell
                 (place / COPY_FILE).replace(place / DATA_FILE)
                 sync_directory(place)
             (directory / DAMAGE_FILE).unlink(missing_ok=True)
-    return losses
+    return salvaged
 
 
 def unreported_losses(directory: Path) -> list[Loss]:
@@ -94,7 +111,7 @@ def _explained(directory: Path, remedy: str) -> Iterator[None]:
         raise StorageError(f"{directory}: the repair has failed ({error}); {remedy}") from None
 
 
-def _build(directory: Path, buffer_path: Path | None, work: Path, tell: Tell) -> list[Loss]:
+def _build(directory: Path, buffer_path: Path | None, work: Path, quorum_lost: bool, tell: Tell) -> Salvaged:
     def refusal(text: str) -> StorageError:
         return StorageError(f"{directory} is damaged, and nothing was changed: {text}")
 
@@ -104,6 +121,8 @@ def _build(directory: Path, buffer_path: Path | None, work: Path, tell: Tell) ->
     for path in (directory / "raft", buffer_path or directory / "buffer"):
         refuse_unfinished(path)
     command = [*BUILDER, str(directory), str(buffer_path or directory / "buffer"), str(work)]
+    if quorum_lost:
+        command.append("--quorum-lost")
     child = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, check=False)
     if -child.returncode in CRASHES:
         raise hopeless(f"LMDB can't read its pages ({signal.Signals(-child.returncode).name})")
@@ -115,7 +134,8 @@ def _build(directory: Path, buffer_path: Path | None, work: Path, tell: Tell) ->
     if "voters" in answer:
         raise refusal(
             f"its cluster has the voters {answer['voters']}, and recovering it alone would split that. Start this node while the others "
-            f"run, and it gets a good copy from them. If the quorum is lost for good, recover an undamaged server, or {RESTORE}"
+            "run, and it gets a good copy from them. If most voters are lost or damaged for good, stop all nodes. Then compare their "
+            "logs with --quorum-lost --dry-run, and recover the latest one, whether it is damaged or not"
         )
     if "unsalvageable" in answer:
         raise hopeless(answer["unsalvageable"])
@@ -124,7 +144,9 @@ def _build(directory: Path, buffer_path: Path | None, work: Path, tell: Tell) ->
     for finding in check_directory(work, None, tell)["findings"]:
         if finding["damage"]:
             raise hopeless(f"a repaired copy fails the check too ({finding['where']}: {finding['what']})")
-    return list(dict.fromkeys([*unreported_losses(directory), *(Loss(*loss) for loss in answer["losses"])]))
+    losses = [*unreported_losses(directory), *(Loss(*loss) for loss in answer["losses"])]
+    first, last, term, applied = answer["log"]
+    return Salvaged(list(dict.fromkeys(losses)), first, (last, term), applied)
 
 
 def _put_beside(file: Path, place: Path) -> None:

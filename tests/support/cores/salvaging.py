@@ -28,9 +28,9 @@ from coterie.actors.state.tasks.commands import EndAttempt, Enqueue, Work
 from coterie.proto.command import STATE_TOPIC, decode_command, encode_command
 from coterie.proto.command_state import chunk_blocks
 from coterie.proto.raft_codec import encode_configuration
-from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Configuration, LogEntry, Server
+from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Configuration, LogEntry
 from coterie.proto.record_batch import encode_batch, encode_entry
-from tests.support.cores.stored import change, rows
+from tests.support.cores.stored import SERVERS, change, rows
 
 NOW = int(time.time() * 1000)
 LATER = NOW + 86_400_000
@@ -100,8 +100,8 @@ class History:
             self.do(command)
             sender.applied(command)
 
-    def store(self, path: Path, first_command: int = 2, first_entry: int = 30, unapplied: int = 0) -> Path:
-        servers = encode_configuration(Configuration((Server("n1", "127.0.0.1:9520"),)))
+    def store(self, path: Path, first_command: int = 2, first_entry: int = 30, unapplied: int = 0, voters: int = 1) -> Path:
+        servers = encode_configuration(Configuration(SERVERS.servers[:voters]))
         entries = [LogEntry(each.index, 1, COMMAND, encode_entry([each.data], shared=True)) for each in self.batches]
         applied = self.batches[: len(self.batches) - unapplied]
         with (

@@ -7,11 +7,13 @@ import json
 import os
 import random
 import shutil
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from coterie.actors.buffer.contract import BufferWrite
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.reader import Reader
 from coterie.actors.disk.data_dir import read_node
@@ -294,3 +296,49 @@ def test_damaged_member_is_not_split_from_its_cluster(tmp_path: Path, clusterctl
     before = fingerprints(tmp_path)
     code, _, err = clusterctl("recover", path, "--alone")
     assert (code, fingerprints(tmp_path)) == (1, before) and "Start this node while the others run" in " ".join(err.split())
+
+
+def test_damaged_survivor_of_a_lost_quorum_keeps_its_latest_writes(tmp_path: Path, clusterctl: Any) -> None:
+    history = History()
+    history.do(PutKey("flags", "latest", b"on"))
+    path = history.store(tmp_path / "n1", unapplied=1, voters=3)
+    damage(path, b"t", b"body-2")
+    assert "--quorum-lost" in clusterctl("recover", path, "--alone")[2]
+    code, out, _ = clusterctl("recover", path, "--alone", "--quorum-lost")
+    assert (code, [server["id"] for server in json.loads(out)["configuration"]["after"]]) == (0, ["n1"])
+    assert (inspect(path).findings, differences(history, path)) == ([], {("tasks", "mail", "mail-2")})
+
+
+def test_dry_run_shows_the_same_log_before_and_after_damage(tmp_path: Path, clusterctl: Any) -> None:
+    path = History().store(tmp_path / "n1", unapplied=1, voters=3)
+
+    def shown() -> tuple[dict[str, int], int]:
+        document = json.loads(clusterctl("recover", path, "--alone", "--quorum-lost", "--dry-run")[1])
+        return document["log"], document["taken_as_committed"]
+
+    intact = shown()
+    damage(path, b"t", b"body-2")
+    assert shown() == intact
+
+
+@pytest.mark.parametrize("ahead", ["records", "term"])
+def test_damaged_replica_that_was_catching_up_is_not_salvaged(tmp_path: Path, clusterctl: Any, ahead: str) -> None:
+    history = History()
+    history.do(IncrStored("results", "count-1", BUDGET))
+    path = history.store(tmp_path / "n1", unapplied=1, voters=3)
+    last = history.batches[-1]
+    with closing(LmdbBuffer.open(path / "buffer", read_node(path)[0])) as buffer:
+        buffer.write(BufferWrite(batches=[last]) if ahead == "records" else BufferWrite(applied=(last.index - 1, 2)))
+    damage(path, b"t", b"body-2")
+    before = fingerprints(tmp_path)
+    code, _, err = clusterctl("recover", path, "--alone", "--quorum-lost")
+    assert (code, fingerprints(tmp_path)) == (1, before) and "still catching up" in " ".join(err.split())
+
+
+@pytest.mark.parametrize("link", ["buffer", "raft", "raft/data.mdb"])
+def test_copy_of_the_original_has_the_files_behind_a_link(tmp_path: Path, damaged: Path, clusterctl: Any, link: str) -> None:
+    files = ["buffer/data.mdb", "raft/data.mdb"]
+    before = [(damaged / file).read_bytes() for file in files]
+    (damaged / link).symlink_to((damaged / link).rename(tmp_path / "elsewhere"))
+    assert clusterctl("recover", damaged, "--alone", "--copy-to", tmp_path / "copy")[0] == 0
+    assert [(tmp_path / "copy" / file).read_bytes() for file in files] == before
