@@ -262,6 +262,8 @@ def _keep_nothing(found: _Found) -> _Kept:
 
 def _keep(found: _Found, applied: tuple[int, int]) -> _Kept:
     first, previous_term = found.start
+    if applied[0] < first - 1:  # as after a repair that has replaced only the buffer
+        raise StorageError(f"the Raft log begins at entry {first}, but the replication buffer ends at {applied[0]}")
     end = max(found.last, first - 1)
     # If an applied entry is damaged, the new log begins after the state machine.
     damaged = any(index not in found.entries for index in range(first, min(applied[0], end) + 1))

@@ -259,6 +259,26 @@ def test_a_crash_at_any_rename_of_a_repair_loses_neither_cursors_nor_the_vote(da
     assert len(aside(damaged_buffer, "buffer")) == 1
 
 
+@pytest.mark.parametrize("name", ["raft", "buffer", "buffer.new"])
+def test_the_next_start_finishes_an_interrupted_repair_of_both_files(damaged_buffer, monkeypatch, name):
+    real = Path.rename
+
+    def dies(self, target):
+        if self.name == name:
+            raise KeyboardInterrupt
+        return real(self, target)
+
+    flip(damaged_buffer, 38)
+    monkeypatch.setattr(Path, "rename", dies)
+    with pytest.raises(KeyboardInterrupt), opened(damaged_buffer, ""):
+        pass
+    monkeypatch.setattr(Path, "rename", real)
+    with pytest.raises(StorageError, match="the others are down"), opened(damaged_buffer, "the others are down"):
+        pass
+    with opened(damaged_buffer, "") as (log, buffer):
+        assert (log.last_index, buffer.applied, buffer.load().topics["orders"].cursor) == (0, (0, 0), 32)
+
+
 @pytest.mark.parametrize("part", ["raft", "buffer"])
 @pytest.mark.parametrize("content", [b"", bytes(8192)], ids=["empty", "zeros"])
 def test_an_unreadable_file_is_replaced_if_the_others_can_do_that(tmp_path, part, content):
