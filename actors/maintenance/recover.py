@@ -152,7 +152,7 @@ def _files_to_copy(directory: Path, buffer_path: Path | None, target: Path) -> l
     parts = [(directory, target)]
     if buffer_path is not None and buffer_path.exists():
         parts.append((buffer_path, target / "buffer-elsewhere"))
-    files = {}
+    files: dict[Path, Path] = {}
     for part, to in parts:
         # Only the databases are read through links, since a recovery changes them wherever they are.
         databases = [part / store / DATA_FILE for store in ("raft", "buffer", ".")]
