@@ -15,6 +15,7 @@ import socket
 import threading
 import time
 import uuid
+import weakref
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
@@ -384,7 +385,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
     def on_stop(self) -> None:
         """Stop accepting processes.
 
-        The connections close with this process, which tells the others that everything is released.
+        A closed connection tells a process that everything is released. So a node that a service has started keeps them until it exits.
         """
         path = self._directory / SOCKET
         with contextlib.suppress(OSError):
@@ -395,12 +396,13 @@ class ServiceServer(Actor[ServiceServerMessage]):
         self._sock.close()
 
     def _accept(self) -> None:
+        accepted: weakref.WeakSet[Connection] = weakref.WeakSet()
         for number in itertools.count(1):
             try:
                 sock, _ = self._sock.accept()
             except OSError as error:
                 if self.actor_stopped.happened:
-                    return
+                    break
                 self.log.warning("can't accept a process: %s; trying again", error.strerror)
                 time.sleep(ACCEPT_PAUSE)
                 continue
@@ -410,11 +412,16 @@ class ServiceServer(Actor[ServiceServerMessage]):
                 sock.close()
                 continue
             try:
-                ServiceProcess(sock, f"{self.node}/process-{number}", self._node, self.ref).connection.start()
+                connection = ServiceProcess(sock, f"{self.node}/process-{number}", self._node, self.ref).connection
+                connection.start()
+                accepted.add(connection)
             except RuntimeError as error:  # the system refused to create a thread
                 self.log.warning("can't serve a process: %s; it tries again", error)
                 sock.close()
                 time.sleep(ACCEPT_PAUSE)
+        if self._linger is None:  # `coterie run` may start the next node in this process
+            for connection in accepted:
+                connection.close()
 
     def on_receive(self, message: ServiceServerMessage) -> Any:
         if isinstance(message, Event):
