@@ -14,7 +14,7 @@ from typing import Final
 from coterie.actors.maintenance.live_steps import BUFFER, LOG
 from coterie.actors.maintenance.repair import describe_damage, drop_old_copies, lacks_room
 from coterie.actors.messages import TransferLeadership
-from coterie.actors.node.fitness import repair_obstacle, sound_members
+from coterie.actors.node.fitness import lagging_members, repair_obstacle, sound_members
 from coterie.actors.node.messages import DamageFound, DamageSuspected, SetProblem
 from coterie.actors.node.start import Components
 from coterie.actors.node.warnings import RECENT
@@ -24,6 +24,7 @@ from coterie.actors.runtime import LightFuture, run_in_thread
 NOTICE: Final = 2.0  # seconds before a node leaves, in which it hears of others that found damage at the same time
 RETRY_PAUSE: Final = 30.0  # seconds after a start that could not repair
 BACKLOG_PAUSE: Final = 1.0  # seconds between searches for unhandled records
+LAG_PAUSE: Final = 2.0  # seconds between questions to the leader, and for its answer
 HANDOVER_PAUSE: Final = 3.0  # seconds between attempts
 
 
@@ -52,6 +53,10 @@ class DamageControl:
         self._backlog: str | None = None  # the last answer to `FindBacklog`
         self._search: LightFuture | None = None
         self._search_at = -math.inf
+        self._goal = 0  # the commit index when the leader was first asked. It stays fixed, since busy followers always lag a little
+        self._lagging: frozenset[str] = frozenset()  # the members that lacked that entry at its last answer
+        self._question: LightFuture | None = None
+        self._ask_at = -math.inf
         self._has_old_copies = bool(components.repair)
         if components.repair:
             set_problem(SetProblem("repaired", f"{observed.me} has replaced damaged files: {components.repair}", time.monotonic() + RECENT))
@@ -91,7 +96,8 @@ class DamageControl:
         sound = sound_members(self._observed.membership.members) - raft.doubtful - raft.silent - {me}
         # A member outside the quorum knows only the leader. Its next start asks that for the voters.
         voters = [voter.id for voter in topology.voters] or [topology.leader_id]
-        obstacle = repair_obstacle(me, voters, sound if topology.leader_id else frozenset())
+        self._watch_lag(now)
+        obstacle = repair_obstacle(me, voters, sound if topology.leader_id else frozenset(), self._lagging)
         if not obstacle and BUFFER in self._damage:
             obstacle = lacks_room(self._components.stores["buffer"].path)
         self._watch_backlog(now)
@@ -110,6 +116,21 @@ class DamageControl:
             self._handovers += 1  # each in turn, since one may refuse
             self._components.raft.ask(TransferLeadership(self.heirs[self._handovers % len(self.heirs)]), block=False)
         return restarts and now >= self._leave_at and self._backlog is not None
+
+    def _watch_lag(self, now: float) -> None:
+        """Ask the leader which voters are behind. Without an answer, the start asks again."""
+        topology = self._observed.topology
+        address = topology.grpc_addr.get(topology.leader_id, "")
+        has_peers = len(topology.voters) > 1 and not topology.foreign_leader
+        if self._question is None and now >= self._ask_at and address and has_peers:
+            self._question = self._components.client.status(address, LAG_PAUSE)
+        if self._question is not None and self._question.done:
+            if self._question.error is None:
+                status = self._question.get()
+                self._goal = self._goal or status.commit_index
+                self._lagging = lagging_members(status, self._goal)
+            self._question = None
+            self._ask_at = now + LAG_PAUSE
 
     def _watch_backlog(self, now: float) -> None:
         if self._search is None and now >= self._search_at:

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from coterie.actors.errors import UNFIT, CoterieError, DiskFull, NoQuorum
 from coterie.actors.membership.messages import Member
-from coterie.actors.messages import Condition
+from coterie.actors.messages import ClusterStatus, Condition
 from coterie.actors.quorum.topology import LIVE, META_DAMAGED, META_UNFIT
 
 
@@ -146,7 +146,12 @@ def sound_members(members: Iterable[Member]) -> frozenset[str]:
     return frozenset(each.id for each in members if each.state == "alive" and META_UNFIT not in each.meta and META_DAMAGED not in each.meta)
 
 
-def repair_obstacle(me: str, voters: Collection[str], sound: Collection[str]) -> str:
+def lagging_members(status: ClusterStatus, index: int) -> frozenset[str]:
+    """Return the members that lack the log entry `index`, by the status of the leader."""
+    return frozenset(each.id for each in status.members if each.match_index is not None and each.match_index < index)
+
+
+def repair_obstacle(me: str, voters: Collection[str], sound: Collection[str], lagging: Collection[str] = ()) -> str:
     """Return why a node must keep its damaged files, or "" if it may replace them.
 
     It can't vote until it has the new ones, so the others must form a quorum without it.
@@ -154,7 +159,11 @@ def repair_obstacle(me: str, voters: Collection[str], sound: Collection[str]) ->
     if set(voters) == {me}:
         return SOLE_VOTER
     others = [voter for voter in voters if voter != me and voter in sound]
-    return "" if len(others) > len(voters) // 2 else NO_HEALTHY_QUORUM
+    late = [voter for voter in others if voter in lagging]
+    quorum = len(voters) // 2 + 1
+    if len(others) < quorum:
+        return NO_HEALTHY_QUORUM
+    return "" if len(others) - len(late) >= quorum else f"{late[0]} is still catching up, and the quorum needs this node until then"
 
 
 def sick_members(members: Iterable[Member]) -> dict[str, str]:

@@ -22,7 +22,7 @@ from coterie.actors.membership.discovery import configured_discovery
 from coterie.actors.membership.member_store import MemberStore
 from coterie.actors.membership.messages import GetMembership, MembershipView
 from coterie.actors.messages import ClusterStatus
-from coterie.actors.node.fitness import NO_HEALTHY_QUORUM, SOLE_VOTER, Signs, judge, repair_obstacle, sound_members
+from coterie.actors.node.fitness import NO_HEALTHY_QUORUM, SOLE_VOTER, Signs, judge, lagging_members, repair_obstacle, sound_members
 from coterie.actors.quorum.topology import LIVE, META_CLUSTER, META_GRPC, SOME_CLUSTER, is_foreign, leader_by_gossip
 from coterie.proto.gossip_security import Security
 from coterie.transport.addresses import NodeAddress
@@ -95,4 +95,5 @@ class Survey:
             return False
         status: ClusterStatus = client.status(NodeAddress(live[leader][META_GRPC], leader), CALL_PATIENCE).get(timeout=2 * CALL_PATIENCE)
         current = [member.id for member in status.members if member.suffrage == "voter"]
-        return status.healthy and status.leader_id == leader and not repair_obstacle(me, current, sound)
+        lagging = lagging_members(status, status.commit_index)
+        return status.healthy and status.leader_id == leader and not repair_obstacle(me, current, sound, lagging)

@@ -9,12 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from coterie import Cluster, CoterieError, HandlerActor, StorageError
+from coterie import Cluster, CoterieError, HandlerActor, Indeterminate, StorageError
+from coterie.actors.buffer.writer import BufferWriter
 from coterie.actors.disk.lmdb_env import seal
 from coterie.actors.maintenance.stores import note_damage
 from coterie.actors.state.tables import Table
 from tests.support.cores.stored import change, rows
 from tests.support.ports import free_address
+from tests.support.processes.commands import CLI, ForkedNode
 from tests.support.processes.services import ALONE, flip_stored
 from tests.support.waiting import eventually
 
@@ -87,6 +89,61 @@ def test_two_damaged_voters_of_three_keep_their_files_and_the_quorum(nodes: dict
     eventually(lambda: all(warns(nodes[name], "no healthy quorum") for name in "ab"))
     assert not warns(nodes["a"], "--alone")
     assert not list(tmp_path.glob("*/*.damaged-*"))
+
+
+@pytest.mark.long
+def test_a_damaged_voter_stays_while_another_one_catches_up(
+    nodes: dict[str, Cluster], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    arrived, may_install = threading.Event(), threading.Event()
+    restore = BufferWriter._restore
+
+    def slowly(*arguments):
+        arrived.set()
+        may_install.wait(120)
+        return restore(*arguments)
+
+    monkeypatch.setattr(BufferWriter, "_restore", slowly)
+    nodes["c"].stop()
+    for number in range(300):  # so that it needs a snapshot
+        nodes["a"].map("flags").put("count", number)
+    name = "b" if nodes["a"].status().leader_id == "a" else "a"
+    with Cluster(nodes["c"].config.replace(isolation="thread")):
+        try:
+            assert arrived.wait(60)
+            meet_damage(nodes[name], tmp_path / name)
+            eventually(lambda: warns(nodes[name], "c is still catching up"))
+            nodes[name].stop()
+            nodes[name].start().map("flags").put("count", 0)
+            assert not list(tmp_path.glob("*/*.damaged-*"))
+        finally:
+            may_install.set()
+        eventually(lambda: warns(nodes[name], "has replaced damaged files"), within=90)
+
+
+def test_a_service_continues_when_coterie_run_has_repaired_its_node(directory: Path) -> None:
+    seen = []
+    with Cluster(**ALONE, data_dir=directory) as cluster:
+        fill(cluster)
+    addresses = [word for name in ("raft-addr", "mgmt-addr", "grpc-addr", "mem-bind") for word in (f"--{name}", "127.0.0.1:0")]
+    node = ForkedNode(CLI, "run", "--id", "n1", "--bootstrap", "--data", str(directory), *addresses)
+    try:
+        node.wait_line("is running")
+        service = Cluster(**ALONE, data_dir=directory)
+
+        @service.on("orders")
+        def book(order: int) -> None:
+            seen.append(order)
+
+        with service:
+            flip_stored(directory, BODY)
+            with contextlib.suppress(Indeterminate):  # the node stops at this command, and applies it after the repair
+                service.queue("mail").purge()
+            service.publish("orders", 7)
+            eventually(lambda: seen == [7] and warns(service, "has replaced damaged files"))
+            assert service.queue("mail").length() == 0
+    finally:
+        node.kill()
 
 
 def test_a_sole_voter_serves_what_is_intact_until_a_command_needs_the_damaged_row(directory: Path) -> None:

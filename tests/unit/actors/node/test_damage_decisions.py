@@ -26,6 +26,11 @@ def test_a_node_leaves_only_if_the_sound_voters_form_a_quorum(voters, sound, obs
     assert repair_obstacle("a", list(voters), set(sound)) == obstacle
 
 
+def test_a_node_stays_while_the_quorum_needs_a_voter_that_lags():
+    assert repair_obstacle("a", list("abc"), set("bc"), {"c"}).startswith("c is still catching up")
+    assert repair_obstacle("a", list("abcde"), set("bcde"), {"a", "c"}) == ""
+
+
 def test_a_damaged_node_that_must_stay_is_ready_and_tells_the_others():
     fitness = judge(Signs(damage="a row"))
     assert (fitness.cause, fitness.may_lead, fitness.meta()) == (None, True, {"damaged": "1"})
