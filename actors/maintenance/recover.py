@@ -143,6 +143,11 @@ def copy_directory(directory: Path, buffer_path: Path | None, target: Path, tell
                 write.flush()
                 flush(write.fileno())
             shutil.copystat(file, to)
+    except FileExistsError:
+        raise StorageError(
+            f"{target}: the copy failed, because that path exists. If an earlier run has made it, keep it, since it may have the "
+            "only original. Name another place with --copy-to"
+        ) from None
     except OSError as error:
         raise StorageError(f"{target}: the copy failed ({error.strerror}); {remedy}") from None
 

@@ -64,7 +64,7 @@ def open_stores(directory: DataDir, buffer_path: Path, opened: Callable[[LmdbLog
         StorageError: The node can neither run with its files nor replace them.
     """
     for path in (directory.raft_path, buffer_path):
-        recovery.finish_salvage(path)
+        recovery.finish_salvage(_behind_link(path))
         refuse_unfinished(path)
     noted = noted_damage(directory.path)
     stores, damage = (None, {}) if noted else _try_open(directory, buffer_path)
@@ -113,14 +113,20 @@ def describe_damage(damage: dict[str, str]) -> str:
     return "; ".join(f"the {where} is damaged: {what}" for where, what in damage.items())
 
 
+def _behind_link(store: Path) -> Path:
+    """Return the directory that a repair renames, so that a link keeps its disk."""
+    return store.resolve() if store.is_symlink() else store
+
+
 def lacks_room(buffer_path: Path) -> str:
     """Return why no second buffer fits beside this one, or ""."""
+    buffer_path = _behind_link(buffer_path)
     if os.path.ismount(buffer_path):
         return f"{buffer_path} is a mount point, which can't be renamed; move its files into a subdirectory, and set repl_buffer_dir"
     if not os.access(buffer_path.parent, os.W_OK):
         return f"a second copy of {buffer_path} can't be created; let this user write to {buffer_path.parent}"
     try:
-        missing = (buffer_path / DATA_FILE).stat().st_blocks * 512 - shutil.disk_usage(buffer_path.parent).free
+        missing = (buffer_path / DATA_FILE).stat().st_blocks * 512 - shutil.disk_usage(buffer_path).free
     except OSError:
         return ""
     return f"the disk has no room for a second copy of {buffer_path}; free {(missing >> 20) + 1} MiB" if missing > 0 else ""
@@ -135,7 +141,7 @@ def drop_old_copies(*stores: Path) -> None:
 
 
 def _old_copies(*stores: Path) -> list[Path]:
-    return sorted(copy for path in stores for copy in path.parent.glob(f"{glob.escape(path.name)}.damaged-*"))
+    return sorted(copy for path in map(_behind_link, stores) for copy in path.parent.glob(f"{glob.escape(path.name)}.damaged-*"))
 
 
 def _is_empty(store: Path) -> bool:
@@ -181,7 +187,8 @@ class _Repair:
 
     def __init__(self, directory: DataDir, buffer_path: Path, damage: dict[str, str], ask_peers: AskPeers) -> None:
         self._directory = directory
-        self._buffer_path = buffer_path
+        self._buffer_path = _behind_link(buffer_path)
+        self._log_path = _behind_link(directory.raft_path)
         self._damage = damage
         self._ask_peers = ask_peers
         self._text = describe_damage(damage)
@@ -196,14 +203,14 @@ class _Repair:
         """
         if self._has_backlog and not needed:
             return ""
-        copies = _old_copies(self._buffer_path, self._directory.raft_path)
+        copies = _old_copies(self._buffer_path, self._log_path)
         try:
             with storage_errors(self._directory.path):
                 done = self._repair_log(needed) if LOG in self._damage else self._repair_buffer(needed)
         except _Unsafe as refusal:
             raise StorageError(str(refusal)) from None
         except StorageError as error:
-            if needed or copies != _old_copies(self._buffer_path, self._directory.raft_path):
+            if needed or copies != _old_copies(self._buffer_path, self._log_path):
                 raise StorageError(f"{self._text}. The repair failed: {error}") from error
             shutil.rmtree(self._new_buffer, ignore_errors=True)
             set_mark(self._directory.path, STOPPED, False)
@@ -212,7 +219,7 @@ class _Repair:
         return done and f"{done}. The cause: {self._text}"
 
     def _repair_buffer(self, needed: bool) -> str:
-        path, identity = self._directory.raft_path, self._directory.identity
+        path, identity = self._log_path, self._directory.identity
         with contextlib.closing(LmdbLog.open(path, identity)) as log:
             configuration = log.configuration()[1]
             compacted = log.first_index > 1
@@ -226,7 +233,7 @@ class _Repair:
         return f"it restores its buffer from {'its log' if has_all else 'the leader'}, and the old one is in {self._swap_buffer()}{lost}"
 
     def _repair_log(self, needed: bool) -> str:
-        path, identity = self._directory.raft_path, self._directory.identity
+        path, identity = self._log_path, self._directory.identity
         if not needed and self._ask_peers(None, needed) not in ("", NO_PEERS):  # with fewer entries, it could not vote
             return ""
         if BUFFER not in self._damage:
@@ -235,12 +242,16 @@ class _Repair:
             try:
                 return f"it has a new Raft log, and {rescue.salvage_log(path, identity, applied)}"
             except rescue.Unsalvageable as refusal:
-                self._text += f"; {refusal}"
+                if str(refusal) not in self._text:
+                    self._text += f"; {refusal}"
         if not self._may_proceed(self._ask_peers(rescue.read_voters(path, identity), needed) or lacks_room(self._buffer_path), needed):
             return ""
         # As after the loss of its disk, a server without a log doesn't vote until a leader has brought it up to date.
         lost = self._prepare_buffer()
-        return f"it gets all data from the leader, and the old files are in {self._swap_buffer()} and {recovery.move_aside(path)}{lost}"
+        old_buffer = self._swap_buffer()
+        old_log = recovery.move_aside(path)
+        path.mkdir(mode=0o700)  # a link may point here
+        return f"it gets all data from the leader, and the old files are in {old_buffer} and {old_log}{lost}"
 
     def _may_proceed(self, obstacle: str, needed: bool) -> bool:
         if obstacle and needed:
@@ -266,7 +277,8 @@ class _Repair:
         """List in the old buffer what handlers may still need. Returns a remark."""
         handlers = [cursors.intact, *KeptPositions(self._directory.path / HANDLERS_FILE).everything().values()]
         unhandled = [] if cursors.complete else ["those of unreadable topics"]
-        for name, retained in cursors.retained.items():
+        has_positions = any(name not in CHANNELS for each in handlers for name in each)
+        for name, retained in cursors.retained.items() if has_positions else ():
             first = max(retained.start, min((each[name] for each in handlers if name in each), default=0))
             if name not in CHANNELS and first in retained:
                 unhandled.append(f"{name!r} {first}..{retained[-1]}")

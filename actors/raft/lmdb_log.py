@@ -52,8 +52,8 @@ LAYOUT: Final = Layout(
     databases=("log", "configurations"),
     metasync=True,
     remedy=(
-        "start the node again: it keeps the intact entries and gets the others from the leader; if the node reports that this is not possible, do not edit or copy "
-        "the file; remove this server from the quorum, move its data directory away and join it again empty"
+        "start the node again: it keeps the intact entries and gets the others from the leader. Do not edit or copy the file. If that fails "
+        "and the others have a quorum, remove this server from the quorum, move its data directory away and join it again empty"
     ),
 )
 

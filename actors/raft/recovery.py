@@ -42,8 +42,8 @@ T = TypeVar("T")
 NEW: Final = ".new"
 JOIN_AGAIN: Final = "Remove this server from the quorum, empty its data directory (and repl_buffer_dir), and join it again"
 BY_HAND: Final = (
-    "Run `coterie check` to see what is damaged. To repair it, remove this server from the quorum, move its data directory away, and join it "
-    "again empty. If no quorum is left without it, use `coterie recover`"
+    "Run `coterie check` to see what is damaged. If the others have a quorum, remove this server from the quorum, move its data "
+    "directory away, and join it again empty. If no quorum is left without it, use `coterie recover`"
 )
 
 # -- the log and the state machine -------------------------------------------------------------------------------------------------------

@@ -134,8 +134,12 @@ def test_log_that_may_lack_its_last_transaction_is_refused_unchanged(tmp_path):
     older = min(144, 4096 + 144, key=lambda at: int.from_bytes(data[at : at + 8], "little"))
     data[older + 2] ^= 1
     file.write_bytes(data)
-    with pytest.raises(StorageError, match=r"last transaction may be missing(.|\n)*remove this server from the quorum"), opened(path):
+    with (
+        pytest.raises(StorageError, match=r"last transaction may be missing(.|\n)*remove this server from the quorum") as raised,
+        opened(path),
+    ):
         pass
+    assert str(raised.value).count("and the others have a quorum") == 1
     assert file.read_bytes() == data
     assert not aside(path, "raft")
 
@@ -277,6 +281,19 @@ def test_the_next_start_finishes_an_interrupted_repair_of_both_files(damaged_buf
         pass
     with opened(damaged_buffer, "") as (log, buffer):
         assert (log.last_index, buffer.applied, buffer.load().topics["orders"].cursor) == (0, (0, 0), 32)
+
+
+@pytest.mark.parametrize("log_is_damaged", [False, True])
+def test_a_repair_leaves_linked_stores_on_their_disk(tmp_path, damaged_buffer, log_is_damaged):
+    if log_is_damaged:
+        flip(damaged_buffer, 38)
+    (disk := tmp_path / "disk").mkdir()
+    for part in ("raft", "buffer"):
+        (damaged_buffer / part).symlink_to((damaged_buffer / part).rename(disk / part))
+    with opened(damaged_buffer, "") as (log, buffer):
+        assert (log.last_index, buffer.applied) == (0, (0, 0))
+    for part in ("raft", "buffer"):
+        assert ((damaged_buffer / part).resolve(), len(aside(disk, part))) == (disk / part, 1)
 
 
 @pytest.mark.parametrize("part", ["raft", "buffer"])

@@ -9,11 +9,13 @@ import pytest
 
 from coterie import StorageError
 from coterie.actors.buffer.contract import BufferWrite, StoredBatch
+from coterie.actors.buffer.format import pack_topic, unpack_topic
 from coterie.actors.disk.data_dir import DataDir
+from coterie.actors.disk.lmdb_env import seal, unseal
 from coterie.actors.maintenance.repair import drop_old_copies, open_stores
 from coterie.actors.maintenance.stores import note_crash, note_damage
 from tests.support.cores.salvaging import damage
-from tests.support.cores.stored import SERVERS, make
+from tests.support.cores.stored import SERVERS, change, make, rows
 
 
 @contextlib.contextmanager
@@ -46,6 +48,13 @@ def test_a_repair_names_unhandled_records_and_keeps_their_copy(path):
     (path / "buffer.damaged-9999").mkdir()
     drop_old_copies(path / "buffer")
     assert (copy / "data.mdb").exists()
+
+
+def test_a_node_without_handlers_has_no_unhandled_records(path):
+    for key, value in rows(path, "buffer", "topics"):
+        number, topic = unpack_topic(unseal(key, value))
+        change(path, "buffer", "topics", key, seal(key, pack_topic(number, topic._replace(cursor=0))))
+    assert "unhandled" not in start(path).repair
 
 
 def test_a_failed_repair_only_stops_a_node_that_needs_it(path, monkeypatch):

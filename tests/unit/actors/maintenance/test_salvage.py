@@ -283,6 +283,12 @@ def test_second_run_completes_a_failed_one(tmp_path: Path, damaged: Path, cluste
     assert (inspect(damaged).findings, differences(History(), damaged)) == ([], {("tasks", "mail", "mail-2")})
 
 
+def test_copy_of_an_earlier_run_is_called_the_original(tmp_path: Path, damaged: Path, clusterctl: Any) -> None:
+    (tmp_path / "copy").mkdir()
+    code, _, err = clusterctl("recover", damaged, "--alone", "--copy-to", tmp_path / "copy")
+    assert code == 1 and "may have the only original" in " ".join(err.split())
+
+
 def test_unreadable_file_is_left_for_a_restore(tmp_path: Path, damaged: Path, clusterctl: Any) -> None:
     os.truncate(damaged / "buffer/data.mdb", 40_000)
     before = fingerprints(tmp_path)
