@@ -6,7 +6,6 @@ replaced rows that are still open. So a small transaction can replace any number
 
 from __future__ import annotations
 
-import mmap
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -18,6 +17,7 @@ import lmdb
 
 from coterie.actors.buffer.contract import NewState, StaleStorage
 from coterie.actors.buffer.format import KEY_SHARED, ROW_TABLES, RowsHead, pack_state_with_rows, unpack_rows_head
+from coterie.actors.buffer.page_filling import put_rows
 from coterie.actors.buffer.storage import Row, first_rows
 from coterie.actors.disk import lmdb_search
 from coterie.actors.disk.lmdb_env import META, LmdbEnvironment, seal, unseal
@@ -33,7 +33,6 @@ FILL_BYTES: Final = 2 << 20  # of one transaction of `fill`
 SWEEP_ROWS: Final = 2048  # deleted in one transaction. Dropping a whole table reads it, which would stop all other writes
 SWEEP_PAUSE: Final = 0.001  # seconds between two of them, so that other writes get the lock
 ROW_OVERHEAD: Final = 100  # bytes that a row counts besides its key and value, for its Python objects
-FEW_PER_PAGE: Final = range(mmap.PAGESIZE // 6, mmap.PAGESIZE // 2)  # bytes of rows of which two to five fit into a page
 
 
 class RowTables:
@@ -129,8 +128,7 @@ class RowTables:
         for key, value in new.changes:
             if value is None:
                 lmdb_search.delete(self._environment, transaction, database, key)
-        sealed = ((key, seal(key, value)) for key, value in new.changes if value is not None)
-        transaction.cursor(db=database).putmulti(_filling_pages(sealed))
+        put_rows(transaction.cursor(db=database), [(key, value) for key, value in new.changes if value is not None])
         head = pack_state_with_rows(new.head, RowsHead(table, self._count(transaction, table)))
         transaction.put(KEY_SHARED, seal(KEY_SHARED, head), db=meta)
         lowest = transaction.cursor(db=database)
@@ -274,21 +272,6 @@ class LmdbStorage:
     def _check_open(self) -> None:
         if self._closed:
             raise StorageError("the storage of the shared state is closed")
-
-
-def _filling_pages(rows: Iterator[Row]) -> Iterator[Row]:
-    """Yield writes that store rows with rising keys in full pages.
-
-    If a row doesn't fit at the end of a page, LMDB moves the row before it to the new page too, and that gap stays. It doesn't if a small
-    row follows the new one. So the next key is written first, with an empty value that its own write replaces.
-    """
-    row = next(rows, None)
-    while row is not None:
-        following = next(rows, None)
-        if following is not None and len(row[0]) + len(row[1]) in FEW_PER_PAGE:
-            yield following[0], b""
-        yield row
-        row = following
 
 
 def _body(environment: LmdbEnvironment, key: bytes, value: bytes) -> bytes:

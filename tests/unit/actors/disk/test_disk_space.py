@@ -37,6 +37,19 @@ def test_rows_with_rising_keys_fill_their_pages(tmp_path, per_page):
             assert frozen.rows.size <= 103 * PAGE
 
 
+@pytest.mark.parametrize("later_rows", [0, 3, 12])
+def test_small_rows_fill_their_pages_although_another_table_follows(tmp_path, later_rows):
+    rows = [(b"v" + n.to_bytes(8), os.urandom(PAGE // 16 - 40)) for n in range(16 * 300)]
+    later = [(b"x" + n.to_bytes(8), bytes(80)) for n in range(later_rows)]
+    commits = [rows[:100] + later, rows[100:2000], rows[2000:]]
+    with closing(LmdbBuffer.open(tmp_path, Identity("n1", "i"))) as buffer, closing(buffer.new_storage()) as storage:
+        for index, changes in enumerate(commits, 1):
+            buffer.write(BufferWrite(states={STATE_TOPIC: NewState(StateHead(index, 1, 1, 1), [b"x"], storage, changes)}))
+        with buffer.frozen() as frozen:
+            assert list(frozen.rows.rows) == rows + later
+            assert frozen.rows.size <= 325 * PAGE
+
+
 @pytest.fixture
 def scratch(tmp_path, monkeypatch):
     """The only directory with free space."""
