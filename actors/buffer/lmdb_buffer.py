@@ -102,7 +102,6 @@ LAYOUT: Final = Layout(
     later=("blocks", "results"),
     optional=("shared", *ROW_TABLES),
     metasync=False,
-    readahead=False,  # or the look-up of one cold row reads hundreds of KiB
     remedy=(
         "start the node again if it has stopped, and follow `coterie status`. If that fails and the others have a quorum, "
         "remove this server from the quorum, move its data directory (and its repl_buffer_dir) away, and join it again: the leader sends it everything"

@@ -88,7 +88,6 @@ class Layout:
         later: Databases that a later version of coterie added to the same format. Missing ones are created.
         optional: Like `later`, but in a read-only environment they may be missing, since nothing refers to them yet.
         newest: The highest format that this version reads and that `raise_format` may set.
-        readahead: If False, the writing process reads only the pages that it touches. Read-only users scan, and always read ahead.
     """
 
     kind: str
@@ -99,7 +98,6 @@ class Layout:
     later: tuple[str, ...] = ()
     optional: tuple[str, ...] = ()
     newest: int = 0
-    readahead: bool = True
 
     @property
     def known(self) -> int:
@@ -774,7 +772,8 @@ def _open_mapped(data: Path, layout: Layout, map_bytes: int, **more: Any) -> lmd
             mode=0o600,
             sync=True,
             metasync=layout.metasync,
-            readahead=layout.readahead or more.get("readonly", False),
+            # Without this, a follower with a cold cache reads a backlog page by page, falls behind the others, and can lose its leases.
+            readahead=True,
             **more,
         )
         # py-lmdb 3 has two engines, and an environment variable can select the newer one. All py-lmdb versions since 1.6 read the format

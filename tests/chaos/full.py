@@ -74,6 +74,7 @@ def working(server: Server) -> Iterator[None]:
         assert message is not None and message.data == data, f"the live message {data} is lost"
         message.ack()
         times.append(time.monotonic() - began)
+        assert not lock.lost, f"the lock was lost at {time.strftime('%T')}, and the slowest message took {max(times):.2f} s"
 
     with server.connect() as cluster, cluster.consumer() as consumer, cluster.lock("work") as lock:
         consumer.add("live")
