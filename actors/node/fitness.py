@@ -147,7 +147,7 @@ def sound_members(members: Iterable[Member]) -> frozenset[str]:
 
 
 def lagging_members(status: ClusterStatus, index: int) -> frozenset[str]:
-    """Return the members that lack the log entry `index`, by the status of the leader."""
+    """Return the members that lack the entry `index`, by the leader's status."""
     return frozenset(each.id for each in status.members if each.match_index is not None and each.match_index < index)
 
 

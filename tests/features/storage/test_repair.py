@@ -139,8 +139,9 @@ def test_a_service_continues_when_coterie_run_has_repaired_its_node(directory: P
             flip_stored(directory, BODY)
             with contextlib.suppress(Indeterminate):  # the node stops at this command, and applies it after the repair
                 service.queue("mail").purge()
+            eventually(lambda: warns(service, "has replaced damaged files"))
             service.publish("orders", 7)
-            eventually(lambda: seen == [7] and warns(service, "has replaced damaged files"))
+            eventually(lambda: seen == [7])
             assert service.queue("mail").length() == 0
     finally:
         node.kill()
