@@ -50,7 +50,7 @@ def _end_page(cursor: Cursor[bytes], first: bytes, second: bytes) -> None:
 
 
 def _with_next_keys(rows: list[Row]) -> Iterator[Row]:
-    """Yield the sealed rows, and before each large one the next key with an empty value.
+    """Yield the sealed rows. Before a large one, the next key gets an empty value.
 
     If a row doesn't fit at the end of a page, LMDB moves the row before it to the new page too, and that gap stays. It doesn't if a small
     row follows the new one.

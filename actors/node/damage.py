@@ -118,7 +118,7 @@ class DamageControl:
         return restarts and now >= self._leave_at and self._backlog is not None
 
     def _watch_lag(self, now: float) -> None:
-        """Ask the leader which voters are behind. Without an answer, the start asks again."""
+        """Ask the leader which voters are behind. The next start asks again."""
         topology = self._observed.topology
         address = topology.grpc_addr.get(topology.leader_id, "")
         has_peers = len(topology.voters) > 1 and not topology.foreign_leader
