@@ -10,15 +10,15 @@ import contextlib
 import glob
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from coterie.actors.buffer.contract import BufferWrite
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.delivery.positions import KeptPositions
-from coterie.actors.disk.data_dir import HANDLERS_FILE, DataDir, write_durably
-from coterie.actors.disk.lmdb_env import CORRUPT, DATA_FILE, Damaged
+from coterie.actors.disk.data_dir import HANDLERS_FILE, RESERVE, DataDir, write_durably
+from coterie.actors.disk.lmdb_env import CORRUPT, DATA_FILE, Damaged, sync_directory
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.rewriting import refuse_unfinished
 from coterie.actors.errors import StorageError
@@ -27,6 +27,7 @@ from coterie.actors.maintenance.live_steps import BUFFER, LOG
 from coterie.actors.maintenance.stores import BACKLOG, STOPPED, Stores, forget_damage, note_damage, noted_damage, set_mark
 from coterie.actors.raft import recovery
 from coterie.actors.raft.lmdb_log import LmdbLog
+from coterie.actors.reserve import SHARE
 from coterie.proto.command import CHANNELS
 
 NO_PEERS: Final = "it knows no other node; on a single host, use `coterie restore` with a backup"
@@ -54,11 +55,14 @@ class Opened(NamedTuple):
     found_intact: bool = False
 
 
-def open_stores(directory: DataDir, buffer_path: Path, opened: Callable[[LmdbLog | LmdbBuffer], object], ask_peers: AskPeers) -> Opened:
+def open_stores(
+    directory: DataDir, buffer_path: Path, opened: Callable[[LmdbLog | LmdbBuffer], object], ask_peers: AskPeers, reserve: int = 0
+) -> Opened:
     """Open both stores, and repair them if that is necessary and safe.
 
     Args:
         opened: Called with each opened store. The caller must close these stores.
+        reserve: `Config.disk_reserve`.
 
     Raises:
         StorageError: The node can neither run with its files nor replace them.
@@ -67,14 +71,17 @@ def open_stores(directory: DataDir, buffer_path: Path, opened: Callable[[LmdbLog
         recovery.finish_salvage(_behind_link(path))
         refuse_unfinished(path)
     noted = noted_damage(directory.path)
+    if noted:
+        with storage_errors(directory.path):
+            _replace_moved_log(_behind_link(directory.raft_path))
     stores, damage = (None, {}) if noted else _try_open(directory, buffer_path)
-    result = Opened(stores, {}) if stores else _check_and_open(directory, buffer_path, damage, ask_peers)
+    result = Opened(stores, {}) if stores else _check_and_open(directory, buffer_path, damage, ask_peers, reserve)
     opened(result.stores.buffer)
     opened(result.stores.log)
     return result
 
 
-def _check_and_open(directory: DataDir, buffer_path: Path, damage: dict[str, str], ask_peers: AskPeers) -> Opened:
+def _check_and_open(directory: DataDir, buffer_path: Path, damage: dict[str, str], ask_peers: AskPeers, reserve: int) -> Opened:
     noted = noted_damage(directory.path)
     needed = STOPPED in noted or bool(damage)
     try:
@@ -91,7 +98,7 @@ def _check_and_open(directory: DataDir, buffer_path: Path, damage: dict[str, str
             forget_damage(directory.path)
             return Opened(stores, {}, found_intact=True)
         needed = True
-    attempt = _Repair(directory, buffer_path, damage, ask_peers)
+    attempt = _Repair(directory, buffer_path, damage, ask_peers, reserve)
     with storage_errors(directory.path):
         repair = attempt.run(needed)
         if not repair:
@@ -118,18 +125,51 @@ def _behind_link(store: Path) -> Path:
     return store.resolve() if store.is_symlink() else store
 
 
-def lacks_room(buffer_path: Path) -> str:
-    """Return why no second buffer fits beside this one, or ""."""
+def _new(store: Path) -> Path:
+    """Return where the replacement of a store is built."""
+    return store.with_name(store.name + recovery.NEW)
+
+
+def _replace_moved_log(path: Path) -> None:
+    """Create the directory of a log that has moved aside. A link may point to it.
+
+    Without an old copy beside it, the log's disk may only be unmounted.
+    """
+    if not path.exists() and _old_copies(path):
+        path.mkdir(mode=0o700)
+        sync_directory(path.parent)
+
+
+def cannot_replace(buffer_path: Path) -> str:
+    """Return why no other directory can take the place of this buffer, or ""."""
     buffer_path = _behind_link(buffer_path)
     if os.path.ismount(buffer_path):
         return f"{buffer_path} is a mount point, which can't be renamed; move its files into a subdirectory, and set repl_buffer_dir"
     if not os.access(buffer_path.parent, os.W_OK):
         return f"a second copy of {buffer_path} can't be created; let this user write to {buffer_path.parent}"
-    try:
-        missing = (buffer_path / DATA_FILE).stat().st_blocks * 512 - shutil.disk_usage(buffer_path).free
-    except OSError:
-        return ""
-    return f"the disk has no room for a second copy of {buffer_path}; free {(missing >> 20) + 1} MiB" if missing > 0 else ""
+    return ""
+
+
+def lacks_room(stores: Sequence[Path], reserve: int | None) -> str:
+    """Return why new files don't fit beside those of these stores, or "".
+
+    Args:
+        reserve: `Config.disk_reserve`, which a snapshot from the leader never uses. None: the new files may fill the disk.
+    """
+    disks: dict[int, dict[Path, int]] = {}  # {device: {store: bytes}}
+    for store in stores:
+        with contextlib.suppress(OSError):  # a missing file needs no room
+            file = (store / DATA_FILE).stat()
+            disks.setdefault(store.stat().st_dev, {})[store] = file.st_blocks * 512
+    for sizes in disks.values():
+        with contextlib.suppress(OSError):  # the directory is gone, which the supervisor reports
+            usage = shutil.disk_usage(next(iter(sizes)))
+            kept_free = 0 if reserve is None else min(max(reserve, RESERVE), usage.total // SHARE)
+            missing = sum(sizes.values()) + kept_free - usage.free
+            if missing > 0:
+                copies = " and ".join(map(str, sizes)) + (" beside disk_reserve" if kept_free else "")
+                return f"the disk has no room for a second copy of {copies}; free {(missing >> 20) + 1} MiB"
+    return ""
 
 
 def drop_old_copies(*stores: Path) -> None:
@@ -185,12 +225,13 @@ class _Unsafe(StorageError):
 class _Repair:
     """One attempt to replace the damaged stores, which are closed."""
 
-    def __init__(self, directory: DataDir, buffer_path: Path, damage: dict[str, str], ask_peers: AskPeers) -> None:
+    def __init__(self, directory: DataDir, buffer_path: Path, damage: dict[str, str], ask_peers: AskPeers, reserve: int) -> None:
         self._directory = directory
         self._buffer_path = _behind_link(buffer_path)
         self._log_path = _behind_link(directory.raft_path)
         self._damage = damage
         self._ask_peers = ask_peers
+        self._reserve = reserve
         self._text = describe_damage(damage)
         self._has_backlog = BACKLOG in noted_damage(directory.path)
         self.failure = ""
@@ -212,7 +253,7 @@ class _Repair:
         except StorageError as error:
             if needed or copies != _old_copies(self._buffer_path, self._log_path):
                 raise StorageError(f"{self._text}. The repair failed: {error}") from error
-            shutil.rmtree(self._new_buffer, ignore_errors=True)
+            self._drop_new_files()
             set_mark(self._directory.path, STOPPED, False)
             self.failure = str(error)
             return ""
@@ -225,7 +266,11 @@ class _Repair:
             compacted = log.first_index > 1
             has_all = not compacted and log.doubt() is None and configuration.get(identity.node_id) is not None
         voters = [server.id for server in configuration.voters()]
-        if not self._may_proceed(("" if has_all else self._ask_peers(voters, needed)) or lacks_room(self._buffer_path), needed):
+        if has_all:  # a replay of its own log may use the reserve, if the node can't run otherwise
+            obstacle = cannot_replace(self._buffer_path) or lacks_room([self._buffer_path], None if needed else self._reserve)
+        else:
+            obstacle = self._ask_peers(voters, needed) or self._cannot_take_snapshot()
+        if not self._may_proceed(obstacle, needed):
             return ""
         lost = self._prepare_buffer()
         if compacted:  # before the buffer moves, since only its damage makes the next start continue
@@ -237,6 +282,8 @@ class _Repair:
         if not needed and self._ask_peers(None, needed) not in ("", NO_PEERS):  # with fewer entries, it could not vote
             return ""
         if BUFFER not in self._damage:
+            if not needed and lacks_room([path], self._reserve):
+                return ""
             with contextlib.closing(LmdbBuffer.open(self._buffer_path, identity)) as buffer:
                 applied = buffer.applied
             try:
@@ -244,13 +291,17 @@ class _Repair:
             except rescue.Unsalvageable as refusal:
                 if str(refusal) not in self._text:
                     self._text += f"; {refusal}"
-        if not self._may_proceed(self._ask_peers(rescue.read_voters(path, identity), needed) or lacks_room(self._buffer_path), needed):
+                self._drop_new_files()
+        obstacle = self._ask_peers(rescue.read_voters(path, identity), needed)
+        if not obstacle:  # a running node expects a new log to be enough, and would restart again and again
+            obstacle = self.failure = self._cannot_take_snapshot()
+        if not self._may_proceed(obstacle, needed):
             return ""
         # As after the loss of its disk, a server without a log doesn't vote until a leader has brought it up to date.
         lost = self._prepare_buffer()
         old_buffer = self._swap_buffer()
         old_log = recovery.move_aside(path)
-        path.mkdir(mode=0o700)  # a link may point here
+        _replace_moved_log(path)
         return f"it gets all data from the leader, and the old files are in {old_buffer} and {old_log}{lost}"
 
     def _may_proceed(self, obstacle: str, needed: bool) -> bool:
@@ -258,15 +309,20 @@ class _Repair:
             raise _Unsafe(f"data_dir={str(self._directory.path)!r}: {self._text}. The files stay in place, because {obstacle}")
         return not obstacle
 
-    @property
-    def _new_buffer(self) -> Path:
-        return self._buffer_path.with_name(self._buffer_path.name + recovery.NEW)
+    def _cannot_take_snapshot(self) -> str:
+        """Return why the leader's snapshot would not fit, or ""."""
+        return cannot_replace(self._buffer_path) or lacks_room([self._buffer_path, self._log_path], self._reserve)
+
+    def _drop_new_files(self) -> None:
+        """Delete the files of an earlier attempt, so that no start installs them."""
+        for store in (self._buffer_path, self._log_path):
+            shutil.rmtree(_new(store), ignore_errors=True)
 
     def _prepare_buffer(self) -> str:
         """Create the next buffer with the cursors. Returns a remark on what may be lost."""
         cursors = rescue.read_cursors(self._buffer_path, self._directory.identity)
-        shutil.rmtree(self._new_buffer, ignore_errors=True)  # from an interrupted attempt
-        with contextlib.closing(LmdbBuffer.open(self._new_buffer, self._directory.identity)) as buffer:
+        self._drop_new_files()
+        with contextlib.closing(LmdbBuffer.open(_new(self._buffer_path), self._directory.identity)) as buffer:
             buffer.write(BufferWrite(cursors=cursors.intact))
             buffer.sync()
         remark = self._note_unhandled(cursors)

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from coterie.actors.maintenance.live_steps import BUFFER, LOG
-from coterie.actors.maintenance.repair import describe_damage, drop_old_copies, lacks_room
+from coterie.actors.maintenance.repair import cannot_replace, describe_damage, drop_old_copies, lacks_room
 from coterie.actors.messages import TransferLeadership
 from coterie.actors.node.fitness import lagging_members, repair_obstacle, sound_members
 from coterie.actors.node.messages import DamageFound, DamageSuspected, SetProblem
@@ -25,7 +25,7 @@ NOTICE: Final = 2.0  # seconds before a node leaves, in which it hears of others
 RETRY_PAUSE: Final = 30.0  # seconds after a start that could not repair
 BACKLOG_PAUSE: Final = 1.0  # seconds between searches for unhandled records
 LAG_PAUSE: Final = 2.0  # seconds between questions to the leader, and for its answer
-HANDOVER_PAUSE: Final = 3.0  # seconds between attempts
+HANDOVER_PAUSE: Final = 3.0  # seconds between the starts of two attempts
 
 
 class DamageControl:
@@ -34,7 +34,7 @@ class DamageControl:
     Attributes:
         text: What is damaged, "" if nothing is.
         leaving: The same, but only while the others can do without this node.
-        heirs: The voters that should lead instead of this node.
+        heirs: The voters that should lead instead of this node. They are sound, and have caught up.
     """
 
     def __init__(self, components: Components, observed: Observed, set_problem: Callable[[SetProblem], None]) -> None:
@@ -49,6 +49,7 @@ class DamageControl:
         self._checking: LightFuture | None = None
         self._leave_at = time.monotonic() + RETRY_PAUSE if components.damage else -math.inf
         self._hand_over_at = -math.inf
+        self._handover: LightFuture | None = None  # the last attempt
         self._handovers = 0
         self._backlog: str | None = None  # the last answer to `FindBacklog`
         self._search: LightFuture | None = None
@@ -98,11 +99,9 @@ class DamageControl:
         voters = [voter.id for voter in topology.voters] or [topology.leader_id]
         self._watch_lag(now)
         obstacle = repair_obstacle(me, voters, sound if topology.leader_id else frozenset(), self._lagging)
-        if not obstacle and BUFFER in self._damage:
-            obstacle = lacks_room(self._components.stores["buffer"].path)
         self._watch_backlog(now)
-        obstacle = obstacle or self._own_obstacle()
-        self.heirs = sorted(sound.intersection(voters) - topology.foreign)
+        obstacle = obstacle or self._disk_obstacle() or self._own_obstacle()
+        self.heirs = sorted(sound.intersection(voters) - topology.foreign - self._lagging)
         self.leaving = "" if obstacle else self.text
         step = "It restarts to get a good copy" if restarts else "Restart its process, and it gets a good copy"
         warning = f"on {me}, {self.text}. " + (f"It keeps its files, because {obstacle}" if obstacle else step)
@@ -111,11 +110,21 @@ class DamageControl:
             self._set_problem(SetProblem("damaged", warning))
         if obstacle:
             self._leave_at = max(self._leave_at, now + NOTICE)
-        if topology.leads and self.heirs and now >= self._hand_over_at:
-            self._hand_over_at = now + HANDOVER_PAUSE
-            self._handovers += 1  # each in turn, since one may refuse
-            self._components.raft.ask(TransferLeadership(self.heirs[self._handovers % len(self.heirs)]), block=False)
+        if topology.leads and self.heirs:
+            self._hand_over(now)
         return restarts and now >= self._leave_at and self._backlog is not None
+
+    def _hand_over(self, now: float) -> None:
+        """Offer the leadership to each heir in turn, since one may refuse."""
+        # An offer to a voter that is behind holds up all writes until it times out.
+        awaits_first_lag = self._question is not None and not self._goal
+        # Raft refuses a second offer, so its heir would lose its turn.
+        is_offering = self._handover is not None and not self._handover.done
+        if awaits_first_lag or is_offering or now < self._hand_over_at:
+            return
+        self._hand_over_at = now + HANDOVER_PAUSE
+        self._handovers += 1
+        self._handover = self._components.raft.ask(TransferLeadership(self.heirs[self._handovers % len(self.heirs)]), block=False)
 
     def _watch_lag(self, now: float) -> None:
         """Ask the leader which voters are behind. The next start asks again."""
@@ -141,6 +150,14 @@ class DamageControl:
                 self._components.note_backlog(bool(self._backlog))
             self._search = None
             self._search_at = now + BACKLOG_PAUSE
+
+    def _disk_obstacle(self) -> str:
+        log = self._components.stores["raft"].path
+        buffer = self._components.stores["buffer"].path
+        reserve = self._components.config.disk_reserve
+        if BUFFER in self._damage:
+            return cannot_replace(buffer) or lacks_room([buffer, log], reserve)
+        return lacks_room([log], reserve)
 
     def _own_obstacle(self) -> str:
         if self._components.repair_failure:

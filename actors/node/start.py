@@ -234,7 +234,7 @@ class Components:
         self._open_quorum_file(directory, buffer_path)
         self._closing.append(self._save_cache)  # runs when the stores are closed, and the directory is still locked
         survey = Survey(config, directory, self.quorum_file.now.cluster, self.tls, self._gossip_security)
-        opened = open_stores(directory, buffer_path, lambda store: self._closing.append(store.close), survey.ask)
+        opened = open_stores(directory, buffer_path, lambda store: self._closing.append(store.close), survey.ask, config.disk_reserve)
         stores, self.damage, self.repair, self.repair_failure, found_intact = opened
         if found_intact:
             self.suspicions.found_intact()

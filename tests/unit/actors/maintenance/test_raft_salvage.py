@@ -296,6 +296,41 @@ def test_a_repair_leaves_linked_stores_on_their_disk(tmp_path, damaged_buffer, l
         assert ((damaged_buffer / part).resolve(), len(aside(disk, part))) == (disk / part, 1)
 
 
+@pytest.mark.parametrize("linked", [False, True])
+def test_a_start_succeeds_after_a_kill_behind_the_last_rename(tmp_path, damaged_buffer, monkeypatch, linked):
+    real = Path.rename
+
+    def dies(self, target):
+        real(self, target)
+        if self.name == "raft":
+            raise KeyboardInterrupt
+
+    disk = damaged_buffer
+    if linked:
+        (disk := tmp_path / "disk").mkdir()
+        (damaged_buffer / "raft").symlink_to((damaged_buffer / "raft").rename(disk / "raft"))
+    shutil.copytree(disk / "raft", disk / "raft.new")  # from an earlier attempt, so it does not fit the new buffer
+    flip(damaged_buffer, 38)
+    monkeypatch.setattr(Path, "rename", dies)
+    with pytest.raises(KeyboardInterrupt), opened(damaged_buffer, ""):
+        pass
+    monkeypatch.setattr(Path, "rename", real)
+    with opened(damaged_buffer, "") as (log, buffer):
+        assert (log.last_index, buffer.applied, buffer.load().topics["orders"].cursor) == (0, (0, 0), 32)
+    assert (disk / "raft/data.mdb").exists()
+
+
+def test_a_link_to_a_missing_disk_gets_no_new_log(tmp_path):
+    path = make(tmp_path / "n1", last=40, applied=35, compacted=10)
+    note_damage(path, path / "raft")
+    (disk := tmp_path / "disk").mkdir()
+    shutil.rmtree(path / "raft")
+    (path / "raft").symlink_to(disk / "raft")
+    with pytest.raises(StorageError), opened(path, ""):
+        pass
+    assert not list(disk.iterdir())
+
+
 @pytest.mark.parametrize("part", ["raft", "buffer"])
 @pytest.mark.parametrize("content", [b"", bytes(8192)], ids=["empty", "zeros"])
 def test_an_unreadable_file_is_replaced_if_the_others_can_do_that(tmp_path, part, content):
