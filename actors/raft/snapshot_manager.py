@@ -16,7 +16,7 @@ from typing import IO, Any, Final
 
 import pykka
 
-from coterie.actors.errors import CoterieError, DiskFull
+from coterie.actors.errors import CoterieError, DiskFull, Overloaded
 from coterie.actors.raft.compaction import MARKS_OF_AGE, Compaction
 from coterie.actors.raft.core import RaftCore
 from coterie.actors.raft.log import RaftLog, SnapshotMark
@@ -187,7 +187,9 @@ class SnapshotManager:
             return
         if isinstance(error, DiskFull):
             self._no_room = (mark.index, f"{NO_ROOM}: {error}")
-        self._notes.error("could not install a snapshot up to entry %d: %s", mark.index, error)
+        # A new or repaired node may just be storing its own first copy of the shared state. The leader retries.
+        note = self._notes.info if isinstance(error, Overloaded) else self._notes.error
+        note("could not install a snapshot up to entry %d: %s", mark.index, error)
         self.core.not_installed(handle, str(error) if isinstance(error, CoterieError) else "the state machine failed to install it", now)
 
     def replace_log(self, mark: SnapshotMark) -> None:

@@ -23,7 +23,7 @@ from coterie.actors.buffer.messages import CommandsDone, KeepState, NewBatch, St
 from coterie.actors.buffer.reader import Reader, refuse_gap
 from coterie.actors.buffer.storage import Storage
 from coterie.actors.commands.snapshots import FETCH_PAUSE, FetchState, Replaced, Snapshots
-from coterie.actors.errors import CoterieError, StorageError, describe
+from coterie.actors.errors import CoterieError, Overloaded, StorageError, describe
 from coterie.actors.handler import AwaitCommands, StateFile
 from coterie.actors.replication.messages import NewBatches, ProposeCommands, ProposeEntry, Restored
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock, presence, run_in_thread
@@ -361,7 +361,8 @@ class StateActor(Actor[StateMessage]):
         else:
             self._commit_after = clock.now() + max(1.0, RETRY_SHARE * (clock.now() - began))
             if not self._snapshots.error:
-                self.log.error("storing tasks and stores fails, so their changes stay in memory: %s", describe(written.error))
+                note = self.log.info if isinstance(written.error, Overloaded) else self.log.error  # a snapshot is arriving
+                note("storing tasks and stores fails, so their changes stay in memory: %s", describe(written.error))
             self._snapshots.failed("storing tasks and stores", written.error)
         self.core.uncommitted = self._snapshots.error if state.tables.weight > self._migrating + REFUSE_WEIGHT else ""
         self._after_storing(failed=written.error is not None)

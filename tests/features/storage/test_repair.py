@@ -78,6 +78,24 @@ def test_a_leader_whose_query_meets_damage_hands_over_and_gets_a_good_copy(nodes
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("behind", [0, 1])
+def test_a_damaged_leader_that_must_stay_hands_over_to_the_voter_that_has_caught_up(
+    nodes: dict[str, Cluster], tmp_path: Path, behind: int
+) -> None:
+    leader = nodes["a"].status().leader_id
+    followers = sorted(nodes.keys() - {leader})
+    late = nodes[followers.pop(behind)]
+    late.stop()
+    for number in range(300):  # so that it needs a snapshot
+        nodes[leader].map("flags").put("count", number)
+    flip_stored(tmp_path / leader, BODY)
+    late.start()
+    eventually(lambda: late.status(local=True).leader_id == followers[0], within=40)
+    assert late.map("flags").get("count") == 299
+    assert repr(BODY) in repr(late.queue("mail").peek(0, 2))
+
+
+@pytest.mark.long
 def test_two_damaged_voters_of_three_keep_their_files_and_the_quorum(nodes: dict[str, Cluster], tmp_path: Path) -> None:
     nodes["c"].stop()
     for name in "ab":
@@ -119,6 +137,27 @@ def test_a_damaged_voter_stays_while_another_one_catches_up(
         finally:
             may_install.set()
         eventually(lambda: warns(nodes[name], "has replaced damaged files"), within=90)
+
+
+@pytest.mark.long
+def test_a_snapshot_that_meets_another_copy_of_the_state_is_retried_without_an_error(
+    nodes: dict[str, Cluster], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    restore = BufferWriter._restore
+
+    def during_a_first_commit(writer, message):
+        monkeypatch.setattr(BufferWriter, "_restore", restore)
+        with contextlib.closing(writer._buffer.new_storage()):
+            return restore(writer, message)
+
+    monkeypatch.setattr(BufferWriter, "_restore", during_a_first_commit)
+    nodes["c"].stop()
+    for number in range(300):  # so that it needs a snapshot
+        nodes["a"].map("flags").put("count", number)
+    with caplog.at_level("INFO", "coterie"), Cluster(nodes["c"].config.replace(isolation="thread")) as late:
+        eventually(lambda: "still in use" in caplog.text, within=60)
+        assert late.map("flags").get("count") == 299
+    assert {record.levelname for record in caplog.records if "still in use" in record.getMessage()} == {"INFO"}
 
 
 def test_a_service_continues_when_coterie_run_has_repaired_its_node(directory: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import threading
 from contextlib import closing
@@ -311,6 +312,22 @@ def test_a_failed_commit_is_a_warning_until_the_node_has_repeated_it(reopen, mon
         mended.set()
         eventually(lambda: not n1.view().warnings)
         assert stored_keys(n1.buffer) == (8, "abc")
+
+
+def test_a_first_commit_that_meets_an_arriving_snapshot_is_no_error(tmp_path, caplog):
+    with (
+        contextlib.closing(DataDir.open(tmp_path, "n1")) as directory,
+        contextlib.closing(LmdbBuffer.open(tmp_path / "buffer", directory.identity)) as buffer,
+        caplog.at_level("INFO", "coterie"),
+        cluster("n1", buffers={"n1": buffer}) as (n1, _),
+    ):
+        with contextlib.closing(buffer.new_storage()):
+            led_by_n1(n1)
+            put(n1, "a")
+            assert not store(n1)
+        eventually(lambda: store(n1))
+        assert stored_keys(buffer) == (8, "a")
+    assert {record.levelname for record in caplog.records if "still in use" in record.getMessage()} == {"INFO"}
 
 
 def test_a_full_overlay_refuses_new_work_but_no_leases(monkeypatch):
