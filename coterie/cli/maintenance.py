@@ -33,6 +33,7 @@ from coterie.cli.output import (
     exit_with,
     print_json,
     print_line,
+    print_note,
     program,
     progress,
 )
@@ -488,7 +489,10 @@ def recover(
         if finding["kind"] in ("node.json", "quorum.json"):
             raise CommandError(f"{refusal}; {finding['remedy']}", REFUSED)
         if not alone:
-            raise CommandError(f"{refusal}. If this server has the latest log, use --alone --quorum-lost instead of --peers", REFUSED)
+            remedy = "If this server has the latest log, use --alone --quorum-lost instead"
+            raise CommandError(f"{refusal}. --peers never accepts a damaged node, even with --quorum-lost. {remedy}", REFUSED)
+    if quorum_lost and not alone:
+        print_note("--quorum-lost has no effect with --peers; it only lets --alone accept a damaged node, and this one is intact")
     copy: Path | None = None
     salvaged: Salvaged | None = None
     with _as_command_errors():

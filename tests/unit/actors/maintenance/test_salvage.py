@@ -315,6 +315,17 @@ def test_damaged_survivor_of_a_lost_quorum_keeps_its_latest_writes(tmp_path: Pat
     assert (inspect(path).findings, differences(history, path)) == ([], {("tasks", "mail", "mail-2")})
 
 
+def test_quorum_lost_with_peers_says_that_it_needs_alone(tmp_path: Path, clusterctl: Any) -> None:
+    path = History().store(tmp_path / "n1", unapplied=1, voters=3)
+    (peers := tmp_path / "peers.json").write_text('[{"id": "n1", "address": "127.0.0.1:9520"}]')
+    code, _, err = clusterctl("recover", path, "--peers", peers, "--quorum-lost", "--dry-run")
+    assert code == 0 and "--quorum-lost has no effect with --peers" in " ".join(err.split())
+    damage(path, b"t", b"body-2")
+    before = fingerprints(tmp_path)
+    code, _, err = clusterctl("recover", path, "--peers", peers, "--quorum-lost")
+    assert (code, fingerprints(tmp_path)) == (1, before) and "--peers never accepts a damaged node" in " ".join(err.split())
+
+
 def test_dry_run_shows_the_same_log_before_and_after_damage(tmp_path: Path, clusterctl: Any) -> None:
     path = History().store(tmp_path / "n1", unapplied=1, voters=3)
 
