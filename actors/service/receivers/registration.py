@@ -73,6 +73,7 @@ class Registration:
         self._actors: dict[str, _Instance] = {}
         self._replaced: list[_Instance] = []  # they may still be in their grace period
         self._hosts: list[Ref[Never]] = []  # the `ClassHost` of each class, including replaced ones
+        self._older: dict[pykka.ActorRef[Any], None] = {}  # the actors that started before the supervisor, in that order
 
     @property
     def has_actors(self) -> bool:
@@ -155,7 +156,7 @@ class Registration:
         self._check_name(name, str(function))
         with self._adding():
             if function.each != "process":
-                _stop_before(function.actor, ref)
+                self._stop_before(function.actor, ref)
             if (before := self._retire(name)) is not None:
                 function.previous = before.function.previous or before.function
                 if before.function.hand_over(before.handler, function):
@@ -174,6 +175,26 @@ class Registration:
             self._handlers = [*(each for each in self._handlers if each.is_alive()), handler]
             registered = ref.ask(RegisterHandler(handler), block=False)
         return run_in_thread("register", partial(self._replace, before, new, registered, ref))
+
+    def _stop_before(self, actor: pykka.ActorRef[Any], supervisor: object) -> None:
+        """Let `stop_all` stop an actor before the supervisor, which holds its turn.
+
+        pykka stops the latest actor first. Only registered actors pass the supervisor, and they keep their order among themselves.
+        """
+        refs = pykka.ActorRegistry.get_all()
+        if not (isinstance(supervisor, pykka.ActorRef) and supervisor in refs and actor in refs):
+            return
+        place = refs.index(supervisor)
+        if refs.index(actor) >= place or supervisor.actor_class.on_stop is not pykka.Actor.on_stop:  # that hook may use the actor
+            return
+        self._older |= dict.fromkeys(refs[:place])
+        later = dict.fromkeys(refs[place + 1 :])
+        moved = [each for each in self._older if each == actor or each in later]
+        for each in dict.fromkeys(moved) | later:
+            pykka.ActorRegistry.unregister(each)
+            pykka.ActorRegistry.register(each)
+            if not each.is_alive():  # it has stopped meanwhile
+                pykka.ActorRegistry.unregister(each)
 
     def _replace(self, before: _Instance | None, new: _Instance, registered: LightFuture, ref: Link) -> bool:
         """Stop the earlier receiver of a name, once the node has accepted the new one."""
@@ -378,23 +399,3 @@ def _grace_of(message: RegisterHandler) -> float:
         return GRACE if message.grace is None else min(seconds(message.grace), LONGEST)
     except ValueError as error:
         raise InvalidRequest(f"grace={message.grace!r:.80}: {error}") from None
-
-
-def _stop_before(actor: pykka.ActorRef[Any], supervisor: object) -> None:
-    """Let `stop_all` stop an actor before the supervisor, which holds its turn.
-
-    pykka stops the latest actor first. The application's actors keep their order among themselves.
-    """
-    refs = pykka.ActorRegistry.get_all()
-    if not (isinstance(supervisor, pykka.ActorRef) and supervisor in refs and actor in refs):
-        return
-    first, place = refs.index(actor), refs.index(supervisor)
-    if first >= place or supervisor.actor_class.on_stop is not pykka.Actor.on_stop:  # that hook may use the actor
-        return
-    # The supervisor's link and handlers must still outlive it.
-    between = [each for each in refs[first + 1 : place] if not issubclass(each.actor_class, Actor)]
-    for each in (actor, *between, *refs[place + 1 :]):
-        pykka.ActorRegistry.unregister(each)
-        pykka.ActorRegistry.register(each)
-        if not each.is_alive():  # it has stopped meanwhile
-            pykka.ActorRegistry.unregister(each)

@@ -78,6 +78,22 @@ def test_the_next_actor_begins_after_on_stop(cluster: Cluster, config: Config, e
     assert after.get(timeout=TIMEOUT) == 2
 
 
+@pytest.mark.parametrize("order", [("billing", "mail"), ("mail", "billing", "mail")])
+def test_stop_all_moves_only_registered_actors_before_the_supervisor(cluster: Cluster, config: Config, order: tuple[str, ...]) -> None:
+    stopped = []
+
+    def start(name: str) -> pykka.ActorRef[Saver]:
+        return Saver.start(queue.Queue(), lambda: stopped.append((name, node.is_alive())))
+
+    actors = {name: start(name) for name in ("log", "billing", "database", "mail", "files")}
+    node = ClusterSupervisor.start(config)
+    start("web")
+    for name in order:
+        node.ask(RegisterHandler(actors[name], name, topics="unused"))
+    pykka.ActorRegistry.stop_all()
+    assert stopped == [("web", True), ("mail", True), ("billing", True), ("files", False), ("database", False), ("log", False)]
+
+
 def test_a_hung_on_stop_keeps_the_turn_only_for_its_grace(cluster: Cluster) -> None:
     seen, released = queue.Queue[Any](), threading.Event()
     first = Saver.start(seen, released.wait)
