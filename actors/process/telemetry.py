@@ -15,6 +15,7 @@ import attrs
 from opentelemetry import trace
 from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode
 
+from coterie.actors.runtime import forks
 from coterie.actors.tracing import TRACING
 from coterie.transport import logs
 from coterie.transport.quota import Quota
@@ -23,6 +24,7 @@ MAX_WAITING: Final = 1000  # log records that wait for a process
 MAX_WAITING_BYTES: Final = 8 << 20
 _SIMPLE: Final = (str, int, float, bool, type(None))
 _FORMATTER: Final = logging.Formatter()
+_SETTING_PROVIDER: Final = forks.ProcessLock()  # each connected process has a thread, and OpenTelemetry warns of a second provider
 
 
 @attrs.define(eq=False)
@@ -136,9 +138,6 @@ def forward_spans(forward: Callable[[Any], object]) -> None:
     """
     from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 
-    if not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
-        return
-
     class Forwarder(SpanProcessor):
         def on_end(self, span: ReadableSpan) -> None:
             links = tuple((link.context, dict(link.attributes or {})) for link in span.links)
@@ -159,9 +158,11 @@ def forward_spans(forward: Callable[[Any], object]) -> None:
                 )
             )
 
-    provider = TracerProvider(shutdown_on_exit=False)
-    provider.add_span_processor(Forwarder())
-    trace.set_tracer_provider(provider)
+    with _SETTING_PROVIDER():
+        if isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
+            provider = TracerProvider(shutdown_on_exit=False)
+            provider.add_span_processor(Forwarder())
+            trace.set_tracer_provider(provider)
 
 
 # -- in the service's process ---------------------------------------------------------------------------------------------------------
