@@ -6,9 +6,10 @@ It needs the package redis, which django-redis installs, but it connects to no R
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby, islice
 from typing import Any, Final, NamedTuple, NoReturn, Self, TypeVar
 
@@ -21,11 +22,11 @@ from redis.exceptions import ResponseError
 
 from coterie.actors.errors import AccessDenied, ConfigError, CoterieError, InvalidRequest, PayloadTooLarge, VersionMismatch, describe
 from coterie.actors.memory.cache_calls import Steps
-from coterie.actors.memory.cache_commands import MAX_COMMANDS, Command
+from coterie.actors.memory.cache_commands import MAX_COMMANDS, Command, operation_of
 from coterie.actors.service.shared.cache_client import CacheClient
 from coterie.django.cache_keys import Pattern, is_shortened, listable
 from coterie.django.cache_lock import CacheLock
-from coterie.django.raw_commands import Unsupported, scan_options, translate
+from coterie.django.raw_commands import Call, Unsupported, scan_options, translate
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
 T = TypeVar("T")
@@ -62,6 +63,10 @@ class _Request(NamedTuple):
     @property
     def needs_parts(self) -> bool:
         return self.name in _FOR_WHOLE_CACHE or (self.name in _FOR_EACH_KEY and len(self.words) > MAX_COMMANDS)
+
+
+def _commands_of(calls: list[Call]) -> list[Command]:
+    return [command for call in calls for command in call.commands]
 
 
 def _decoded(result: object) -> object:
@@ -125,7 +130,10 @@ class RawConnection(CoreCommands):
         return CacheLock(self._client, self._cache, text, timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error)
 
     def pipeline(self, transaction: bool = True, shard_hint: object = None) -> Pipeline:
-        """Return a pipeline. Only without `transaction` does it take scans and FLUSHDB."""
+        """Return a pipeline.
+
+        Only without `transaction` does it take scans, FLUSHDB, and any number of commands.
+        """
         return Pipeline(self._client, self._cache, self._decodes, transaction)
 
     def execute_command(self, *words: Any, **_: Any) -> Any:
@@ -140,7 +148,7 @@ class RawConnection(CoreCommands):
         try:
             for is_separate, group in groupby(requests, lambda request: request.needs_parts and not is_transaction):
                 part = list(group)
-                results += map(self._run_in_parts, part) if is_separate else self._run_atomically(part)
+                results += map(self._run_in_parts, part) if is_separate else self._run_together(part, is_transaction)
         except Unsupported as error:
             _refuse(str(error))
         for request, result in zip(requests, results, strict=True):
@@ -150,9 +158,26 @@ class RawConnection(CoreCommands):
                     raise result
         return [*map(_decoded, results)] if self._decodes else results
 
-    def _run_atomically(self, requests: list[_Request]) -> list[object]:
+    def _run_together(self, requests: list[_Request], is_transaction: bool) -> list[object]:
         calls = [translate(*request) for request in requests]
-        replies = iter(self._send(self._client.execute, [command for call in calls for command in call.commands]))
+        with self._errors_of_redis():
+            parts = [calls] if is_transaction or len(calls) == 1 else self._split(calls)
+        return [result for part in parts for result in self._run_atomically(part)]
+
+    def _split(self, calls: list[Call]) -> list[list[Call]]:
+        """Halve calls until each part fits the limits. Raises PayloadTooLarge."""
+        try:
+            operation_of(self._cache, _commands_of(calls))
+        except PayloadTooLarge:
+            if len(calls) == 1:
+                raise
+        else:
+            return [calls]
+        middle = len(calls) // 2
+        return self._split(calls[:middle]) + self._split(calls[middle:])
+
+    def _run_atomically(self, calls: list[Call]) -> list[object]:
+        replies = iter(self._send(self._client.execute, _commands_of(calls)))
         return [call.result(list(islice(replies, len(call.commands)))) for call in calls]
 
     def _run_in_parts(self, request: _Request) -> object:
@@ -199,8 +224,13 @@ class RawConnection(CoreCommands):
         return list(dict.fromkeys(found))  # a scan begins again after a change of leader
 
     def _send(self, call: Callable[..., Steps[T]], *arguments: object) -> T:
-        try:
+        with self._errors_of_redis():
             return self._client.run(call(self._cache, *arguments))
+
+    @contextlib.contextmanager
+    def _errors_of_redis(self) -> Iterator[None]:
+        try:
+            yield
         except (CoterieError, pykka.ActorDeadError) as error:  # applications catch the errors of redis-py
             _log(type(error), f"a raw command for the cache {self._cache!r} has failed: {describe(error)}")
             refused = isinstance(error, (AccessDenied, ConfigError, InvalidRequest, PayloadTooLarge, VersionMismatch))

@@ -93,6 +93,22 @@ for remove in (raw.delete, raw.unlink, lambda *keys: raw.pipeline(transaction=Fa
     raw.mset({0: "first", 10_000: "last"})
     assert raw.mget(many) == [b"first", *[None] * 9999, b"last"]
     assert (raw.exists(*many), remove(*many), raw.exists(0, 10_000)) == (2, 2, 0)
+for sizes in ((10_000, 1), (6000, 6000)):
+    raw.mset({0: "first", sizes[0]: "last"})
+    chunks = range(sizes[0]), range(sizes[0], sum(sizes))
+    pipeline = raw.pipeline(transaction=False).exists(*chunks[0]).mget(chunks[1]).delete(*chunks[0]).unlink(*chunks[1]).get(0)
+    assert pipeline.execute() == [1, [b"last", *[None] * (sizes[1] - 1)], 1, 1, None]
+pipeline = raw.pipeline(transaction=False)
+for _ in many:
+    pipeline.incr("steps")
+assert pipeline.execute() == [number + 1 for number in many]
+fields = dict.fromkeys(range(30_000), 1)
+assert pipeline.hset("one", mapping=fields).hset("two", mapping=fields).delete("one", "two").execute() == [30_000, 30_000, 2]
+assert pipeline.set("one", bytes(9 << 20)).set("two", bytes(9 << 20)).delete("one", "two").execute() == [True, True, 2]
+pytest.raises(redis.ResponseError, pipeline.delete("steps").mset(dict.fromkeys(many, 1)).execute).match("nothing was done")
+pipeline.multi()
+pytest.raises(redis.ResponseError, pipeline.delete("steps").delete(*range(10_000)).execute).match("nothing was done")
+assert raw.mget("steps", 0) == [b"10001", None]
 raw.pipeline().set("large", bytes(600_000)).hset("wide", mapping={"f": bytes(600_000), "empty": ""}).execute()
 fields = raw.pipeline().hexists("wide", "f").hexists("wide", "empty").hexists("wide", "no").hstrlen("wide", "f")
 assert fields.delete("wide").execute() == [True, True, False, 600_000, 1]
