@@ -51,6 +51,7 @@ class CoterieConfig(AppConfig):
         checks.register(cache_checks.check_sessions, checks.Tags.caches, deploy=True)
         checks.register(cache_checks.mention_sessions, checks.Tags.caches)
         checks.register(celery_checks.check_urls)
+        checks.register(celery_checks.check_eager)
         autodiscover_modules("tasks")
         for alias, params in our_backends("TASKS").items():  # a worker serves the queues before it has imported any of their tasks
             import_string(params["BACKEND"])(alias, params)

@@ -1,6 +1,6 @@
-"""A system check for settings that name coterie, but that Celery doesn't follow.
+"""System checks for settings that name coterie, but that Celery doesn't follow.
 
-It looks only at an app that the project has created, and connects to nothing.
+They look only at an app that the project has created, and connect to nothing.
 """
 
 from __future__ import annotations
@@ -38,6 +38,26 @@ def check_urls(**_: Any) -> list[checks.CheckMessage]:
             text = f"{given[0]} names coterie, but Celery uses another {key}."
             found.append(checks.Info(text, hint=_hint(key, _name_for(apps[0], key, plain), given), id="coterie.I103"))
     return found
+
+
+def check_eager(**_: Any) -> list[checks.CheckMessage]:
+    """Report an app whose broker is coterie, but whose tasks bypass it."""
+    if (app := next(filter(_bypasses_coterie, _apps()), None)) is None:
+        return []
+    text = "Celery's broker is coterie, but task_always_eager is on. Each task runs in its caller, and none reaches the broker."
+    name = _name_for(app, "task_always_eager", "CELERY_ALWAYS_EAGER")
+    hint = f"To use the broker, set {name} = False. If the app's own code or configuration sets the option, change it there."
+    return [checks.Info(text, hint=hint, id="coterie.I104")]
+
+
+def _bypasses_coterie(app: Any) -> bool:
+    from coterie.entry_points.celery_urls import names_coterie
+
+    try:
+        conf = _configuration(app)
+        return conf is not None and bool(conf.task_always_eager) and names_coterie(conf.broker_write_url)
+    except Exception:  # noqa: BLE001 - as in `check_urls`
+        return False
 
 
 def _apps() -> list[Any]:

@@ -1,10 +1,13 @@
-"""Django's checks report sessions that only the cache has, and URLs that Celery ignores."""
+"""Django's checks report sessions that only the cache has, and a broker that Celery doesn't use."""
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
+
+from tests.support.processes.commands import ROOT
 
 PROGRAM = """
 import sys, django
@@ -46,14 +49,14 @@ django.setup()
 from celery import Celery, current_app
 OURS, OTHER = "coterie://", "memory://:password@"
 
-def hints(namespace=None, own={}, **given):
+def hints(namespace=None, own={}, note="coterie.I103", **given):
     with override_settings(**given), Celery("shop") as app:
         app.config_from_object("django.conf:settings", namespace=namespace)
         app.conf.update(own)
         found = run_checks()
         assert not app.configured  # that would run the application's hooks
         assert app.conf.task_default_queue and app.configured and run_checks() == found
-    assert all((each.id, each.level) == ("coterie.I103", INFO) and "password" not in str(each) for each in found)
+    assert all((each.id, each.level) == (note, INFO) and "password" not in str(each) for each in found)
     return " ".join(each.hint for each in found)
 
 with override_settings(CELERY_BROKER_URL=OURS):
@@ -64,13 +67,49 @@ assert "reads SHOP_RESULT_BACKEND" in hints("SHOP", CELERY_RESULT_BACKEND=OURS, 
 assert "broker_write_url" in hints("CELERY", CELERY_BROKER_URL=OURS, CELERY_BROKER_WRITE_URL=OTHER)
 assert "its own code" in hints(own={"broker_url": OTHER}, BROKER_URL=OURS)
 assert hints(BROKER_URL=OURS, CELERY_RESULT_BACKEND=OURS) == hints("CELERY", CELERY_BROKER_URL=[OURS]) == hints(BROKER_URL=OTHER) == ""
+EAGER = "coterie.I104"
+assert "CELERY_TASK_ALWAYS_EAGER = False" in hints("CELERY", note=EAGER, CELERY_BROKER_URL=OURS, CELERY_TASK_ALWAYS_EAGER=True)
+assert "CELERY_ALWAYS_EAGER = False" in hints(note=EAGER, BROKER_URL=OURS, CELERY_ALWAYS_EAGER=True)
+assert "own code" in hints(own={"broker_url": OURS, "task_always_eager": True}, note=EAGER)
+assert hints("CELERY", CELERY_BROKER_URL=OTHER, CELERY_TASK_ALWAYS_EAGER=True) == ""
+assert hints("CELERY", CELERY_BROKER_URL=OURS, CELERY_TASK_ALWAYS_EAGER=False) == ""
 os.environ["CELERY_BROKER_URL"] = OTHER
 assert "environment variable CELERY_BROKER_URL" in hints("CELERY", CELERY_BROKER_URL=OURS)
+"""
+SHOP = """
+INSTALLED_APPS = []
+CELERY_TASK_ALWAYS_EAGER = True
+CACHES = {"default": {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": "redis://cache/0", "TIMEOUT": 604800, "KEY_PREFIX": "shop"}}
+CACHES["default"]["OPTIONS"] = {"CLIENT_CLASS": "django_redis.client.DefaultClient"}
+"""
+TEMPLATE = """
+import os, django
+os.environ["DJANGO_SETTINGS_MODULE"] = "shop.with_coterie"
+django.setup()
+from celery import Celery
+from django.core.cache import caches
+from django.core.checks import run_checks
+from coterie.django import Cache
+
+app = Celery("shop")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+assert (app.conf.broker_url, app.conf.task_always_eager, run_checks()) == ("coterie://", False, [])
+cache = caches["default"]
+assert (type(cache), cache.default_timeout, cache.key_prefix) == (Cache, 604800, "shop")
 """
 
 
 def test_a_url_that_celery_ignores_is_reported_with_its_remedy(tmp_path: Path) -> None:
     ran = subprocess.run([sys.executable, "-c", CELERY], cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+    assert (ran.returncode, ran.stderr) == (0, "")
+
+
+def test_the_manuals_settings_module_uses_the_broker_and_keeps_the_caches_settings(tmp_path: Path) -> None:
+    page = (ROOT / "docs/reference/applications.md").read_text()
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/settings.py").write_text(SHOP)
+    (tmp_path / "shop/with_coterie.py").write_text(re.findall(r"from shop.settings import [^`]*", page)[0])
+    ran = subprocess.run([sys.executable, "-c", TEMPLATE], cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
     assert (ran.returncode, ran.stderr) == (0, "")
 
 
