@@ -879,6 +879,7 @@ class StateFile(Iterable[bytes]):
     def append(self, block: bytes) -> None:
         require_spare(self._directory, self.size, len(block))
         self._file.write(self._LENGTH.pack(len(block)) + block)
+        self._file.flush()  # a full disk must fail the writer, not the reader in its transaction
         self.blocks += 1
         self.size += len(block)
 
@@ -888,15 +889,12 @@ class StateFile(Iterable[bytes]):
             yield self._file.read(self._LENGTH.unpack(head)[0])
 
     def close(self) -> None:
-        try:
-            self._file.close()
-        finally:
-            if self._path is not None:
-                Path(self._path).unlink(missing_ok=True)
+        _close_quietly(self._file)
+        if self._path is not None:
+            Path(self._path).unlink(missing_ok=True)
 
     def give_away(self) -> tuple[str, int, int]:
         """Close a named file, and return what another process needs for `take_over`."""
-        self._file.flush()  # raises an error if the disk is full
         self._path = None
         self.close()
         return self._file.name, self.blocks, self.size

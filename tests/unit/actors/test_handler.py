@@ -6,6 +6,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pykka
@@ -262,3 +263,11 @@ def test_a_snapshot_whose_receiver_has_stopped_closes_its_file(tmp_path):
     descriptor = file._file
     del file
     assert descriptor.closed
+
+
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
+def test_a_full_disk_fails_the_writer_of_a_small_state_file(tmp_path, monkeypatch):
+    """Its reader is in a transaction of the buffer, where an error ends the node."""
+    monkeypatch.setattr("tempfile.TemporaryFile", lambda **_: Path("/dev/full").open("r+b"))  # noqa: SIM115 - `StateFile` closes it
+    with pytest.raises(OSError, match="No space left"):
+        StateFile(tmp_path, blocks=[b"small"])
