@@ -63,6 +63,7 @@ from coterie.actors.messages import (
     Write,
 )
 from coterie.actors.metrics.interpreter import InterpreterWatch
+from coterie.actors.node.backups import Backup
 from coterie.actors.node.call_back import CallBacks
 from coterie.actors.node.catch_up import CatchUp
 from coterie.actors.node.damage import DamageControl
@@ -359,6 +360,9 @@ class Supervisor(Actor[SupervisorMessage]):
     def condition(self) -> Condition:
         """Return the node's condition. Any thread may call this at any time."""
         return judge(self._signs()).condition
+
+    def _back_up(self, message: TakeBackup, reply: LightFuture) -> None:
+        Backup(self._components, self._observed, self.when_done, message, reply).begin(self._router, self._catch_up.lacks_entries())
 
     def _signs(self) -> Signs:
         if self._stopping:
@@ -806,7 +810,7 @@ _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] =
     DeleteTopics: lambda self, message, reply: self._requests.change_topics(message, reply),
     SetRetention: lambda self, message, reply: self._requests.change_topics(message, reply),
     GetRaftReport: lambda self, message, reply: self._requests.report(reply),
-    TakeBackup: lambda self, message, reply: self._requests.back_up(reply, self._catch_up.lacks_entries()),
+    TakeBackup: Supervisor._back_up,
     Status: lambda self, message, reply: self._status.answer(message, reply),
 }
 

@@ -50,6 +50,8 @@ class BackupHeader:
         configuration: The Raft configuration that is valid at the end of the backup.
         cursors: The position of the node's handler, {topic: next sequence number}.
         handlers: The attributes of `backup_header.BackupPositions`, which checks them. Backups of earlier versions have none.
+        as_of: The time of the data, like `created`. In a stale backup, that of the newest write. "" if unknown.
+        stale: Why the running node may have lacked acknowledged writes, or "".
     """
 
     node_id: str
@@ -63,6 +65,8 @@ class BackupHeader:
     configuration: Configuration
     cursors: dict[str, int] = attrs.field(factory=dict)
     handlers: dict[str, Any] = attrs.field(factory=dict)
+    as_of: str = ""
+    stale: str = ""
 
 
 # -- writing ----------------------------------------------------------------------------------------------------------------------
@@ -155,6 +159,9 @@ def _value(stream: IO[bytes], position: int) -> Any:
 def _header(document: dict[str, Any]) -> BackupHeader:
     fields = {field.name: document.get(field.name) for field in attrs.fields(BackupHeader)}
     plain = {"node_id": str, "created": str, "version": str, "online": bool, "term": int, "configuration_index": int, "cursors": dict}
+    for name in ("as_of", "stale"):  # earlier versions wrote neither
+        fields[name] = document.get(name, "")
+        plain[name] = str
     for name, kind in plain.items():
         if fields[name].__class__ is not kind:
             raise WireError(f"backup: {name}={fields[name]!r} in the header is not of type {kind.__name__}")

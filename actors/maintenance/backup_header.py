@@ -1,4 +1,4 @@
-"""The part of a backup's header that describes the node's handlers.
+"""The handlers' positions and the age of the data, for a backup's header.
 
 Earlier versions of coterie ignore it.
 """
@@ -6,16 +6,33 @@ Earlier versions of coterie ignore it.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 
 import attrs
 
-from coterie.actors.buffer.contract import ReplicationBuffer
+from coterie.actors.buffer.contract import Gap, ReplicationBuffer
 from coterie.actors.delivery.positions import KeptPositions
 from coterie.proto import backup
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.command_state import ROWS, decode_block, row_blocks, unpack_row
 from coterie.proto.errors import WireError
 from coterie.proto.packing import pack
+from coterie.proto.record_batch import time_of
+
+
+def newest_write(buffer: ReplicationBuffer) -> float | None:
+    """Return the time of the newest record or command, in seconds since the epoch.
+
+    Returns None if the buffer retains none. Raises StorageError.
+    """
+    newest, after = 0, ""
+    while topics := buffer.topics(after, 1024):
+        for name, topic in topics:
+            with suppress(Gap):  # retention has just removed the batch
+                last = buffer.read(name, topic.next_seq - 1, 1, 1) if topic.batches else []
+                newest = max([newest, *(time_of(batch.data) for batch in last)])
+        after = topics[-1][0]
+    return newest / 1000 if newest else None
 
 
 @attrs.define(frozen=True)

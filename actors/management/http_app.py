@@ -27,6 +27,7 @@ from coterie.actors.management.cache_api import CACHE_OPERATIONS, CacheRemoval, 
 from coterie.actors.management.failures import http_status, to_coterie_error
 from coterie.actors.management.http_streams import Backups, EventFeed, RecordFeed
 from coterie.actors.management.jobs_api import JOB_OPERATIONS
+from coterie.actors.management.messages import TakeBackup
 from coterie.actors.management.private_names import check_map, shown_lock
 from coterie.actors.management.requests import (
     GO_OPERATIONS,
@@ -34,6 +35,7 @@ from coterie.actors.management.requests import (
     Operation,
     letters_document,
     optional,
+    parse_allow_stale,
     parse_letters,
     parse_object,
     raft_document,
@@ -221,7 +223,7 @@ class Endpoints:
     async def backup(self, request: Request) -> Response:
         if request.method == "HEAD":  # the caller gets no content, so it must not count as a backup
             return StreamingResponse(iter(()), media_type="application/octet-stream")
-        return await self._backups.answer()
+        return await self._backups.answer(TakeBackup(allow_stale=parse_allow_stale(request.query_params)))
 
     async def _carry_out(self, message: Any) -> Any:
         return await (remove(self._service, message) if isinstance(message, CacheRemoval) else self._service.answer(message))

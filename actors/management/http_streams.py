@@ -245,7 +245,7 @@ class Backups:
         self._service = service
         self._running = False
 
-    async def answer(self) -> StreamingResponse:
+    async def answer(self, message: TakeBackup) -> StreamingResponse:
         """Take a backup and return it as a stream.
 
         Raises Overloaded if another backup is still running, and the errors of `TakeBackup`.
@@ -253,7 +253,6 @@ class Backups:
         if self._running:
             raise Overloaded("another backup of this node is still running; retry when it has finished, or back up another node")
         self._running = True
-        message = TakeBackup()
         future = self._service.request(message)
         try:
             taken: TakenBackup = await result_of(future, message.timeout)
@@ -273,10 +272,11 @@ class Backups:
 
         def on_end() -> None:
             taken.content.close()
-            self._end(complete)
+            self._end(complete, stale=bool(taken.header.stale))
 
         return _Stream(pieces(), "application/octet-stream", on_end)
 
-    def _end(self, complete: bool) -> None:
+    def _end(self, complete: bool, stale: bool = False) -> None:
         self._running = False
-        self._service.on_backup(complete)
+        if not (complete and stale):  # that is no failure, but it must not silence the alert about old backups
+            self._service.on_backup(complete)

@@ -59,10 +59,14 @@ PATIENCE = 600.0  # seconds for taking a snapshot
 class TakeBackup:
     """Take a backup that contains everything acknowledged so far.
 
-    Returns TakenBackup. Raises InvalidRequest if the node is in no quorum, or has not caught up.
+    Returns TakenBackup. Raises InvalidRequest if the node is in no quorum, or is behind while another server is not.
+
+    Attributes:
+        allow_stale: Take the backup even if the node is behind.
     """
 
     timeout: float = PATIENCE
+    allow_stale: bool = False
 
 
 @attrs.define(frozen=True)

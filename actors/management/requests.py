@@ -303,6 +303,12 @@ def parse_letters(query: Mapping[str, str]) -> DeadLetters:
     return DeadLetters(check_topic(topic) if topic else None, **numbers)
 
 
+@named("allow_stale")
+def parse_allow_stale(query: dict[str, Any]) -> bool:
+    """Return whether GET /backup accepts stale data. Raises InvalidRequest."""
+    return bool(optional(query, "allow_stale", arguments.switch))
+
+
 @named("follow")
 def parse_follow(query: dict[str, Any]) -> bool:
     """Return whether GET /events waits for further events. Raises InvalidRequest."""

@@ -30,7 +30,7 @@ from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.disk.data_dir import HANDLERS_FILE
 from coterie.actors.errors import CoterieError, StorageError
 from coterie.actors.handler import AwaitCommands, CommandSupport, SetHandler
-from coterie.actors.maintenance.backup_header import BackupPositions
+from coterie.actors.maintenance.backup_header import BackupPositions, newest_write
 from coterie.actors.management.subscriptions import Subscriptions
 from coterie.actors.messages import DeadLetters, Publish, Read, RegisterHandler, Requeue
 from coterie.actors.raft.messages import AnnounceCommit, EntriesApplied, Propose, ReadIndex
@@ -392,6 +392,10 @@ class Replication:
     def handlers(self) -> BackupPositions:
         """Return the handlers' stored positions, up to 1 s old. Raises StorageError."""
         return BackupPositions.of(self._cursors, self._buffer)
+
+    def newest_write(self) -> float | None:
+        """Return the time of the newest stored write. Raises StorageError."""
+        return newest_write(self._buffer)
 
     def find_backlog(self) -> LightFuture:
         """Return a future with the answer to `FindBacklog`."""

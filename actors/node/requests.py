@@ -10,14 +10,12 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
-from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final
 
 import attrs
 import pykka
 
-from coterie import __version__
 from coterie.actors.errors import (
     CoterieError,
     HandlerFailed,
@@ -30,8 +28,6 @@ from coterie.actors.errors import (
     Unreachable,
 )
 from coterie.actors.handler import HandleRead, HandleWrite, complete
-from coterie.actors.maintenance.backup_header import BackupPositions
-from coterie.actors.management.messages import TakenBackup
 from coterie.actors.messages import DeleteTopics, Join, Joined, Leave, Left, Read, RegisterHandler, SetRetention, TransferLeadership, Write
 from coterie.actors.node.start import Components
 from coterie.actors.quorum.topology import (
@@ -49,20 +45,15 @@ from coterie.actors.raft.messages import (
     ChangeQuorum,
     GetRaftReport,
     Leadership,
-    MakeDurable,
     RaftReport,
-    RaftSnapshot,
     ReadIndex,
     ReadPoint,
 )
-from coterie.actors.replication.messages import GetReplicationView, ReplicationView, Topology
+from coterie.actors.replication.messages import GetReplicationView, Topology
 from coterie.actors.replication.publish_queue import check_timeout
-from coterie.actors.runtime import LightFuture, Ref, WhenDone, gather, run_in_thread
+from coterie.actors.runtime import LightFuture, Ref, WhenDone, gather
 from coterie.actors.runtime.futures import refused, then
-from coterie.actors.state.messages import StoreState
 from coterie.actors.tracing import current_context
-from coterie.proto.backup import BackupHeader
-from coterie.proto.raft_messages import NONVOTER, STAGING, VOTER, Configuration, Server
 from coterie.transport.addresses import parse_address
 from coterie.transport.errors import AddressError
 from coterie.transport.quota import Quota
@@ -72,8 +63,6 @@ RETRY_PAUSE: Final = 0.05  # seconds before a request that was refused is sent a
 MAX_WAITING: Final = 65_536  # writes and reads without an answer, on this node and again in its handler's inbox
 MAX_WAITING_BYTES: Final = 256 << 20
 LAST_TRY: Final = 0.25  # seconds; a refused request is always retried while at least this much time is left (see `may_be_sent`)
-
-_SUFFRAGE: Final = {"voter": VOTER, "learner": NONVOTER, "staging": STAGING}
 
 
 class Requests:
@@ -330,7 +319,7 @@ class Requests:
 
         self._when_done(actor.ask(message, block=False), done)
 
-    # -- reports and backups --------------------------------------------------------------------------------------------------
+    # -- reports --------------------------------------------------------------------------------------------------------------
 
     def report(self, reply: LightFuture) -> None:
         """Resolve `reply` with a RaftReport."""
@@ -361,59 +350,10 @@ class Requests:
             fsync=components.metrics.disk_times(),
         )
 
-    def back_up(self, reply: LightFuture, lacks_entries: bool) -> None:
-        """Resolve `reply` with a TakenBackup.
-
-        Args:
-            lacks_entries: See `CatchUp.lacks_entries`.
-        """
-        components, me = self._components, self._observed.me
-        if not self._observed.topology.in_quorum:
-            raise InvalidRequest(f"{me} is in no quorum, so its records may be incomplete; back up a server of the quorum")
-        if lacks_entries:
-            raise InvalidRequest(f"{me} has not caught up, so its records may be incomplete; back up another server, or try again later")
-        publisher = components.publisher
-        steps: list[Callable[[], LightFuture]] = [
-            lambda: components.replication.state.ask(StoreState(), block=False),  # so that the backup lacks what was deleted
-            lambda: publisher.ask(MakeDurable(), block=False),
-            lambda: publisher.ask(GetReplicationView(), block=False),
-            lambda: components.raft.ask(GetRaftReport(), block=False),
-            components.replication.snapshot_for_backup,
-            lambda: run_in_thread(f"{me}/backup", components.replication.handlers),
-        ]
-        answers: list[Any] = []
-
-        def take_step() -> None:
-            self._when_done(steps[len(answers)](), answered)
-
-        def answered(asked: LightFuture) -> None:
-            if asked.error is not None:
-                if answers and isinstance(answers[-1], RaftSnapshot):
-                    answers[-1].content.close()
-                reply.fail(asked.error)
-                return
-            answers.append(asked.get(timeout=0))
-            if len(answers) < len(steps):
-                take_step()
-            else:
-                reply.set(_backup(me, *answers[2:]))
-
-        take_step()
-
 
 def _check_id(server: Any, what: str) -> None:
     if not isinstance(server, str) or not server:
         raise InvalidRequest(f"id={server!r}: give the node_id of {what}")
-
-
-def _backup(me: str, replication: ReplicationView, raft: RaftReport, snapshot: RaftSnapshot, handlers: BackupPositions) -> TakenBackup:
-    servers = tuple(Server(s.id, s.address, _SUFFRAGE[s.suffrage]) for s in raft.servers if s.suffrage in _SUFFRAGE)
-    end = (snapshot.index, snapshot.term)
-    cursors = {topic.topic: max(1, topic.delivered + 1) for topic in replication.topics}
-    created = datetime.now(UTC).isoformat(timespec="seconds")
-    configuration, more = Configuration(servers), attrs.asdict(handlers)
-    header = BackupHeader(me, created, __version__, True, raft.term, end, end, raft.configuration_index, configuration, cursors, more)
-    return TakenBackup(header, snapshot.content)
 
 
 class _StillLeads:

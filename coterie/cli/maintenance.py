@@ -17,10 +17,10 @@ from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
-from coterie.cli.addresses import Address
+from coterie.cli.addresses import Address, format_address
 from coterie.cli.answers import print_answer
 from coterie.cli.choice import Choice
-from coterie.cli.client import Target, exchange, stream
+from coterie.cli.client import Target, exchange, request, stream
 from coterie.cli.flags import OUTPUT, PATH, command, flag, target_options
 from coterie.cli.output import (
     FAILED,
@@ -120,6 +120,8 @@ def _backup_document(file: Path, content: IO[bytes], verified: Verified) -> Docu
         "bytes": os.fstat(content.fileno()).st_size,
         "node": header.node_id,
         "created": header.created,
+        "as_of": header.as_of or None,
+        "stale": header.stale or None,
         "version": header.version,
         "online": header.online,
         "index": header.last[0],
@@ -184,14 +186,18 @@ def compact(data_dir: Path, scratch_dir: Path | None, repl_buffer_dir: Path | No
 @click.argument("paths", type=PATH, metavar="[DATA_DIR] FILE", nargs=-1, required=True)
 @BUFFER_DIR
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
+@click.option("--allow-stale", is_flag=True, help="Back up the running node even if it is behind the others.")
 @target_options("60s", late=True)
 @OUTPUT
-def backup(choice: Choice, paths: Sequence[Path], repl_buffer_dir: Path | None, force: bool, output: str | None) -> None:
+def backup(choice: Choice, paths: Sequence[Path], repl_buffer_dir: Path | None, force: bool, allow_stale: bool, output: str | None) -> None:
     """Back up a running or stopped node to FILE.
 
     Without DATA_DIR, the command backs up the running node at --addr. The backup contains everything that the node has acknowledged:
     records, sequence numbers, message ids, the roster, and the position of the handler. The command verifies the backup before it creates
     FILE.
+
+    A node that is behind refuses, and the command asks the next address. If no node can give a current backup, as after the loss of the
+    quorum, the command takes a stale one and says how old its data is.
     """
     if len(paths) > 2:
         raise CommandError(
@@ -200,7 +206,8 @@ def backup(choice: Choice, paths: Sequence[Path], repl_buffer_dir: Path | None, 
     file = paths[-1]
     if len(paths) == 1:
         target = choice.target()
-        document = _write(file, force, lambda out: _from_node(target, out))
+        document = _write(file, force, lambda out: _from_node(target, out, allow_stale))
+        _warn_if_stale(document["node"], document["stale"], document["as_of"])
     else:
         document = _write(file, force, lambda out: _from_directory(paths[0], repl_buffer_dir, out))
     if as_table(output):
@@ -272,8 +279,11 @@ def _from_directory(directory: Path, buffer: Path | None, out: IO[bytes]) -> Non
     take(directory, buffer, out, progress())
 
 
-def _from_node(target: Target, out: IO[bytes]) -> None:
+def _from_node(target: Target, out: IO[bytes], allow_stale: bool) -> None:
+    """Download a backup from the first ready node, or else the most advanced one."""
+    target = target.require_http("backups are available")
     code = FAILED
+    unready: list[Address] = []
 
     def refused(text: str) -> NoAnswer:
         nonlocal code
@@ -283,15 +293,50 @@ def _from_node(target: Target, out: IO[bytes]) -> None:
     def download(addr: Address) -> None:
         out.seek(0)
         out.truncate()
-        exchange(target, addr, "GET", "/healthz")  # only a node that answers gets the long time for a backup
-        with stream(target, addr, "/backup", BACKUP_TIMEOUT, refused) as answer:
+        with stream(target, addr, "/backup?allow_stale=true" if allow_stale else "/backup", BACKUP_TIMEOUT, refused) as answer:
             while piece := answer.read(CHUNK, BACKUP_TIMEOUT):
                 out.write(piece)
 
+    def download_if_ready(addr: Address) -> None:
+        status, reason = exchange(target, addr, "GET", "/readyz")  # only a node that answers gets the long time for a backup
+        if status == 503 and not allow_stale:
+            unready.append(addr)
+            raise NoAnswer(f"{format_address(addr)} is not ready: {reason.decode(errors='replace')}", sent=True)
+        download(addr)
+
     try:
-        target.require_http("backups are available").first_answer(download, repeatable=True)
+        target.first_answer(download_if_ready, repeatable=True)
+        return
     except NoAnswer as error:
-        raise CommandError(error.message, code) from None
+        failures = error.message
+    if not unready:
+        raise CommandError(failures, code)
+    ranked = sorted(unready, key=lambda addr: -_applied_index(target, addr))
+    try:
+        target._replace(addrs=tuple(ranked)).first_answer(download, repeatable=True)
+    except NoAnswer as error:
+        raise CommandError(f"{failures}; {error.message}", code) from None
+    print_note(failures)  # the only sign of a stale backup from a node before 0.7.0
+
+
+def _applied_index(target: Target, addr: Address) -> int:
+    """Return the last entry that a node has applied, or 0 if it doesn't say."""
+    try:
+        return int(request(target, addr, "GET", "/raft").get("AppliedIndex", 0))
+    except CommandError:
+        return 0
+
+
+def _warn_if_stale(node: str, stale: str | None, as_of: str | None) -> None:
+    from coterie.actors.runtime.durations import brief_duration
+
+    if not stale:
+        return
+    age = "the age of its data is unknown, because it retains no record"
+    if as_of:
+        seconds = (datetime.now(UTC) - datetime.fromisoformat(as_of)).total_seconds()
+        age = f"its data is {brief_duration(max(0.0, seconds))} old, with the newest write from {as_of}"
+    print_note(f"warning: this backup is stale, and may lack acknowledged writes: {age}. {node} reports: {stale}")
 
 
 # -- restore ----------------------------------------------------------------------------------------------------------------------
@@ -363,6 +408,7 @@ def restore(
                 made = restore(verified, data_dir, repl_buffer_dir, id, configuration, not deliver_again, skip_missed_runs)
         except OSError as error:
             raise CommandError(f"{file}: {error.strerror}; give a backup that you can read") from None
+    _warn_if_stale(verified.header.node_id, verified.header.stale, verified.header.as_of)
     if not as_table(output):
         print_json(
             {
@@ -381,7 +427,9 @@ def restore(
             }
         )
         return
-    print_line(f"restored {verified.records} records of {verified.header.node_id} to {data_dir}, as of {verified.header.created}")
+    print_line(
+        f"restored {verified.records} records of {verified.header.node_id} to {data_dir}, as of {verified.header.as_of or verified.header.created}"
+    )
     print_line(f"the log of {id} continues after entry {made.last_index}, in term {made.term}")
     for line in _pending_lines(made.pending, skip_missed_runs):
         print_line(line)

@@ -621,6 +621,8 @@ def backup_view(document: Document) -> RenderableType:
         ("content", f"{len(document['topics'])} topics, {document['records']} records, {document['message_ids']} message ids"),
         ("quorum", _quorum(document["configuration"])),
     ]
+    if document["stale"]:
+        rows.insert(1, ("stale", f"its newest write is from {document['as_of'] or 'an unknown time'}; {document['stale']}"))
     return Group(_verdict(document), _facts(rows))
 
 

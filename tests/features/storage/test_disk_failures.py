@@ -5,7 +5,9 @@ A node with a full disk keeps running and catches up when there is space. A node
 
 from __future__ import annotations
 
+import json
 import re
+import subprocess
 import sys
 from collections.abc import Iterator
 from itertools import pairwise
@@ -15,6 +17,7 @@ import pytest
 
 from tests.support.http import fetch
 from tests.support.processes.checks import check_outcomes, check_same
+from tests.support.processes.commands import clusterctl
 from tests.support.processes.disks import Ext4, Mounts, Tmpfs, missing_requirement
 from tests.support.processes.full_disks import run
 from tests.support.processes.nodes import CommandFailed, Node, NodeFailed, ProcessCluster
@@ -24,6 +27,11 @@ REASON = missing_requirement()
 pytestmark = [pytest.mark.root, pytest.mark.long, pytest.mark.timeout(240), pytest.mark.skipif(bool(REASON), reason=REASON)]
 
 SMALL, LARGE = "8m", "512m"
+OPERATIONS = (
+    *("status", "raft", "map list", "locks", "tasks list", "jobs", "actors", "stores", "dead-letters", "cache clear pages"),
+    *("map put flags new 1", "map delete flags sale", "tasks pause --all", "publish t x", "topics retain t --records 1"),
+    *("topics delete t", "transfer {node}", "join --id {node}", "backup {file}"),
+)
 WRITES_TOO_MUCH = """
 import os, sys
 from pathlib import Path
@@ -123,6 +131,39 @@ def test_a_node_with_a_full_disk_keeps_running_and_catches_up_when_space_is_free
         assert check_outcomes(check_same(cluster.nodes), cluster.nodes, ["filling"], ordered=False)["acked"] == 1000
         cluster.others(affected)[0].kill()  # a quorum now needs this node's data
         affected.ask("publish", topic="t", data="x", message_id="last", timeout=20)
+    finally:
+        for node in cluster.nodes:
+            node.kill()
+
+
+@pytest.mark.parametrize(("count", "tables"), [(1, False), (3, False), (3, True)])
+def test_no_request_of_an_operator_ends_a_node_with_a_full_disk(tmp_path: Path, mounts: Mounts, count: int, tables: bool) -> None:
+    disk = Tmpfs(mounts, tmp_path / "disk", "128m")
+    cluster = ProcessCluster(tmp_path, count)
+    first, full = cluster.nodes[0], cluster.nodes[-1]
+    put_on(full, mounts, disk.path, "both")
+
+    def ask(node: Node, words: str) -> subprocess.CompletedProcess[str]:
+        return clusterctl(*words.split(), "--addr", node.mgmt_addr, "--timeout", "3s")
+
+    try:
+        cluster.start()
+        assert ask(first, "map put flags sale true").returncode == 0
+        if tables:  # the first command for tasks moves the shared state into tables
+            assert ask(first, "tasks pause --all").returncode == 0
+        cluster.wait_settled()
+        disk.fill("other")
+        eventually(lambda: lacks_space(full), "the node has noticed", within=20)
+        taken = ask(full, f"backup --allow-stale {tmp_path / 'full.backup'}")
+        assert taken.returncode == 0, taken.stderr
+        assert json.loads(taken.stdout)["topics"]["coterie.state"]["next_seq"] > 1
+        for words in OPERATIONS:
+            answer = ask(full, words.format(node=full.name, file=tmp_path / "later.backup"))
+            assert "Usage" not in answer.stderr and health(full, "/livez") == (200, "ok"), f"{words}: {answer.stderr}"
+        disk.enlarge(LARGE)
+        eventually(lambda: health(full, "/readyz") == (200, "ok"), "the node has space again", within=30)
+        assert ask(full, "map put flags sale false").returncode == 0
+        assert json.loads(ask(full, f"backup {tmp_path / 'last.backup'}").stdout)["stale"] is None
     finally:
         for node in cluster.nodes:
             node.kill()

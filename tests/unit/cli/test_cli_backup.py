@@ -25,6 +25,7 @@ from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.management.http_app import http_app
 from coterie.actors.management.messages import TakeBackup, TakenBackup
+from coterie.actors.node import backups
 from coterie.actors.raft.core import Applying
 from coterie.actors.raft.doubt import EMPTY
 from coterie.actors.raft.lmdb_log import LmdbLog
@@ -366,6 +367,70 @@ def test_voter_without_a_quorum_gives_a_backup_unless_it_lost_its_data(tmp_path:
         assert (code, "has not caught up" in err, file.exists()) == (1, True, False)
     else:
         assert (code, document["records"]) == (0, 1)
+        assert "this backup is stale" in err and f"with the newest write from {document['as_of']}" in err
+
+
+def http(cluster: LocalCluster, name: str) -> str:
+    return cluster[name].ref.addresses()["http"]
+
+
+@pytest.fixture
+def lagging(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCluster]:
+    """A cluster with two records. n3 has applied only the first, and does not know it."""
+    has_more = Applying.has_more
+    with LocalCluster(nodes=3, directory=tmp_path / "nodes") as cluster, monkeypatch.context() as patch:
+        cluster.publish("orders", b"1")
+        cluster.wait_delivered("orders", b"1")
+        patch.setattr(Applying, "has_more", lambda self: self._node.me.id != "n3" and has_more(self))
+        cluster["n1"].publish("orders", b"2")
+        yield cluster
+
+
+def test_replica_that_is_behind_gives_a_backup_only_to_those_who_insist(tmp_path: Path, lagging: LocalCluster, clusterctl: Any) -> None:
+    file, behind = tmp_path / "b", http(lagging, "n3")
+    code, _, err = clusterctl("backup", "--addr", behind, file)
+    assert (code, file.exists()) == (1, False)
+    assert "n3 may lack acknowledged writes" in err and f"n1 at {http(lagging, 'n1')}" in err and "--allow-stale" in err
+    assert httpx.get(f"http://{behind}/backup", timeout=60).status_code == 400, "earlier commands send this, and take the next address"
+    assert "allow_stale" in httpx.get(f"http://{behind}/backup?allow_stale=perhaps").json()["error"]
+
+    code, document, err = clusterctl("backup", "--addr", behind, "--allow-stale", file)
+    assert (code, document["records"], "it has entry" in document["stale"]) == (0, 1, True)
+    assert document["as_of"] < document["created"]
+    assert re.search(rf"its data is \d+ s old, with the newest write from {re.escape(document['as_of'])}", err)
+    assert exposed(behind, "coterie_backup_timestamp_seconds") == 0, "the alert about old backups still fires"
+    assert f"its newest write is from {document['as_of']}" in clusterctl("check", file, "--output", "table")[1]
+    assert "this backup is stale" in clusterctl("restore", file, tmp_path / "new")[2]
+
+
+def test_backup_comes_from_the_next_replica_that_is_current(tmp_path: Path, lagging: LocalCluster, clusterctl: Any) -> None:
+    code, document, err = clusterctl("backup", "--addr", f"{http(lagging, 'n3')},{http(lagging, 'n1')}", tmp_path / "b")
+    assert (code, document["node"], document["records"], document["stale"]) == (0, "n1", 2, None), err
+
+
+def test_backup_of_a_follower_has_the_write_before_it(tmp_path: Path, clusterctl: Any) -> None:
+    with LocalCluster(nodes=3) as cluster:
+        for count in range(4):  # at first, the log ends with a change of the quorum
+            code, document, err = clusterctl("backup", "--addr", http(cluster, "n3"), "--force", tmp_path / "b")
+            assert (code, err, document["records"], document["stale"]) == (0, "", count, None)
+            cluster["n1"].publish("orders", b"1")
+
+
+def test_without_a_quorum_the_most_advanced_replica_gives_the_backup(tmp_path: Path, clusterctl: Any, monkeypatch: Any) -> None:
+    has_more = Applying.has_more
+    monkeypatch.setattr(backups, "PATIENCE", 0.2)
+    with LocalCluster(nodes=4) as cluster:
+        monkeypatch.setattr(Applying, "has_more", lambda self: self._node.me.id != "n4" and has_more(self))
+        cluster["n1"].publish("orders", b"1")
+        eventually(lambda: cluster["n3"].delivered("orders"), "n3 has the record")
+        cluster.kill("n1")
+        cluster.kill("n2")
+        addrs = [http(cluster, "n4"), http(cluster, "n3")]
+        eventually(lambda: all(httpx.get(f"http://{addr}/readyz").is_error for addr in addrs), "both miss the leader", within=30)
+        eventually(lambda: not any(cluster[name].status(local=True).leader_id for name in ("n3", "n4")), within=30)
+        code, document, err = clusterctl("backup", "--addr", ",".join(addrs), tmp_path / "b")
+        assert (code, document["node"], document["records"], "this backup is stale" in err) == (0, "n3", 1, True)
+        assert httpx.get(f"http://{addrs[1]}/backup", timeout=60).status_code == 200, "earlier commands can't insist"
 
 
 class Ledger:
