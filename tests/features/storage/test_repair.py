@@ -139,27 +139,6 @@ def test_a_damaged_voter_stays_while_another_one_catches_up(
         eventually(lambda: warns(nodes[name], "has replaced damaged files"), within=90)
 
 
-@pytest.mark.long
-def test_a_snapshot_that_meets_another_copy_of_the_state_is_retried_without_an_error(
-    nodes: dict[str, Cluster], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    restore = BufferWriter._restore
-
-    def during_a_first_commit(writer, message):
-        monkeypatch.setattr(BufferWriter, "_restore", restore)
-        with contextlib.closing(writer._buffer.new_storage()):
-            return restore(writer, message)
-
-    monkeypatch.setattr(BufferWriter, "_restore", during_a_first_commit)
-    nodes["c"].stop()
-    for number in range(300):  # so that it needs a snapshot
-        nodes["a"].map("flags").put("count", number)
-    with caplog.at_level("INFO", "coterie"), Cluster(nodes["c"].config.replace(isolation="thread")) as late:
-        eventually(lambda: "still in use" in caplog.text, within=60)
-        assert late.map("flags").get("count") == 299
-    assert {record.levelname for record in caplog.records if "still in use" in record.getMessage()} == {"INFO"}
-
-
 def test_a_service_continues_when_coterie_run_has_repaired_its_node(directory: Path) -> None:
     seen = []
     with Cluster(**ALONE, data_dir=directory) as cluster:

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie.actors.errors import DiskFull
+from coterie.actors.errors import DiskFull, Overloaded
 from coterie.actors.raft.log import MemoryLog
 from coterie.actors.raft.messages import SnapshotArrived, SnapshotSent
 from coterie.actors.raft.settings import Settings
@@ -49,3 +49,11 @@ def test_a_follower_says_that_a_snapshot_does_not_fit_until_it_has_caught_up():
     assert "keeps its old state" in manager.waits_for and "9 MiB" in manager.waits_for
     manager.core.commit = request(1).last_index
     assert not manager.waits_for
+
+
+@pytest.mark.parametrize(("error", "level"), [(Overloaded("a second copy is still in use"), "INFO"), (DiskFull("no room"), "ERROR")])
+def test_a_failed_installation_is_an_error_unless_a_retry_is_enough(caplog, error, level):
+    manager = managing(MemoryLog(), refused(error), commit=0, applied=0)
+    with caplog.at_level("INFO", "coterie"):
+        manager.arrived(SnapshotArrived(None, request(1), io.BytesIO(b"x"), ""))
+    assert [record.levelname for record in caplog.records if str(error) in record.getMessage()] == [level]
