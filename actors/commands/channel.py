@@ -41,9 +41,11 @@ class ChannelPorts:
         when_done: Calls a function as part of the actor, once a future is resolved.
         read_index(leader, timeout): Asks a leader, which may be this node, for its last command. Returns a future of ReadFrom.
         refusal: Returns the error for new work while this node can't apply the log. See `node.fitness`.
+        ask_outcomes(question, timeout): Lets another node answer with `proposals.outcomes_in`. Returns a future of the bytes.
     """
 
     now: Callable[[], float]
     when_done: WhenDone
     read_index: Callable[[str, float], LightFuture]
     refusal: Callable[[], CoterieError | None] = lambda: None
+    ask_outcomes: Callable[[bytes, float], LightFuture] = lambda question, timeout: LightFuture()

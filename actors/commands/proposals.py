@@ -12,9 +12,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
+import msgspec
+
 from coterie.actors.commands.channel import Channel
 from coterie.actors.commands.reads import CurrentReads
-from coterie.actors.commands.sessions import Result, Row, Sessions
+from coterie.actors.commands.sessions import PER_SESSION, Result, Row, Sessions
 from coterie.actors.commands.tracking import COMMITTED, FORGOTTEN, RESULT_LOST, UNSETTLED, Tracker
 from coterie.actors.errors import (
     RESERVE_SPENT,
@@ -47,6 +49,8 @@ EXPIRY_DELAY: Final = 0.2  # seconds to wait after the deadline for the publishe
 MOVING_FRESH: Final = 1.0  # seconds after a confirmed read for which a node proposes a client's command without catching up
 MOVING_ATTEMPT: Final = 1.0  # seconds for which that command may then wait for a leader
 TICK: Final = 0.05  # least seconds between two searches for late requests
+ASK_PAUSE: Final = 0.25  # seconds before a node that can't apply the log asks another one for an outcome, and between its questions
+ASK_TIMEOUT: Final = 2.0
 
 Outcome = tuple[int, bytes | CoterieError]  # the index of a command, and its result or error
 
@@ -67,6 +71,8 @@ class Request:
         moves: The sender is a client. If this node takes long, the client sends the request to another node too.
         growing: Its ops that need room. The others free or maintain something.
         continues: Accepted work needs it, so its growing ops may use half of the reserve, and the node tracks its outcome.
+        is_portable: Its caller needs only the outcome, and not the change in this node's copy. So another node may tell it.
+        ask_at: When to ask that node, if this one can't apply the log.
         has_room: No limit refuses its tasks, so its commit proves that they are stored.
         windowed: It passes the window.
         batch: Makes the answer from the last index and all outcomes. None: the request has one command, and gets Applied.
@@ -80,13 +86,13 @@ class Request:
     """
 
     done = False  # for the publisher: every error is of interest
-    proposed = forced = newer = checked = moves = continues = has_room = windowed = False
+    proposed = forced = newer = checked = moves = continues = has_room = windowed = is_portable = False
     last = ticket = 0
     batch: Callable[[int, list[bytes | CoterieError]], object] | None = None
     headers: dict[str, str] | None = None
     unknown: Indeterminate | None = None
     refusal: CoterieError | None = None
-    deadline = math.inf
+    deadline = ask_at = math.inf
     refused: Callable[[Request, CoterieError], object]
 
     def __init__(self, message: Apply, commands: Sequence[tuple[str, bytes]], size: int, reply: LightFuture) -> None:
@@ -171,7 +177,9 @@ class Proposals:
         full = self._channel.own_limits and (load.commands >= times * MAX_WAITING or load.size >= times * MAX_WAITING_BYTES)
         load.add(request)
         self._pending[request.ticket] = request
-        self.wake_at = min(self.wake_at, request.deadline + EXPIRY_DELAY)
+        if request.is_portable:
+            request.ask_at = self._ports.now() + ASK_PAUSE
+        self.wake_at = min(self.wake_at, request.deadline + EXPIRY_DELAY, request.ask_at)
         if request.continues and request.session is not None:
             numbers = range(request.first, request.first + len(request.commands))
             self.tracker.track(request.session, numbers, request.after, self._sessions())
@@ -343,6 +351,32 @@ class Proposals:
         self._end(request)
         return True
 
+    def _ask_elsewhere(self, request: Request, now: float) -> None:
+        """Ask another node for the outcome, if this one may never learn it."""
+        self._progress.exists(request.last, now)
+        if self._ports.refusal() is None and not self._progress.stalled(now):
+            request.ask_at = now + ASK_PAUSE
+            return
+        request.ask_at = math.inf
+        tracked = self.tracker.get(request.session)
+        after = max(request.after, tracked.after if tracked is not None else 0)
+        question = msgspec.msgpack.encode((request.session, request.first, len(request.commands), after))
+        self._ports.when_done(self._ports.ask_outcomes(question, ASK_TIMEOUT), partial(self._answered_elsewhere, request))
+
+    def _answered_elsewhere(self, request: Request, answer: LightFuture) -> None:
+        if request.ticket not in self._pending:
+            return
+        request.ask_at = self._ports.now() + ASK_PAUSE
+        self.wake_at = min(self.wake_at, request.ask_at)
+        if answer.error is not None:  # also from a node before 0.7.0
+            return
+        rows, would_know = msgspec.msgpack.decode(answer.get(), type=tuple[list[Row], bool])
+        if len(rows) == len(request.commands) and all(row.result is not None for row in rows):
+            request.outcomes = [outcome_of(row.index, row.result) for row in rows]
+            self._end(request)
+        elif would_know and not rows and request.unknown is not None and request.deadline - self._ports.now() > RETRY_MARGIN:
+            self._ready.append(request)  # the log lacks it, as in `_caught_up`
+
     def expire(self, now: float, has_leader: bool) -> None:
         """Answer the callers whose deadline has passed."""
         if now < self.wake_at:
@@ -351,7 +385,10 @@ class Proposals:
             self._progress.exists(request.last, now)
             self._end(request, _late(self._channel, request, has_leader))
         self._waiting = deque(each for each in self._waiting if each.ticket in self._pending)
-        self.wake_at = max(now + TICK, min((each.deadline + EXPIRY_DELAY for each in self._pending.values()), default=math.inf))
+        for request in [each for each in self._pending.values() if each.ask_at <= now]:
+            self._ask_elsewhere(request, now)
+        times = (min(each.deadline + EXPIRY_DELAY, each.ask_at) for each in self._pending.values())
+        self.wake_at = max(now + TICK, min(times, default=math.inf))
 
     def note_commits(self, now: float) -> None:
         """Report the oldest request to `CommandProgress` once it is committed."""
@@ -362,6 +399,20 @@ class Proposals:
         for request in tuple(self._pending.values()):
             self._end(request, error)
         self._waiting.clear()
+
+
+def outcomes_in(sessions: Sessions, question: bytes) -> bytes:
+    """Answer a node that can't apply the log. Raises InvalidRequest.
+
+    Returns:
+        The rows of its request, and whether missing rows prove that the log lacks the request.
+    """
+    try:
+        session, first, count, after = msgspec.msgpack.decode(question, type=tuple[str, int, int, int])
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(f"the question for an outcome is not valid: {error}") from None
+    rows = [sessions.find(session, number) for number in range(first, first + min(count, PER_SESSION))]
+    return msgspec.msgpack.encode(([row for row in rows if row is not None], sessions.remembers(after)))
 
 
 def outcome_of(index: int, result: Result | None) -> Outcome:

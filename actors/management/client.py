@@ -119,6 +119,11 @@ class NodeClient:
         request = node.ReadRequest(op=op, data=data)
         return self._call(address, _NODE + "Read", request, timeout, node.ReadReply, lambda r: r.data, repeatable=True, trace=trace)
 
+    def outcomes(self, address: str, question: bytes, timeout: float) -> LightFuture:
+        """Ask what became of a request for the shared state. Returns the answer as bytes."""
+        request = node.ReadRequest(data=question)
+        return self._call(address, _NODE + "Outcomes", request, timeout, node.ReadReply, lambda r: r.data, repeatable=True)
+
     def read_index(self, address: str, lease: bool, timeout: float, channel: str = COMMANDS_TOPIC) -> LightFuture:
         """Ask the leader when a handler may answer a read.
 

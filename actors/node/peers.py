@@ -5,6 +5,7 @@ Any thread may read `Peers.topology`, because the supervisor replaces the whole 
 
 from __future__ import annotations
 
+import random
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -31,7 +32,7 @@ from coterie.actors.replication.following import FollowStream
 from coterie.actors.replication.messages import AcksArrived, AcksWanted, ForwardedBatch, HandlerTrouble, SessionClosed, Topology
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import refused, then
-from coterie.actors.state.messages import RenewLease
+from coterie.actors.state.messages import RenewLease, StateRead
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.command_state import decode_block
 from coterie.proto.errors import WireError
@@ -91,6 +92,7 @@ class Peers:
             follow=self._open_stream,
             read_index=self._read_index,
             renew=self._renew,
+            ask_outcomes=self._ask_outcomes,
             positions=RemotePositions(self._node_id, self._client, lambda: self.topology),
             fetch_state=StateFetch(self._node_id, self._client, lambda: self.topology, self._directory, buffer),
         )
@@ -155,6 +157,14 @@ class Peers:
     def _renew(self, leader_id: str, processes: tuple[str, ...], timeout: float) -> LightFuture:
         address = self.topology.grpc_addr.get(leader_id, "")
         return self._client.renew_lease(address, processes, timeout) if address else refused(NotLeader())
+
+    def _ask_outcomes(self, question: bytes, timeout: float) -> LightFuture:
+        """Ask the leader, or any other member if this node knows none."""
+        topology = self.topology
+        others = {member: address for member, address in topology.grpc_addr.items() if address and member != self._node_id}
+        if not others:
+            return refused(NotLeader())
+        return self._client.outcomes(others.get(topology.leader_id) or random.choice(list(others.values())), question, timeout)
 
     def _send_acks(self, leader_id: str, acks: dict[str, int], announce: bool, troubles: Sequence[HandlerTrouble] | None) -> bool:
         """Send acknowledgements to a leader.
@@ -246,6 +256,7 @@ class Peers:
             follow=self._follow,
             read_from=self._read_from,
             renew=self._renew_lease,
+            outcomes=self._outcomes,
             state=self._handler_state,
             reach=state.reach,
             whole=state.whole,
@@ -293,6 +304,10 @@ class Peers:
 
     def _renew_lease(self, node_id: str, processes: tuple[str, ...]) -> LightFuture:
         return refused(NotLeader()) if self.replication is None else self.replication.state.ask(RenewLease(node_id, processes), block=False)
+
+    def _outcomes(self, question: bytes) -> LightFuture:
+        answer: LightFuture = self._running().state.ask(StateRead("session", question), block=False)
+        return answer
 
     def _handler_state(self, at_least: int, channel: str) -> State | None:
         return self.replication.handler_state(at_least, channel) if self.replication is not None else None

@@ -107,6 +107,7 @@ class PeerLinks:
         follow: Receives committed records from a leader. None: this node is always in the quorum.
         read_index(leader, lease, timeout, channel): Asks a leader which commands of a channel a read must see. See `delivery.reads.There`.
         renew(leader, processes, timeout): Renews the leases of this node's processes at a leader. See `state.processes`.
+        ask_outcomes: See `ChannelPorts`.
         positions: Stores the position of this node's handler on other nodes.
         fetch_state(channel, at_least): Fetches a snapshot of a handler's state. See `commands.snapshots.FetchState`.
     """
@@ -118,6 +119,7 @@ class PeerLinks:
     follow: OpenStream | None = None
     read_index: Callable[[str, bool, float, str], LightFuture] = lambda leader, lease, timeout, channel: LightFuture()
     renew: Callable[[str, tuple[str, ...], float], LightFuture] = lambda leader, processes, timeout: LightFuture()
+    ask_outcomes: Callable[[bytes, float], LightFuture] = lambda question, timeout: LightFuture()
     positions: HandlerPositions | None = None
     fetch_state: Callable[[str, int], LightFuture] | None = None
 
@@ -308,6 +310,7 @@ class Replication:
             read_index=partial(self._last_command, STATE_TOPIC),
             confirm=lambda: self._raft.ask(ReadIndex(), block=False),
             renew=links.renew,
+            ask_outcomes=links.ask_outcomes,
             all_read=self._all_read,
             refusal=self._refusal,
             fetch_state=partial(links.fetch_state, STATE_TOPIC) if links.fetch_state is not None else None,

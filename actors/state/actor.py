@@ -90,6 +90,7 @@ class Neighbours:
     report: Callable[[int, int, tuple[str, ...], dict[str, int]], object]
     rule_failed: Callable[[str, bool], object] = lambda sign, read_disk: None
     query_failed: Callable[[str], object] = lambda sign: None
+    ask_outcomes: Callable[[bytes, float], LightFuture] = lambda question, timeout: LightFuture()
 
 
 class StateActor(Actor[StateMessage]):
@@ -117,6 +118,7 @@ class StateActor(Actor[StateMessage]):
             read_index=others.read_index,
             confirm=others.confirm,
             renew=self._renew,
+            ask_outcomes=others.ask_outcomes,
             all_read=others.all_read,
             refusal=others.refusal,
             has_ended=partial(presence.has_ended, settings.directory),

@@ -19,7 +19,7 @@ import msgspec
 
 from coterie.actors.commands.channel import Channel
 from coterie.actors.commands.progress import CommandProgress
-from coterie.actors.commands.proposals import Proposals, Request, outcome_again, outcome_of
+from coterie.actors.commands.proposals import Proposals, Request, outcome_again, outcome_of, outcomes_in
 from coterie.actors.commands.reads import CurrentReads, WaitingRead
 from coterie.actors.commands.sessions import Result, Sessions, StateSessions
 from coterie.actors.errors import (
@@ -89,6 +89,7 @@ PROPOSAL_TIMEOUT: Final = 5.0  # seconds for the node's own commands; it propose
 MAX_BULK_READS: Final = 1024  # reads of whole maps that may wait for the thread that answers them
 NEWER_OPS: Final = frozenset({*TASK_OPS, *JOB_OPS})  # of format 5
 TABLE_OPS: Final = frozenset({*TASK_OPS, *STORE_OPS, *ACTOR_OPS, "end_process", "expire_leases"})  # the commands that may read the disk
+PORTABLE_OPS: Final = frozenset({"enqueue", "end_attempt", *STORE_OPS})  # see `Request.is_portable`
 TABLE_READS: Final = queries.OF_TABLES.union(store_node.QUERIES, actor_node.QUERIES)
 CONSISTENCIES: Final = ("linearizable", "lease", "local")  # a read for `lease` gets the stronger guarantee
 CHANNEL: Final = Channel(
@@ -453,6 +454,8 @@ class StateCore:
     def _dispatch(self, message: StateRead, reply: LightFuture) -> None:
         if message.op == "await_task":
             self._await_task(message.data, reply)
+        elif message.op == "session":
+            reply.settle(lambda: outcomes_in(self.sessions, message.data))
         elif message.op == "tasks":
             self._tasks.list_tasks(message.data, reply)
         elif message.op == "task_counts" and message.data != task_reports.ALL_NAMES:
@@ -508,6 +511,7 @@ def _request(message: StateCommand, reply: LightFuture) -> Request:
     request.moves = message.moves
     claims_group = request.ops == {"acquire"} and any(GROUP_LOCK.encode() in each for _, each in request.commands)
     request.continues = message.continues is True or claims_group
+    request.is_portable = request.continues and not request.moves and request.session is not None and request.ops <= PORTABLE_OPS
     request.growing, request.windowed = request.ops & GROWING, not request.ops.isdisjoint(WINDOWED)
     return request
 

@@ -24,6 +24,8 @@
     peek_more [name, cursor]  the next one
     lease   [ttl]           the same for any item of the node; processes of version 0.1.0 ask this
     age     []              seconds since the node's copy was last known to be current
+    session [session, first number, count, after]
+                            the outcomes of a request, see `commands.proposals.outcomes_in`
     progress []             [index of the last command, skipped, epoch]; the last two change when the cluster is restored
 
 `stores.node` answers the reads of stores.

@@ -112,6 +112,7 @@ GRPC = {
     "coterie.v1.Node/ReportWarnings": NODE,
     "coterie.v1.Node/CallBack": NODE,
     "coterie.v1.Node/Clock": NODE,
+    "coterie.v1.Node/Outcomes": NODE,
 }
 # caller: (certificate, token, highest role over HTTP, over gRPC) on a node with an auth_file. Nodes call each other over gRPC only.
 CALLERS = {

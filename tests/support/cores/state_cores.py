@@ -12,7 +12,7 @@ from coterie.actors.replication.messages import ReadFrom, Topology
 from coterie.actors.runtime import LightFuture, presence
 from coterie.actors.state.commands import decode, decode_result, encode
 from coterie.actors.state.core import StateCore
-from coterie.actors.state.messages import request
+from coterie.actors.state.messages import StateRead, request
 from coterie.actors.state.ports import Ports
 from coterie.proto.command import decode_command, encode_command
 from coterie.transport.logs import Log
@@ -52,7 +52,7 @@ class Driven:
         dead: The processes whose death is proven.
     """
 
-    def __init__(self, leader="n2", clock=None, directory=None, limits=None):
+    def __init__(self, leader="n2", clock=None, directory=None, limits=None, peer=None):
         self.time, self.commits, self.ahead, self.can_store, self.all_read = 100.0, True, 0, True, True
         self.held, self.proposed, self.renewals, self.dead, self.bulk = [], [], [], set(), []
         self._later, self._lock, self.now = [], threading.RLock(), clock or (lambda: self.time)
@@ -67,6 +67,7 @@ class Driven:
             read_index=lambda leader, timeout: resolved(ReadFrom(self.core.progress.applied + self.ahead, False)),
             confirm=lambda: resolved(ReadPoint(0, False, Leadership(1))),
             renew=self._renew,
+            ask_outcomes=lambda question, timeout: peer.ask(StateRead("session", question)) if peer else LightFuture(),
             all_read=lambda form: self.all_read,
             refusal=lambda: judge(Signs(disk_full="" if self.can_store else "full")).refusal("n1"),
             has_ended=self.dead.__contains__,
