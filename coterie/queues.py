@@ -29,7 +29,19 @@ from coterie.actors.service.link.batching import Combiner
 from coterie.actors.service.queues.claim import Claim
 from coterie.actors.service.queues.inbox import Demand, Held, Inbox
 from coterie.actors.service.queues.pipeline import Pipeline, enqueuing
-from coterie.actors.service.queues.receiver import ENDED, Close, Confirm, Detach, Flush, Holdings, Receiver, ReceiverMessage, Settle, Want
+from coterie.actors.service.queues.receiver import (
+    ENDED,
+    Close,
+    Confirm,
+    Detach,
+    Flush,
+    Forget,
+    Holdings,
+    Receiver,
+    ReceiverMessage,
+    Settle,
+    Want,
+)
 from coterie.actors.service.runners.definitions.deferred import Deferred, defer, refusal
 from coterie.actors.state import commands
 from coterie.actors.state.messages import StateRead, random_id, request
@@ -247,6 +259,9 @@ class Message:
 
     def _detach(self) -> None:
         self._receiver.send(Detach(self._held))
+
+    def _forget(self) -> None:
+        self._receiver.send(Forget(self._held))
 
     def _settle(self, settle: Settle) -> None:
         if not self._receiver.started_before_fork:  # otherwise the parent holds the message

@@ -70,6 +70,11 @@ class Write:
         self._in_doubt = False  # the log may have it
         self._committed = False  # the log has it. The node forgets that if it restarts
 
+    @property
+    def in_doubt(self) -> bool:
+        """Whether the log may have it, as long as there is no answer."""
+        return self._in_doubt or self.repeated
+
     def unanswered(self, error: Indeterminate) -> None:
         """Note an attempt with an unknown outcome."""
         self._in_doubt = True

@@ -22,7 +22,7 @@ from coterie.actors.errors import describe
 from coterie.actors.runtime.frame_names import expect
 from coterie.actors.service.accepted import awaiting_outcomes
 from coterie.actors.state import standing
-from coterie.celery import time_limits
+from coterie.celery import stopping, time_limits
 from coterie.celery.process import UNAVAILABLE
 
 T = TypeVar("T")
@@ -37,10 +37,12 @@ class _Occasion(enum.Enum):
     """The reason for a write that accepted work needs."""
 
     PROGRESS = enum.auto()  # the task's function goes on afterwards, so its time limits apply
-    OUTCOME = enum.auto()  # the function has ended, or has not begun
+    START = enum.auto()  # the function has not begun
+    OUTCOME = enum.auto()  # the function has ended
     LOST_TASK = enum.auto()  # the worker reports a task that it has lost, killed or discarded
 
 
+_OUTSIDE_FUNCTION: Final = _Occasion.START, _Occasion.OUTCOME  # so no time limit applies
 # By (module, qualified name).
 _OCCASIONS: Final = {
     ("celery.app.task", "Task.retry"): _Occasion.OUTCOME,
@@ -130,12 +132,15 @@ def call(write: Callable[[], T], otherwise: Callable[[Callable[[], T]], T] | Non
 
 
 def before_task(write: Callable[[], T]) -> T:
-    """Like `call`, for a write without which a task's function can't begin."""
-    return _continue(write, _Occasion.OUTCOME)
+    """Like `call`, for a write without which a task's function can't begin.
+
+    Once the worker stops, it raises the error of the next attempt that fails.
+    """
+    return _continue(write, _Occasion.START)
 
 
 def _continue(write: Callable[[], T], occasion: _Occasion) -> T:
-    shields = occasion is _Occasion.OUTCOME and not standing.continues()  # a chord's callback is sent inside another write
+    shields = occasion in _OUTSIDE_FUNCTION and not standing.continues()  # a chord's callback is sent inside another write
     with (
         time_limits.suspended() if shields else contextlib.nullcontext(),
         standing.continuing(),
@@ -145,7 +150,7 @@ def _continue(write: Callable[[], T], occasion: _Occasion) -> T:
 
 
 def _until_taken(write: Callable[[], T], occasion: _Occasion) -> T:
-    passing: tuple[type[BaseException], ...] = (*UNAVAILABLE, *time_limits.errors()) if occasion is _Occasion.OUTCOME else UNAVAILABLE
+    passing: tuple[type[BaseException], ...] = (*UNAVAILABLE, *time_limits.errors()) if occasion in _OUTSIDE_FUNCTION else UNAVAILABLE
     pause = 0.0
     warned_at = -math.inf
     while True:
@@ -164,6 +169,8 @@ def _until_taken(write: Callable[[], T], occasion: _Occasion) -> T:
 
 def _must_stop(occasion: _Occasion) -> bool:
     """Return whether a shutdown ends the wait. A warm one waits for running tasks."""
+    if occasion is _Occasion.START:
+        return stopping.affects_tasks()
     state = sys.modules["celery.worker.state"]
     exit_codes = (state.should_terminate, state.should_stop) if occasion is _Occasion.LOST_TASK else (state.should_terminate,)
     return any(code is not None and code is not False for code in exit_codes)

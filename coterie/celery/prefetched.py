@@ -14,6 +14,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from billiard.einfo import ExceptionInfo
+
 from coterie.actors.runtime.patches import patching
 from coterie.celery import early_acks
 from coterie.celery.envelope import Incoming
@@ -46,11 +48,11 @@ class _Guard:
         if not isinstance(getattr(request, "message", None), Incoming):
             return self._apply(target, *args, **options)
         if (early := _EarlyAck.of(request, options)) is not None:
-            target = partial(early_acks.run, early_acks.Ticket.of(early.stored, self._time_limit(options)), target)
+            target = partial(early_acks.run, early_acks.Ticket.of(early.stored, *self._time_limits(options)), target)
             options = options | early.callbacks()
         if self._tasks_wait:
             # The time limit of gevent already runs during the wait.
-            limit = options.get("timeout") or getattr(self._consumer.pool, "timeout", None) or math.inf
+            limit = _seconds(options.get("timeout") or getattr(self._consumer.pool, "timeout", None))
             start = _Start(
                 partial(self._may_start, request, min(PATIENCE, limit / 10)), options["accept_callback"], target, options["callback"]
             )
@@ -61,10 +63,10 @@ class _Guard:
             self._consumer.call_soon(semaphore.release)  # a call from here would recurse through all prefetched tasks
         return None
 
-    def _time_limit(self, options: dict[str, Any]) -> float:
-        """Return the seconds until a task's first time limit."""
+    def _time_limits(self, options: dict[str, Any]) -> list[float]:
+        """Return the seconds of a task's hard limit and of its soft limit."""
         defaults = self._consumer.pool.options
-        return float(min(options.get(name) or defaults.get(name) or math.inf for name in ("timeout", "soft_timeout")))
+        return [_seconds(options.get(name) or defaults.get(name)) for name in ("timeout", "soft_timeout")]
 
     def _may_start(self, request: Any, patience: float = PATIENCE) -> bool:
         """Return whether the worker holds a request's message. Otherwise drop it."""
@@ -82,6 +84,14 @@ class _Guard:
         return False
 
 
+def _seconds(limit: Any) -> float:
+    """Return a time limit as kombu's timer reads it, which also takes text."""
+    try:
+        return float(limit) or math.inf
+    except (TypeError, ValueError):  # it has none, or its pool decides what that means
+        return math.inf
+
+
 def _forget(request: Any) -> None:
     state = sys.modules["celery.worker.state"]
     state.reserved_requests.discard(request)
@@ -93,7 +103,7 @@ def _forget(request: Any) -> None:
 class _EarlyAck:
     """The callbacks of a task that `early_acks.run` acknowledges.
 
-    Each ending settles the message again, because the task may have been killed before its acknowledgement.
+    Only a plain result proves the acknowledgement. After any other ending, the worker settles the message itself.
     """
 
     def __init__(self, request: Any, options: dict[str, Any]) -> None:
@@ -126,8 +136,14 @@ class _EarlyAck:
             LOG.warning("the task %s[%s] does not start here, because %s", self._request.name, self._request.id, result.value)
             self.stored.release()
             _forget(self._request)
-        else:
+        elif isinstance(result, early_acks.Unconfirmed):
             self.stored.ack()
+            self._options["callback"](result.result)
+        else:
+            if isinstance(result, ExceptionInfo):  # the pool has made it, so the acknowledgement may be missing
+                self.stored.ack()
+            else:
+                self.stored._forget()
             self._options["callback"](result)
 
     def _fail(self, *args: Any, **kwargs: Any) -> None:

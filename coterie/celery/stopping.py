@@ -1,12 +1,14 @@
 """Lets a worker stop while it waits for the cluster.
 
 Celery's signal handler only sets a flag. So another thread makes the call, and the caller watches the flag.
+The children of the prefork pool get no signal, and share a byte of memory with their parent instead.
 """
 
 from __future__ import annotations
 
 import contextlib
 import contextvars
+import mmap
 import signal
 import sys
 from collections.abc import Callable
@@ -14,6 +16,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 import pykka
+from celery import signals
 
 from coterie.actors.errors import Unreachable
 from coterie.actors.runtime import LightFuture, run_in_thread
@@ -21,6 +24,8 @@ from coterie.actors.runtime import LightFuture, run_in_thread
 T = TypeVar("T")
 
 PATIENCE: Final = 1.0  # seconds between two checks. So a call that begins during the shutdown has that long
+
+_warm: Final[list[mmap.mmap]] = []  # one in a worker with the prefork pool, and otherwise none
 
 
 def in_worker() -> bool:
@@ -32,6 +37,30 @@ def has_begun() -> bool:
     """Return whether a signal has asked this process's worker to stop."""
     state = sys.modules.get("celery.worker.state")
     return state is not None and any(code is not None and code is not False for code in (state.should_stop, state.should_terminate))
+
+
+def is_warm() -> bool:
+    """Return whether the worker of this prefork pool waits for its tasks to end."""
+    return any(flag[0] for flag in _warm)
+
+
+def affects_tasks() -> bool:
+    """Return whether the worker that runs the calling task stops, in any pool."""
+    return has_begun() or is_warm()
+
+
+def _before_fork(**_: object) -> None:
+    if not _warm:
+        _warm.append(mmap.mmap(-1, 1))
+
+
+def _on_signal(how: str = "", **_: object) -> None:
+    for flag in _warm:
+        flag[0] = how == "Warm"
+
+
+signals.worker_before_create_process.connect(_before_fork)
+signals.worker_shutting_down.connect(_on_signal)
 
 
 def call(function: Callable[[], T]) -> T:

@@ -1,7 +1,7 @@
 """Keeps Celery's time limits from ending a task that only waits for the cluster.
 
 The prefork pool kills a child at the hard limit. So while a child stores an outcome, it locks the byte with its process id in a file that
-it shares with its parent. The kernel frees that lock if the child dies.
+it shares with its parent. The kernel frees that lock if the child dies. The file also has the start of each child's task.
 """
 
 from __future__ import annotations
@@ -9,11 +9,17 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import logging
+import math
 import os
+import signal
+import struct
 import sys
 import tempfile
+import threading
+import time
 from collections.abc import Iterator
 from functools import partial
+from types import FrameType
 from typing import IO, Any, Final
 
 from celery import signals
@@ -22,6 +28,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from coterie.actors.runtime.patches import patching, replace
 
 LOG: Final = logging.getLogger("coterie.celery")
+_START: Final = struct.Struct("d")  # by the monotonic clock, at the index of the child's process id
 
 _files: Final[list[IO[bytes]]] = []  # one in a worker with the prefork pool, and otherwise none
 
@@ -40,6 +47,54 @@ def suspended() -> Iterator[None]:
         yield
     finally:
         _lock(fcntl.LOCK_UN, os.getpid())
+
+
+def can_restart() -> bool:
+    """Return whether this worker's pool supports `restarted`."""
+    return bool(_files)
+
+
+@contextlib.contextmanager
+def restarted(soft: float) -> Iterator[None]:
+    """Let the limits of a child's task count from now. `soft` may be infinite."""
+    for file in _files:
+        with contextlib.suppress(OSError):  # the hard limit then counts from the pool's start
+            os.pwrite(file.fileno(), _START.pack(time.monotonic()), os.getpid() * _START.size)
+    if soft == math.inf:
+        yield
+        return
+    due = [time.monotonic() + soft]  # empty once the limit has struck
+
+    def on_signal(number: int, frame: FrameType | None) -> None:
+        if due and time.monotonic() >= due[0]:
+            due.clear()
+            raise SoftTimeLimitExceeded
+
+    signal.signal(signal.SIGUSR1, on_signal)
+    timer = threading.Timer(soft, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
+    timer.start()
+    try:
+        yield
+    finally:
+        due.clear()
+        timer.cancel()
+        timer.join()
+
+
+@contextlib.contextmanager
+def soft_limit_ignored() -> Iterator[None]:
+    """Ignore the signal with which the pool announces the soft limit."""
+    before = signal.signal(signal.SIGUSR1, lambda number, frame: None)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+
+
+def _started(pid: int) -> float:
+    """Return the time of a child's latest `restarted`, or 0."""
+    data = os.pread(_files[0].fileno(), _START.size, pid * _START.size)
+    return float(_START.unpack(data)[0]) if len(data) == _START.size else 0.0
 
 
 def _lock(operation: int, pid: int) -> bool:
@@ -62,6 +117,9 @@ def _on_hard_timeout(pool: Any, job: int) -> None:
             get_event_loop().call_later(result._timeout, _on_hard_timeout, pool, job)
             return
         _lock(fcntl.LOCK_UN, pid)
+        if (left := _started(pid) + float(result._timeout) - time.monotonic()) > 0:
+            get_event_loop().call_later(left, _on_hard_timeout, pool, job)
+            return
     type(pool)._on_hard_timeout(pool, job)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import cast
+from typing import Final, cast
 
 from coterie.actors.errors import CoterieError, Indeterminate, SessionExpired
 from coterie.actors.service.accepted import Write
@@ -12,6 +12,8 @@ from coterie.actors.service.link import Link
 from coterie.actors.state.commands import NOTHING, decode_result, encode
 from coterie.actors.state.messages import AppliedBatch, request_encoded
 from coterie.actors.state.tasks.commands import EndAttempt
+
+TIMEOUT: Final = 3.0  # seconds for the first attempt. A caller that must stop gets its turn after that
 
 
 class Claim:
@@ -24,8 +26,13 @@ class Claim:
         self._write = self._new_write()
         self._in_doubt = False  # an earlier write may have removed the message
 
+    @property
+    def in_doubt(self) -> bool:
+        """Whether the attempts that have failed may have removed the message."""
+        return self._in_doubt or self._write.in_doubt
+
     def _new_write(self) -> Write:
-        request = request_encoded([encode(self._command)], None)
+        request = request_encoded([encode(self._command)], TIMEOUT)
         request.continues = True
         return Write(self._node, request, what="a task's acknowledgement")
 
@@ -36,10 +43,14 @@ class Claim:
         """
         try:
             (outcome,) = cast(AppliedBatch, self._write.answer()).outcomes
-            if isinstance(outcome, BaseException):
-                raise outcome
         except CoterieError as error:
-            self._in_doubt |= self._write.repeated or isinstance(error, (Indeterminate, SessionExpired))
-            self._write = self._new_write()
+            self._begin_anew(self._write.in_doubt or isinstance(error, SessionExpired))
             raise
+        if isinstance(outcome, BaseException):
+            self._begin_anew(self._write.repeated or isinstance(outcome, (Indeterminate, SessionExpired)))
+            raise outcome
         return decode_result(outcome) != NOTHING or self._in_doubt or self._write.repeated
+
+    def _begin_anew(self, in_doubt: bool) -> None:
+        self._in_doubt |= in_doubt
+        self._write = self._new_write()

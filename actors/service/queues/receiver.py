@@ -52,7 +52,16 @@ class Settle(NamedTuple):
 
 
 class Detach(NamedTuple):
-    """Take a task from its consumer, because a `Claim` ends it. `Settle` must follow."""
+    """Take a task from its consumer, because a `Claim` ends it.
+
+    `Settle` or `Forget` must follow.
+    """
+
+    held: Held
+
+
+class Forget(NamedTuple):
+    """Drop a detached task, whose `Claim` the cluster has answered."""
 
     held: Held
 
@@ -80,7 +89,7 @@ class Close(NamedTuple):
     inbox: Inbox | None
 
 
-ReceiverMessage = Want | Settle | Detach | Confirm | Holdings | Flush | Close | TaskChanges
+ReceiverMessage = Want | Settle | Detach | Forget | Confirm | Holdings | Flush | Close | TaskChanges
 
 
 class _Watcher(Ref[ReceiverMessage]):
@@ -152,6 +161,11 @@ class Receiver(Actor[ReceiverMessage]):
             if (owner := message.held.inbox) is not None:
                 del owner.held[message.held]
                 message.held.inbox = None
+            return None
+        if isinstance(message, Forget):
+            if not message.held.settled:
+                message.held.settled = True
+                del self._held[message.held.task.id, message.held.token]
             return None
         if isinstance(message, Confirm):
             self._verify(message.held, (self.reply_to or LightFuture()).set)
@@ -342,8 +356,7 @@ class Receiver(Actor[ReceiverMessage]):
         if held.settled:
             return
         held.settled = True
-        # Success without a consumer only repeats a `Claim`, so no slot waits for it.
-        send_at = clock.now() + LONGEST_GATHER if held.inbox is None and outcome is Outcome.SUCCEEDED else -math.inf
+        send_at = -math.inf
         if (inbox := held.inbox) is not None:
             del inbox.held[held]
             held.inbox = None

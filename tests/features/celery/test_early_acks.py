@@ -1,8 +1,10 @@
-"""A task without `acks_late` runs once, although its worker's node freezes."""
+"""A task without `acks_late` is neither lost nor repeated if its worker's node is sick."""
 
 import contextlib
 import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import kombu.pools
@@ -10,7 +12,8 @@ import pytest
 
 from coterie import Cluster
 from coterie.celery import process
-from tests.support.celery.world import Shop, celery_cluster
+from tests.support.celery.world import ROOT, Shop, celery_cluster
+from tests.support.processes.disks import missing_requirement
 from tests.support.processes.nodes import node_of, pause_process
 from tests.support.processes.services import ALONE
 from tests.support.waiting import TIMEOUT, eventually
@@ -76,6 +79,21 @@ def test_prefetched_tasks_run_once_if_another_host_takes_them_over(tmp_path, poo
         assert numbers(sick) == BACKLOG
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("pool", "kill"), [("prefork", os.kill), ("prefork", os.killpg), ("threads", os.kill), ("solo", os.kill)])
+def test_a_worker_that_stops_in_an_outage_runs_the_task_whose_acknowledgement_is_under_way(shop, pool, kill):
+    with frozen_with_backlog(shop, pool) as worker:
+        eventually(lambda: WAITS in shop.log())
+        assert numbers(shop) == []
+        kill(worker.pid, signal.SIGTERM)
+        shop.await_note(0)
+        assert worker.wait(TIMEOUT) == 0
+    assert "may run twice" in shop.log()
+    shop.worker("-P", "solo", "--without-gossip")
+    eventually(lambda: sorted(set(numbers(shop))) == BACKLOG)
+    assert numbers(shop)[-len(BACKLOG) :] == BACKLOG
+
+
 @pools("threads")
 def test_a_warm_shutdown_keeps_a_task_whose_acknowledgement_is_under_way(shop, pool):
     with frozen_with_backlog(shop, pool) as worker:
@@ -94,3 +112,35 @@ def test_the_wait_does_not_use_up_a_time_limit(shop, pool):
         eventually(lambda: ("limit begins again" if pool == "prefork" else WAITS) in shop.log())
     eventually(lambda: numbers(shop) == BACKLOG)
     assert "enqueued again" in shop.log()
+
+
+@pools("threads", "gevent")
+def test_a_time_limit_may_be_text(shop, pool):
+    shop.tasks["note"].apply_async([0], time_limit="300")
+    shop.tasks["note"].apply_async([1], soft_time_limit="200", time_limit=300)
+    shop.worker("-P", pool, "-c", "1", "--without-gossip")
+    eventually(lambda: numbers(shop) == [0, 1])
+
+
+def test_short_limits_end_the_tasks_of_new_children(shop):
+    for _ in range(2):
+        shop.tasks["doze"].apply_async(soft_time_limit=0.9)
+    shop.tasks["doze"].apply_async(time_limit=0.5)
+    shop.worker("-c", "1", "--max-tasks-per-child", "1", "--without-gossip")
+    eventually(lambda: "Hard time limit" in shop.log())
+    eventually(lambda: len([note for note in shop.notes() if isinstance(note, float)]) == 2)
+
+
+def test_a_limit_that_is_shorter_than_a_commit_enqueues_a_task_only_once_more(shop):
+    shop.tasks["note"].apply_async([0], time_limit=0.0001)
+    shop.worker("-P", "threads", "--without-gossip")  # this pool doesn't enforce the limit
+    shop.await_note(0)
+    assert shop.log().count("enqueued again") == 1
+
+
+@pytest.mark.long
+@pytest.mark.timeout(180)
+def test_a_worker_on_a_full_disk_learns_the_outcome_of_its_writes(tmp_path):
+    if missing := missing_requirement():
+        pytest.skip(missing)
+    subprocess.run(["unshare", "-m", sys.executable, "-m", "tests.features.celery.full_host", tmp_path], cwd=ROOT, check=True)

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from celery import Celery
-from celery.exceptions import Reject
+from celery.exceptions import Reject, SoftTimeLimitExceeded
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
@@ -32,6 +32,15 @@ def create(home: Path, name: str = "", **options: object) -> Celery:
     @app.task(name="note", shared=False, ignore_result=True)
     def note(what):
         write(what)
+
+    @app.task(name="doze", shared=False, ignore_result=True)
+    def doze():
+        """Note the seconds until the soft time limit."""
+        began = time.monotonic()
+        try:
+            time.sleep(600)
+        except SoftTimeLimitExceeded:
+            write(time.monotonic() - began)
 
     @app.task(name="measure", shared=False)
     def measure(data):
