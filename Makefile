@@ -139,7 +139,8 @@ chaos-tasks: install
 chaos-celery: install
 	$(BIN)/python -m tests.chaos.celery_tasks
 	$(BIN)/python -m tests.chaos.celery_tasks.bad_days
-	$(BIN)/python -m tests.chaos.celery_tasks.sick_host
+	$(BIN)/python -m tests.chaos.celery_tasks.sick_host --no-restarts
+	$(BIN)/python -m tests.chaos.celery_tasks.sick_host --seconds 40
 
 chaos-full: install
 	$(BIN)/python -m tests.chaos.full

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.chaos.celery_tasks.sick_host.checks import PARTS, Note, longest_gaps, wrong_results
+from tests.chaos.celery_tasks.sick_host.checks import PARTS, Note, Restart, longest_gaps, wrong_results
 
 GOOD = [
     Note("accepted", "n1/chain/0", "n1", 1.0),
@@ -30,6 +30,24 @@ def test_all_violations_are_reported_together():
         "lock on c1 raised LockNotOwnedError()",
         "the actor issued the ticket 1 twice",
         "the step ship of n1/chain/0 ran on n2 and on n3",
+    ]
+
+
+def test_a_restart_excuses_only_repeats_after_sigterm_and_steps_that_the_kill_has_hit():
+    restarts = [Restart("n3", group=7, began=10.0, ended=40.0, killed=True)]
+    notes = [
+        *(Note("accepted", label, "n1", 1.0) for label in ("never begun", "hit", "next step lost")),
+        Note("step", "hit", "n3", 9.0, "charge", 7),
+        Note("step", "next step lost", "n3", 8.0, "charge", 7),
+        Note("returned", "next step lost", "n3", 8.5, "charge", 7),
+        Note("step", "before", "n3", 9.0, "ship", 7),
+        Note("step", "after", "n3", 11.0, "ship", 7),
+        *(Note("step", label, "n2", 20.0, "ship", 8) for label in ("before", "after")),
+    ]
+    assert list(wrong_results(notes, restarts)) == [
+        "never begun was accepted, but has not finished",
+        "next step lost was accepted, but has not finished",
+        "the step ship of before ran on n3 and on n2",
     ]
 
 

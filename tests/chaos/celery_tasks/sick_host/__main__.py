@@ -1,6 +1,7 @@
 """Make one host of three sick, while chains, chords, locks and an actor run.
 
-Run it as root with `python -m tests.chaos.celery_tasks.sick_host`. It prints the figures and all violations of each fault.
+Run it as root with `python -m tests.chaos.celery_tasks.sick_host`. It restarts the sick host's worker during each fault.
+It prints the figures and all violations of each fault.
 After a violation, it ends with exit code 1, and keeps the logs and notes.
 """
 
@@ -16,6 +17,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -23,7 +25,7 @@ from typing import Final
 from tests.chaos.bank.stage import CLIENT, MACHINES
 from tests.chaos.campaign import Tell
 from tests.chaos.celery_tasks.sick_host import checks
-from tests.chaos.celery_tasks.sick_host.checks import HELD, RELEASE, ROUND, SERVE_WITHIN, SERVICES
+from tests.chaos.celery_tasks.sick_host.checks import HELD, RELEASE, ROUND, SERVE_WITHIN, SERVICES, Restart
 from tests.chaos.celery_tasks.sick_host.site import Site
 from tests.chaos.remote import NODES
 from tests.chaos.tasks import run_and_report
@@ -34,6 +36,7 @@ from tests.support.waiting import eventually
 FAULTS: Final = {"disk": Site.full_disk, "firewall": Site.firewall, "frozen": Site.frozen_node}
 ROLES: Final = ("leader", "follower")
 SECONDS: Final = 90.0  # of a fault. The shipped alerts need that long
+RESTART_AFTER: Final = 5.0  # seconds of a fault. By then tasks wait, and their leases have not ended
 PATIENCE: Final = 90.0  # seconds for each wait outside a fault
 
 
@@ -77,13 +80,16 @@ class Round:
         self.expect(lambda: len(site.prometheus.query("up == 1")) == len(NODES), "Prometheus scrapes all hosts")
         return eventually(partial(healthy_leader, site, time.monotonic()), "a healthy cluster", PATIENCE)
 
-    def endure(self, fault: str, sick: str, seconds: float) -> None:
+    def endure(self, fault: str, sick: str, seconds: float, restarts: bool) -> None:
         site = self.site
         earlier = site.alerts()  # these count only if they end and fire again
         fired: dict[tuple[str, str], float] = {}
-        with FAULTS[fault](site, sick):
+        restart: Future[Restart] | None = None
+        with FAULTS[fault](site, sick), ThreadPoolExecutor(1) as platform:  # the fault lasts until the restart is over
             began = time.monotonic()
             while (elapsed := time.monotonic() - began) < seconds:
+                if restarts and restart is None and elapsed > RESTART_AFTER:
+                    restart = platform.submit(site.restart_worker, sick)
                 if elapsed > seconds / 2:
                     self.release_locks()
                 firing = site.alerts()
@@ -91,6 +97,8 @@ class Round:
                 for alert in sorted(firing - earlier):
                     fired.setdefault(alert, elapsed)
                 time.sleep(0.5)
+        if restart is not None:
+            self.judge(restart.result())
         self.tell("  alerts: " + ", ".join(f"{name}({host}) after {after:.0f} s" for (name, host), after in fired.items()))
         if all(host != sick for _, host in fired):
             self.violations.append(f"no alert has named {sick}")
@@ -100,6 +108,13 @@ class Round:
         for (machine, service), gap in gaps.items():
             if machine != sick and gap > SERVE_WITHIN:
                 self.violations.append(f"{machine} has served no {service} for {gap:.1f} s")
+
+    def judge(self, restart: Restart) -> None:
+        running = sorted(checks.cut_off(self.site.notes(self.since), [restart]))
+        ending = f"was killed in steps of {running}" if restart.killed else "has ended"
+        self.tell(f"  the worker on {restart.machine} {ending} after {restart.ended - restart.began:.1f} s")
+        if restart.killed and not running:
+            self.violations.append(f"the worker on {restart.machine} has ignored SIGTERM, although it ran no task")
 
     def release_locks(self) -> None:
         (self.site.directory / HELD).write_text("")
@@ -112,10 +127,14 @@ class Round:
         self.expect(lambda: self.all_serve(repaired) and healthy_leader(site, repaired), "all machines serve after the fault")
         self.tell(f"  recovery: {time.monotonic() - repaired:.1f} s")
         (site.directory / ROUND).write_text("")
-        self.expect(lambda: not checks.unfinished(site.notes(self.since)), "all workflows finish")
+        self.expect(lambda: not checks.unfinished(site.notes(self.since), site.restarts), "all workflows finish")
         notes = site.notes(self.since)
         counts = Counter(note.kind for note in notes)
         self.tell(f"  {counts['accepted']} workflows accepted, {counts['step']} steps, {counts['ticket']} answers of the actor")
+        if site.restarts:
+            runs = Counter((note.label, note.value) for note in notes if note.kind == "step")
+            repeats = sum(count > 1 for count in runs.values())
+            self.tell(f"  {repeats} steps ran twice; unfinished after a kill in a running step: {sorted(checks.unfinished(notes))}")
         refused = Counter(f"{note.machine} {note.label} {note.value.partition('(')[0]}" for note in notes if note.kind == "refused")
         self.tell(f"  failed calls: {dict(sorted(refused.items()))}")
 
@@ -135,9 +154,9 @@ def run(given: argparse.Namespace, directory: Path, tell: Tell) -> Counter[str]:
             leader = current.prepare()
             sick = leader if role == "leader" else rng.choice([host for host in NODES if host != leader])
             tell(f"{fault} on the {role} {sick} for {given.seconds:g} s")
-            current.endure(fault, sick, given.seconds)
+            current.endure(fault, sick, given.seconds, given.restarts)
             current.recover()
-            wrong = set(checks.wrong_results(site.notes()))  # of all rounds, since a repeat may come late
+            wrong = set(checks.wrong_results(site.notes(), site.restarts))  # of all rounds, since a repeat may come late
             wrong |= {f"{name} has ended with {each.returncode}" for name, each in site.processes.items() if each.poll() is not None}
             for violation in (*current.violations, *sorted(wrong - reported)):
                 tell(f"  VIOLATION: {violation}")
@@ -152,6 +171,7 @@ def main() -> None:
     parser.add_argument("--faults", nargs="+", choices=list(FAULTS), default=list(FAULTS), help="all by default")
     parser.add_argument("--roles", nargs="+", choices=ROLES, default=ROLES, help="of the sick host; both by default")
     parser.add_argument("--seconds", type=float, default=SECONDS, help="of each fault (%(default)s); with fewer, alerts fire sooner too")
+    parser.add_argument("--no-restarts", dest="restarts", action="store_false", help="restart no worker, so that no step may run twice")
     parser.add_argument("--seed", type=int, default=int(time.time()), help="chooses the follower")
     parser.add_argument("--unshared", action="store_true", help=argparse.SUPPRESS)
     given = parser.parse_args()

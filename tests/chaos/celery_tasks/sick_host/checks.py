@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
@@ -26,19 +26,51 @@ class Note(NamedTuple):
     machine: str
     time: float
     value: Any = None
+    group: int = 0  # of processes. A worker and its children share one
+
+
+class Restart(NamedTuple):
+    """The end of a worker, from its SIGTERM on."""
+
+    machine: str
+    group: int
+    began: float
+    ended: float
+    killed: bool
+
+    def covers(self, note: Note) -> bool:
+        return note.group == self.group and note.time > self.began
 
 
 def labels(notes: list[Note], kind: str) -> set[str]:
     return {note.label for note in notes if note.kind == kind}
 
 
-def unfinished(notes: list[Note]) -> set[str]:
-    return labels(notes, "accepted") - labels(notes, "finished")
+def cut_off(notes: list[Note], restarts: Sequence[Restart]) -> set[str]:
+    """Return the workflows with a step that had begun when its worker was killed.
+
+    No broker delivers such a task again, because it has no `acks_late`.
+    """
+    killed = {restart.group for restart in restarts if restart.killed}
+    began, returned = (
+        {(note.label, note.value) for note in notes if note.kind == kind and note.group in killed} for kind in ("step", "returned")
+    )
+    return {label for label, _ in began - returned}
 
 
-def wrong_results(notes: list[Note]) -> Iterator[str]:
+def unfinished(notes: list[Note], restarts: Sequence[Restart] = ()) -> set[str]:
+    return labels(notes, "accepted") - labels(notes, "finished") - cut_off(notes, restarts)
+
+
+def may_repeat(notes: list[Note], restarts: Sequence[Restart]) -> set[str]:
+    """Return the workflows of which a worker has begun a step after its SIGTERM."""
+    return {note.label for note in notes if note.kind == "step" and any(restart.covers(note) for restart in restarts)}
+
+
+def wrong_results(notes: list[Note], restarts: Sequence[Restart] = ()) -> Iterator[str]:
     """Describe all work that was lost, repeated or wrong. No task has `acks_late`."""
-    for label in sorted(unfinished(notes)):
+    excused = may_repeat(notes, restarts)
+    for label in sorted(unfinished(notes, restarts)):
         yield f"{label} was accepted, but has not finished"
     runs = defaultdict(list)
     tickets = set()
@@ -56,7 +88,7 @@ def wrong_results(notes: list[Note]) -> Iterator[str]:
                 yield f"the actor issued the ticket {note.value} twice"
             tickets.add(note.value)
     for (label, step), machines in runs.items():
-        if len(machines) > 1:
+        if len(machines) > 1 and label not in excused:
             yield f"the step {step} of {label} ran on {' and on '.join(machines)}"
 
 

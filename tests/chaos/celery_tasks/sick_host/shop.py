@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import django
-from celery import Celery, chord
+from celery import Celery, chord, signals
 from django.conf import settings
 from django.core.cache import cache
 from kombu.exceptions import OperationalError
@@ -39,7 +39,16 @@ app.set_default()  # for all threads
 
 def note(kind: str, label: str, value: object = None) -> None:
     with (HOME / NOTES).open("ab", buffering=0) as notes:
-        notes.write(json.dumps([kind, label, MACHINE, time.monotonic(), value]).encode() + b"\n")
+        notes.write(json.dumps([kind, label, MACHINE, time.monotonic(), value, os.getpgrp()]).encode() + b"\n")
+
+
+@signals.task_postrun.connect
+def returned(task: Any, args: list[Any], **_: object) -> None:
+    """Note that a step has stored its result and sent its next step."""
+    if task.name == "pack":
+        note("returned", *args)
+    elif task.name in ("hold", "charge", "ship"):
+        note("returned", args[-1], task.name)
 
 
 @app.task(name="hold")

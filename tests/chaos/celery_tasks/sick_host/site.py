@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -21,7 +22,7 @@ from typing import Final
 from benchmarks.hosts import kill_node
 from coterie.transport.secret import new_secret
 from tests.chaos.bank.stage import MACHINES
-from tests.chaos.celery_tasks.sick_host.checks import HELD, NOTES, ROUND, Note
+from tests.chaos.celery_tasks.sick_host.checks import HELD, NOTES, ROUND, Note, Restart
 from tests.chaos.remote import NODES
 from tests.support.lines import complete_lines
 from tests.support.networks import SUBNET, Machines, ip
@@ -30,6 +31,7 @@ from tests.support.processes.prometheus import Prometheus
 
 SHOP: Final = "tests.chaos.celery_tasks.sick_host.shop"
 POOLS: Final = dict(zip(MACHINES, ("prefork", "threads", "prefork", "threads"), strict=True))
+GRACE: Final = 30.0  # seconds between SIGTERM and SIGKILL, as on most platforms
 MONITOR: Final = f"{SUBNET}.253"
 # Replies to the host's own connections arrive at higher ports. Prometheus passes, so a failed scrape can't stand in for the alert.
 FIREWALL: Final = f"""
@@ -43,13 +45,17 @@ table ip sick {{
 
 
 class Site:
-    """Each machine has a web process and a Celery worker. `ending` removes it all."""
+    """Each machine has a web process and two Celery workers. `ending` removes it all.
+
+    One worker only runs the task that holds a lock, so that the other can stop.
+    """
 
     def __init__(self, directory: Path, ending: contextlib.ExitStack, rules: str) -> None:
         self.directory = directory
         self.ending = ending
         self.network = ending.enter_context(Machines(*MACHINES))
         self.environment = os.environ | {"COTERIE_HOSTS": ",".join(NODES), "COTERIE_SECRET": new_secret(), "C_FORCE_ROOT": "1"}
+        self.restarts: list[Restart] = []
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         for name in NOTES, ROUND, HELD:
             (directory / name).touch()
@@ -90,15 +96,35 @@ class Site:
         return Prometheus(home, {"shop": {"scheme": "https", "tls_config": tls, "static_configs": targets}}, rules)
 
     def start(self, machine: str) -> None:
+        self._run(machine, "web", SHOP)
+        self._run(machine, "holder", f"celery -A {SHOP} worker -n {machine}@holder -Q {machine} -P solo --without-mingle --without-gossip")
+        self._start_worker(machine)
+
+    def _start_worker(self, machine: str) -> None:
+        self._run(machine, "worker", f"celery -A {SHOP} worker -n {machine}@shop -Q celery -P {POOLS[machine]} -c 3 --without-mingle")
+
+    def _run(self, machine: str, role: str, words: str) -> None:
+        name = f"{machine}-{role}"
         variables = {"CHAOS_HOME": str(self.directory), "CHAOS_MACHINE": machine}
         if machine in NODES:
             variables |= {"COTERIE_ID": machine, "COTERIE_DATA": str(self.data(machine))}
-        worker = f"celery -A {SHOP} worker -n {machine}@shop -Q celery,{machine} -P {POOLS[machine]} -c 3 --without-mingle"
-        for name, words in (f"{machine}-web", SHOP), (f"{machine}-worker", worker):
-            command = self.network.at(machine, sys.executable, "-m", *words.split(), **variables)
-            with (self.directory / f"{name}.log").open("ab") as log:
-                self.processes[name] = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log, start_new_session=True)
-            self.ending.callback(_kill, self.processes[name])
+        command = self.network.at(machine, sys.executable, "-m", *words.split(), **variables)
+        with (self.directory / f"{name}.log").open("ab") as log:
+            self.processes[name] = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log, start_new_session=True)
+        self.ending.callback(_kill, self.processes[name])
+
+    def restart_worker(self, machine: str) -> Restart:
+        """Replace a worker as a platform does: SIGTERM, and SIGKILL after `GRACE`."""
+        worker = self.processes[f"{machine}-worker"]
+        began = time.monotonic()
+        worker.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            worker.wait(GRACE)
+        killed = worker.poll() is None
+        _kill(worker)
+        self.restarts.append(Restart(machine, worker.pid, began, time.monotonic(), killed))
+        self._start_worker(machine)
+        return self.restarts[-1]
 
     # -- observations -----------------------------------------------------------------------------------------------------------------
 
