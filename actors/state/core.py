@@ -273,6 +273,9 @@ class StateCore:
                 raise HandlerFailed(f"{message.op}: the change was not applied, because {self.progress.error}")
             if not request.ops.isdisjoint(ACQUIRING):
                 self._check_able_to_own()
+            stands_aside = request.is_portable and self._aside.others_serve
+            if stands_aside and (refusal := self._ports.refusal()) is not None and self._tasks.is_claim(request.commands):
+                raise refusal  # the task could not read or lock here, so another host must run it
             if self.uncommitted and not request.continues and not request.ops.isdisjoint(ADDING):
                 raise Overloaded(f"{self._node} takes no new work, and nothing was changed: {self.uncommitted}")
         self._proposals.add(request)

@@ -51,6 +51,11 @@ class StandingAside:
         else:
             self._proposed_after = math.inf
 
+    @property
+    def others_serve(self) -> bool:
+        """Whether a fit leader and a fit quorum exist without this node."""
+        return self._others_serve
+
     def gives_up(self, owned: Owned) -> bool:
         """Return whether the holder of this item must pass it on."""
         return self._proposed_after < math.inf and _is_turn(owned) and self._others_serve and self._ports.refusal() is not None

@@ -29,7 +29,7 @@ AGAIN: Final = ".again-"  # in the id of a message that was `Skipped.LATE`
 class Skipped(enum.Enum):
     """The result of a task that has not started. The value is the reason."""
 
-    LOST = "its message has returned to the queue"
+    LOST = "its message has returned to the queue, or this host's node can't apply the log"
     LATE = "its time limit ran while it waited for the cluster, so it is enqueued again"
     STOPPED = "the worker stops"
 

@@ -41,6 +41,7 @@ class _Guard:
         self._consumer = consumer
         self._apply: Callable[..., object] = consumer.pool.on_apply
         self._tasks_wait = any(kind.__module__ in WAITING_POOLS for kind in type(consumer.pool).__mro__)
+        self._has_threads = any(kind.__module__ == WAITING_POOLS[0] for kind in type(consumer.pool).__mro__)
         self._dropped_at = -math.inf
 
     def __call__(self, target: Callable[..., object], *args: Any, **options: Any) -> object:
@@ -53,6 +54,8 @@ class _Guard:
         if self._tasks_wait:
             # The time limit of gevent already runs during the wait.
             limit = _seconds(options.get("timeout") or getattr(self._consumer.pool, "timeout", None))
+            if self._has_threads:  # this pool has no time limits
+                limit = math.inf
             start = _Start(
                 partial(self._may_start, request, min(PATIENCE, limit / 10)), options["accept_callback"], target, options["callback"]
             )

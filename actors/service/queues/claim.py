@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Final, cast
 
-from coterie.actors.errors import CoterieError, Indeterminate, SessionExpired
+from coterie.actors.errors import UNFIT, CoterieError, Indeterminate, SessionExpired
 from coterie.actors.service.accepted import Write
 from coterie.actors.service.link import Link
 from coterie.actors.state.commands import NOTHING, decode_result, encode
@@ -37,7 +37,7 @@ class Claim:
         return Write(self._node, request, what="a task's acknowledgement")
 
     def attempt(self) -> bool:
-        """Return False if the message has certainly been taken from its consumer.
+        """Return False if the message is certainly left to another consumer.
 
         Call it inside `awaiting_outcomes`, and again after an error.
         """
@@ -45,6 +45,8 @@ class Claim:
             (outcome,) = cast(AppliedBatch, self._write.answer()).outcomes
         except CoterieError as error:
             self._begin_anew(self._write.in_doubt or isinstance(error, SessionExpired))
+            if getattr(error, "reason", "") == UNFIT and not self._in_doubt:
+                return False
             raise
         if isinstance(outcome, BaseException):
             self._begin_anew(self._write.repeated or isinstance(outcome, (Indeterminate, SessionExpired)))

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, cast
 
 import attrs
@@ -21,7 +21,7 @@ from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.tasks.base import TaskAssigned, TaskEnded, TaskTrouble
-from coterie.actors.state.tasks.commands import ENDED, EndAttempt, NoteAttempt
+from coterie.actors.state.tasks.commands import ENDED, EndAttempt, NoteAttempt, is_celery
 from coterie.actors.state.tasks.reports import Listing
 from coterie.proto.command import UnknownCommand
 
@@ -138,6 +138,15 @@ class TaskNode:
         for task_id in tuple(self._waiters):
             for _, reply in self._take(task_id):
                 reply.fail(NoQuorum("the node is stopping; nothing was read"))
+
+    def is_claim(self, commands: Sequence[tuple[str, bytes]]) -> bool:
+        """Return whether accepted work's request acknowledges a message of Celery."""
+        if [op for op, _ in commands] != ["end_attempt"]:
+            return False
+        with contextlib.suppress(InvalidRequest, UnknownCommand):
+            task = self._state.tasks.running.get(cast(EndAttempt, decode(*commands[0])).id)
+            return task is not None and is_celery(task.name)
+        return False
 
     # -- timeouts ---------------------------------------------------------------------------------------------------------------
 

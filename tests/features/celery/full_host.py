@@ -1,4 +1,4 @@
-"""Fills the disk of one node of three, while its worker has prefetched chains.
+"""Fills the disk of one node of three, while its worker runs a chain.
 
 Run it as root in a mount namespace of its own, with an empty folder as its argument.
 """
@@ -28,10 +28,12 @@ def main(home: Path) -> None:
         process.use(first)
         healthy, sick = (stack.enter_context(contextlib.closing(Shop(each, home, "full", ttl=300))) for each in (first, last))
         note = healthy.tasks["note"]
-        healthy.tasks["hold"].delay("gate")
-        for number in 0, 2:
-            (note.si(number) | note.si(number + 1)).delay()
         worker = sick.worker("-c", "1", "--without-gossip")
+        (note.si(0) | note.si(1)).delay()  # the child declares its queue, which needs a read
+        sick.await_note(1)
+        (healthy.tasks["hold"].si("gate") | note.si(2)).delay()
+        note.delay(3)
+        note.delay(4)
         sick.await_note(["gate", False])
         eventually(lambda: healthy.counts() == {"running": 3})
         with contextlib.suppress(OSError), (disk / "filler").open("wb", buffering=0) as filler:
@@ -48,12 +50,12 @@ def main(home: Path) -> None:
 
         eventually(is_behind)
         (home / "gate").touch()
-        sick.await_note(2)
+        eventually(lambda: sick.log().count("does not start here") == 2, "the prefetched tasks return")
         worker.terminate()
         assert worker.wait(TIMEOUT) == 0
         healthy.worker("-P", "solo", "--without-gossip")
         eventually(lambda: healthy.counts() == {})
-        eventually(lambda: sorted(each for each in healthy.notes() if isinstance(each, int)) == [0, 1, 2, 3])
+        eventually(lambda: sorted(each for each in healthy.notes() if isinstance(each, int)) == [0, 1, 2, 3, 4])
         assert "may run twice" not in sick.log()
 
 

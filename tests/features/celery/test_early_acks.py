@@ -140,7 +140,7 @@ def test_a_limit_that_is_shorter_than_a_commit_enqueues_a_task_only_once_more(sh
 
 @pytest.mark.long
 @pytest.mark.timeout(180)
-def test_a_worker_on_a_full_disk_learns_the_outcome_of_its_writes(tmp_path):
+def test_a_worker_on_a_full_disk_ends_its_task_and_leaves_the_others(tmp_path):
     if missing := missing_requirement():
         pytest.skip(missing)
     subprocess.run(["unshare", "-m", sys.executable, "-m", "tests.features.celery.full_host", tmp_path], cwd=ROOT, check=True)
