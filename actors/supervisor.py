@@ -385,7 +385,8 @@ class Supervisor(Actor[SupervisorMessage]):
             no_leader="" if leader else NO_LEADER,
             low_disk=self._disks.lacks_room,
             damage=self._damage.text,
-            better_leader=min(self._damage.heirs, default=""),
+            better_leader=min(self._damage.heirs or self._observed.faster_voters, default=""),
+            pace=self._disks.pace,
         )
 
     def _waits_for(self) -> str:
@@ -506,6 +507,8 @@ class Supervisor(Actor[SupervisorMessage]):
         if self._fatal is None and (loss := self._files.loss()):
             self._lose_data(loss)
         disks.look(now)
+        if disks.pace is not components.fitness.signs.pace:
+            self._update_health()
         before, self._stalled = self._stalled, disks.stalled if self._fatal is None else ""
         if bool(before) is bool(self._stalled):
             return

@@ -1,4 +1,4 @@
-"""Detects disks that are full or don't answer, and describes them in the status.
+"""Detects disks that are full, slow or don't answer, and describes them in the status.
 
 An actor that writes to a hanging disk can't report that, because it waits for the disk. So the supervisor checks the stores. While the disk
 of the Raft log hangs, the node does not count as the leader. Raft needs no extra rule: the heartbeats stop, so the other servers elect a
@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from coterie.actors.disk.lmdb_env import LmdbStore
+from coterie.actors.disk.pace import Pace, PaceMeter
 from coterie.actors.errors import StorageError
 from coterie.proto.raft_messages import FULL, LOW
 from coterie.transport.logs import Log
@@ -20,6 +21,7 @@ from coterie.transport.logs import Log
 EVERY: Final = 0.25  # seconds between two checks
 LOG: Final = "raft"
 ROOM: Final = "room"  # the key of the warning about full disks
+SLOW: Final = "slow"  # the key of the warning about a slow disk
 _NAMES: Final = {LOG: "Raft log", "buffer": "replication buffer"}
 _MEANS: Final = {
     LOG: "this node does not lead, vote or acknowledge until the disk answers. Check that disk and the kernel's log",
@@ -118,7 +120,7 @@ class Reserve:
 
 
 class DiskWatch:
-    """Detects full disks, and writes that take longer than `patience`.
+    """Detects full and slow disks, and writes that take longer than `patience`.
 
     Args:
         patience: The limit in seconds.
@@ -142,6 +144,7 @@ class DiskWatch:
         self._since: dict[str, float] = {}  # when the hanging write of a store began
         self._unseen: dict[str, float] = {}  # how many seconds of the current write don't count
         self._looked = math.inf
+        self._meter = PaceMeter()
         self.warnings: dict[str, str] = {}
         self.next_time = 0.0
 
@@ -155,8 +158,15 @@ class DiskWatch:
         """The warning about disks with less free space than their reserve, or ""."""
         return self.warnings.get(ROOM, "")
 
+    @property
+    def pace(self) -> Pace:
+        """Of the Raft log's disk, for which every change of the shared state waits."""
+        return self._meter.pace
+
     def look(self, now: float) -> None:
         self._look_at_room()
+        if LOG in self._stores:
+            self._look_at_pace(self._stores[LOG], now)
         elapsed, self._looked = max(0.0, now - self._looked), now
         self.next_time = now + EVERY
         for name, store in self._stores.items():
@@ -181,6 +191,19 @@ class DiskWatch:
         elif before:
             del self.warnings[ROOM]
             self._log.warning("the disk has enough free space again")
+
+    def _look_at_pace(self, store: LmdbStore, now: float) -> None:
+        self._meter.look(store.last_commit, now)
+        if self.pace is Pace.SLOW:
+            before = self.warnings.get(SLOW)
+            self.warnings[SLOW] = (
+                f"the disk of the {_NAMES[LOG]} is slow: a write in {store.path} usually takes {self._meter.seconds:.1f} s. "
+                "Actors and the leadership move to faster hosts, if those form a quorum; check the load and the limits of that disk"
+            )
+            if before is None:
+                self._log.warning("%s", self.warnings[SLOW])
+        elif self.warnings.pop(SLOW, None):
+            self._log.warning("the disk of the %s is no longer slow", _NAMES[LOG])
 
     def _not_seen(self, name: str, seconds: float, elapsed: float) -> float:
         """Return how many seconds of the current write don't count against the disk.

@@ -28,6 +28,7 @@ import lmdb
 from coterie.actors.disk import address_space, lmdb_meta
 from coterie.actors.disk.flush import flush, flush_drive
 from coterie.actors.disk.os_errors import Inaccessible
+from coterie.actors.disk.pace import Commit
 from coterie.actors.disk.platform_files import names_in
 from coterie.actors.disk.rewriting import refuse_unfinished
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
@@ -158,6 +159,7 @@ class LmdbEnvironment:
         self._failure: StorageError | None = None
         self._closed, self.read_only = False, read_only
         self._writing = threading.Lock()  # held during a write or a sync
+        self.last_commit: Commit | None = None  # any thread may read it
         self._busy_since = 0.0  # when the current write or sync began, 0.0 if there is none
         self._released = False
         self._full_since = 0.0  # when writes began to fail because the disk was full, 0.0 if the latest write succeeded
@@ -315,8 +317,11 @@ class LmdbEnvironment:
                     try:
                         with self._environment.begin(write=True) as transaction:
                             result = work(transaction)
+                            began = time.monotonic()
                         if self.layout.metasync:  # LMDB writes the page that commits with O_DSYNC, which leaves it in a Mac's drive cache
                             flush_drive(self._file)
+                        ended = time.monotonic()
+                        self.last_commit = Commit(ended, ended - began)
                         self._full_since = 0.0
                         return result
                     except lmdb.MapFullError:
@@ -673,6 +678,10 @@ class LmdbStore(abc.ABC):
 
     def stalled(self, now: float) -> float:
         return self._environment.stalled(now)
+
+    @property
+    def last_commit(self) -> Commit | None:
+        return self._environment.last_commit
 
     def survive_full_disk(self) -> None:
         self._environment.survive_full_disk()

@@ -106,16 +106,17 @@ class CallBacks:
                 self._ask_at[voter] = asked_at + RECHECK
 
     def change_leader(self, may_lead: bool, now: float) -> None:
-        """Hand over, or take over, if a majority can't call the leader."""
+        """Replace a leader that a majority can't call, or whose disk is slow."""
         observed = self._observed
         topology = observed.topology
         if now < self._change_at:
             return
-        if topology.leads and not may_lead and (heirs := self.verdict.heirs):
+        if topology.leads and not may_lead and (heirs := self.verdict.heirs or observed.faster_voters):
             self._change_at = now + CHANGE_PAUSE
             heir = heirs[self._attempts % len(heirs)]  # one of them may refuse, for example with a full disk
             self._attempts += 1
-            self._requested("", f"{observed.me}, to which a majority can't connect")
+            why = "to which a majority can't connect" if self.verdict.heirs else "whose disk is slow"
+            self._requested("", f"{observed.me}, {why}")
             self._components.raft.ask(TransferLeadership(heir), block=False)
         elif may_lead and not self.verdict.suspect and replaces_leader(observed.me, topology, observed.membership.members):
             self._change_at = now + CHANGE_PAUSE

@@ -10,10 +10,11 @@ from collections.abc import Collection, Iterable
 from enum import Enum
 from typing import Final, NamedTuple
 
+from coterie.actors.disk.pace import Pace
 from coterie.actors.errors import UNFIT, CoterieError, DiskFull, NoQuorum
 from coterie.actors.membership.messages import Member
 from coterie.actors.messages import ClusterStatus, Condition
-from coterie.actors.quorum.topology import LIVE, META_DAMAGED, META_UNFIT
+from coterie.actors.quorum.topology import LIVE, META_DAMAGED, META_PACE, META_UNFIT
 
 
 class Cause(Enum):
@@ -65,7 +66,8 @@ class Signs(NamedTuple):
         behind: It has not yet joined or caught up.
         low_disk: It is below its reserve. It still serves, so that a cluster without space can drain its backlog.
         damage: Its files are damaged. It still serves what is intact while the others need it.
-        better_leader: An undamaged voter that should lead instead.
+        better_leader: An undamaged or faster voter that should lead instead.
+        pace: Of its disk. A node with a slow one still serves.
     """
 
     stopping: str = ""
@@ -81,6 +83,7 @@ class Signs(NamedTuple):
     low_disk: str = ""
     damage: str = ""
     better_leader: str = ""
+    pace: Pace = Pace.FAST
 
 
 class Fitness(NamedTuple):
@@ -130,7 +133,8 @@ class Fitness(NamedTuple):
     def meta(self) -> dict[str, str]:
         """Return what this node announces in gossip."""
         unfit = {META_UNFIT: self.sickness} if self.sickness else {}
-        return unfit | ({META_DAMAGED: "1"} if self.signs.damage else {})
+        pace = {} if self.signs.pace is Pace.FAST else {META_PACE: self.signs.pace.value}
+        return unfit | pace | ({META_DAMAGED: "1"} if self.signs.damage else {})
 
 
 def judge(signs: Signs) -> Fitness:

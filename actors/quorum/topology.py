@@ -11,6 +11,7 @@ from collections.abc import Mapping
 
 import attrs
 
+from coterie.actors.disk.pace import Pace
 from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import RosterMember
 from coterie.actors.raft.messages import RaftView, ServerView
@@ -28,6 +29,7 @@ META_CACHE = "cache"  # this member has the cache and broadcasts. META_READS doe
 META_LEADS = "leads"  # the term in which this member leads; missing if it does not lead
 META_UNFIT = "unfit"  # the fault of its host that keeps this member from serving
 META_DAMAGED = "damaged"  # this member has damaged files, even if it still serves
+META_PACE = "pace"  # the `Pace` of this member's disk, unless it is fast
 META_DIRECTORY = "dir"  # the id of the data directory
 META_CLUSTER = "cluster"  # the cluster of this member's log: NO_CLUSTER, SOME_CLUSTER, or an id
 META_WANTS = "wants"  # this member wants to join the quorum; the value is a random token that it chooses when it starts
@@ -42,7 +44,7 @@ SOME_CLUSTER = "?"
 # Metadata that the roster does not contain.
 TRANSIENT = frozenset(
     {META_UNFIT, META_READS, META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES, META_CUT_OFF}
-    | {META_GROUP, META_SAW, META_CACHE, META_DAMAGED}
+    | {META_GROUP, META_SAW, META_CACHE, META_DAMAGED, META_PACE}
 )
 LIVE = ("alive", "suspect")
 
@@ -100,6 +102,8 @@ def topology(
         silent=raft.silent,
         unfit=frozenset(name for name, meta in live.items() if META_UNFIT in meta),
         full=frozenset(name for name, meta in live.items() if meta.get(META_UNFIT) == "disk_full"),
+        slow=frozenset(name for name, meta in live.items() if meta.get(META_PACE) == Pace.SLOW.value),
+        fast=frozenset(name for name, meta in live.items() if META_GRPC in meta and meta.keys().isdisjoint((META_PACE, META_UNFIT))),
         foreign=frozenset(name for name, meta in live.items() if is_foreign(meta)),
         older=frozenset(name for name, meta in live.items() if META_GRPC in meta and META_READS not in meta),
         behind=frozenset(m.id for m in others if _lacks(POLICIES, m.meta)),
@@ -185,6 +189,11 @@ class Observed:
 
     def latest_topology(self) -> Topology:
         return topology(self.me, self.raft, self.membership, self.reported, self.stalled, self.removed, self.unreachable)
+
+    @property
+    def faster_voters(self) -> list[str]:
+        """The voters that should lead instead of this node, because its disk is slow."""
+        return self.topology.fast_quorum if self.me in self.topology.slow else []
 
     def mgmt_of(self, member: str) -> str:
         """Return the management address of a member, "" if unknown."""

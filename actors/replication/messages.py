@@ -287,6 +287,8 @@ class Topology:
     silent: frozenset[str] = frozenset()  # peers that do not answer this leader's Raft requests. Raft notices that long before gossip
     unfit: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # live members that announce that they can't serve
     full: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # those of them whose disk is full
+    slow: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # live members whose disk stays slow
+    fast: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # live members that can serve, and whose disk is clearly faster
     foreign: frozenset[str] = frozenset()
     older: frozenset[str] = frozenset()
     behind: frozenset[str] = frozenset()
@@ -299,6 +301,12 @@ class Topology:
     without_tables: frozenset[str] = frozenset()
     without_actors: frozenset[str] = frozenset()
     joining: bool = False
+
+    @property
+    def fast_quorum(self) -> list[str]:
+        """The voters with fast disks if they form a quorum. Otherwise every commit is slow."""
+        fast = [voter.id for voter in self.voters if voter.id in self.fast]
+        return fast if len(fast) > len(self.voters) // 2 else []
 
     @property
     def foreign_leader(self) -> str:

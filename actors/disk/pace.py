@@ -1,0 +1,64 @@
+"""Judges from the durations of its commits whether a disk stays slow. Pure code.
+
+Actors and the leadership move only from `SLOW` to `FAST`. A disk stays `UNCLEAR` for a while between the two. So nothing moves if all
+disks are alike, even if their nodes notice a change at different times.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from enum import Enum
+from typing import Final, NamedTuple
+
+FAST_BELOW: Final = 0.05  # seconds of a commit
+SLOW_FROM: Final = 0.2
+WINDOW: Final = 10.0  # seconds. The median of their commits counts
+LEAST_COMMITS: Final = 5  # older ones fill up the window, so that one long commit decides nothing
+SETTLING: Final = 10.0  # seconds for which a disk stays `UNCLEAR`
+
+
+class Pace(Enum):
+    """The values appear in gossip."""
+
+    FAST = ""
+    UNCLEAR = "unclear"
+    SLOW = "slow"
+
+
+class Commit(NamedTuple):
+    ended: float
+    seconds: float
+
+
+class PaceMeter:
+    """Call `look` a few times a second.
+
+    Attributes:
+        seconds: The usual duration of a commit.
+    """
+
+    def __init__(self) -> None:
+        self.pace = Pace.FAST
+        self.seconds = 0.0
+        self._commits = deque([Commit(0.0, 0.0)] * LEAST_COMMITS)
+        self._changed_at = 0.0
+
+    def look(self, latest: Commit | None, now: float) -> None:
+        commits = self._commits
+        if latest is not None and latest != commits[-1]:
+            commits.append(latest)
+            while len(commits) > LEAST_COMMITS and commits[0].ended < latest.ended - WINDOW:
+                commits.popleft()
+            self.seconds = sorted(each.seconds for each in commits)[len(commits) // 2]
+        if (pace := self._next(now)) is not self.pace:
+            self.pace = pace
+            self._changed_at = now
+
+    def _next(self, now: float) -> Pace:
+        if self.pace is Pace.FAST:
+            return Pace.FAST if self.seconds < FAST_BELOW else Pace.UNCLEAR
+        if self.pace is Pace.SLOW:
+            return Pace.SLOW if self.seconds >= SLOW_FROM / 2 else Pace.UNCLEAR
+        if now < self._changed_at + SETTLING or FAST_BELOW <= self.seconds < SLOW_FROM:
+            return Pace.UNCLEAR
+        return Pace.FAST if self.seconds < FAST_BELOW else Pace.SLOW
