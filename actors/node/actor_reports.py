@@ -11,7 +11,7 @@ from coterie.actors.node.start import Components
 from coterie.actors.quorum.topology import Observed
 from coterie.actors.replication.messages import GetTopicEnds
 from coterie.actors.runtime import LightFuture, WhenDone, run_in_thread
-from coterie.actors.state.actors.reports import ActorFacts, ActorMonitor, ActorReport, Backlog, backlog_of
+from coterie.actors.state.actors.reports import ActorFacts, ActorMonitor, ActorReport, Backlog, Hosts, backlog_of
 from coterie.actors.state.messages import GetActors
 
 FEW_TOPICS: Final = 1000  # another thread matches more
@@ -48,7 +48,9 @@ class ActorReporter:
         def finish(actors: list[ActorFacts], backlog: Backlog) -> None:
             if not self._observed.topology.leader_id:  # no actor can store anything
                 self._monitor.forget()
-            report = self._monitor.report(actors, backlog, time.monotonic(), time.time())
+            refuses = self._observed.raft.refuses if self._observed.topology.leads else components.fitness.signs.low_disk
+            hosts = Hosts(self._observed.topology.unfit, bool(refuses))
+            report = self._monitor.report(actors, backlog, time.monotonic(), time.time(), hosts)
             components.metrics.named_actors.show(report.actors or ())
             reply.set(report)
 

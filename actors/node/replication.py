@@ -304,6 +304,7 @@ class Replication:
             limits=self._settings.limits,
         )
         others = Neighbours(
+            lacks_room=self._lacks_room,
             buffer=self._buffer,
             writer=self.writer,
             propose=self._to_publisher,

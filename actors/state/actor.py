@@ -46,6 +46,7 @@ REPORT_PAUSE: Final = 0.1  # seconds between reports of the position
 # A backup of a stopped node has the commands since the last snapshot, and with them the data of deleted tasks. These bound their age.
 SNAPSHOT_AGE: Final = 3600.0  # seconds after a command
 FIRST_SNAPSHOT: Final = 60.0  # seconds after a start that finds such commands
+ROOM_PAUSE: Final = 2.0  # seconds between commits on a nearly full disk, since only a commit frees the space of deleted rows
 
 StateMessage = StateCoreMessage | NewBatches | Stored | Restored | AwaitCommands | StoreState | Traced
 
@@ -76,6 +77,7 @@ class Neighbours:
         renew: Only for leaders on other nodes.
         fetch_state: Asks the other nodes for a snapshot. None: there is no way to ask them.
         report: Takes the last applied command, the last one that nobody should wait for, warnings and counters.
+        lacks_room: Returns whether the buffer's disk has less free space than the reserve.
     """
 
     buffer: ReplicationBuffer
@@ -91,6 +93,7 @@ class Neighbours:
     rule_failed: Callable[[str, bool], object] = lambda sign, read_disk: None
     query_failed: Callable[[str], object] = lambda sign: None
     ask_outcomes: Callable[[bytes, float], LightFuture] = lambda question, timeout: LightFuture()
+    lacks_room: Callable[[], bool] = lambda: False
 
 
 class StateActor(Actor[StateMessage]):
@@ -144,6 +147,7 @@ class StateActor(Actor[StateMessage]):
         self._to_store: list[tuple[int, LightFuture]] = []  # the same of each `StoreState`
         self._snapshot_at = clock.now() + FIRST_SNAPSHOT if stored > self._snapshots.index else math.inf
         self._fetch_at = math.inf
+        self._room_at = math.inf
         self._report_at = clock.now() if stored else math.inf
         self._reported = 0
         self._kept = (0, 1)  # the position and the first needed command, as the buffer writer knows them
@@ -217,11 +221,13 @@ class StateActor(Actor[StateMessage]):
         self.core.state.tables.release()
         if (commit_at := self._commit_at) < self._report_at:
             self._report_at = commit_at
+        if self._room_at == math.inf and self.core.state.tables.changed and self.core.state.format >= TABLES:
+            self._room_at = clock.now() + ROOM_PAUSE
         if self._awaited:
             self._answer_awaited()
         if self._can_apply and not self.may_block:
             self.finish_later()
-        when = -math.inf if self._can_apply else min(self.core.wake_at, self._report_at, self._fetch_at, self._snapshot_at)
+        when = -math.inf if self._can_apply else min(self.core.wake_at, self._report_at, self._fetch_at, self._snapshot_at, self._room_at)
         self.wake_at(clock.for_timer(when))
 
     def on_wake(self, now: float) -> None:
@@ -229,6 +235,10 @@ class StateActor(Actor[StateMessage]):
         if self._fetch_at <= clock.now():
             self._fetch_at = math.inf
             self._replace_missing(self._missing)
+        if self._room_at <= clock.now():
+            self._room_at = math.inf
+            if not self._snapshots.error and self._others.lacks_room():
+                self._snapshot_at = -math.inf
         if self._snapshot_at <= clock.now():
             self._to_store.append((self._progress.stored, LightFuture()))
             self._snapshot_at, self._report_at = math.inf, -math.inf

@@ -516,6 +516,8 @@ def _request(message: StateCommand, reply: LightFuture) -> Request:
     request.continues = message.continues is True or claims_group
     request.is_portable = request.continues and not request.moves and request.session is not None and request.ops <= PORTABLE_OPS
     request.growing, request.windowed = request.ops & GROWING, not request.ops.isdisjoint(WINDOWED)
+    if message.frees is True:
+        request.growing -= {"acquire", "checkpoint"}
     return request
 
 

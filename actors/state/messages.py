@@ -43,10 +43,12 @@ class StateCommand(Apply):
     Attributes:
         moves: The sender is a client. If this node takes long, the client sends the command to another node too.
         continues: Accepted work needs it, so it may use half of `disk_reserve`. Nodes before 0.5.0 ignore this field.
+        frees: It asks for a turn, or is a checkpoint that frees space. It may use all of the reserve. Nodes before 0.7.0 ignore this field.
     """
 
     moves: bool = False
     continues: bool = False
+    frees: bool = False
 
 
 @attrs.define(slots=True)

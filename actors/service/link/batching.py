@@ -191,10 +191,15 @@ class Batcher:
 
 
 class Outbox:
-    """Collects the commands of an actor until `flush`. See `Batch` for `timeout`."""
+    """Collects the commands of an actor until `flush`. See `Batch` for `timeout`.
 
-    def __init__(self, ports: HolderPorts, timeout: float | None = None) -> None:
+    Args:
+        frees: See `StateCommand.frees`.
+    """
+
+    def __init__(self, ports: HolderPorts, timeout: float | None = None, *, frees: bool = False) -> None:
         self._ports = ports
+        self._frees = frees
         self._batch: Batch[Then] = Batch(timeout)
         self._unanswered, self._sent_at = 0, 0.0
 
@@ -207,7 +212,9 @@ class Outbox:
         if self._batch.commands:
             batch, self._batch = self._batch, Batch(self._batch.timeout)
             self._unanswered, self._sent_at = self._unanswered + 1, self._ports.now()
-            self._ports.when_done(self._ports.ask(request_encoded(batch.commands, batch.timeout)), partial(self._answered, batch))
+            message = request_encoded(batch.commands, batch.timeout)
+            message.frees = self._frees
+            self._ports.when_done(self._ports.ask(message), partial(self._answered, batch))
 
     def flush_when_idle(self) -> float:
         """Like `flush`, unless a recent request is unanswered.

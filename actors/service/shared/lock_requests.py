@@ -29,6 +29,7 @@ from coterie.actors.service.link.batching import Outbox, Outcome, Then
 from coterie.actors.state.commands import NOTHING, Acquire, AcquireTimed, Granted, Queued, Release, Taken, decode_result
 from coterie.actors.state.messages import OwnedChanges, StateRead
 from coterie.actors.state.ownership import Owned, node_of
+from coterie.actors.state.positions import PREFIX
 from coterie.proto.packing import pack
 
 FIRST_ANSWER: Final = 2.0  # minimum seconds to wait for the first answer, so that `wait=0` gets one
@@ -96,6 +97,7 @@ class LockRequests:
         self._retries: list[tuple[int, str]] = []  # (number, lock) of releases that have failed
         self._acquires, self._releases = Outbox(ports), Outbox(ports, RELEASE_TIMEOUT)
         self._timed_acquires = Outbox(ports)  # apart, because they are refused before format 8
+        self._turns = Outbox(ports, frees=True)  # apart, because their holders can drain a full disk
         self._check_at = math.inf
         self._probing = False  # whether a probe is planned or under way
         self._probe_at = math.inf
@@ -125,6 +127,7 @@ class LockRequests:
         self._releases.flush()
         self._acquires.flush()
         self._timed_acquires.flush()
+        self._turns.flush()
 
     def stop(self) -> None:
         """Tell all holders. The node releases the locks itself."""
@@ -158,6 +161,8 @@ class LockRequests:
         command = Acquire(item.name, self._node, self._process, item.number, item.ttl, item.wait != 0, int(self._wall() * 1000))
         if item.timeout:
             self._timed_acquires.add(AcquireTimed(*command, item.timeout), partial(self._asked, item))
+        elif item.name.startswith(PREFIX):
+            self._turns.add(command, partial(self._asked, item))
         else:
             self._acquires.add(command, partial(self._asked, item))
 

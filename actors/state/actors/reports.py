@@ -62,6 +62,21 @@ class Backlog(NamedTuple):
     passed: Counter[str]
 
 
+class Hosts(NamedTuple):
+    """The faults of hosts that can hold up an actor.
+
+    Attributes:
+        unfit: The nodes that can't serve. Their processes can't ask for a turn.
+        short_of_room: Whether the disks are below their reserve.
+    """
+
+    unfit: frozenset[str] = frozenset()
+    short_of_room: bool = False
+
+
+HEALTHY: Final = Hosts()
+
+
 class ActorReport(NamedTuple):
     actors: tuple[ActorStatus, ...] | None = None
     warnings: tuple[str, ...] = ()
@@ -114,7 +129,7 @@ class ActorMonitor:
         """Don't count the time so far against any actor."""
         self._since = {}
 
-    def report(self, actors: Sequence[ActorFacts], backlog: Backlog, now: float, wall: float) -> ActorReport:
+    def report(self, actors: Sequence[ActorFacts], backlog: Backlog, now: float, wall: float, hosts: Hosts = HEALTHY) -> ActorReport:
         """Return the report. `now` is monotonic, and `wall` is in Unix seconds."""
         before = self._since
         self._since = {}
@@ -144,7 +159,7 @@ class ActorMonitor:
                 missed=record.missed,
                 gap=record.gap,
             )
-            problems = dict(_problems(row, record, stalled, wall))
+            problems = dict(_problems(row, record, stalled, wall, hosts))
             rows.append(attrs.evolve(row, problems=tuple(problems)))
             warnings += (f"the actor {facts.name!r} {text}" for text in problems.values())
         if len(warnings) > MOST_WARNINGS:
@@ -167,7 +182,7 @@ def _condition(facts: ActorFacts, record: ActorRecord, stalled: bool, wall: floa
     return record.condition if began or record.condition in ("failed", "stopped") else "starting"
 
 
-def _problems(actor: ActorStatus, record: ActorRecord, stalled: bool, wall: float) -> Iterator[tuple[str, str]]:
+def _problems(actor: ActorStatus, record: ActorRecord, stalled: bool, wall: float, hosts: Hosts) -> Iterator[tuple[str, str]]:
     """Yield the kind and the text of each warning. Errors follow `ACTOR_ERROR`."""
     if record.lost:
         yield "stopped", lost_to_damage(record)
@@ -186,21 +201,37 @@ def _problems(actor: ActorStatus, record: ActorRecord, stalled: bool, wall: floa
         text = f"keeps failing on a message on {actor.host}, and later ones wait; correct the cause, or raise RejectRecord to skip it"
         yield "retrying", text + ACTOR_ERROR + actor.last_error
     elif actor.condition == "hung":
-        why = f"it has handled no waiting message for {PATIENCE:g} s, so its process may be frozen"
-        if record.condition == "hung":
-            why = "a call does not return"
-        yield "hung", f"hangs on {actor.host}: {why}; end that process, or run `coterie locks break {shlex.quote(PREFIX + actor.name)}`"
+        yield "hung", _why_hung(actor, record, hosts)
     elif actor.condition == "blocked":
         remedy = f"register its class, or stop that process and run `coterie actors delete {name}`"
         yield "blocked", f"has a state, so the running instance or function with its name on {record.refused_on} gets no records; {remedy}"
     elif stalled:
-        remedy = f"start one that registers it, or run `coterie actors delete {name}`"
-        yield "absent", f"has waiting messages ({actor.waiting:,}), but no process has its class; {remedy}"
+        yield "absent", f"has waiting messages ({actor.waiting:,}), but {_why_absent(name, hosts)}"
     if (count := record.received - record.handled) >= _LIMITS.most or record.mail_bytes >= _LIMITS.most_bytes:
         size = f"{count:,} messages, {record.mail_bytes:,} bytes"
         yield "full", f"has a full mailbox ({size}), which refuses senders; check that it runs, make it faster, or send less"
     if record.gap and wall < record.gap_at + GAP_FOR:
         yield "gap", f"has missed {record.gap}, which retention had removed; check its state, and keep more with `coterie topics retain`"
+
+
+def _why_hung(actor: ActorStatus, record: ActorRecord, hosts: Hosts) -> str:
+    remedy = f"end that process, or run `coterie locks break {shlex.quote(PREFIX + actor.name)}`"
+    if record.condition == "hung":
+        return f"hangs on {actor.host}: a call does not return; {remedy}"
+    if actor.host in hosts.unfit:
+        return f"makes no progress, because its host {actor.host} can't serve; mend that host, or register the class on another one"
+    if hosts.short_of_room:
+        return f"makes no progress on {actor.host}: the disks are nearly full, so only work that frees space is stored; free space on them"
+    return f"hangs on {actor.host}: it has handled no waiting message for {PATIENCE:g} s, so its process may be frozen; {remedy}"
+
+
+def _why_absent(name: str, hosts: Hosts) -> str:
+    if hosts.unfit:
+        unfit = ", ".join(sorted(hosts.unfit))
+        return f"{unfit} can't serve, and no process on another host has its class; mend that, or start a process that registers it"
+    if hosts.short_of_room:
+        return "no process has asked for its turn; start one of version 0.7.0 or later that registers it, or free space on the disks"
+    return f"no process has its class; start one that registers it, or run `coterie actors delete {name}`"
 
 
 def _short(error: str) -> str:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from coterie.actors.errors import RejectRecord, describe, meaning
+from coterie.actors.errors import DiskFull, RejectRecord, describe, meaning
 from coterie.actors.handler import FOR_HANDLER, REQUEUED
 from coterie.actors.messages import Request
 from coterie.actors.runtime import LightFuture
@@ -33,6 +33,7 @@ TIMEOUT: Final = 10.0  # seconds for one request
 SUSPICIOUS: Final = 2  # turns without progress, after which a message may be what ends them
 DEATHS: Final = 5  # turns that must end at one message before it fails. Fewer could be bad luck
 HUNG: Final = 10.0  # seconds after which the status reports a call
+OVERDRAFT: Final = 64 << 10  # bytes that a turn may add to a full disk beyond those that it frees, so that it can begin
 
 
 class Effects(NamedTuple):
@@ -53,6 +54,8 @@ class _Batch:
     replies: dict[int, Output] = attrs.field(factory=dict)
     outputs: list[Output] = attrs.field(factory=list)
     size: int = 0
+    growth: int = 0  # of the state, less the messages that leave the mailbox
+    frees: bool = False  # the disks have refused it, and it may use all of their reserve
     error: str = ""
     missed: int = 0
     gap: str = ""
@@ -108,6 +111,8 @@ class Turn:
         self._batch: _Batch | None = None
         self._storing: tuple[Checkpoint, _Batch] | None = None
         self._resend_at = math.inf
+        self._state_bytes = record.state_bytes or 0
+        self._overdraft = 0  # bytes that checkpoints have added since the disks began to refuse them
 
     # -- calls of the actor -----------------------------------------------------------------------------------------------------
 
@@ -135,6 +140,8 @@ class Turn:
         """End a call. `stored` gets True after the commit, or False if that is unknown."""
         if effects.state is not None:
             self._open().state = effects.state
+            self._open().growth += len(effects.state) - self._state_bytes
+            self._state_bytes = len(effects.state)
         if effects.outputs:
             self._send(effects.outputs)
         if stored is not None and self.lost:
@@ -210,6 +217,7 @@ class Turn:
             batch.positions[message.topic] = message.seq + 1
         else:
             self._handled = message.seq
+            batch.growth -= size_of(message)
         if reply is not None:
             batch.replies[message.seq] = reply
             batch.size += size_of(reply)
@@ -313,6 +321,7 @@ class Turn:
             self._resend_at = math.inf
             message = request(self._storing[0], TIMEOUT)
             message.continues = True
+            message.frees = self._storing[1].frees
             self._ports.when_done(self._ports.ask(message), self._stored)
         if self._needs_messages and now >= self._fetch_at:
             self._fetching = True
@@ -341,6 +350,12 @@ class Turn:
         if self.lost or self._storing is None:
             return
         (outcome,) = outcomes_of(answer, 1)
+        checkpoint, batch = self._storing
+        overdraft = self._overdraft + batch.size + batch.growth
+        if isinstance(outcome, DiskFull) and not batch.frees and overdraft <= OVERDRAFT:
+            batch.frees = True
+            self._resend_at = self._ports.now()
+            return
         if not isinstance(outcome, bytes):
             self.obstacle = describe(outcome)
             self._resend_at = self._ports.now() + RETRY_PAUSE  # the cluster recognizes a repeat for as long as the turn lasts
@@ -348,7 +363,7 @@ class Turn:
         if not isinstance(result := decode_result(outcome), Done):
             self.lose(result.text if isinstance(result, Refused) else "another process has the turn, or an operator has replaced the state")
             return
-        checkpoint, batch = self._storing
+        self._overdraft = overdraft if batch.frees else 0
         self._allowed = checkpoint.attempt
         self._storing = None
         self.obstacle = ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.actors.state.actors.commands import ActorRecord
-from coterie.actors.state.actors.reports import ActorFacts, ActorMonitor, ActorReport, backlog_of
+from coterie.actors.state.actors.reports import ActorFacts, ActorMonitor, ActorReport, Hosts, backlog_of
 from coterie.actors.state.locks import LockRequest
 from coterie.cli.output import OK, REFUSED, status_code
 
@@ -48,3 +48,14 @@ def test_warnings_are_limited_and_block_no_deploy() -> None:
     assert warnings[20:] == ("actors: 30 more warnings; see `coterie actors`",)
     status = {"LeaderID": "n1", "Healthy": True, "Warnings": warnings}
     assert (status_code(status), status_code(status, work=False)) == (REFUSED, OK)
+
+
+@pytest.mark.parametrize("token", [7, 0], ids=["with a holder", "without one"])
+@pytest.mark.parametrize(("hosts", "cause"), [(Hosts(short_of_room=True), "free space"), (Hosts(frozenset({"n1"})), "n1 can't serve")])
+def test_a_warning_blames_a_sick_host_and_not_the_actor(token: int, hosts: Hosts, cause: str) -> None:
+    holder = LockRequest("n1", "p", 1, 10.0, 1, token) if token else None
+    facts = [ActorFacts("a", ActorRecord("a", 1, token=7, state_bytes=2, received=1), holder, 1, {})]
+    monitor = ActorMonitor()
+    _, (warning,) = [monitor.report(facts, backlog_of(facts, {}), now, now, hosts).warnings for now in (0, 30)]
+    assert cause in warning
+    assert "delete" not in warning
