@@ -34,6 +34,7 @@ class Store:
 
     def __init__(self) -> None:
         self.since: float | None = None
+        self.last_commit = None
 
     def stalled(self, now: float) -> float:
         return 0.0 if self.since is None else now - self.since
