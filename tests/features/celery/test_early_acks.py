@@ -114,7 +114,7 @@ def test_the_wait_does_not_use_up_a_time_limit(shop, pool):
     assert "enqueued again" in shop.log()
 
 
-@pools("threads", "gevent")
+@pools("threads")  # Celery's pool for gevent refuses text with any broker
 def test_a_time_limit_may_be_text(shop, pool):
     shop.tasks["note"].apply_async([0], time_limit="300")
     shop.tasks["note"].apply_async([1], soft_time_limit="200", time_limit=300)
