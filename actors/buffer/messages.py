@@ -132,6 +132,32 @@ class HandlerPresent:
     topics: str = "*"
 
 
+class Need(NamedTuple):
+    """The records that an actor or a function with `each="cluster"` needs.
+
+    Attributes:
+        topics: Its pattern. "": unknown, so only the topics with a cursor count.
+        cursors: {topic: next record}, for the topics that have changed.
+        anew: `cursors` replaces all earlier ones.
+        present: Whether any process in the cluster has it.
+    """
+
+    topics: str
+    cursors: dict[str, int]
+    anew: bool
+    present: bool
+
+
+@attrs.define(eq=False)
+class NeedsChanged:
+    """From the shared state to the buffer writer, before its `CommandsDone`.
+
+    `needs` has None for a name that no longer needs records.
+    """
+
+    needs: dict[str, Need | None]
+
+
 class Stored:
     """From the buffer writer: a transaction is committed.
 

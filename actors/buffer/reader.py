@@ -6,7 +6,7 @@ The reader then continues with the oldest retained record, and reports the gap.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from coterie.actors.buffer.contract import UNBOUNDED, Gap, ReplicationBuffer, StoredBatch
@@ -27,6 +27,22 @@ class StoredRecord(NamedTuple):
     time: float
     headers: dict[str, str] | None
     data: bytes
+
+
+class Shortfall(NamedTuple):
+    """What a buffer lacks from some cursors on.
+
+    Attributes:
+        missing: The number of removed records.
+        unreadable: Whether one of the next batches is damaged.
+    """
+
+    missing: int
+    unreadable: bool
+
+    def beats(self, other: Shortfall) -> bool:
+        """Return whether a reader is better off here than with `other`."""
+        return not self.unreadable and self < other
 
 
 class Reader:
@@ -77,6 +93,18 @@ class Reader:
                 if self._on_gap is not None:
                     self._on_gap(gap)
                 self.cursor = gap.first_retained
+
+
+def shortfall(buffer: ReplicationBuffer, cursors: Mapping[str, int]) -> Shortfall:
+    """Return what a buffer lacks, given {topic: next record}."""
+    gaps: list[Gap] = []
+    unreadable = False
+    for topic, cursor in cursors.items():
+        try:
+            Reader(buffer, topic, cursor, gaps.append).stored(1)
+        except StorageError:
+            unreadable = True
+    return Shortfall(sum(gap.first_retained - gap.seq for gap in gaps), unreadable)
 
 
 def refuse_gap(gap: Gap) -> None:

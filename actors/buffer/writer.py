@@ -42,11 +42,13 @@ from coterie.actors.buffer.messages import (
     HandlerPresent,
     KeepState,
     MakeSafe,
+    NeedsChanged,
     Restore,
     RestoreRoster,
     Stored,
 )
 from coterie.actors.buffer.metrics import BufferMetrics
+from coterie.actors.buffer.needs import ClusterNeeds
 from coterie.actors.buffer.patterns import PatternIndex
 from coterie.actors.buffer.recovery import reached
 from coterie.actors.buffer.snapshot_check import Content
@@ -78,7 +80,9 @@ COVERED_SHARE: Final = 16  # without streams, commands that the stored shared st
 TOTAL_GOAL: Final = 0.95  # a pass shrinks all topics together to this share of their limit, so that not every write starts a pass
 
 
-BufferWriterMessage = Changes | CursorsMoved | CommandsDone | KeepState | MakeSafe | Restore | RestoreRoster | HandlerPresent | FindBacklog
+BufferWriterMessage = (
+    Changes | CursorsMoved | CommandsDone | KeepState | MakeSafe | Restore | RestoreRoster | HandlerPresent | FindBacklog | NeedsChanged
+)
 
 
 @attrs.define(eq=False)
@@ -113,7 +117,8 @@ class BufferWriter(Actor[BufferWriterMessage]):
 
     Each write removes the records that exceed the limits of the written topics. A pass over all topics removes records that are too old,
     that exceed the limit for all topics together, or that exceed changed limits. Records that the handler has not handled are kept beyond
-    the limits until the disk lacks room. If they are removed then, delivery reports the gap.
+    the limits until the disk lacks room. If they are removed then, delivery reports the gap. The same holds for the records that
+    actors and functions with `each="cluster"` need, on whichever node they run.
 
     A node outside the quorum gets records from the leader's stream. If it later joins the quorum, the log contains these records too, and
     the actor skips those that are already stored. The actor stores the applied index, the roster and the message ids only once the state
@@ -161,6 +166,9 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._handler_until = time.monotonic() + HANDLER_PATIENCE if had_handler else 0.0
         self._others: dict[str, _Other] = {}  # additional handlers, by name
         self._others_by_topic: PatternIndex[_Other] = PatternIndex()
+        self._needs = ClusterNeeds()
+        self._kept_for_cluster = False  # whether a pass may remove something once those needs change
+        self._left_by_snapshot: dict[str, int] = {}  # {topic: seq}: the records below it only stay while somebody needs them
         self._lacks_room, self._short = lacks_room, False
         self._look_at_room: float | None = None  # when to check the disk again. None: nothing is kept beyond the limits
         self._dropped = Repeats(FAILURES_EVERY)
@@ -188,6 +196,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         """Continue from this buffer state and the state machine's next seqs."""
         self._behind = {t: s.next_seq for t, s in state.topics.items() if next_seqs.get(t, 1) < s.next_seq}
         self._applied_stored, self._places_noted = state.applied[0], False
+        self._needs.await_command(state.topics.get(STATE_TOPIC, TopicState()).next_seq - 1)
         self._set_rules(state.retention)
         self._deleted = dict(state.deleting)  # topics whose records below that seq are being removed
         self._deleted_stored = self._deleted
@@ -210,12 +219,10 @@ class BufferWriter(Actor[BufferWriterMessage]):
                 self._moved.update(message.cursors)
                 self._dirty = True
         elif type(message) is CommandsDone:
-            self._moved[message.channel] = message.cursor
-            self._holds[message.channel] = message.hold
-            if message.anew:
-                self._results, self._results_anew = {}, True
-            self._results.update(message.rows)
-            self._dirty = True
+            self._commands_done(message)
+        elif type(message) is NeedsChanged:
+            for name, need in message.needs.items():
+                self._needs.change(name, need, time.monotonic() + HANDLER_PATIENCE)
         elif type(message) is KeepState:
             return self._keep_state(message)
         elif type(message) is FindBacklog:
@@ -227,18 +234,37 @@ class BufferWriter(Actor[BufferWriterMessage]):
         elif type(message) is RestoreRoster:
             return self._restore_roster(message)
         elif type(message) is HandlerPresent:
-            until = math.inf if message.present else time.monotonic() + HANDLER_PATIENCE
-            if message.handler:
-                other = self._others.setdefault(message.handler, _Other())
-                other.until = until
-                self._others_by_topic.set(other, message.topics)
-            else:
-                self._handler_until = until
-            if message.present:
-                self._pass_at = self._rest_until = 0.0
+            self._set_handler(message)
         else:
             self.log.warning("unexpected message: a %s", type(message).__name__)
         return None
+
+    def _set_handler(self, message: HandlerPresent) -> None:
+        until = math.inf if message.present else time.monotonic() + HANDLER_PATIENCE
+        if message.handler:
+            other = self._others.setdefault(message.handler, _Other())
+            other.until = until
+            self._others_by_topic.set(other, message.topics)
+        else:
+            self._handler_until = until
+        if message.present:
+            self._pass_at = self._rest_until = 0.0
+
+    def _commands_done(self, message: CommandsDone) -> None:
+        self._moved[message.channel] = message.cursor
+        self._holds[message.channel] = message.hold
+        if message.anew:
+            self._results, self._results_anew = {}, True
+        self._results.update(message.rows)
+        self._dirty = True
+        if message.channel == STATE_TOPIC:
+            self._state_applied(message.cursor - 1)
+
+    def _state_applied(self, command: int) -> None:
+        self._needs.applied(command)
+        if self._kept_for_cluster and self._pass_at is None:
+            self._kept_for_cluster = False
+            self._pass_at = self._rest_until
 
     def flush(self) -> None:
         if self._dirty and (not self._gaps or self._trickles()):
@@ -299,7 +325,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         stream = cast(IO[bytes], _UntilStop(message.content, self.cancelled))
         if not message.content.seekable():
             with self._installing():
-                content = restore_arriving(self._buffer, stream, message.applied, message.mark, self._has_room, self._unhandled)
+                content = restore_arriving(self._buffer, stream, message.applied, message.mark, self._has_room, self._needed)
             return self._became(content)
         try:
             content = check(stream, self._buffer)
@@ -308,7 +334,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         if content.applied != message.applied:
             raise InvalidRequest(f"the snapshot ends at {content.applied}, but {message.applied} was announced")
         with self._installing():
-            restore(self._buffer, stream, content, message.mark, self._unhandled)
+            restore(self._buffer, stream, content, message.mark, self._needed)
         return self._became(content)
 
     @contextmanager
@@ -358,12 +384,17 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._id_blocks, self._first_generation = [], 0
         state = self._buffer.load()
         self._begin(state, {topic: next_seq for topic, (next_seq, _) in content.topics.items()})
+        # The sender may have deleted these records, and this node's positions were too old to show that nobody needs them.
+        firsts = {topic: first for topic, (_, first) in content.topics.items() if topic in state.topics and topic not in CHANNELS}
+        self._left_by_snapshot = {topic: first for topic, first in firsts.items() if state.topics[topic].first_seq < first}
+        self._kept_for_cluster |= bool(self._left_by_snapshot)
         self._on_stored(Stored(self._applied_stored, {t: (s.first_seq, s.next_seq) for t, s in state.topics.items() if s.next_seq}, 0))
         return content
 
     def _take(self, message: Changes) -> None:
         self._dirty = True
         self._batches += message.batches
+        self._needs.arrived(message.batches)
         for key, remembered in message.ids:
             if remembered is not None:
                 self._entered[key] = remembered
@@ -468,6 +499,8 @@ class BufferWriter(Actor[BufferWriterMessage]):
         """
         kept = self._retention.of(name)
         size, below = min(size, kept.size), topic.next_seq - kept.records
+        if self._left_by_snapshot.get(name, 0) > topic.first_seq:
+            below = max(below, min(self._left_by_snapshot[name], self._needed(name, topic)))
         limit = self._covered_limit(kept.size) if name == STATE_TOPIC else None
         if limit is not None:  # commands that the stored state covers only save other nodes a snapshot
             size = min(size, limit)
@@ -493,7 +526,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         if name in self._holds:
             hold = self._holds[name]
             return topic.next_seq if hold is None else hold
-        cursor = self._unhandled(name, topic)
+        cursor = self._needed(name, topic)
         if cursor >= topic.next_seq or self._short:
             return topic.next_seq
         if self._look_at_room is None:
@@ -524,8 +557,14 @@ class BufferWriter(Actor[BufferWriterMessage]):
         too_old = bool(kept.age) and time_of(batch.data) / 1000 < self._wall() - kept.age
         return cursor < topic.next_seq - kept.records or too_large or too_old
 
+    def _needed(self, name: str, topic: TopicState) -> int:
+        """Like `_unhandled`, but also for the actors and functions of other nodes."""
+        first = self._needs.first(name, time.monotonic())
+        self._kept_for_cluster |= first < topic.next_seq
+        return min(first, self._unhandled(name, topic))
+
     def _unhandled(self, name: str, topic: TopicState) -> int:
-        """Return the first record that a handler still needs, or else the next one."""
+        """Return the first record that a local handler needs, or else the next one."""
         now = time.monotonic()
         needed = [self._cursor(name, topic)] if now < self._handler_until else []
         needed += [other.cursors.get(name, 1) for other in self._others_by_topic.matching(name) if now < other.until]

@@ -6,6 +6,7 @@ Only the node whose process holds the function's lock delivers. That process sto
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from collections.abc import Callable, Mapping
@@ -17,19 +18,22 @@ from typing import Any, Final, NamedTuple
 import attrs
 import pykka
 
+from coterie.actors.buffer.contract import Gap
 from coterie.actors.buffer.patterns import PatternIndex
 from coterie.actors.delivery.ack_sender import AckSender
 from coterie.actors.delivery.additional import AdditionalConsumer, OldRecords
 from coterie.actors.delivery.consumer import DeliveryContext
+from coterie.actors.delivery.handover import AskCopies, Handover
 from coterie.actors.delivery.topic_queue import TopicQueue
+from coterie.actors.disk.lmdb_env import Damaged
 from coterie.actors.errors import InvalidRequest, LockLost, describe
 from coterie.actors.handler import Deliver, GetTurn
 from coterie.actors.messages import RegisterHandler
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import LightFuture, Ref
-from coterie.actors.state.commands import Done, decode_result
-from coterie.actors.state.messages import MapChanges, WatchMap, outcomes_of
-from coterie.actors.state.positions import BEGUN, MAX_MOVED, NEXT, PREFIX, TOKEN, move_request, number
+from coterie.actors.state.commands import Delete, Done, PutKey, decode_result
+from coterie.actors.state.messages import MapChanges, WatchMap, outcomes_of, request
+from coterie.actors.state.positions import BEGUN, MAX_MOVED, NEXT, PREFIX, TOKEN, TOPICS, move_request, number
 from coterie.proto.command import CHANNELS
 
 TAKEOVER: Final = 15.0  # seconds after the end of this node's last process in which another one may still continue
@@ -43,11 +47,13 @@ class ClusterLinks(NamedTuple):
         state: Sends a request to the shared state.
         applied: Resolved when `Delivery` has been sent the records up to this log entry.
         horizon: Sends an `AwaitHorizon` to the publisher.
+        copies: Asks the other nodes which records they lack. It returns a future for each of them.
     """
 
     state: Callable[[Any], LightFuture]
     applied: Callable[[int], LightFuture]
     horizon: Callable[[int], LightFuture]
+    copies: AskCopies
 
 
 @attrs.define(eq=False)
@@ -104,6 +110,8 @@ class ClusterConsumer(AdditionalConsumer):
         self._check_at: float | None = None
         self._continued_at = -math.inf  # when a process of another node last stored a position
         self._refusal = ""  # why the cluster does not accept the positions
+        self._announced: tuple[str, int] | None = None  # the pattern and the token of the last `_announce`
+        self.handover = Handover(context, self.name, self.topics, links.state, links.copies, self._wake)
 
     @property
     def _begun(self) -> bool:
@@ -187,6 +195,7 @@ class ClusterConsumer(AdditionalConsumer):
             else:
                 stored[key] = number(value)
         self._revision = message.revision
+        self.handover.begin_turn(stored.get(TOKEN, 0))
         self._context.due[self] = None
         if self._begun:
             self._since, self._refusal = None, ""
@@ -218,6 +227,10 @@ class ClusterConsumer(AdditionalConsumer):
             self._stand_by()
             self._find_holder()
         super().flush()
+        if self._token:
+            self.handover.check(bool(self.handover.heir) and self._is_idle())
+        if self._stored is not None and self._announced != (self.pattern, self._token) and self._save_at <= time.monotonic():
+            self._announce(self._stored)
         if self._stored is not None and not self._saving and self._save_at <= time.monotonic():
             if self._begun and self._unsaved:
                 self._save()
@@ -226,6 +239,27 @@ class ClusterConsumer(AdditionalConsumer):
                 self._save()
         if self._check_at is None and (self.handler is not None or self._unsaved):  # only a check notices a process that has ended
             self._check_at = time.monotonic() + PAUSE
+
+    def _is_idle(self) -> bool:
+        return not self._unsaved and not self.letters.pending and all(topic.outstanding is None for topic in self.topics.values())
+
+    def _announce(self, stored: Mapping[str, int]) -> None:
+        """Store the pattern. During a deploy, that of the lock's holder counts."""
+        self._announced = self.pattern, self._token
+        own = TOPICS + self.pattern
+        known = [key for key in stored if key.startswith(TOPICS)]
+        if known and not self._token:
+            return
+        commands: list[PutKey | Delete] = [] if own in known else [PutKey(self._map, own, b"1")]
+        commands += [Delete(self._map, key) for key in known if key != own]
+        for command in commands:
+            with contextlib.suppress(InvalidRequest):  # the pattern is too long for a key, so only the topics with a position count
+                self._when_done(self._links.state(request(command)), self._announcement_ended)
+
+    def _announcement_ended(self, answer: LightFuture) -> None:
+        if answer.error is not None:
+            self._announced = None
+            self._save_at = time.monotonic() + PAUSE
 
     def next_time(self) -> float | None:
         return min((when for when in (super().next_time(), self._check_at) if when is not None), default=None)
@@ -273,13 +307,32 @@ class ClusterConsumer(AdditionalConsumer):
 
     def _deliverable(self, name: str) -> TopicQueue | None:
         skips_old = self._stored is not None and self._since is not None and name not in self._reached
-        return super()._deliverable(name) if self._token or skips_old else None
+        return super()._deliverable(name) if (self._token and not self.handover.heir) or skips_old else None
 
     def _deliver(self, topic: TopicQueue) -> None:
         if self._token:
-            super()._deliver(topic)
+            if (hole := topic.hole()) is None or self.may_skip(topic, hole[1] + 1):
+                super()._deliver(topic)
         elif self._since is not None and self._skip_old(topic, self._since):
             self._reached.add(topic.topic)
+
+    def may_skip(self, topic: TopicQueue, end: int) -> bool:
+        """Return whether no other host can deliver the missing records before `end`."""
+        return self.handover.may_skip(topic, end, expected=self._new and topic.cursor == 1)
+
+    def _wake(self, name: str) -> None:
+        self._ready[name] = self._context.due[self] = None
+
+    def _removed(self, topic: TopicQueue, gaps: list[Gap]) -> None:
+        if not self._token or (gaps and self.may_skip(topic, gaps[-1].first_retained)):
+            super()._removed(topic, gaps)
+
+    def _met_damage(self, topic: TopicQueue) -> None:
+        if self._token and not topic.batches:
+            try:
+                topic.refill(self._context.buffer, lambda gap: None, most=1)  # the damage may be in a later batch
+            except Damaged:
+                self.handover.unreadable(topic)
 
     def _send(self, message: Deliver) -> LightFuture:
         message.token = self._token

@@ -247,10 +247,15 @@ class Consumer:
         If the buffer has not stored them yet, the buffer writer sends `Stored` later.
         """
         before, gaps = topic.held, list[Gap]()
-        with contextlib.suppress(Damaged):  # the buffer has reported it, and only this topic waits for the repair
+        try:
             topic.refill(self._context.buffer, gaps.append)
+        except Damaged:
+            self._met_damage(topic)
         self._count_memory(topic.held - before)
         self._removed(topic, gaps)
+
+    def _met_damage(self, topic: TopicQueue) -> None:
+        """Let only this topic wait for the repair. The buffer has reported the damage."""
 
     def _removed(self, topic: TopicQueue, gaps: list[Gap]) -> None:
         """Skip the records that a read has found removed."""

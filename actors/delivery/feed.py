@@ -6,7 +6,6 @@ that runs elsewhere. So a fetch changes nothing, and any node can answer the nex
 
 from __future__ import annotations
 
-import contextlib
 import heapq
 import time
 from collections.abc import Iterator
@@ -71,7 +70,9 @@ class Feed:
         if time.monotonic() > fetch.deadline + (WAIT if fetch.merging else 0):
             self.answer([])
         elif not fetch.merging and self._consumer.follows(fetch.request.topics, fetch.request.revision):
-            self._await_entry(fetch, 0)
+            self._consumer.handover.check(idle=True)  # a process fetches only after it has stored its positions
+            if not self._consumer.handover.heir:
+                self._await_entry(fetch, 0)
 
     def _await_entry(self, fetch: _Fetch, entry: int) -> None:
         """Find an entry up to which both the topics and the mailbox are complete."""
@@ -105,7 +106,9 @@ class Feed:
         if messages:
             self._report_gaps(messages)
             self.answer(messages)
-        elif not mail.messages and not self._watching:
+            return
+        self._consumer.handover.check(idle=True)
+        if not mail.messages and not self._watching:
             self._watching = True
             self._context.actor.when_done(self._mail(fetch, WAIT), self._watched)
 
@@ -145,22 +148,28 @@ class Feed:
         while seq <= topic.last:
             if not batches:
                 reader = Reader(self._context.buffer, topic.topic, seq)
-                with contextlib.suppress(Damaged):  # the buffer has reported it, and only this actor waits for the repair
+                try:
                     batches = reader.batches(most)
+                except Damaged:  # the buffer has reported it. Without a better host, only this actor waits for the repair
+                    if reader.cursor == topic.cursor:
+                        self._consumer.handover.unreadable(topic)
                 most *= 4
                 if not batches:
-                    yield self._gap(topic.topic, seq, reader.cursor, 0) if reader.cursor > seq else None
+                    yield self._gap(topic, seq, reader.cursor, 0) if reader.cursor > seq else None
                     seq = reader.cursor
             for batch in batches:
                 if batch.first_seq > seq:
-                    yield self._gap(topic.topic, seq, batch.first_seq, batch.index)
+                    yield self._gap(topic, seq, batch.first_seq, batch.index)
                 yield from (_message(batch, each) for each in range(max(seq, batch.first_seq), batch.last_seq + 1))
                 seq = batch.last_seq + 1
             batches = []
 
-    def _gap(self, topic: str, first: int, end: int, entry: int) -> Message:
+    def _gap(self, topic: TopicQueue, first: int, end: int, entry: int) -> Message | None:
+        """Return the message that skips records. None: another host may have them."""
+        if first > topic.cursor or not self._consumer.may_skip(topic, end):
+            return None
         missed = 0 if first == 1 and self._consumer.begins_at_oldest else end - first
-        return Message(entry, -1, topic, end - 1, 0.0, None, missed=missed)
+        return Message(entry, -1, topic.topic, end - 1, 0.0, None, missed=missed)
 
     def _report_gaps(self, messages: list[Message]) -> None:
         context = self._context

@@ -19,7 +19,7 @@ import attrs
 
 from coterie.actors.buffer.contract import Gap, ReplicationBuffer
 from coterie.actors.buffer.messages import NewBatch
-from coterie.actors.buffer.reader import READ_BYTES, Reader, refuse_gap
+from coterie.actors.buffer.reader import READ_BATCHES, READ_BYTES, Reader, refuse_gap
 from coterie.actors.runtime import LightFuture
 from coterie.proto.record_batch import Record
 
@@ -75,13 +75,13 @@ class TopicQueue:
         self.last = last_seq
         return True
 
-    def refill(self, buffer: ReplicationBuffer, on_gap: Callable[[Gap], object] = refuse_gap) -> None:
+    def refill(self, buffer: ReplicationBuffer, on_gap: Callable[[Gap], object] = refuse_gap, most: int = READ_BATCHES) -> None:
         """Read the next batches that the buffer has stored. Raises StorageError.
 
         Args:
             on_gap: See `Reader`. The default raises Gap.
         """
-        for batch in Reader(buffer, self.topic, self.cursor, on_gap).batches():
+        for batch in Reader(buffer, self.topic, self.cursor, on_gap).batches(most):
             self.refilled(batch)
 
     def refilled(self, batch: NewBatch) -> None:

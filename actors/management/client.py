@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -17,6 +17,7 @@ from google.protobuf.message import DecodeError, Message
 from opentelemetry.trace import SpanContext
 
 from coterie.actors.buffer.contract import StoredBatch
+from coterie.actors.buffer.reader import Shortfall
 from coterie.actors.errors import CoterieError, Indeterminate, NotLeader, Unreachable, VersionMismatch
 from coterie.actors.management.access import ON_BEHALF_OF
 from coterie.actors.management.failures import from_answer, from_failure
@@ -244,6 +245,19 @@ class NodeClient:
             return StoredPosition(decode_cursors(reply.cursors), reply.known)
 
         return self._call(address, _NODE + "Positions", request, timeout, node.HandlerPositions, result, repeatable=True)
+
+    def shortfall(self, address: str, cursors: Mapping[str, int], timeout: float) -> LightFuture:
+        """Ask another node what it lacks, given {topic: next record}. Returns Shortfall."""
+        request = node.ShortfallRequest(cursors=encode_cursors(cursors))
+        return self._call(
+            address,
+            _NODE + "Shortfall",
+            request,
+            timeout,
+            node.ShortfallReply,
+            lambda r: Shortfall(r.missing, r.unreadable),
+            repeatable=True,
+        )
 
     def clock(self, address: str, timeout: float) -> LightFuture:
         """Ask another node for its wall clock. Returns seconds since the epoch."""

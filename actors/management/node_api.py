@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
 import attrs
 from google.protobuf.message import Message
 
-from coterie.actors.errors import CoterieError, NotLeader
+from coterie.actors.errors import CoterieError, InvalidRequest, NotLeader
 from coterie.actors.management.failures import to_failure
 from coterie.actors.management.grpc_api import carry_out, decode, describe, refuse_errors, sendable, wait_for
 from coterie.actors.management.requests import check_id, check_op, to_message
@@ -26,6 +26,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import refused
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.generated import node_pb2 as node
+from coterie.proto.record_batch import is_name
 from coterie.transport.grpc_server import Call, CallRefused, Method
 from coterie.transport.quota import Quota
 from coterie.transport.tokens import Role
@@ -111,8 +112,9 @@ class NodePorts:
         whole(): Returns a future of WholeState.
         keep_positions(node_id, {topic: next record}): Stores the position of that member's handler. Returns whether none was stored before.
         positions(node_id, ends): Returns the stored position as `StoredPosition`. If there is none and `ends` is set, returns the ends of the topics.
+        shortfall({topic: next record}): Returns how many of those records are removed here, and whether one is unreadable. It reads the disk.
         warnings(node_id, texts, failed): Replaces that member's warnings.
-        call_back(node_id, raft_addr, grpc_addr): Connects to that member, and returns the fields of `CallBackReply`. Only this one blocks.
+        call_back(node_id, raft_addr, grpc_addr): Connects to that member, and returns the fields of `CallBackReply`. It blocks.
     """
 
     forwarded: Callable[[Hashable, int, bytes, Reply, str], object] = lambda _, forward_id, batch, reply, trace: reply(
@@ -129,6 +131,7 @@ class NodePorts:
     whole: Callable[[], LightFuture] = lambda: refused(NotLeader())
     keep_positions: Callable[[str, dict[str, int]], bool] = lambda node_id, cursors: False
     positions: Callable[[str, bool], StoredPosition] = lambda node_id, ends: StoredPosition({}, known=False)
+    shortfall: Callable[[dict[str, int]], tuple[int, bool]] = refuse
     warnings: Callable[[str, Sequence[str], bool], object] = lambda node_id, texts, failed: None
     call_back: Callable[[str, str, str], tuple[Sequence[str], bool]] = refuse
 
@@ -199,6 +202,7 @@ def node_service(service: ClusterService, ports: NodePorts, refusal: Refusal | N
         "ChangeTopics": Method("work", _unary(node.ChangeTopicsRequest, node.ChangeTopicsReply, api.change_topics), role=Role.ADMIN),
         "KeepPositions": Method("work", api.keep_positions, role=Role.NODE),
         "Positions": Method("work", api.positions, role=Role.NODE),
+        "Shortfall": Method("work", api.shortfall, role=Role.NODE),
         "Clock": Method("control", lambda body, call: node.ClockReply(time=time.time()).SerializeToString(), role=Role.NODE),
         "CallBack": Method("work", api.call_back, role=Role.NODE),
         "ReportWarnings": Method("control", api.report_warnings, role=Role.NODE),
@@ -290,6 +294,14 @@ class _Node:
             self._check_caller(call, request.node_id)
             kept = self._ports.positions(check_id(request.node_id), request.ends)
         return node.HandlerPositions(node_id=request.node_id, cursors=encode_cursors(kept.cursors), known=kept.known).SerializeToString()
+
+    def shortfall(self, body: bytes, call: Call) -> bytes:
+        with refuse_errors():
+            cursors = decode_cursors(decode(node.ShortfallRequest, body).cursors)
+            if not all(is_name(topic) and 0 < seq < 1 << 53 for topic, seq in cursors.items()):
+                raise InvalidRequest("a cursor is not valid; give the name of a topic, and a sequence number from 1 on")
+            missing, unreadable = self._ports.shortfall(cursors)
+        return node.ShortfallReply(missing=missing, unreadable=unreadable).SerializeToString()
 
     def call_back(self, body: bytes, call: Call) -> bytes:
         with refuse_errors():

@@ -14,6 +14,8 @@ from typing import Any, Final, TypeVar
 
 from coterie.actors.buffer.arriving_rows import ArrivingRows
 from coterie.actors.buffer.contract import ReplicationBuffer, StateHead, StoredBatch
+from coterie.actors.buffer.reader import shortfall
+from coterie.actors.delivery.handover import ask_copies
 from coterie.actors.delivery.positions import KeptPositions, RemotePositions
 from coterie.actors.disk.data_dir import POSITIONS_FILE
 from coterie.actors.errors import CoterieError, InvalidRequest, NotLeader, Overloaded
@@ -94,6 +96,7 @@ class Peers:
             renew=self._renew,
             ask_outcomes=self._ask_outcomes,
             positions=RemotePositions(self._node_id, self._client, lambda: self.topology),
+            copies=lambda cursors: ask_copies(self._node_id, self._client, self.topology, cursors),
             fetch_state=StateFetch(self._node_id, self._client, lambda: self.topology, self._directory, buffer),
         )
 
@@ -262,6 +265,7 @@ class Peers:
             whole=state.whole,
             keep_positions=self._kept.keep,
             positions=self._positions,
+            shortfall=lambda cursors: shortfall(buffer, cursors),
             call_back=lambda *request: self.call_back(*request),  # noqa: PLW0108 - the attribute changes
             warnings=lambda member, texts, failed: self.warnings.take(member, texts, failed, time.monotonic()),
         )

@@ -24,6 +24,7 @@ from coterie.actors.delivery.additional import AddHandler, OldRecords
 from coterie.actors.delivery.cluster_wide import ClusterLinks
 from coterie.actors.delivery.commands import Commands, CommandsMessage
 from coterie.actors.delivery.dead_letters import DeadLetterService
+from coterie.actors.delivery.handover import AskCopies
 from coterie.actors.delivery.positions import KeptPositions
 from coterie.actors.delivery.reads import Reads
 from coterie.actors.delivery.settings import DeliverySettings
@@ -109,6 +110,7 @@ class PeerLinks:
         renew(leader, processes, timeout): Renews the leases of this node's processes at a leader. See `state.processes`.
         ask_outcomes: See `ChannelPorts`.
         positions: Stores the position of this node's handler on other nodes.
+        copies: Asks the other nodes which records they lack.
         fetch_state(channel, at_least): Fetches a snapshot of a handler's state. See `commands.snapshots.FetchState`.
     """
 
@@ -121,6 +123,7 @@ class PeerLinks:
     renew: Callable[[str, tuple[str, ...], float], LightFuture] = lambda leader, processes, timeout: LightFuture()
     ask_outcomes: Callable[[bytes, float], LightFuture] = lambda question, timeout: LightFuture()
     positions: HandlerPositions | None = None
+    copies: AskCopies = lambda cursors: []
     fetch_state: Callable[[str, int], LightFuture] | None = None
 
 
@@ -238,6 +241,7 @@ class Replication:
                 self._ask_state,
                 lambda index: self._ask_publisher(CommandsUpTo(index)),
                 lambda index: self._ask_publisher(AwaitHorizon(index)),
+                links.copies,
             ),
             **common,
         )

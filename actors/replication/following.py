@@ -105,6 +105,7 @@ class FollowStream:
         # Topics with records to send, each with its own horizon. The front is removed in constant time.
         self._behind: OrderedDict[str, int] = OrderedDict()
         self._applied = 0  # the horizon of all other topics
+        self._sent_commands = False  # whether the last read has reached the end of the shared state's commands
         self.horizon = 0
         self._closed = False
 
@@ -133,6 +134,8 @@ class FollowStream:
                     return None
                 if not self._behind:
                     break
+                if STATE_TOPIC in self._behind and not self._sent_commands:  # they tell the member which records to keep
+                    self._behind.move_to_end(STATE_TOPIC, last=False)
                 topic, reached = self._behind.popitem(last=False)
                 end = self._ends[topic]
                 applied = self._applied
@@ -140,6 +143,7 @@ class FollowStream:
             found += batches
             size += sum(len(batch.data) for batch in batches)
             cursor = self._cursors[topic]
+            self._sent_commands = topic == STATE_TOPIC and cursor >= end
             # An entry may have further batches of the topic.
             reached = applied if cursor >= end else max(reached, batches[-1].index - 1)
             with self._changed:

@@ -19,7 +19,7 @@ from typing import ClassVar, Final
 import attrs
 
 from coterie.actors.buffer.contract import Gap, ReplicationBuffer, StateHead
-from coterie.actors.buffer.messages import CommandsDone, KeepState, NewBatch, Stored
+from coterie.actors.buffer.messages import CommandsDone, KeepState, NeedsChanged, NewBatch, Stored
 from coterie.actors.buffer.reader import Reader, refuse_gap
 from coterie.actors.buffer.storage import Storage
 from coterie.actors.commands.snapshots import FETCH_PAUSE, FetchState, Replaced, Snapshots
@@ -81,7 +81,7 @@ class Neighbours:
     """
 
     buffer: ReplicationBuffer
-    writer: Ref[KeepState | CommandsDone]
+    writer: Ref[KeepState | CommandsDone | NeedsChanged]
     propose: Callable[[ProposeCommands | ProposeEntry], bool]
     read_index: Callable[[str, float], LightFuture]
     confirm: Callable[[], LightFuture]
@@ -328,6 +328,8 @@ class StateActor(Actor[StateMessage]):
         kept = applied, min(self._snapshots.index, applied) + 1
         if kept != self._kept and not self._busy:
             self._kept = kept
+            if needs := self.core.needs.take(self.core.state):
+                self._others.writer.send(NeedsChanged(needs))
             self._others.writer.send(CommandsDone(STATE_TOPIC, applied + 1, kept[1], {}, False))
         warnings = tuple(filter(None, (*self.core.warnings(), self._snapshots.error)))
         self._others.report(applied, applied if progress.error is None else progress.stored, warnings, dict(self.core.counters))

@@ -69,6 +69,7 @@ from coterie.actors.state.messages import (
     check_size,
     format_of,
 )
+from coterie.actors.state.needs import NeedReports
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.standing_aside import StandingAside
@@ -123,6 +124,7 @@ class StateCore:
         self.progress = CommandProgress(ports.now())
         self.counters = {"commands_failed": 0, "commands_repeated": 0, "commands_expired": 0, "commands_malformed": 0}
         self.uncommitted = ""  # why too many changes wait for a commit. Until it succeeds, the node refuses new work
+        self.needs = NeedReports()
         self._has_leader = self._leads = False
         self._reads = CurrentReads(CHANNEL, ports, self.progress)
         self._proposals = Proposals(origin, timeout, ports.propose, self._reads, lambda: self.sessions)
@@ -340,6 +342,7 @@ class StateCore:
         self._stores.applied(state.changes, now, self._leads and index >= self.progress.stored)
         if state.format >= ACTORS:
             self._actors.applied(state.changes)
+        self.needs.applied(state.changes)
         self._watches.take(state.changes)
         state.changes.clear()
         if state.ownership.version != version:

@@ -21,6 +21,7 @@ PREFIX: Final = "coterie.on/"  # of the lock and the map, before the function's 
 NEXT: Final = "next:"  # before a topic: its next record. A topic without a key begins at 1
 BEGUN: Final = "begun"  # present once the first positions are complete
 TOKEN: Final = "token"
+TOPICS: Final = "topics:"  # before the pattern, so that nodes without the function know which records to keep
 MAX_MOVED: Final = 2000  # topics in one command
 
 

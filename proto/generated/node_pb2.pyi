@@ -231,6 +231,20 @@ class PositionsRequest(_message.Message):
     ends: bool
     def __init__(self, node_id: _Optional[str] = ..., ends: bool = ...) -> None: ...
 
+class ShortfallRequest(_message.Message):
+    __slots__ = ("cursors",)
+    CURSORS_FIELD_NUMBER: _ClassVar[int]
+    cursors: _containers.RepeatedCompositeFieldContainer[TopicCursor]
+    def __init__(self, cursors: _Optional[_Iterable[_Union[TopicCursor, _Mapping]]] = ...) -> None: ...
+
+class ShortfallReply(_message.Message):
+    __slots__ = ("missing", "unreadable")
+    MISSING_FIELD_NUMBER: _ClassVar[int]
+    UNREADABLE_FIELD_NUMBER: _ClassVar[int]
+    missing: int
+    unreadable: bool
+    def __init__(self, missing: _Optional[int] = ..., unreadable: bool = ...) -> None: ...
+
 class WarningReport(_message.Message):
     __slots__ = ("node_id", "warnings", "failed")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]

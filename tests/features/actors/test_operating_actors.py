@@ -13,6 +13,7 @@ import pykka
 import pytest
 
 from coterie import AccessDenied, ActorStatus, Cluster, ClusterActor, Config, HandlerFailed, RegisterHandler
+from coterie.actors.buffer import writer
 from coterie.actors.state.messages import StateRead
 from coterie.proto.packing import pack
 from coterie.testing import LocalCluster, LocalNode
@@ -180,7 +181,8 @@ def test_the_command_in_the_warning_frees_a_hung_actor(cluster: LocalCluster, mo
         free.set()
 
 
-def test_a_gap_shows_in_the_status(cluster: LocalCluster) -> None:
+def test_a_gap_shows_in_the_status(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writer, "HANDLER_PATIENCE", 0.0)  # as if its last process had ended long ago
     cluster.leader.set_retention("orders.*", records=1)
     node = stop_its_host(cluster)
     for _ in range(10):

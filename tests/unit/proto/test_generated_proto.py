@@ -59,6 +59,6 @@ def test_service_and_method_names_are_stable() -> None:
         "cluster.v1.Replication": ["Subscribe", "Ack"],
         "coterie.v1.Node": [
             *("Read", "ReadIndex", "Outcomes", "Transfer", "ChangeTopics", "Forward", "Acks", "HandlerState", "State", "Follow"),
-            *("KeepPositions", "Positions", "ReportWarnings", "Clock", "CallBack"),
+            *("KeepPositions", "Positions", "Shortfall", "ReportWarnings", "Clock", "CallBack"),
         ],
     }
