@@ -45,7 +45,7 @@ class Hosts:
         self.first = self.clusters["a"].status().leader_id
         for name in sorted("abc", key=lambda name: name != self.first):
             self.clusters[name].register(Counter, name="counter")
-            eventually(lambda: self.ask())
+            eventually(self.ask)
 
     def _run(self, command, variables):
         process = self._stack.enter_context(subprocess.Popen(command, env=os.environ | variables))
