@@ -1,4 +1,4 @@
-"""Data directories and backups of versions 0.2.0 to 0.5.0 open with their tasks in every state.
+"""Data directories and backups of versions 0.2.0 to 0.6.0 open with their tasks in every state.
 
 The tools that tests/data/README.md names wrote them, on a little-endian 64-bit machine. Never regenerate them to make a test pass.
 """
@@ -6,42 +6,32 @@ The tools that tests/data/README.md names wrote them, on a little-endian 64-bit 
 from __future__ import annotations
 
 import itertools
-import shutil
-import struct
-import sys
 from pathlib import Path
 
 import pytest
 
-from coterie import Cluster, TaskCancelled, TaskFailed
+from coterie import TaskCancelled, TaskFailed
 from coterie.testing import wait_for_tasks
-from tests.support.ports import free_address
 from tests.support.processes.json_answers import answer
+from tests.support.stored import SOURCES, cluster_from
+from tools import make_data_dir_actors as actors
 from tools import make_data_dir_stores as stores
 from tools import make_data_dir_suspects as suspects
-from tools.make_data_dir_tasks import ANYWHERE, CENTURY, HERE, PARTS, STATES, Order, enqueue, expected, step
+from tools.make_data_dir_tasks import CENTURY, HERE, PARTS, STATES, Order, enqueue, expected, step
 
 pytestmark = pytest.mark.usefixtures("forked_nodes")
 
 
-@pytest.mark.parametrize("source", ["data directory", "backup"])
+@pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize(
     ("files", "more"),
-    [(HERE, {}), (suspects.HERE, suspects.STATES), (stores.HERE, {}), (stores.TABLES, {})],
-    ids=["0.2.0", "0.3.0", "0.4.0", "0.5.0"],
+    [(HERE, {}), (suspects.HERE, suspects.STATES), (stores.HERE, {}), (stores.TABLES, {}), (actors.HERE, {})],
+    ids=["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"],
 )
 def test_tasks_of_an_earlier_release_open_whole_and_run(directory: Path, source: str, files: Path, more: dict[str, str]) -> None:
     """The processes of the running tasks have died. In 0.3.0, that would have failed a suspect that ran alone without retries."""
     states = STATES | more
-    address = free_address()
-    if source == "backup":
-        answer("restore", str(files / "n1.backup"), str(directory), "--id", "n1", "--raft-addr", address)
-    elif sys.byteorder != "little" or struct.calcsize("P") != 8:
-        pytest.skip("the LMDB files need a little-endian 64-bit machine")
-    else:
-        shutil.copytree(files / "n1", directory)
-    assert answer("check", str(directory))["sound"]
-    cluster = Cluster(node_id="n1", data_dir=str(directory), request_timeout=30.0, **ANYWHERE | {"raft_addr": address})
+    cluster = cluster_from(files, source, directory)
     calls: list[str] = []
 
     def noted(label: str, order: Order, *tags: str, copy_to: str | None = "nobody", **more: int) -> str:
@@ -79,7 +69,7 @@ def test_tasks_of_an_earlier_release_open_whole_and_run(directory: Path, source:
     with cluster:  # from what this version has stored
         for label in calls:
             assert cluster.task_result(label).result(timeout=30) == expected(label)
-        for part in PARTS if files in (stores.HERE, stores.TABLES) else ():
+        for part in PARTS if files in (stores.HERE, stores.TABLES, actors.HERE) else ():
             check_store(cluster.store(part, str))
 
 
