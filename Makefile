@@ -12,8 +12,10 @@ PYTEST := COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest
 BY_FILE := --dist loadfile --max-worker-restart 1
 # The slow tests that CI runs: upgrades, Go peers, and the examples of earlier releases.
 INTEGRATION := tests/features/upgrades/test_upgrade.py tests/features/upgrades/test_upgrade_tasks.py tests/interop tests/features/upgrades/test_earlier_examples.py
-# Of those, `make long` runs this one instead. CI has the releases before and after it.
-MIDDLE_UPGRADE := 'tests/features/upgrades/test_upgrade_tasks.py::test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs[0.3.0]'
+# Of those, `make long` runs these instead. CI has the releases before and after them.
+UPGRADE := tests/features/upgrades/test_upgrade_tasks.py::test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs
+EXAMPLE := tests/features/upgrades/test_earlier_examples.py::test_an_earlier_example_runs
+MIDDLE_RELEASES := '$(UPGRADE)[0.3.0]' '$(UPGRADE)[0.4.0]' '$(EXAMPLE)[demo.py-3150772]'
 # The quick tests that `make lowest` leaves out: simulators, pages, and rules that use dependencies only as other tests do.
 OWN_RULES := sim histories scenarios guides features/broadcasts/test_channels.py features/django/test_django.py \
 	features/node/test_isolation.py unit/actors/delivery/test_command_delivery.py unit/actors/delivery/test_dead_letters.py \
@@ -43,7 +45,7 @@ help:
 	@echo "make chaos-actors  three actors pass 20,000 transfers while their hosts are killed, paused, cut off and deployed (needs root)"
 	@echo "make chaos-tasks  20,000 tasks while workers, nodes and hosts are killed and paused"
 	@echo "make chaos-celery  10,000 tasks of Celery while workers and nodes are killed; then full disks, no quorum and one sick host (needs root)"
-	@echo "make chaos-full  three nodes with a million messages lose their leader and a disk; full nodes of 0.4.0 and 0.5.0 are upgraded"
+	@echo "make chaos-full  three nodes with a million messages lose their leader and a disk; full nodes of 0.4.0 to 0.6.0 are upgraded"
 	@echo "make chaos-damage  200 damaged data directories are checked, and 40 of them repaired or recovered"
 	@echo "make chaos-replicas  identical replicas found one cluster, and are all replaced under load (needs root)"
 	@echo "make chaos-clients  five clients work while their nodes are killed, paused and cut off (needs root)"
@@ -117,11 +119,11 @@ peers:
 
 # The upgrades take longest, so they go first. More than two at a time would starve each other.
 integration: install
-	$(BIN)/python -m pytest -n 4 $(BY_FILE) --no-loadscope-reorder --durations 3 -m long $(INTEGRATION) --deselect $(MIDDLE_UPGRADE)
+	$(BIN)/python -m pytest -n 4 $(BY_FILE) --no-loadscope-reorder --durations 3 -m long $(INTEGRATION) $(MIDDLE_RELEASES:%=--deselect %)
 
 long: install
 	$(BIN)/python -m pytest -n 3 $(BY_FILE) -m "(long or campaign or hypothesis) and not alone" $(INTEGRATION:%=--ignore=%)
-	$(BIN)/python -m pytest -m long $(MIDDLE_UPGRADE)
+	$(BIN)/python -m pytest -m long $(MIDDLE_RELEASES)
 	$(BIN)/python -m pytest -m long --level alone
 
 sim: install
@@ -146,6 +148,7 @@ chaos-full: install
 	$(BIN)/python -m tests.chaos.full
 	$(BIN)/python -m tests.chaos.full --upgrade 0.4.0
 	$(BIN)/python -m tests.chaos.full --upgrade 0.5.0
+	$(BIN)/python -m tests.chaos.full --upgrade 0.6.0
 
 chaos-damage: install
 	$(BIN)/python -m tests.chaos.damage

@@ -32,7 +32,7 @@ from tests.support.waiting import eventually
 
 MOST_MEBIBYTES = 400
 CHECKING = {"check_interval": "60s"}  # the shortest at which a check keeps its usual pace
-RELEASES = {"0.4.0": "d521e642", "0.5.0": "14081bf0"}
+RELEASES = {"0.4.0": "d521e642", "0.5.0": "14081bf0", "0.6.0": "852ee6f4"}
 
 
 @contextlib.contextmanager

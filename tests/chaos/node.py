@@ -5,9 +5,10 @@ The tests of upgrades run this package with an earlier version too, so the clien
 
 from __future__ import annotations
 
+import dataclasses
 import time
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import coterie
 from coterie import Cluster, Status
@@ -19,12 +20,16 @@ from tests.chaos.locks import JOB_SOCKET, LOCK_SOCKET, JobClient, LockClient
 from tests.chaos.registers import MapClient, RegisterClient, Registers
 from tests.support.processes.worker import Worker, main
 
+if TYPE_CHECKING:
+    from tests.chaos.actor_clients import ActorClient
+
 
 class ChaosWorker(Worker):
     handler = Registers
     clients: tuple[Client, ...] = ()
     service: Cluster | None = None  # for maps, locks and jobs; it shares the node, like another process
     job: JobClient | None = None
+    actors: ActorClient | None = None
 
     def do_clients_begin(self, path: str, pause: float, shared_state: bool = True, job: bool = True) -> Any:
         """Start the clients: three that append and two that use registers. One of each kind retries.
@@ -121,6 +126,23 @@ class ChaosWorker(Worker):
     def do_task_status(self, label: str) -> Any:
         return self.tasks.task.get_result(label).status()
 
+    def do_actors_begin(self, folder: str, worker: str) -> Any:
+        from tests.chaos.actor_clients import ActorClient  # versions before 0.6.0 can't import it
+
+        assert self.service is not None
+        self.actors = ActorClient(self.service, Path(folder), worker)
+        self.actors.start()
+        return True
+
+    def do_actors_end(self) -> Any:
+        assert self.actors is not None
+        self.actors.stop()
+        return True
+
+    def do_books(self) -> Any:
+        assert self.actors is not None
+        return dataclasses.asdict(self.actors.books())
+
     def do_use_store(self) -> Any:
         """Make a change that needs format 7."""
         assert self.service is not None
@@ -150,6 +172,8 @@ class ChaosWorker(Worker):
                 if isinstance(client, MapClient):
                     client.stopping.set()
                     client.join(60)
+        if self.actors is not None:
+            self.actors.stop()
         if self.service is not None:
             self.service.stop()
 

@@ -19,10 +19,11 @@ def with_current_clients(root: Path) -> Path:
     """Copy this package and the helpers of its clients into the checkout of a release."""
     shutil.copytree(Path(__file__).parent, root / "tests" / "chaos", dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
     support = root / "tests" / "support"
-    (support / "processes").mkdir(parents=True)
+    has_earlier_names = not (support / "processes").exists()
+    (support / "processes").mkdir(parents=True, exist_ok=True)
     for path in ("__init__.py", "lines.py", "processes/__init__.py", "processes/template.py", "processes/preload.py"):
         shutil.copy(Node.source / "tests" / "support" / path, support / path)
-    for path, module in EARLIER_NAMES.items():
+    for path, module in EARLIER_NAMES.items() if has_earlier_names else ():
         (support / path).write_text(f"import sys\nimport tests.{module} as earlier\nsys.modules[__name__] = earlier\n")
     return root
 

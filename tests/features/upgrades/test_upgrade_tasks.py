@@ -8,19 +8,25 @@ from pathlib import Path
 
 import pytest
 
+from coterie import __version__
 from tests.chaos.campaign import Campaign
+from tests.chaos.clients import LISTS
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.full import has_tables
 from tests.chaos.hosts import Host, Worker
 from tests.chaos.task_checks import Outage, check_tasks, read_tasks
 from tests.chaos.tasks import DRAINING, TaskCluster, check_log
 from tests.chaos.upgrades import leave_behind, make_leader, runs_from, use_shared_state, with_current_clients
+from tests.support.lines import complete_lines
 from tests.support.processes.nodes import CommandFailed, Node
 from tests.support.releases import WITH_TASKS, checkout
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
-RELEASES = {"0.2.0": WITH_TASKS, "0.3.0": "0cf8f4b3", "0.4.0": "d521e642", "0.5.0": "14081bf0"}  # their logs have the formats 5 to 8
+# Their logs have the formats 5 to 9.
+RELEASES = {"0.2.0": WITH_TASKS, "0.3.0": "0cf8f4b3", "0.4.0": "d521e642", "0.5.0": "14081bf0", "0.6.0": "852ee6f4"}
+BEFORE_STORES = ("0.2.0", "0.3.0")
+BEFORE_ACTORS = (*BEFORE_STORES, "0.4.0", "0.5.0")
 TASKS = 600  # at least
 STEP = 50  # tasks between two steps
 
@@ -36,6 +42,43 @@ class BusyCluster(TaskCluster):
         super().begin_clients(workers)
 
 
+class ClusterWithActors(BusyCluster):
+    """Its workers also host and ask the actors of `tests.chaos.actor_clients`."""
+
+    def begin_clients(self, workers: list[Worker], **options: bool) -> None:
+        super().begin_clients(workers)
+        self.each(lambda worker: worker.ask("actors-begin", folder=str(self.directory), worker=worker.label), workers)
+
+    def wait_progress(self) -> float:
+        """Also wait until each worker has had a reply of the actor."""
+        took = super().wait_progress()
+        before = self.replies()
+
+        def served() -> set[str]:
+            return {sender.partition(".")[0] for sender, replies in self.replies().items() if replies != before.get(sender, [])}
+
+        eventually(lambda: served() == {worker.label for worker in self.workers()}, "the actor answers each worker", within=60)
+        return took
+
+    def replies(self) -> dict[str, list[str]]:
+        return {path.stem: [line.strip() for line in complete_lines(path)] for path in self.directory.glob("*.steps")}
+
+    def check_actors(self, release: str) -> None:
+        """Check that each step and each record has counted once. The publishers must have ended."""
+        self.each(lambda worker: worker.ask("actors-end"), self.workers())
+        host = self.nodes[0]
+        records = {topic: host.deliveries()[topic][-1].seq for topic in LISTS}
+        eventually(lambda: all(host.ask("books")["counts"][topic] >= records[topic] for topic in LISTS), "all records arrive", within=60)
+        books = host.ask("books")
+        assert books["misplaced"] == []
+        assert set(books["versions"]) == {release, __version__}
+        assert {topic: books["counts"][topic] for topic in LISTS} == records
+        for sender, replies in self.replies().items():
+            assert replies == [str(number + 1) for number in range(len(replies))], sender
+            assert books["counts"].get(sender, 0) - len(replies) in (0, 1), f"{sender} may have stopped before its last reply"
+        print("the actor has counted", sum(books["counts"].values()), "steps and records")
+
+
 class BusyCampaign(Campaign):
     check_log = staticmethod(check_log)
 
@@ -45,7 +88,8 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
     """Each version leads while the other follows. A new worker uses an old node, and at the end an old worker uses a new one."""
     old = with_current_clients(checkout(RELEASES[release], tmp_path / "old"))
     # A short log and frequent states, so that the versions exchange snapshots with tasks.
-    cluster = BusyCluster(tmp_path, 3, None, 1.0, trailing_entries=10, command_snapshot_every=100)
+    kind = BusyCluster if release in BEFORE_ACTORS else ClusterWithActors
+    cluster = kind(tmp_path, 3, None, 1.0, trailing_entries=10, command_snapshot_every=100)
     campaign = BusyCampaign(cluster, random.Random(0), print, ())
     first, second, third = cluster.nodes
     outages = []
@@ -93,7 +137,7 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
         replace(third)
         make_leader(cluster, first)
         use_shared_state(cluster)
-        if release in ("0.4.0", "0.5.0"):
+        if release not in BEFORE_STORES:
             assert third.ask("use-store") == "value"
             replace(third, old)  # going back works until the last node is upgraded
             replace(third)
@@ -110,6 +154,8 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
         cluster.enqueue(0, 0.0)
         cluster.each(lambda worker: worker.ask("tasks-enqueued", wait=DRAINING), cluster.workers())
         campaign.check()
+        if isinstance(cluster, ClusterWithActors):
+            cluster.check_actors(release)
         first.ask("tasks-done", wait=DRAINING + 10, within=DRAINING)
         tasks = read_tasks(tmp_path.glob("*.tasks"))
         results = [node.ask("task-results", wait=DRAINING, ids=[task.id for task in tasks if task.id]) for node in cluster.nodes]
