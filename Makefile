@@ -24,7 +24,7 @@ OWN_RULES := sim histories scenarios guides features/broadcasts/test_channels.py
 	unit/actors/membership/test_membership_actor.py unit/actors/quorum/test_founding.py unit/actors/raft/test_raft_refused_connections.py \
 	unit/actors/replication/test_replication_all_acks.py unit/actors/replication/test_replication_forwarding.py \
 	unit/actors/replication/test_replication_publish_many.py unit/actors/replication/test_replication_publisher.py \
-	unit/actors/service/test_job_runner.py unit/actors/state/test_state_actor.py unit/actors/state/test_state_leases.py \
+	unit/actors/service/jobs/test_job_runner.py unit/actors/state/test_state_actor.py unit/actors/state/test_state_leases.py \
 	unit/actors/state/test_state_limits.py unit/actors/state/test_task_policies.py unit/proto/test_lzw_codec.py unit/test_benchmarks.py \
 	unit/test_docs.py unit/test_layout.py
 

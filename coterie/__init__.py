@@ -48,12 +48,12 @@ _NAMES = {
         "Read RegisterHandler ReplicationGap Requeue Retention RosterMember SetRetention Status StoreStatus Subscribe "
         "TaskQueueStatus TopicStatus TransferLeadership Write"
     ),
-    "coterie.actors.service.receivers.classes.actor": "ClusterActor",
-    "coterie.actors.service.receivers.classes.address": "ActorAddress AsyncActorAddress",
+    "coterie.actors.service.actors.actor": "ClusterActor",
+    "coterie.actors.service.actors.address": "ActorAddress AsyncActorAddress",
     "coterie.actors.service.supervisor": "ClusterSupervisor SupervisorRef",
     "coterie.aio": "AsyncCluster",
     "coterie.cluster": "Cluster",
-    "coterie.actors.service.runners.run": "Run current_run",
+    "coterie.actors.service.calls.run": "Run current_run",
     "coterie.tasks": "Task TaskFailure TaskResult",
 }
 _MODULE_OF = {name: module for module, names in _NAMES.items() for name in names.split()}

@@ -84,11 +84,11 @@ from coterie.actors.messages import TaskQueueStatus as TaskQueueStatus
 from coterie.actors.messages import TopicStatus as TopicStatus
 from coterie.actors.messages import TransferLeadership as TransferLeadership
 from coterie.actors.messages import Write as Write
-from coterie.actors.service.receivers.classes.actor import ClusterActor as ClusterActor
-from coterie.actors.service.receivers.classes.address import ActorAddress as ActorAddress
-from coterie.actors.service.receivers.classes.address import AsyncActorAddress as AsyncActorAddress
-from coterie.actors.service.runners.run import Run as Run
-from coterie.actors.service.runners.run import current_run as current_run
+from coterie.actors.service.actors.actor import ClusterActor as ClusterActor
+from coterie.actors.service.actors.address import ActorAddress as ActorAddress
+from coterie.actors.service.actors.address import AsyncActorAddress as AsyncActorAddress
+from coterie.actors.service.calls.run import Run as Run
+from coterie.actors.service.calls.run import current_run as current_run
 from coterie.actors.service.supervisor import ClusterSupervisor as ClusterSupervisor
 from coterie.actors.service.supervisor import SupervisorRef as SupervisorRef
 from coterie.aio import AsyncCluster as AsyncCluster

@@ -50,10 +50,9 @@ from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.futures import AsyncStream, resolved
-from coterie.actors.service.link import Link, R
-from coterie.actors.service.receivers.registration import REGISTER_PATIENCE
+from coterie.actors.service.link import Link, R, child_role
 from coterie.actors.service.records import encode_many, encode_value
-from coterie.actors.service.runners.children import role
+from coterie.actors.service.registration import REGISTER_PATIENCE
 from coterie.actors.service.shared.cache_client import CacheClient
 from coterie.actors.service.supervisor import ClusterSupervisor
 from coterie.broadcasts import AsyncListener, Broadcasts
@@ -65,8 +64,8 @@ from coterie.stores import AsyncStore
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
-    from coterie.actors.service.receivers.classes.actor import M, Receives
-    from coterie.actors.service.receivers.classes.address import AsyncActorAddress
+    from coterie.actors.service.actors.actor import M, Receives
+    from coterie.actors.service.actors.address import AsyncActorAddress
 
 LOG = Log("coterie.aio")
 T = TypeVar("T")
@@ -125,7 +124,7 @@ class AsyncCluster(ClusterBase):
 
         Raises RuntimeError before `start`.
         """
-        if self._ref is None and role.is_child():  # the worker has started it, in code that no child runs
+        if self._ref is None and child_role.is_child():  # the worker has started it, in code that no child runs
             self._ref = ClusterSupervisor.start(self._functions.configure(self._node_config()))
         if self._ref is None:
             raise RuntimeError("this AsyncCluster has not been started: use `async with AsyncCluster(config)` or `await cluster.start()`")
@@ -235,7 +234,7 @@ class AsyncCluster(ClusterBase):
     def actor_named(self, name: str, cls: object = None) -> AsyncActorAddress[Any, Any]:
         """Return the address of an actor. See `SupervisorRef.actor_named`."""
         with IMPORTING:
-            from coterie.actors.service.receivers.classes.address import AsyncActorAddress
+            from coterie.actors.service.actors.address import AsyncActorAddress
         return AsyncActorAddress(lambda: self.ref, name, cls, self._node_config().request_timeout)
 
     async def publish(

@@ -56,9 +56,9 @@ if TYPE_CHECKING:
     from uuid import UUID
 
     from coterie.actors.event_bus import EventStream
+    from coterie.actors.service.actors.actor import M, Receives
+    from coterie.actors.service.actors.address import ActorAddress
     from coterie.actors.service.link import R
-    from coterie.actors.service.receivers.classes.actor import M, Receives
-    from coterie.actors.service.receivers.classes.address import ActorAddress
     from coterie.broadcasts import Broadcasts, Listener
     from coterie.caches import Cache, Caches
     from coterie.locks import Lock, Locks
@@ -192,7 +192,7 @@ class Cluster(ClusterBase):
     def actor_named(self, name: str, cls: object = None) -> ActorAddress[Any, Any]:
         """Return the address of an actor. See `SupervisorRef.actor_named`."""
         with IMPORTING:
-            from coterie.actors.service.receivers.classes.address import ActorAddress
+            from coterie.actors.service.actors.address import ActorAddress
         return ActorAddress(lambda: self.ref, name, cls, self._node_config().request_timeout)
 
     def publish(

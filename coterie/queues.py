@@ -26,10 +26,11 @@ from coterie.actors.runtime import LightFuture, Ref, clock, forks
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Combiner
-from coterie.actors.service.queues.claim import Claim
-from coterie.actors.service.queues.inbox import Demand, Held, Inbox
-from coterie.actors.service.queues.pipeline import Pipeline, enqueuing
-from coterie.actors.service.queues.receiver import (
+from coterie.actors.service.tasks.deferred import Deferred, defer, refusal
+from coterie.actors.service.tasks.queues.claim import Claim
+from coterie.actors.service.tasks.queues.inbox import Demand, Held, Inbox
+from coterie.actors.service.tasks.queues.pipeline import Pipeline, enqueuing
+from coterie.actors.service.tasks.queues.receiver import (
     ENDED,
     Close,
     Confirm,
@@ -42,7 +43,6 @@ from coterie.actors.service.queues.receiver import (
     Settle,
     Want,
 )
-from coterie.actors.service.runners.definitions.deferred import Deferred, defer, refusal
 from coterie.actors.state import commands
 from coterie.actors.state.messages import StateRead, random_id, request
 from coterie.actors.state.standing import CONTINUES, NEW, continuing, of_caller

@@ -15,10 +15,10 @@ from typing import Any, Final
 
 from coterie.actors.errors import Retry
 from coterie.actors.handler import Record
-from coterie.actors.service.receivers import topics
-from coterie.actors.service.runners import hooks
-from coterie.actors.service.runners.interruptions import LoopEnded
-from coterie.actors.service.runners.run import Run
+from coterie.actors.service.calls import hooks
+from coterie.actors.service.calls.interruptions import LoopEnded
+from coterie.actors.service.calls.run import Run
+from coterie.actors.service.topics import function as topics
 
 try:
     import sentry_sdk

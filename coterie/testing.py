@@ -37,12 +37,12 @@ from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.messages import Applied, Published, PublishedMany
 from coterie.actors.runtime import Ref
-from coterie.actors.service.receivers.classes.local import LocalActor
-from coterie.actors.service.receivers.topics import TopicFunction
-from coterie.actors.service.runners.decorators import Decorators
-from coterie.actors.service.runners.definitions import deferred, eager_mode
-from coterie.actors.service.runners.definitions.eager import EagerTasks
-from coterie.actors.service.runners.functions import Functions
+from coterie.actors.service.actors.local import LocalActor
+from coterie.actors.service.decorators import Decorators
+from coterie.actors.service.functions import Functions
+from coterie.actors.service.tasks import deferred, eager_mode
+from coterie.actors.service.tasks.eager import EagerTasks
+from coterie.actors.service.topics.function import TopicFunction
 from coterie.actors.state.commands import Counted, decode_result
 from coterie.actors.state.messages import StateRead, request
 from coterie.actors.state.tasks.commands import MAX_STEP, ChangeTasks

@@ -14,7 +14,7 @@ from typing import Final
 import hypothesis
 import pytest
 
-from coterie.actors.service import reminders
+from coterie.actors.service import unstarted
 from coterie.transport import logs
 from tests.support import borrowed, patience
 from tests.support.campaigns import share
@@ -112,8 +112,8 @@ def caplog(caplog):
 def _no_late_reminders():
     """Keep the warning about a cluster that a test never starts out of the log of a later test."""
     yield
-    for node in tuple(reminders._unstarted):
-        reminders.cancel(node)
+    for node in tuple(unstarted._unstarted):
+        unstarted.cancel(node)
 
 
 @pytest.fixture(autouse=True)

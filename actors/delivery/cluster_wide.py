@@ -1,7 +1,7 @@
 """Delivers records to a function with `each="cluster"`.
 
 Every node that has the function follows its positions in the shared state. It keeps and acknowledges records by them, as for any handler.
-Only the node whose process holds the function's lock delivers. That process stores the positions (`service.receivers.turns`).
+Only the node whose process holds the function's lock delivers. That process stores the positions (`service.topics.cluster_wide`).
 """
 
 from __future__ import annotations

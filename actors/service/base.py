@@ -13,12 +13,11 @@ import attrs
 from coterie.actors.config import Config, check_names, project
 from coterie.actors.config.keywords import ConfigKeywords
 from coterie.actors.runtime import late_threads
-from coterie.actors.service import reminders
-from coterie.actors.service.link import ending
-from coterie.actors.service.runners import shutdown
-from coterie.actors.service.runners.children import role
-from coterie.actors.service.runners.decorators import Decorators
-from coterie.actors.service.runners.functions import Functions
+from coterie.actors.service import unstarted
+from coterie.actors.service.calls import shutdown
+from coterie.actors.service.decorators import Decorators
+from coterie.actors.service.functions import Functions
+from coterie.actors.service.link import child_role, ending
 
 
 class ClusterBase(Decorators):
@@ -29,15 +28,15 @@ class ClusterBase(Decorators):
 
     def __init__(self, config: Config | None, handler: object, fields: Mapping[str, object], blocking: bool) -> None:
         self.__given, self.__handler = configured(config, handler, dict(fields)), handler
-        remind = functools.partial(reminders.expect_start, self.__given.node_id, _called_from_main())
-        self._functions = Functions(blocking, (lambda: None) if role.is_child() else remind)
-        role.created(self)
+        remind = functools.partial(unstarted.expect_start, self.__given.node_id, _called_from_main())
+        self._functions = Functions(blocking, (lambda: None) if child_role.is_child() else remind)
+        child_role.created(self)
         if "django.conf" not in sys.modules:  # otherwise the settings, which name the project, may not be loaded yet
             project.mark(project.in_production(self.__given), self.__given.is_client)  # a server may connect only at its first request
         ending.prepare(self.__given)
         late_threads.prepare()
         shutdown.watch_server()
-        if self.__given.app_handlers not in (None, [], ()) and not role.is_child():
+        if self.__given.app_handlers not in (None, [], ()) and not child_role.is_child():
             remind()
 
     @classmethod
@@ -71,7 +70,7 @@ class ClusterBase(Decorators):
         return config
 
     def _expect_no_start(self) -> None:
-        reminders.cancel(self.__given.node_id)
+        unstarted.cancel(self.__given.node_id)
 
 
 def _called_from_main() -> bool:

@@ -16,7 +16,7 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.messages.fields import is_one_record
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.runners.functions import Functions
+from coterie.actors.service.functions import Functions
 
 
 def encode_value(value: Any, topic: str, functions: Functions) -> tuple[bytes, str]:

@@ -24,11 +24,11 @@ from coterie.actors.runtime import LightFuture, Ref, forks, green, run_in_thread
 from coterie.actors.runtime.futures import refused
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.runtime.outage import Outage
+from coterie.actors.service.functions import Functions
 from coterie.actors.service.link import Link, R
 from coterie.actors.service.link.start import open_link
-from coterie.actors.service.receivers.registration import is_actor_class
 from coterie.actors.service.records import encode_many, encode_publish
-from coterie.actors.service.runners.functions import Functions
+from coterie.actors.service.registration import is_actor_class
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
 
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
     from coterie.actors.event_bus import EventStream
-    from coterie.actors.service.receivers.classes.actor import M, Receives
-    from coterie.actors.service.receivers.classes.address import ActorAddress
+    from coterie.actors.service.actors.actor import M, Receives
+    from coterie.actors.service.actors.address import ActorAddress
 
     S = TypeVar("S", bound="ClusterSupervisor", default=Any)
 else:
@@ -293,7 +293,7 @@ class SupervisorRef(pykka.ActorRef[S]):
             cls: Its class, or any class whose `on_receive` has the same annotations. Without it, replies are plain JSON.
         """
         with IMPORTING:
-            from coterie.actors.service.receivers.classes.address import ActorAddress
+            from coterie.actors.service.actors.address import ActorAddress
         return ActorAddress(lambda: self, name, cls, self._request_timeout)
 
     def _tell_for_handler(self, message: Publish | PublishMany, collector: told.Told) -> None:

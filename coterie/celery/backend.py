@@ -15,7 +15,7 @@ from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import AsyncResult, ResultSet
 
 from coterie.actors.service.link.first_call import LEAST_WAIT
-from coterie.actors.service.runners.definitions import deferred
+from coterie.actors.service.tasks import deferred
 from coterie.celery import chords, outages
 from coterie.celery.callbacks import Callbacks
 from coterie.celery.storage import HELD_RESULT, Storage, Unstored

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from coterie.actors.errors import CoterieError, describe
-from coterie.actors.service.queues.claim import Claim
+from coterie.actors.service.tasks.queues.claim import Claim
 from coterie.actors.state.messages import random_id
 from coterie.celery import continuing, process, stopping, time_limits
 from coterie.queues import Message

@@ -24,7 +24,7 @@ from coterie.actors.errors import ConfigError, CoterieError, InvalidRequest, des
 from coterie.actors.messages import GetFailure
 from coterie.actors.runtime import Ref, run_in_thread
 from coterie.actors.service.futures import resolved
-from coterie.actors.service.runners import worker_settings
+from coterie.actors.service.tasks import worker_settings
 from coterie.aio import AsyncCluster
 from coterie.cli.output import FAILED, REFUSED, CommandError
 from coterie.cli.run import CHECK_INTERVAL, FILES, ServiceManager, stop_signals

@@ -18,11 +18,11 @@ from msgspec.structs import replace
 from coterie.actors.errors import PayloadTooLarge, RejectRecord, Retry, meaning
 from coterie.actors.runtime import forks
 from coterie.actors.runtime.databases import FreshConnections
-from coterie.actors.service.runners.calls import HandBack
-from coterie.actors.service.runners.core import TaskOptions
-from coterie.actors.service.runners.definitions.adapter import QueueAttempt, QueueTask
-from coterie.actors.service.runners.hooks import Arguments
-from coterie.actors.service.runners.run import Run, current_run
+from coterie.actors.service.adapter import QueueAttempt, QueueTask
+from coterie.actors.service.calls.core import TaskOptions
+from coterie.actors.service.calls.hooks import Arguments
+from coterie.actors.service.calls.run import Run, current_run
+from coterie.actors.service.tasks.invocation import HandBack
 from coterie.actors.state.tasks.commands import TaskRecord
 from coterie.django import packages, reports, results
 from coterie.django.project import cluster

@@ -17,11 +17,11 @@ from django.utils import timezone
 
 from coterie.actors.errors import InvalidRequest, UnknownTask
 from coterie.actors.runtime.forks import ProcessLock
-from coterie.actors.service.runners.core import TaskOptions
-from coterie.actors.service.runners.definitions import adapter
-from coterie.actors.service.runners.definitions.task import options_of
-from coterie.actors.service.runners.run import CURRENT
-from coterie.actors.service.runners.worker_settings import DEFAULT_QUEUE, MAX_QUEUE
+from coterie.actors.service import adapter
+from coterie.actors.service.calls.core import TaskOptions
+from coterie.actors.service.calls.run import CURRENT
+from coterie.actors.service.tasks.task import options_of
+from coterie.actors.service.tasks.worker_settings import DEFAULT_QUEUE, MAX_QUEUE
 from coterie.actors.state.tasks.commands import TaskRecord
 from coterie.django import packages, reports, results, transactions
 from coterie.django.attempts import Queue, stored_metadata

@@ -21,14 +21,14 @@ from coterie.actors.config import Config
 from coterie.actors.config.environment import DEVELOPMENT_DIRECTORY, DEVELOPMENT_ID
 from coterie.actors.errors import ConfigError, CoterieError
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.runners.definitions import deferred, eager_mode
-from coterie.actors.service.runners.functions import Functions
+from coterie.actors.service.functions import Functions
+from coterie.actors.service.tasks import deferred, eager_mode
 from coterie.cluster import Cluster
 from coterie.django import surroundings
 from coterie.locks import Lock, Locks
 
 if TYPE_CHECKING:
-    from coterie.actors.service.runners.definitions.eager import EagerTasks
+    from coterie.actors.service.tasks.eager import EagerTasks
 
 ON_COMMIT: Final = "on_commit"
 EAGER: Final = "eager"
@@ -78,7 +78,7 @@ class ProjectCluster(Cluster):
             return None
         if self._eager is None:
             with IMPORTING:
-                from coterie.actors.service.runners.definitions.eager import EagerTasks
+                from coterie.actors.service.tasks.eager import EagerTasks
 
                 self._eager = self._eager or EagerTasks(self._functions.tasks)
         self._eager.propagates = switch(EAGER_PROPAGATES)

@@ -13,7 +13,7 @@ import msgpack
 import msgspec
 
 from coterie.actors.errors import PayloadTooLarge
-from coterie.actors.service.runners.definitions import notes
+from coterie.actors.service.calls import notes
 from coterie.actors.state.tasks.commands import TaskRecord
 
 # Together, these limits keep a report below the 1 MiB of a result.

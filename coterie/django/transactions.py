@@ -18,8 +18,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from coterie.actors.errors import BatchFailed, Indeterminate, describe
 from coterie.actors.runtime.patches import patching
-from coterie.actors.service.runners.definitions import deferred
-from coterie.actors.service.runners.definitions.deferred import Deferred
+from coterie.actors.service.tasks import deferred
+from coterie.actors.service.tasks.deferred import Deferred
 from coterie.django.project import ON_COMMIT, switch
 from coterie.transport.escaping import escaped, escaping_logger
 

@@ -31,11 +31,10 @@ from coterie.actors.process.messages import (
     Welcome,
 )
 from coterie.actors.runtime import LightFuture, green, presence, run_in_thread
-from coterie.actors.service.link import ending, masters
+from coterie.actors.service.link import child_role, ending, masters
 from coterie.actors.service.link.asking import STOP_TIMEOUT, ask_node
 from coterie.actors.service.link.requests import ANSWER_PATIENCE
 from coterie.actors.service.link.session import Session
-from coterie.actors.service.runners.children import role
 
 GREET_TIMEOUT: Final = 60.0  # seconds for a running node to accept this process, or to end
 GREETINGS: Final = 600  # attempts to find a node that does not end before it has accepted this process
@@ -64,7 +63,7 @@ class LocalRoute:
         self._pause, self._connected_at, node = FIRST_PAUSE, 0.0, self._config.node_id
         self.ended, self.absent = f"the process of node {node} ended", f"the node {node} is not running"
         self.unreached = f"the node {node} can't be reached: "
-        if not role.is_child():
+        if not child_role.is_child():
             ending.watch(self._config)
 
     def for_child(self, session: Session) -> LocalRoute:
@@ -116,7 +115,7 @@ class LocalRoute:
             guest=self._guest or not config.worker,
             reloader=masters.reloader(config.development),
             unit=own_unit(),
-            child=role.is_child(),
+            child=child_role.is_child(),
             project=os.fsencode(self._project),
         )
 

@@ -19,8 +19,7 @@ from coterie.actors.errors import ConfigError, CoterieError, Unreachable
 from coterie.actors.messages import GetFailure, Status
 from coterie.actors.runtime import forks, frozen_time, green, late_threads
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.link import Link, innermost, users
-from coterie.actors.service.runners.children import role
+from coterie.actors.service.link import Link, child_role, innermost, users
 
 RETRY_PAUSE: Final = 0.1  # seconds
 SILENCE: Final = 0.25  # seconds without an answer after which a node may hang
@@ -33,7 +32,7 @@ def open_link(config: Config) -> Link:
     config = development.apart_from_tests(config)
     client = config.is_client or users.is_other_user(config)
     in_thread = config.runs_in_thread and not client
-    if role.is_child() and not client:
+    if child_role.is_child() and not client:
         return _connect_child(config)
     development.apart_from_production(config)
     users.protect_service(config)

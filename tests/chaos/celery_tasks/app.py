@@ -16,7 +16,7 @@ from typing import Any, Final
 from celery import Celery, signals
 
 from coterie import Cluster, Config
-from coterie.actors.service.queues.receiver import Receiver
+from coterie.actors.service.tasks.queues.receiver import Receiver
 from coterie.actors.state.tasks.commands import EndAttempt, Outcome
 from coterie.celery import process
 from tests.chaos.celery_tasks.checks import NOTES, result_of

@@ -117,7 +117,7 @@ def test_a_subclass_of_cluster_keeps_its_attributes(kind: type[Cluster]) -> None
 PROGRAM = """
 import logging, multiprocessing, os, sys, threading
 from coterie import AsyncCluster, Cluster, HandlerActor
-from coterie.actors.service import reminders
+from coterie.actors.service import unstarted
 
 warned = threading.Event()
 handler = logging.Handler(logging.WARNING)
@@ -129,7 +129,7 @@ settings = dict(node_id="n1", bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_
 """
 FORKS = """
 cluster = Cluster(handler=HandlerActor, **settings)
-reminders.PATIENCE = 0.01
+unstarted.PATIENCE = 0.01
 if not os.fork():
     role = "worker"
     warned.wait(60)
@@ -141,7 +141,7 @@ os.wait()
 @pytest.mark.parametrize(
     ("program", "warned"),
     [
-        ("reminders.PATIENCE = 0.01; Cluster(handler=HandlerActor, **settings); warned.wait(60); role = 'too late'", ["parent"]),
+        ("unstarted.PATIENCE = 0.01; Cluster(handler=HandlerActor, **settings); warned.wait(60); role = 'too late'", ["parent"]),
         ("cluster = AsyncCluster(**settings); cluster.on('a')(lambda data: None); cluster.job(every=1)(lambda: None)", ["parent"]),
         ("Cluster(**settings)", []),
         ("Cluster(handler=HandlerActor, **settings); cluster = Cluster(handler=HandlerActor, **settings).start()", []),

@@ -18,8 +18,8 @@ from typing import Any
 import pytest
 
 from coterie import Cluster, InvalidRequest, JobStatus, Run, RunLost
-from coterie.actors.service.runners import actor as runner_module
-from coterie.actors.service.runners import jobs as jobs_module
+from coterie.actors.service import runner as runner_module
+from coterie.actors.service.jobs import runs as jobs_module
 from coterie.actors.state.jobs.commands import ChangeJob
 from coterie.actors.state.messages import request
 from coterie.testing import LocalCluster, in_memory

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from coterie import AsyncCluster, Cluster, HandlerActor, InvalidRequest, Record, RejectRecord, ReplicationGap
-from coterie.actors.service.receivers import turns
+from coterie.actors.service.topics import cluster_wide
 from coterie.actors.state import maps
 from coterie.actors.state.commands import BreakLock, Taken, decode_result
 from coterie.actors.state.limits import SetLimits
@@ -151,7 +151,7 @@ def test_a_redefined_function_takes_over(cluster):
 
 @pytest.mark.long
 def test_hosts_that_stop_die_and_return_repeat_nothing(tmp_path, monkeypatch):
-    monkeypatch.setattr(turns, "TTL", 3.0)
+    monkeypatch.setattr(cluster_wide, "TTL", 3.0)
     seen = []
     with LocalCluster(directory=tmp_path) as cluster:
         cluster.on("t", each="cluster", name="t")(lambda data: seen.append(int(data)))

@@ -12,12 +12,12 @@ from typing import Any
 from coterie.actors.handler import Record
 from coterie.actors.messages import Publish
 from coterie.actors.runtime import LightFuture, clock
+from coterie.actors.service.actors.actor import ActorNode, ClusterActor
+from coterie.actors.service.actors.instance import Instance
+from coterie.actors.service.actors.mailer import Call, Mailer
+from coterie.actors.service.actors.outputs import mail_of, outputs_of
+from coterie.actors.service.actors.turn import Turn
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.receivers.classes.actor import ActorNode, ClusterActor
-from coterie.actors.service.receivers.classes.instance import Instance
-from coterie.actors.service.receivers.classes.mailer import Call, Mailer
-from coterie.actors.service.receivers.classes.outputs import mail_of, outputs_of
-from coterie.actors.service.receivers.classes.turn import Turn
 from coterie.actors.service.shared.lock_requests import LockItem
 from coterie.actors.state.actors.commands import RegisterActor, decode_actor
 from coterie.actors.state.messages import StateRead, outcomes_of

@@ -14,7 +14,7 @@ from typing import Any
 from coterie.actors.messages import Publish
 from coterie.actors.replication.messages import ProposeEntry
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.receivers.classes.definition import ActorClass
+from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.state.actors.commands import Message, Page
 from coterie.actors.state.messages import FetchMessages
 from coterie.actors.state.tables import pack

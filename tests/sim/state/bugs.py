@@ -16,11 +16,11 @@ from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.node.fitness import Fitness
 from coterie.actors.runtime import clock
 from coterie.actors.service.holder import HolderLease
-from coterie.actors.service.runners import tasks as task_runs
-from coterie.actors.service.runners.slots import Slots
-from coterie.actors.service.runners.tasks import TaskRuns
 from coterie.actors.service.shared.lock_requests import LockRequests
 from coterie.actors.service.shared.map_copy import MapCopy
+from coterie.actors.service.tasks import runs as task_runs
+from coterie.actors.service.tasks.runs import TaskRuns
+from coterie.actors.service.tasks.slots import Slots
 from coterie.actors.state.commands import NOTHING
 from coterie.actors.state.commits import Commit
 from coterie.actors.state.expiry import Elapsed

@@ -10,11 +10,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from coterie.actors.service.runners import tasks as task_runs
-from coterie.actors.service.runners.attempts import Attempt
-from coterie.actors.service.runners.core import STOPPED, Ending, Execution, Runner
-from coterie.actors.service.runners.slots import Slots
-from coterie.actors.service.runners.tasks import TaskRuns
+from coterie.actors.service.calls.core import STOPPED, Ending, Execution, Runner
+from coterie.actors.service.tasks import runs as task_runs
+from coterie.actors.service.tasks.attempts import Attempt
+from coterie.actors.service.tasks.runs import TaskRuns
+from coterie.actors.service.tasks.slots import Slots
 from coterie.actors.state.commands import Counted
 from coterie.actors.state.processes import Processes
 from coterie.actors.state.tasks import attempts, endings, times

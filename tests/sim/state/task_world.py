@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from unittest import mock
 
-from coterie.actors.service.runners import slots
+from coterie.actors.service.tasks import slots
 from coterie.actors.state import formats as task_format
 from coterie.actors.state import state
 from coterie.actors.state.limits import BEFORE_FORMAT_8, SetLimits

@@ -13,11 +13,11 @@ from typing import Any
 import attrs
 
 from coterie.actors.runtime import LightFuture, clock
+from coterie.actors.service.calls.core import Ending, Execution, Runner, RunnerPorts, TaskOptions
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.runners.core import Ending, Execution, Runner, RunnerPorts, TaskOptions
-from coterie.actors.service.runners.definitions.job import Job
-from coterie.actors.service.runners.jobs import JobRuns
-from coterie.actors.service.runners.tasks import TaskRuns
+from coterie.actors.service.jobs.job import Job
+from coterie.actors.service.jobs.runs import JobRuns
+from coterie.actors.service.tasks.runs import TaskRuns
 from coterie.actors.state.messages import TaskChanges, WatchOwned
 from coterie.actors.state.tasks.commands import CHILDREN, THREADS, Outcome, Progress
 from tests.sim.state.machine import Thread

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.runners.core import TaskOptions
+from coterie.actors.service.calls.core import TaskOptions
 from coterie.actors.state.tasks.commands import ChangeTasks, Enqueue
 
 HARMFUL = ("kills", "hangs", "freezes")

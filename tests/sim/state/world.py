@@ -13,7 +13,7 @@ from datetime import UTC
 import attrs
 
 from coterie.actors.raft.settings import Settings
-from coterie.actors.service.runners.definitions.job import Job
+from coterie.actors.service.jobs.job import Job
 from coterie.actors.state.commands import Delete, PutKey
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.state import SharedState

@@ -12,8 +12,8 @@ SERVICE: Final = (
     "coterie.actors.service.link.reference",
     "coterie.actors.service.link.remote",
     "coterie.actors.service.payloads",
-    "coterie.actors.service.runners.actor",
-    "coterie.actors.service.receivers.turns",
+    "coterie.actors.service.runner",
+    "coterie.actors.service.topics.cluster_wide",
     "coterie.cli.tables",
 )
 NODE: Final = (

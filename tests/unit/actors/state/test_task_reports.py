@@ -17,7 +17,7 @@ from coterie.actors.management.tasks_api import task_document, tasks_document
 from coterie.actors.messages import JobStatus
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.metrics.tasks import MOST_NAMES, OTHERS
-from coterie.actors.service.runners.definitions import notes
+from coterie.actors.service.calls import notes
 from coterie.actors.state import queries
 from coterie.actors.state.commands import Acquire, EndProcess, Release
 from coterie.actors.state.jobs.reports import job_warnings

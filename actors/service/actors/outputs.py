@@ -1,0 +1,82 @@
+"""Turns what an actor sends into outputs, or else into dead letters."""
+
+from __future__ import annotations
+
+import reprlib
+import time
+from typing import Any
+
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, describe
+from coterie.actors.messages import Publish, PublishMany
+from coterie.actors.messages.fields import as_id, is_one_record
+from coterie.actors.replication.publish_queue import check_name, check_topic, enriched, too_large
+from coterie.actors.service import payloads
+from coterie.actors.service.actors.actor import Sent, Told
+from coterie.actors.service.actors.codec import encode_message
+from coterie.actors.service.actors.definition import check_actor_name
+from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, MAILBOX, MAX_DATA, Mail, Output, ticket_of
+from coterie.actors.state.messages import DeliveryRules
+from coterie.actors.tracing import current_context, headers_of
+from coterie.proto.dead_letter import PARTIAL, letter_headers
+from coterie.proto.record_batch import CLASS_HEADER, MAX_NAME
+
+
+def mail_of(name: str, message: object, message_id: object) -> Mail:
+    """Encode a message for an actor. Raises InvalidRequest or PayloadTooLarge."""
+    data, headers = encode_message(message)
+    if message_id is None:
+        return Mail(data, _traced(headers))
+    return Mail(data, _traced(headers), ticket_of(name, check_name("message_id", as_id(message_id))), ID_TIME + ID_MARGIN)
+
+
+def outputs_of(sent: Sent, rules: DeliveryRules) -> list[Output]:
+    """Encode what an actor sends. Raises InvalidRequest or PayloadTooLarge."""
+    if isinstance(sent, Told):
+        mail = mail_of(check_actor_name(sent.name), sent.message, sent.message_id)
+        return [Output("tell", sent.name, mail.data, mail.headers, None, mail.ticket, mail.keep)]
+    if isinstance(sent, Publish):
+        return [_published(sent, rules)]
+    if is_one_record(sent.data):
+        raise InvalidRequest("PublishMany takes a list of records; use Publish for a single one")
+    return [_published(Publish(sent.topic, value), rules) for value in sent.data]
+
+
+def _published(message: Publish, rules: DeliveryRules) -> Output:
+    topic = check_topic(message.topic)
+    data = payloads.encode(message.data)
+    _, size = enriched(message, data)
+    if size > rules.max_payload:
+        raise too_large(topic, size, rules.max_payload)
+    return Output("publish", topic, data, _traced((message.headers or {}) | _class_of(message.data)), message.message_id)
+
+
+def _class_of(value: object) -> dict[str, str]:
+    return {CLASS_HEADER: name} if (name := payloads.name_of(value)) else {}
+
+
+def _traced(headers: dict[str, str] | None) -> dict[str, str] | None:
+    context = current_context()
+    return (headers or None) if context is None else headers_of(context) | (headers or {})
+
+
+def letters_of(sent: Sent, error: InvalidRequest | PayloadTooLarge, actor: str, node: str, rules: DeliveryRules) -> list[Output]:
+    """Return the dead letters for what `outputs_of` has refused."""
+    topic = f"{MAILBOX}{sent.name}" if isinstance(sent, Told) else str(sent.topic)
+    topic = topic[: len(MAILBOX) + MAX_NAME].encode(errors="replace").decode()
+    data: Any = sent.message if isinstance(sent, Told) else sent.data
+    letters = []
+    for value in data if isinstance(sent, PublishMany) and isinstance(data, list) else [data]:
+        content, whole = _content(value, min(rules.max_payload, MAX_DATA))
+        reason = f"the actor {actor!r} could not send this: {describe(error)}{'' if whole else '. The letter has only a part of the value'}"
+        headers = letter_headers(topic, 0, 0, time.time(), node, 1, reason) | (_class_of(value) if whole else {PARTIAL: "1"})
+        letters.append(Output("publish", rules.letters, content, headers))
+    return letters
+
+
+def _content(value: object, most: int) -> tuple[bytes, bool]:
+    """Return up to `most` bytes that stand for a value, and whether they have all."""
+    try:
+        data = payloads.encode(value)
+    except InvalidRequest:
+        return reprlib.repr(value).encode(errors="replace")[:most], False
+    return data[:most], len(data) <= most

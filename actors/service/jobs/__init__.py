@@ -1,0 +1,1 @@
+"""Jobs: `job` has the definition, and `runs` gets the runs from the cluster."""

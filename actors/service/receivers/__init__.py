@@ -1,1 +1,0 @@
-"""The receivers of records: topic functions, actors, and their turns."""

@@ -1,1 +1,0 @@
-"""Jobs and tasks as the application defines, enqueues and follows them."""

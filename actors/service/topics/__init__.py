@@ -1,0 +1,1 @@
+"""Receives the records of topics, with a function or with any pykka actor."""
