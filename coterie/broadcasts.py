@@ -10,8 +10,8 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 import pykka
 
+from coterie.actors.broadcasts.messages import MAX_MESSAGE, RESERVED
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
-from coterie.actors.memory.live_messages import MAX_MESSAGE, RESERVED
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import plain, whole
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds

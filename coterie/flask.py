@@ -13,9 +13,9 @@ from typing import Any, Final, Self
 from cachelib.serializers import RedisSerializer
 from flask_caching.backends.base import BaseCache
 
+from coterie.actors.cache.calls import checked_name
+from coterie.actors.cache.messages import MAX_KEY
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge
-from coterie.actors.memory.cache_calls import checked_name
-from coterie.actors.memory.cache_messages import MAX_KEY
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.service.shared.cache_client import too_large

@@ -12,9 +12,9 @@ import pykka
 from limits.errors import ConfigurationError
 from limits.storage import Storage
 
+from coterie.actors.cache.calls import READ_TIMEOUT, checked_name
+from coterie.actors.cache.messages import MAX_KEY
 from coterie.actors.errors import CoterieError, InvalidRequest
-from coterie.actors.memory.cache_calls import READ_TIMEOUT, checked_name
-from coterie.actors.memory.cache_messages import MAX_KEY
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
 from coterie.actors.service.shared.names import shortened

@@ -40,7 +40,7 @@ def part_of(module: str, packages: frozenset[str]) -> str:
         return f"coterie/{path[0]}" if path[0] in ("celery", "cli", "django") else "coterie"
     if f"coterie.actors.{path[1]}" in packages:
         return f"actors/{path[1]}"
-    return f"actors/{path[1]}.py" if path[1] in ("supervisor", "errors", "event_bus") else SHARED
+    return f"actors/{path[1]}.py" if path[1] in ("mesh", "errors", "event_bus") else SHARED
 
 
 def imports() -> dict[str, set[str]]:

@@ -1,6 +1,6 @@
 """Lets nodes of the Go package go-cluster join a cluster. Enabled on import.
 
-To remove the support, delete this folder and its import in `actors/supervisor.py`. Some code for go-cluster lives elsewhere, because other
+To remove the support, delete this folder and its import in `actors/process/serving.py`. Some code for go-cluster lives elsewhere, because other
 clients use it too or because all servers must apply the log in the same way. That code is `cluster.v1` over gRPC, the roster in the log,
 and the wire formats of hashicorp/raft and memberlist.
 """

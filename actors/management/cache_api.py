@@ -8,12 +8,12 @@ from typing import Final
 
 import attrs
 
+from coterie.actors.cache import messages as wire
+from coterie.actors.cache.calls import Caller, checked_key, checked_name
 from coterie.actors.errors import CoterieError
 from coterie.actors.management.field_names import named
 from coterie.actors.management.requests import Document, Operation, refusal_document
 from coterie.actors.management.service import ClusterService, result_of
-from coterie.actors.memory import cache_messages as wire
-from coterie.actors.memory.cache_calls import Caller, checked_key, checked_name
 from coterie.actors.runtime import clock
 from coterie.transport.tokens import Role
 

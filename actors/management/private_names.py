@@ -8,8 +8,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from coterie.actors.broadcasts.messages import RESERVED, LiveMessage
 from coterie.actors.errors import AccessDenied
-from coterie.actors.memory.live_messages import RESERVED, LiveMessage
 from coterie.actors.state.tasks.commands import CELERY
 from coterie.transport.tokens import Role
 

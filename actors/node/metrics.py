@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from coterie.actors.cache.actor import GetCacheStatus
 from coterie.actors.errors import StorageError
 from coterie.actors.event_bus import GetMissed
 from coterie.actors.membership.messages import GetMembership
-from coterie.actors.memory.cache_actor import GetCacheStatus
 from coterie.actors.metrics.metrics import SAMPLE_EVERY
 from coterie.actors.node.start import Components
 from coterie.actors.node.status import living_voters

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, Final
 import pykka
 from prometheus_client import Counter
 
+from coterie.actors.broadcasts.actor import LiveActorMessage
+from coterie.actors.broadcasts.messages import LIVE_REQUESTS
+from coterie.actors.cache.actor import CacheMessage
+from coterie.actors.cache.messages import CacheChange, CacheRead
 from coterie.actors.delivery.commands import CommandsMessage
 from coterie.actors.errors import CoterieError, DeadlineExceeded
-from coterie.actors.memory.cache_actor import CacheMessage
-from coterie.actors.memory.cache_messages import CacheChange, CacheRead
-from coterie.actors.memory.live_actor import LiveActorMessage
-from coterie.actors.memory.live_messages import LIVE_REQUESTS
 from coterie.actors.messages import Apply, GetAddresses, GetFailure, Publish, PublishMany, Read
 from coterie.actors.node.messages import SupervisorMessage
 from coterie.actors.replication.publisher import PublisherMessage

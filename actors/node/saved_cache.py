@@ -1,6 +1,6 @@
 """Writes the cache to the data directory at a clean stop, and takes it back.
 
-Only a sole voter does that: in a larger quorum, another node leads while this one is down. `memory.cache_file` has the rules and the format.
+Only a sole voter does that: in a larger quorum, another node leads while this one is down. `cache.file` has the rules and the format.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
+from coterie.actors.cache import file as cache_file
+from coterie.actors.cache.core import Keeper
+from coterie.actors.cache.file import Moment, Position
 from coterie.actors.disk.data_dir import CACHE_FILE, DataDir, refuse_lost, room_in
 from coterie.actors.disk.flush import flush
 from coterie.actors.disk.lmdb_env import sync_directory
 from coterie.actors.errors import StorageError
-from coterie.actors.memory import cache_file
-from coterie.actors.memory.cache import Keeper
-from coterie.actors.memory.cache_file import Moment, Position
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import RaftLog
 from coterie.actors.runtime import clock

@@ -20,9 +20,11 @@ import attrs
 import pykka
 
 from coterie import __version__
+from coterie.actors.broadcasts.actor import LiveActor, LiveActorMessage
 from coterie.actors.buffer.contract import ReplicationBuffer
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.cache.actor import AwaitHandover, CacheActor, CacheMessage, Offered
 from coterie.actors.config import Config, check_network, gossip_security, open_secret, open_tls, open_tokens, unverified_ids
 from coterie.actors.delivery.commands import CommandsMessage
 from coterie.actors.disk.crash_file import CrashFile
@@ -46,9 +48,7 @@ from coterie.actors.management.standard_services import HealthBoard
 from coterie.actors.membership.actor import MembershipActor, MembershipMessage
 from coterie.actors.membership.discovery import configured_discovery, has_seeds
 from coterie.actors.membership.messages import GetMembership, LeaveGossip, MembershipEvent, MembershipView
-from coterie.actors.memory.cache_actor import AwaitHandover, CacheActor, CacheMessage, Offered
-from coterie.actors.memory.live_actor import LiveActor, LiveActorMessage
-from coterie.actors.memory.mesh import Mesh
+from coterie.actors.mesh import Mesh
 from coterie.actors.messages import Condition, Here, Read, Subscribe, TransferLeadership
 from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.node.fitness import Fitness

@@ -14,10 +14,10 @@ from typing import Any, Final
 
 import attrs
 
+from coterie.actors.broadcasts.actor import GetBroadcasts
+from coterie.actors.cache.actor import GetCacheStatus
 from coterie.actors.event_bus import MISSED, GetMissed
 from coterie.actors.membership.messages import GetMembership, Member, MembershipView
-from coterie.actors.memory.cache_actor import GetCacheStatus
-from coterie.actors.memory.live_actor import GetBroadcasts
 from coterie.actors.messages import ClusterStatus, JobStatus, MemberStatus, Status
 from coterie.actors.node import clocks
 from coterie.actors.node.actor_reports import ActorReporter

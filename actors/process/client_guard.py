@@ -16,12 +16,12 @@ import attrs
 from opentelemetry.trace import SpanContext
 
 from coterie.actors import messages
+from coterie.actors.broadcasts import messages as live
+from coterie.actors.cache.messages import CacheChange, CacheRead
 from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed, InvalidRequest, Overloaded, VersionMismatch
 from coterie.actors.handler import CommandSupport, Deliver, Delivered, GetTurn
 from coterie.actors.management.access import describe_caller, shown_error, shown_status
 from coterie.actors.management.private_names import check_broadcast, check_map
-from coterie.actors.memory import live_messages as live
-from coterie.actors.memory.cache_messages import CacheChange, CacheRead
 from coterie.actors.process.client_input import Forbidden
 from coterie.actors.process.client_roles import COMMANDS, REQUESTS, needed_role
 from coterie.actors.process.messages import Attach, ClientHello, CloseWatch, OfferHandler, OpenWatch, StartTracing

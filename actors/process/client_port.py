@@ -23,13 +23,13 @@ import msgpack
 import pykka
 
 from coterie import __version__
+from coterie.actors.broadcasts.messages import LiveMessage, LiveMissed
 from coterie.actors.config import Config
 from coterie.actors.errors import AccessDenied, BindFailed, InvalidRequest, NoQuorum, VersionMismatch, describe
 from coterie.actors.event_bus import CurrentState
 from coterie.actors.handler import OF_PROCESS
 from coterie.actors.management.access import shown_event
 from coterie.actors.management.private_names import is_hidden
-from coterie.actors.memory.live_messages import LiveMessage, LiveMissed
 from coterie.actors.messages import Event, Subscribe
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.node.start import Components

@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import Final
 
 from coterie.actors import messages
+from coterie.actors.broadcasts import messages as live
+from coterie.actors.cache import messages as cache
+from coterie.actors.cache.commands import commands_of
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.memory import cache_messages as cache
-from coterie.actors.memory import live_messages as live
-from coterie.actors.memory.cache_commands import commands_of
 from coterie.actors.process.messages import Attach, ClientHello, CloseWatch, OfferHandler, OpenWatch, StartTracing
 from coterie.actors.process.telemetry import Losses
 from coterie.actors.replication.publish_run import PublishRun

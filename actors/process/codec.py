@@ -18,9 +18,10 @@ import pykka
 from opentelemetry.trace import SpanContext
 
 from coterie.actors import errors, handler
+from coterie.actors.broadcasts import messages as live_messages
+from coterie.actors.cache import messages as cache_messages
 from coterie.actors.errors import CoterieError, VersionMismatch, describe
 from coterie.actors.handler import StateFile
-from coterie.actors.memory import cache_messages, live_messages
 from coterie.actors.messages import events, requests, status
 from coterie.actors.process import messages as own
 from coterie.actors.process import telemetry

@@ -27,6 +27,8 @@ from pykka.messages import ProxyGetAttr
 
 import coterie
 from coterie import __version__
+from coterie.actors.broadcasts.messages import LIVE_REQUESTS, MAX_QUEUED, Listen, LiveMessage, LiveMissed, StopListening
+from coterie.actors.cache.messages import CacheChange, CacheRead
 from coterie.actors.config import Config, project
 from coterie.actors.disk import reservation
 from coterie.actors.disk.os_errors import storage_errors
@@ -46,8 +48,6 @@ from coterie.actors.handler import (
     SnapshotCommands,
     StateFile,
 )
-from coterie.actors.memory.cache_messages import CacheChange, CacheRead
-from coterie.actors.memory.live_messages import LIVE_REQUESTS, MAX_QUEUED, Listen, LiveMessage, LiveMissed, StopListening
 from coterie.actors.messages import ElectionEnd, ElectionStart, Event, Publish, RegisterHandler, Subscribe
 from coterie.actors.node.messages import CheckTracer, SetProblem
 from coterie.actors.node.reference import ClusterRef

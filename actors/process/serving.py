@@ -12,14 +12,15 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
+import coterie.actors.gocluster  # noqa: F401 - plugs in support for nodes of go-cluster
 from coterie.actors.config import Config
 from coterie.actors.config.hosts import is_one_host, parse_hosts
 from coterie.actors.errors import BindFailed
 from coterie.actors.node.replica import wait_for_own_name
+from coterie.actors.node.supervisor import Supervisor
 from coterie.actors.runtime import LightFuture, forks, run_in_thread
 from coterie.actors.runtime.actor import Crash
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.supervisor import Supervisor
 from coterie.transport.addresses import parse_address
 
 

@@ -18,8 +18,8 @@ from urllib.parse import quote
 
 import pykka
 
+from coterie.actors.broadcasts.messages import MAX_MESSAGE
 from coterie.actors.errors import CoterieError, describe
-from coterie.actors.memory.live_messages import MAX_MESSAGE
 from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.state.messages import random_id
 from coterie.broadcasts import Listener

@@ -22,10 +22,10 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
+from coterie.actors.cache.calls import Steps, checked_name
+from coterie.actors.cache.commands import Command
+from coterie.actors.cache.messages import COUNTS
 from coterie.actors.errors import ConfigError, CoterieError, InvalidRequest, PayloadTooLarge, VersionMismatch, describe
-from coterie.actors.memory.cache_calls import Steps, checked_name
-from coterie.actors.memory.cache_commands import Command
-from coterie.actors.memory.cache_messages import COUNTS
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.runtime.imports import IMPORTING

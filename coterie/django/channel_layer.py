@@ -22,8 +22,8 @@ from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
 from django.core.exceptions import ImproperlyConfigured
 
+from coterie.actors.broadcasts.messages import MAX_MESSAGE, RESERVED, DiscardKept, SendToOne
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded, Unreachable, describe
-from coterie.actors.memory.live_messages import MAX_MESSAGE, RESERVED, DiscardKept, SendToOne
 from coterie.actors.runtime import LightFuture, forks, run_in_thread
 from coterie.actors.runtime.arguments import whole
 from coterie.actors.runtime.durations import Duration, seconds

@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 
 from redis.exceptions import ResponseError
 
-from coterie.actors.memory.cache_commands import Command
-from coterie.actors.memory.cache_messages import COUNTS
+from coterie.actors.cache.commands import Command
+from coterie.actors.cache.messages import COUNTS
 from coterie.actors.runtime.durations import LONGEST
 from coterie.django.cache_keys import Pattern, stored_key
 

@@ -20,9 +20,9 @@ from redis.commands.core import CoreCommands
 from redis.connection import Encoder
 from redis.exceptions import ResponseError
 
+from coterie.actors.cache.calls import Steps
+from coterie.actors.cache.commands import MAX_COMMANDS, Command, operation_of
 from coterie.actors.errors import AccessDenied, ConfigError, CoterieError, InvalidRequest, PayloadTooLarge, VersionMismatch, describe
-from coterie.actors.memory.cache_calls import Steps
-from coterie.actors.memory.cache_commands import MAX_COMMANDS, Command, operation_of
 from coterie.actors.service.shared.cache_client import CacheClient
 from coterie.django.cache_keys import Pattern, is_shortened, listable
 from coterie.django.cache_lock import CacheLock

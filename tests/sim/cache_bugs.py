@@ -8,12 +8,13 @@ from __future__ import annotations
 import math
 from types import SimpleNamespace
 
+from coterie.actors.cache import calls as cache_calls
+from coterie.actors.cache import core as cache
+from coterie.actors.cache.calls import Caller
+from coterie.actors.cache.core import Keeper
+from coterie.actors.cache.file import Moment, Position
+from coterie.actors.cache.store import Store
 from coterie.actors.errors import Indeterminate
-from coterie.actors.memory import cache, cache_calls
-from coterie.actors.memory.cache import Keeper
-from coterie.actors.memory.cache_calls import Caller
-from coterie.actors.memory.cache_file import Moment, Position
-from coterie.actors.memory.cache_store import Store
 from tests.sim.state.bugs import Patch
 
 

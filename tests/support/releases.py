@@ -30,7 +30,7 @@ def checkout(commit: str, root: Path) -> Path:
     for part in ("actors", "proto", "transport"):
         (root / "coterie" / part).unlink(missing_ok=True)
         (root / part).rename(root / "coterie" / part)
-    where = "import importlib.util; print(importlib.util.find_spec('coterie.actors.supervisor').origin)"
+    where = "import importlib.util; print(importlib.util.find_spec('coterie.actors.errors').origin)"
     found = subprocess.run([sys.executable, "-c", where], cwd=root, capture_output=True, text=True, check=True).stdout
     assert found.startswith(str(root)), found
     return root

@@ -14,9 +14,9 @@ from typing import Final, NamedTuple, TypeVar
 
 import pykka
 
+from coterie.actors.cache.calls import NODE_DOWN
 from coterie.actors.config import Config
 from coterie.actors.errors import Indeterminate, NoQuorum, Unreachable, describe
-from coterie.actors.memory.cache_calls import NODE_DOWN
 from coterie.actors.runtime import LightFuture, clock, forks, run_in_thread
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.imports import IMPORTING

@@ -16,9 +16,9 @@ from typing import Any, Final, NamedTuple, Never
 import attrs
 import pykka
 
+from coterie.actors.broadcasts.messages import EVERY_NAME, NAMES_AT_ONCE, Listen, LiveMessage, LiveMissed, Receiver, StopListening, too_old
 from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed, InvalidRequest, Overloaded, VersionMismatch
 from coterie.actors.handler import BeginRecords, Deliver, Delivered, ObjectHandler, RestoreCommands, StateFile, complete
-from coterie.actors.memory.live_messages import EVERY_NAME, NAMES_AT_ONCE, Listen, LiveMessage, LiveMissed, Receiver, StopListening, too_old
 from coterie.actors.messages import RegisterHandler
 from coterie.actors.process.connection import Connection
 from coterie.actors.process.messages import (

@@ -14,6 +14,8 @@ from typing import Final, NamedTuple, Never, Protocol
 import attrs
 import pykka
 
+from coterie.actors.broadcasts.messages import LiveRequest
+from coterie.actors.cache.messages import CacheChange, CacheRead
 from coterie.actors.errors import (
     CoterieError,
     DeadlineExceeded,
@@ -27,8 +29,6 @@ from coterie.actors.errors import (
     VersionMismatch,
     describe,
 )
-from coterie.actors.memory.cache_messages import CacheChange, CacheRead
-from coterie.actors.memory.live_messages import LiveRequest
 from coterie.actors.messages import (
     Apply,
     Publish,

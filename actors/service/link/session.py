@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, Never, Protocol
 
 import pykka
 
+from coterie.actors.broadcasts.messages import Listen, LiveMessage, LiveMissed, StopListening
 from coterie.actors.config import Config
 from coterie.actors.errors import (
     Unreachable,
@@ -26,7 +27,6 @@ from coterie.actors.errors import (
 )
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, ForgetState, GetMissed
 from coterie.actors.handler import start_handlers
-from coterie.actors.memory.live_messages import Listen, LiveMessage, LiveMissed, StopListening
 from coterie.actors.messages import (
     Event,
     RegisterHandler,

@@ -14,6 +14,11 @@ from typing import Any, Final, TypeVar
 
 import pykka
 
+from coterie.actors.cache import calls as cache_calls
+from coterie.actors.cache import messages as wire
+from coterie.actors.cache.calls import Caller, Steps, batches
+from coterie.actors.cache.commands import Command
+from coterie.actors.cache.messages import Operation, too_old
 from coterie.actors.errors import (
     CoterieError,
     DeadlineExceeded,
@@ -25,11 +30,6 @@ from coterie.actors.errors import (
     Unreachable,
     VersionMismatch,
 )
-from coterie.actors.memory import cache_calls
-from coterie.actors.memory import cache_messages as wire
-from coterie.actors.memory.cache_calls import Caller, Steps, batches
-from coterie.actors.memory.cache_commands import Command
-from coterie.actors.memory.cache_messages import Operation, too_old
 from coterie.actors.runtime import clock, forks
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.link import Link

@@ -17,8 +17,7 @@ from typing import Final, Literal, Protocol, TypeVar
 
 import pykka
 
-from coterie.actors.errors import CoterieError, InvalidRequest
-from coterie.actors.memory.live_messages import (
+from coterie.actors.broadcasts.messages import (
     EVERY_NAME,
     MAX_QUEUED,
     Broadcast,
@@ -29,6 +28,7 @@ from coterie.actors.memory.live_messages import (
     StopListening,
     too_old,
 )
+from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.messages import Request
 from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.runtime.durations import LONGEST

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from coterie import Cluster, Indeterminate, NoQuorum, Unreachable
-from coterie.actors.memory.cache_commands import Command
+from coterie.actors.cache.commands import Command
 from coterie.actors.runtime import outage
 from coterie.actors.service.shared.cache_client import CacheClient
 from coterie.queues import continuing

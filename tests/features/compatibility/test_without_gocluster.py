@@ -53,11 +53,11 @@ def test_a_cluster_runs_without_the_gocluster_folder_and_its_import(tmp_path: Pa
     shutil.copytree(ROOT / "coterie", product, ignore=shutil.ignore_patterns(*PACKAGES, "__pycache__"))
     for package in PACKAGES:
         shutil.copytree(ROOT / package, product / package, ignore=shutil.ignore_patterns("gocluster", "__pycache__"))
-    supervisor = product / "actors" / "supervisor.py"
-    lines = supervisor.read_text().splitlines(keepends=True)
+    serving = product / "actors" / "process" / "serving.py"
+    lines = serving.read_text().splitlines(keepends=True)
     kept = [line for line in lines if not line.startswith("import coterie.actors.gocluster")]
     assert len(lines) - len(kept) == 1
-    supervisor.write_text("".join(kept))
+    serving.write_text("".join(kept))
     left = [str(path) for path in product.rglob("*.py") if "coterie.actors.gocluster" in path.read_text()]
     assert left == []
     environment = {**os.environ, "PYTHONPATH": str(tmp_path)}

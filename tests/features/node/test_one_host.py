@@ -5,7 +5,7 @@ import ipaddress
 import pytest
 
 from coterie import Cluster, ConfigError
-from coterie.actors.memory import cache_calls
+from coterie.actors.cache import calls as cache_calls
 from coterie.actors.process.messages import Restart
 from coterie.actors.service.link.asking import ask_node
 from coterie.transport.addresses import parse_address

@@ -12,8 +12,8 @@ import pytest
 
 from coterie import Config, Read
 from coterie.actors.node.requests import Requests
+from coterie.actors.node.supervisor import Supervisor
 from coterie.actors.process.server import ServiceServer
-from coterie.actors.supervisor import Supervisor
 from tests.support.processes.services import ALONE, Service, handled, kill_node
 from tests.support.waiting import eventually
 

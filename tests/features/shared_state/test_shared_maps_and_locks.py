@@ -17,8 +17,8 @@ import msgpack
 import pytest
 
 from coterie import Config, LockTimeout, __version__
-from coterie.actors import supervisor
 from coterie.actors.maintenance import backup
+from coterie.actors.node import supervisor
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.process.connection import Connection
 from coterie.actors.process.launch import connect

@@ -7,8 +7,8 @@ from unittest import mock
 
 import pytest
 
+from coterie.actors.cache.core import CacheCore, View
 from coterie.actors.errors import NoQuorum
-from coterie.actors.memory.cache import CacheCore, View
 from coterie.actors.replication.messages import Topology
 from coterie.actors.state.messages import StateRead
 from coterie.proto.packing import pack

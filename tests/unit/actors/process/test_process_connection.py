@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from coterie import PayloadTooLarge, Read, Status
+from coterie.actors.cache.messages import CacheChange, CacheRead
 from coterie.actors.errors import CoterieError, VersionMismatch
-from coterie.actors.memory.cache_messages import CacheChange, CacheRead
 from coterie.actors.process import connection as module
 from coterie.actors.process.codec import encode
 from coterie.actors.process.connection import HEAD, Connection, DirectConnection

@@ -6,10 +6,11 @@ If a test here fails after you have added one, decide who may use it. The role `
 
 import pytest
 
-from coterie.actors import supervisor
+from coterie.actors.cache import commands as cache_commands
+from coterie.actors.cache import messages as cache_messages
 from coterie.actors.errors import AccessDenied, InvalidRequest
-from coterie.actors.memory import cache_commands, cache_messages
 from coterie.actors.messages import Request
+from coterie.actors.node import supervisor
 from coterie.actors.process import client_roles
 from coterie.actors.process.client_guard import Guard
 from coterie.actors.runtime import LightFuture

@@ -6,9 +6,9 @@ from collections import deque
 import pytest
 
 from coterie import Overloaded
-from coterie.actors.memory import routing
-from coterie.actors.memory.live_messages import EVERY_NAME, LiveMessage
-from coterie.actors.memory.routing import Router, Source
+from coterie.actors.broadcasts import routing
+from coterie.actors.broadcasts.messages import EVERY_NAME, LiveMessage
+from coterie.actors.broadcasts.routing import Router, Source
 from coterie.proto import live_frames
 from coterie.proto.errors import WireError
 

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from coterie.actors.cache.core import HANDOVER, REQUESTS, TICK, Answer, CacheCore, Keeper, Stream, View
+from coterie.actors.cache.messages import MAX_REQUEST, CacheChange, CacheRead
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.memory.cache import HANDOVER, REQUESTS, TICK, Answer, CacheCore, Keeper, Stream, View
-from coterie.actors.memory.cache_messages import MAX_REQUEST, CacheChange, CacheRead
-from coterie.actors.memory.mesh import Mesh, Send
+from coterie.actors.mesh import Mesh, Send
 from coterie.actors.raft.messages import Leadership, ReadIndex, ReadPoint
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock

@@ -11,10 +11,10 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from coterie.actors.cache import messages as wire
+from coterie.actors.cache.hashes import MARK, RESERVED, Hash, Value
+from coterie.actors.cache.store import Store
 from coterie.actors.errors import PayloadTooLarge
-from coterie.actors.memory import cache_messages as wire
-from coterie.actors.memory.cache_hashes import MARK, RESERVED, Hash, Value
-from coterie.actors.memory.cache_store import Store
 from coterie.proto.errors import WireError
 from coterie.proto.packing import pack, unpack
 

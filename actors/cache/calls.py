@@ -14,10 +14,9 @@ from typing import Any, Final, TypeVar
 
 import msgpack
 
-from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded, StorageError, VersionMismatch, describe
-from coterie.actors.memory import cache_messages as wire
-from coterie.actors.memory.cache_commands import UNKNOWN_TO_0_5_0, Command, operation_of
-from coterie.actors.memory.cache_messages import (
+from coterie.actors.cache import messages as wire
+from coterie.actors.cache.commands import UNKNOWN_TO_0_5_0, Command, operation_of
+from coterie.actors.cache.messages import (
     BUSY,
     DONE,
     INVALID,
@@ -29,6 +28,7 @@ from coterie.actors.memory.cache_messages import (
     CacheRead,
     Operation,
 )
+from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded, StorageError, VersionMismatch, describe
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.outage import Outage
 from coterie.proto.packing import pack

@@ -10,10 +10,10 @@ import msgpack
 import pytest
 
 from coterie import DeadlineExceeded, Indeterminate, NoQuorum
-from coterie.actors.memory import cache_messages as wire
-from coterie.actors.memory.cache import HANDOVER, PARTS_AHEAD, REQUESTS, CacheCore, Keeper, View
-from coterie.actors.memory.cache_calls import READ_OUTAGE, READ_TIMEOUT, Caller
-from coterie.actors.memory.cache_store import ENTRY_BYTES, PREFIX, SPACE_BYTES, Store
+from coterie.actors.cache import messages as wire
+from coterie.actors.cache.calls import READ_OUTAGE, READ_TIMEOUT, Caller
+from coterie.actors.cache.core import HANDOVER, PARTS_AHEAD, REQUESTS, CacheCore, Keeper, View
+from coterie.actors.cache.store import ENTRY_BYTES, PREFIX, SPACE_BYTES, Store
 from coterie.actors.runtime.outage import PROBE_TIMEOUT
 from coterie.transport.stream import BACKLOG_BYTES
 from tests.support.cores.cache_outage import NO_LEADER, Outage

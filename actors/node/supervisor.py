@@ -1,7 +1,7 @@
 """The supervisor runs a node's components, answers requests, and handles crashes.
 
-It combines the latest views of Raft and gossip into a `Topology`, and sends the topology to the other components. Helper objects from the
-package `node` do most of the work, in the supervisor's thread. A `Publish` bypasses the supervisor: `ClusterRef` sends it to the publisher.
+It combines the latest views of Raft and gossip into a `Topology`, and sends the topology to the other components. Helper objects from this
+package do most of the work, in the supervisor's thread. A `Publish` bypasses the supervisor: `ClusterRef` sends it to the publisher.
 If an actor in `FATAL` ends, or any component raises a `StorageError`, the node stops voting and serving, and reports the reason.
 """
 
@@ -15,13 +15,14 @@ import secrets
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 import attrs
 import pykka
 
-import coterie.actors.gocluster  # noqa: F401 - plugs in support for nodes of go-cluster
-from coterie import deprecated
+from coterie.actors.broadcasts.messages import LIVE_REQUESTS
+from coterie.actors.cache.actor import AwaitTakeover, Offered
+from coterie.actors.cache.messages import CacheChange, CacheRead
 from coterie.actors.config import Config
 from coterie.actors.disk.disk_watch import STORES_NOTHING, DiskWatch
 from coterie.actors.disk.lmdb_env import DATA_FILE, Damaged
@@ -32,9 +33,6 @@ from coterie.actors.event_bus import Emit
 from coterie.actors.maintenance.live_steps import BUFFER, LOG
 from coterie.actors.management.messages import TakeBackup
 from coterie.actors.membership.messages import GetMembership, MembershipView, SetMeta
-from coterie.actors.memory.cache_actor import AwaitTakeover, Offered
-from coterie.actors.memory.cache_messages import CacheChange, CacheRead
-from coterie.actors.memory.live_messages import LIVE_REQUESTS
 from coterie.actors.messages import (
     NO_LEADER,
     Apply,
@@ -816,7 +814,3 @@ _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] =
     TakeBackup: Supervisor._back_up,
     Status: lambda self, message, reply: self._status.answer(message, reply),
 }
-
-
-if not TYPE_CHECKING:  # type checkers would accept every name
-    __getattr__ = deprecated.names_of(__name__)

@@ -27,7 +27,7 @@ HANDOVER_BITS: Final = 20  # the low bits of an epoch count handovers. Epochs th
 COUNTS: Final = range(-(1 << 63), 1 << 63)
 
 GET, PUT, ADD, TOUCH, DELETE, CLEAR, INCR, INCR_EXISTING = range(8)
-QUERY, EXECUTE, SCAN = range(8, 11)  # since 0.5.0. The first two carry a pipeline (`cache_commands`)
+QUERY, EXECUTE, SCAN = range(8, 11)  # since 0.5.0. The first two carry a pipeline (`commands`)
 READS: Final = (GET, QUERY, SCAN)
 
 # The outcome of one attempt. Only after DONE and UNKNOWN may it have had an effect.

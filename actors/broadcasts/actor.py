@@ -7,8 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from coterie.actors.errors import InvalidRequest, PayloadTooLarge, Unreachable
-from coterie.actors.memory.live_messages import (
+from coterie.actors.broadcasts.messages import (
     MAX_DATA,
     Broadcast,
     DiscardKept,
@@ -20,8 +19,9 @@ from coterie.actors.memory.live_messages import (
     StopListening,
     too_old,
 )
-from coterie.actors.memory.mesh import Mesh, Send
-from coterie.actors.memory.routing import LISTENER, TICK, Outlet, Router, Source, Stream
+from coterie.actors.broadcasts.routing import LISTENER, TICK, Outlet, Router, Source, Stream
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, Unreachable
+from coterie.actors.mesh import Mesh, Send
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
 from coterie.proto.live_frames import METHOD, Frame, decode

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple, Protocol
 
 import attrs
 
+from coterie.actors.broadcasts.messages import EVERY_NAME, MAX_NAMES, NAMES_AT_ONCE, LiveMessage, LiveMissed, Receiver
 from coterie.actors.errors import Overloaded
-from coterie.actors.memory.live_messages import EVERY_NAME, MAX_NAMES, NAMES_AT_ONCE, LiveMessage, LiveMissed, Receiver
 from coterie.actors.messages import BroadcastStatus
 from coterie.proto import live_frames as frames
 from coterie.proto.live_frames import Frame, encode

@@ -9,12 +9,12 @@ import msgpack
 import pytest
 
 from coterie import Indeterminate, InvalidRequest, NoQuorum, VersionMismatch
-from coterie.actors.memory import cache_messages as wire
-from coterie.actors.memory.cache import Keeper, View
-from coterie.actors.memory.cache_calls import Caller
-from coterie.actors.memory.cache_commands import Command
-from coterie.actors.memory.cache_hashes import MARK
-from coterie.actors.memory.cache_store import SCAN_STEP
+from coterie.actors.cache import messages as wire
+from coterie.actors.cache.calls import Caller
+from coterie.actors.cache.commands import Command
+from coterie.actors.cache.core import Keeper, View
+from coterie.actors.cache.hashes import MARK
+from coterie.actors.cache.store import SCAN_STEP
 from coterie.django.cache_keys import Pattern
 from coterie.proto.packing import pack
 from tests.support.cores.cache_outage import NO_LEADER, Outage

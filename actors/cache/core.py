@@ -2,8 +2,8 @@
 
 The leader's `Keeper` has the only copy, and answers only with a proof that it still leads. So there is nothing to invalidate.
 A new term begins empty, unless the leader of the term just before it is the same node, or stops answering and hands its entries over.
-A sole voter hands them to its own next run, through a file (`cache_file`).
-On the other nodes, a `Relay` passes requests on. Nobody here retries: that is up to the `Caller` (`cache_calls`).
+A sole voter hands them to its own next run, through a file (`file`).
+On the other nodes, a `Relay` passes requests on. Nobody here retries: that is up to the `Caller` (`calls`).
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from coterie.actors.cache import messages as wire
+from coterie.actors.cache.commands import Execution, commands_of
+from coterie.actors.cache.hashes import MARK, RESERVED, Hash, decode_value, encode_value
+from coterie.actors.cache.messages import BUSY, DONE, INVALID, NO_LEADER, OLD_NODES, STALE, UNKNOWN, Fence, Operation, refusal
+from coterie.actors.cache.store import Entry, Store
 from coterie.actors.errors import PayloadTooLarge
-from coterie.actors.memory import cache_messages as wire
-from coterie.actors.memory.cache_commands import Execution, commands_of
-from coterie.actors.memory.cache_hashes import MARK, RESERVED, Hash, decode_value, encode_value
-from coterie.actors.memory.cache_messages import BUSY, DONE, INVALID, NO_LEADER, OLD_NODES, STALE, UNKNOWN, Fence, Operation, refusal
-from coterie.actors.memory.cache_store import Entry, Store
 from coterie.actors.messages import CacheStatus, CacheUsage
 from coterie.proto.errors import WireError
 from coterie.proto.packing import pack, unpack

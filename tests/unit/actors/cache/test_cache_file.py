@@ -6,9 +6,10 @@ import random
 
 import pytest
 
-from coterie.actors.memory import cache, cache_file
-from coterie.actors.memory.cache import Keeper, View
-from coterie.actors.memory.cache_file import Moment, Position
+from coterie.actors.cache import core as cache
+from coterie.actors.cache import file as cache_file
+from coterie.actors.cache.core import Keeper, View
+from coterie.actors.cache.file import Moment, Position
 
 POSITION = Position("directory", 7, 40)
 SAVED_AT = Moment(500.0, "boot", 1e9)

@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from coterie.actors.memory.cache import Keeper
+from coterie.actors.cache.core import Keeper
 from coterie.proto.direct_stream import MAX_MESSAGE
 from coterie.proto.packing import pack, unpack
 

@@ -10,7 +10,7 @@ import math
 from collections import OrderedDict, defaultdict
 from typing import Final
 
-from coterie.actors.memory.cache_hashes import Value
+from coterie.actors.cache.hashes import Value
 
 ENTRY_BYTES: Final = 384  # memory that an entry takes besides its key and value
 SPACE_BYTES: Final = 1024  # the same for a cache that has entries

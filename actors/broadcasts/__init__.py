@@ -1,0 +1,1 @@
+"""Broadcasts, which go straight to the nodes that listen, and bypass the log."""

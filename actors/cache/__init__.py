@@ -1,0 +1,1 @@
+"""The cache, which stays in the leader's memory and bypasses the log."""

@@ -1,1 +1,0 @@
-"""The path that stays in memory: from a process through the nodes, past the log."""
