@@ -30,7 +30,7 @@ from coterie.actors.runtime import Actor, LightFuture, Ref
 from coterie.actors.runtime.databases import FreshConnections
 from coterie.actors.runtime.overrides import calls_inherited, locks_taken, needs_no_arguments
 from coterie.actors.runtime.registry import InternalEntry
-from coterie.actors.told import Outcome, Told
+from coterie.actors.told import Outcome, TellCollector
 from coterie.actors.tracing import TRACING, attributes_of, context_of
 from coterie.proto import record_batch
 from coterie.proto.command_state import chunk_blocks
@@ -131,7 +131,7 @@ class HandlerActor(Actor[Any]):
         )
         self.__applied: dict[str, int] = {}  # {node id: the last command of this node that the handler has applied since it started}
         self.__finishes = False
-        self.__told = Told()
+        self.__told = TellCollector()
         # {(node, topic): (first seq, result)} of batches that have run, but whose tells were not confirmed in time.
         self.__withheld: dict[tuple[str, str], tuple[int, Delivered]] = {}
         # An `on_receive` that calls ours may surround the node's calls, for example with a lock. Other overrides never see them.

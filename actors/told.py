@@ -38,7 +38,7 @@ _LOG: Final = Log("coterie.handler")
 _PERMANENT: Final = (InvalidRequest, PayloadTooLarge, AccessDenied, VersionMismatch)
 
 # The collector of the handler whose code runs. Pass it on to any new context in which that code continues.
-current: Final[ContextVar[Told | None]] = ContextVar("coterie_told", default=None)
+current: Final[ContextVar[TellCollector | None]] = ContextVar("coterie_told", default=None)
 
 
 class Node(Protocol):
@@ -71,7 +71,7 @@ class _Pending:
     size: int
 
 
-class Told:
+class TellCollector:
     """The unconfirmed publishes of one handler.
 
     Any thread may enter it or wait for it, but only one at a time. It can be used again and again.
@@ -79,7 +79,7 @@ class Told:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()  # a report is logged under it, and a log handler may publish
-        self._token: Token[Told | None] | None = None  # set inside the `with` block
+        self._token: Token[TellCollector | None] | None = None  # set inside the `with` block
         self._forks = forks.count
         self._prefix = os.urandom(12).hex()
         self._count = 0
@@ -190,7 +190,7 @@ class _Delegate:
 
     def __init__(self) -> None:
         self.lock = threading.Lock()  # several handlers may serve one actor
-        self.told: Told | None = None
+        self.told: TellCollector | None = None
 
 
 _delegates: Final[weakref.WeakKeyDictionary[pykka.ActorRef[Any], _Delegate]] = weakref.WeakKeyDictionary()

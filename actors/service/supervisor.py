@@ -296,7 +296,7 @@ class SupervisorRef(pykka.ActorRef[S]):
             from coterie.actors.service.actors.address import ActorAddress
         return ActorAddress(lambda: self, name, cls, self._request_timeout)
 
-    def _tell_for_handler(self, message: Publish | PublishMany, collector: told.Told) -> None:
+    def _tell_for_handler(self, message: Publish | PublishMany, collector: told.TellCollector) -> None:
         try:
             message = self._prepare(message)
         except InvalidRequest as error:

@@ -35,7 +35,7 @@ from coterie.actors.service.shared.keeper import Confirm, TaskLock
 from coterie.actors.service.topics.function import SCOPES
 from coterie.actors.state.actors.commands import MAILBOX, ActorRecord, Condition, Message, Output
 from coterie.actors.state.messages import DeliveryRules
-from coterie.actors.told import Outcome, Told
+from coterie.actors.told import Outcome, TellCollector
 from coterie.actors.tracing import TRACING, attributes_of, context_of
 from coterie.proto.record_batch import visible
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
@@ -86,7 +86,7 @@ class Runner:
         self._repeats = Repeats(FAILURES_EVERY)
         self._instance: Instance | None = None
         self._own_thread = 0
-        self._told = Told()  # what the instance publishes through the supervisor itself
+        self._told = TellCollector()  # what the instance publishes through the supervisor itself
         self._local: deque[_Envelope] = deque()  # from the inbox
         self.ended: LightFuture[None] = LightFuture()
         self.gave_up = False
