@@ -2,34 +2,45 @@
 
 A user subclasses `HandlerActor`, starts it, and registers its reference. Each handler has its own thread, so a slow handler delays neither
 Raft nor gossip. If a handler method raises an exception, even `SystemExit` or `asyncio.CancelledError`, the sender of the message gets the
-error, and the node continues. The messages that a handler actor accepts are at the end of this module.
+error, and the node continues. `handler_messages` has the messages that a handler actor accepts.
 """
 
 from __future__ import annotations
 
 import contextlib
 import inspect
-import struct
-import tempfile
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Iterator
 from itertools import chain
-from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 import pykka
 from opentelemetry.trace import Span, SpanContext, SpanKind
 
 from coterie.actors.errors import MAX_ERROR_TEXT, HandlerFailed, InvalidRequest, describe
-from coterie.actors.messages import DeadLetter, Each, RegisterHandler, StartAt
-from coterie.actors.reserve import require_spare
-from coterie.actors.runtime import Actor, LightFuture, Ref
+from coterie.actors.handler_messages import (
+    ALL_TOPICS,
+    LOST_RECORD,
+    ApplyCommands,
+    BeginCommands,
+    BeginRecords,
+    CommandSupport,
+    Deliver,
+    Delivered,
+    HandleRead,
+    HandleReads,
+    HandleWrite,
+    RestoreCommands,
+    SnapshotCommands,
+)
+from coterie.actors.messages import DeadLetter, Each, StartAt
+from coterie.actors.runtime import Actor
 from coterie.actors.runtime.databases import FreshConnections
 from coterie.actors.runtime.overrides import calls_inherited, locks_taken, needs_no_arguments
 from coterie.actors.runtime.registry import InternalEntry
+from coterie.actors.state_file import StateFile
 from coterie.actors.told import Outcome, TellCollector
 from coterie.actors.tracing import TRACING, attributes_of, context_of
 from coterie.proto import record_batch
@@ -45,18 +56,9 @@ METHODS: Final = (
     "handle_restore",
     "applied_index",
 )
-MAX_FUNCTION: Final = 255  # characters of `RegisterHandler.function`
 MAX_BATCH_TIME: Final = 0.05  # seconds after which a batch ends early, so that the handler actor can process other messages
 FINISH_PAUSE: Final = 0.05  # seconds before a stopping handler returns the records that it gets
 TOLD_PATIENCE: Final = 0.1  # seconds for which a handler waits for its tells, before it turns to its other messages
-ALL_TOPICS: Final = "*"
-REQUEUED: Final = "dead-letter-requeued"  # header of a record that was published again: the number of its dead letter
-# Header of a requeued record: the name of the handler that had failed, unless it was the main one.
-FOR_HANDLER: Final = "dead-letter-handler"
-# Takes the place of a record that damage on a disk has destroyed. It is for a handler that doesn't exist, so all others skip it.
-LOST_RECORD: Final[record_batch.Record] = [b"", None, {REQUEUED: "0", FOR_HANDLER: "coterie.lost"}]
-OF_PROCESS: Final = "\0"  # separates the name of a per-process handler from its process, if several processes share the node
-NAMED: Final = "handler-state-"  # prefix of the files in which a handler's state passes to another process
 _UNTRACED: Final = contextlib.nullcontext()
 _warned_of_helper: Final[weakref.WeakSet[type]] = weakref.WeakSet()
 _warned_of_flush: Final[weakref.WeakSet[type]] = weakref.WeakSet()
@@ -480,85 +482,6 @@ class ObjectHandler(HandlerActor):
         super().__init__()
 
 
-def start_handlers(applications: Any) -> Iterator[tuple[Any, bool]]:
-    """Start the handlers in `Config.app_handlers`.
-
-    Yields the reference of each handler, and whether this function started it. Raises the errors of their constructors.
-    """
-    for application in applications if isinstance(applications, (list, tuple)) else [applications]:
-        if isinstance(application, type) and issubclass(application, HandlerActor):
-            yield application.start(), True
-        elif hasattr(application, "actor_urn") and hasattr(application, "ask"):
-            yield application, False
-        elif application is not None:
-            yield ObjectHandler.start(application), True
-
-
-def finish_records(handlers: Iterable[Ref[Any]], patience: float) -> None:
-    """Let handlers finish their current records before the application stops.
-
-    Waits up to `patience` seconds. The node keeps the other records.
-    """
-    actors = [handler.actor for handler in handlers if not handler.started_before_fork and isinstance(handler.actor, HandlerActor)]
-    for actor in actors:
-        actor._finish_records()
-    until = time.monotonic() + patience
-    for actor in actors:
-        actor._finish_records(until)
-
-
-def complete(registration: RegisterHandler) -> RegisterHandler:
-    """Fill the missing fields of a registration from the handler's attributes.
-
-    Raises:
-        InvalidRequest: `ref` is not a running handler, or a value is not valid.
-    """
-    ref = registration.ref
-    if not (isinstance(ref, Ref) and ref.is_alive() and not ref.started_before_fork):
-        raise InvalidRequest(f"ref={ref!r} is not a running HandlerActor; pass the reference that its start() returned")
-    values: dict[str, Any] = {}
-    for field, attribute, valid in (
-        ("name", "handler_name", None),
-        ("each", "each", ("node", "process", "cluster") if getattr(ref.actor, "takes_turns", False) else ("node", "process")),
-        ("start_at", "start_at", ("now", "oldest")),
-        ("topics", "handler_topics", None),
-    ):
-        given = getattr(registration, field)
-        values[field] = value = getattr(ref.actor, attribute, ALL_TOPICS if field == "topics" else None) if given is None else given
-        if isinstance(value, str) and (not valid or value in valid):
-            continue
-        remedy = f"use {' or '.join(map(repr, valid)) if valid else 'a string'}"
-        if field == "each" and value == "cluster":
-            remedy += '; only a function with @cluster.on(topic, each="cluster") runs once in the cluster'
-        if (
-            given is not None
-            or not isinstance(ref.actor, HandlerActor)
-            or (field != "name" and (values["name"] or values["each"] == "process"))
-        ):
-            raise InvalidRequest(f"{field}={value!r}: {remedy}")
-        # A main handler may be older than these attributes, and use their names for something else.
-        values[field] = getattr(HandlerActor, attribute)
-        ref.actor._actor_log.warning("ignored the handler's attribute %s=%.80r; if it is meant for coterie, %s", attribute, value, remedy)
-    if values["each"] == "process" and not values["name"]:
-        values["name"] = f"{ref.actor_class.__module__}.{ref.actor_class.__qualname__}"  # the main handler is one for each node
-    if values["topics"] != ALL_TOPICS and not values["name"]:
-        raise InvalidRequest(f"topics={values['topics']!r}: the main handler gets all topics; give this handler a name")
-    if registration.name is None and values["name"] and (unused := _only_for_main(ref.actor)):
-        ref.actor._actor_log.warning(
-            "%s of the handler %r never runs: only the main handler gets such calls, and it has no handler_name", unused, values["name"]
-        )
-    function = getattr(ref.actor, "handler_function", None)
-    return attrs.evolve(registration, function=function[:MAX_FUNCTION] if isinstance(function, str) else None, **values)
-
-
-def _only_for_main(handler: object) -> str:
-    """Return an overridden method that only runs in a main handler, or ""."""
-    for name in ("handle_write", "handle_read", "handle_apply"):
-        if hasattr(handler, name) and getattr(getattr(handler, name), "__func__", None) is not getattr(HandlerActor, name):
-            return name
-    return ""
-
-
 def _takes(method: Callable[..., Any], name: str, after: int) -> bool:
     """Return whether a method takes `name` after its `after` positional arguments."""
     parameters = inspect.signature(method).parameters
@@ -611,305 +534,3 @@ def _call_span(method: str, node: str, op: str, parent: SpanContext | None, comm
         return _UNTRACED
     attributes = {"coterie.node": node, "coterie.op": op} | ({"coterie.command": command} if command else {})
     return TRACING.current(TRACING.start(method.replace("_", " "), SpanKind.INTERNAL, [parent], attributes))
-
-
-# -- messages ---------------------------------------------------------------------------------------------------------------------
-
-
-@attrs.define(eq=False)
-class BeginRecords:
-    """Tell a per-process handler where it begins.
-
-    A shared node doesn't store this position, but its processes do. The node sends it again after it has skipped old records.
-
-    Attributes:
-        cursors: {topic: next record}.
-    """
-
-    cursors: dict[str, int]
-
-
-@attrs.define(eq=False)
-class GetTurn:
-    """Ask the handler of a function with `each="cluster"` for its token, or 0."""
-
-
-@attrs.define(eq=False)
-class Deliver:
-    """Ask a handler actor to handle a topic's records in order. Returns Delivered.
-
-    Attributes:
-        first_seq: The sequence number of the first record. 0: unknown.
-        index: Raft index of the log entry with the records.
-        time: When the leader wrote the batch, in seconds since the epoch.
-        attempt: Number of the attempt to handle the first record, from 1.
-        node: The node that sends this message.
-        trace: The span context in which the node applied the log entry. None without tracing.
-        letters: Only for the dead-letter topic: each record as a DeadLetter, or None for a record that is not a dead letter.
-        later: (records, index, time) of the following batches. Processes with an older version ignore them, and get them again.
-        token: For a function with `each="cluster"`: the token with which the process must hold the function's lock.
-    """
-
-    topic: str
-    first_seq: int
-    records: list[record_batch.Record]
-    index: int
-    time: float
-    attempt: int = 1
-    node: str = ""
-    trace: SpanContext | None = None
-    letters: list[DeadLetter | None] | None = None
-    later: Sequence[tuple[list[record_batch.Record], int, float]] = ()
-    token: int = 0
-
-    def without_hidden_headers(self) -> Deliver:
-        """Return a copy for another process, whose version may not hide them."""
-        later = [(record_batch.without_hidden(records), index, written) for records, index, written in self.later]
-        return attrs.evolve(self, records=record_batch.without_hidden(self.records), later=later)
-
-    def batches(self) -> Iterator[Deliver]:
-        """Yield this batch, and then each of `later`."""
-        yield self
-        seq = self.first_seq + len(self.records)
-        for records, index, written in self.later:
-            yield Deliver(self.topic, seq, records, index, written, node=self.node)
-            seq += len(records)
-
-
-@attrs.define(eq=False)
-class Delivered:
-    """The reply to `Deliver`.
-
-    Attributes:
-        count: Number of records that the handler has handled.
-        error: The exception that the handler raised for the next record, if any.
-    """
-
-    count: int
-    error: BaseException | None = None
-
-    @classmethod
-    def of(cls, answer: LightFuture) -> Delivered:
-        """Return the result of a `Deliver`.
-
-        If the handler actor itself failed, that counts as an error for the first record.
-        """
-        if answer.error is not None:
-            return cls(0, answer.error)
-        result = answer.get()
-        if isinstance(result, cls):
-            return result
-        return cls(0, TypeError(f"the handler actor answered {type(result).__name__}; is it a HandlerActor?"))
-
-
-class LeadershipCheck(Protocol):
-    """Confirms that the node which sent a request still leads."""
-
-    def confirm(self) -> int:
-        """Return the term in which the node leads. Raises NotLeader.
-
-        May block for a round trip to a quorum.
-        """
-        ...
-
-
-@attrs.define(frozen=True)
-class HandleRead:
-    """Ask a handler actor to answer a read. Returns bytes.
-
-    Attributes:
-        trace: The span context of the request. None if it is not traced.
-        node: The node that sends this message.
-        leadership: Checks whether the node still leads. The handler actor calls this just before the application's code, because the
-            message may have waited in the inbox. None: no check.
-    """
-
-    op: str
-    data: bytes
-    trace: SpanContext | None = None
-    node: str = ""
-    leadership: LeadershipCheck | None = None
-
-
-@attrs.define(frozen=True)
-class HandleWrite(HandleRead):
-    """Ask a handler actor to answer a write. Returns bytes."""
-
-
-@attrs.define(eq=False)
-class HandleReads:
-    """Ask a handler actor to answer several reads.
-
-    Returns a list with the bytes or the HandlerFailed of each read.
-
-    Attributes:
-        reads: [(op, data, span context)].
-    """
-
-    reads: list[tuple[str, bytes, SpanContext | None]]
-    node: str
-
-
-@attrs.define(frozen=True)
-class CommandSupport:
-    """Which of the methods for commands a handler overrides.
-
-    Attributes:
-        applies: `handle_apply`.
-        snapshots: `handle_snapshot`.
-        restores: `handle_restore`.
-        keeps: `applied_index`.
-    """
-
-    applies: bool = False
-    snapshots: bool = False
-    restores: bool = False
-    keeps: bool = False
-
-
-@attrs.define(frozen=True)
-class SetHandler:
-    """Tell an actor which handler is registered now. `ref` is None if none is."""
-
-    ref: Any
-    commands: CommandSupport = attrs.field(factory=CommandSupport)
-
-
-@attrs.define(frozen=True)
-class AwaitCommands:
-    """Wait until this node's handler has applied the first `commands` commands.
-
-    Returns True, immediately if the handler doesn't support commands.
-
-    Raises:
-        HandlerFailed: The handler can't continue.
-    """
-
-    commands: int
-
-
-@attrs.define(frozen=True)
-class BeginCommands:
-    """Ask a handler actor which command of `node` it has applied last.
-
-    Returns the command's index, or 0 if there is none.
-    """
-
-    node: str
-
-
-@attrs.define(eq=False)
-class ApplyCommands:
-    """Ask a handler actor to apply commands of `node`, in order.
-
-    Returns [(succeeded, result)]. The result is what `handle_apply` returned, or the text of its exception. If the commands take longer
-    than `MAX_BATCH_TIME`, the handler stops early, and the list has results for the first commands only.
-
-    Attributes:
-        commands: [(index, op, data)].
-        trace: See `Deliver`.
-    """
-
-    node: str
-    commands: list[tuple[int, str, bytes]]
-    trace: SpanContext | None = None
-
-
-@attrs.define(frozen=True)
-class SnapshotCommands:
-    """Ask a handler actor for a snapshot of its state as of the last command.
-
-    Returns a StateFile. Raises OSError, ValueError, and the errors of `handle_snapshot`.
-
-    Attributes:
-        directory: Where to create the file. None: the system's temporary directory.
-        first: The blocks with which the file begins.
-        named: See `StateFile`.
-    """
-
-    directory: Path | None
-    first: Iterable[bytes] = ()
-    named: bool = False
-
-
-@attrs.define(frozen=True)
-class RestoreCommands:
-    """Ask a handler actor to replace its state with a snapshot. Returns True.
-
-    The snapshot contains the state after command `index` of `node`.
-    """
-
-    node: str
-    index: int
-    chunks: Iterable[bytes]
-
-
-HandlerMessage = BeginRecords | Deliver | HandleRead | HandleReads | BeginCommands | ApplyCommands | SnapshotCommands | RestoreCommands
-
-
-class StateFile(Iterable[bytes]):
-    """A temporary file with the blocks of a handler's state.
-
-    `proto.command_state` defines the blocks. The receiver must close the file.
-
-    Args:
-        named: Whether the file has a path, so that another process can take it over.
-    """
-
-    _LENGTH: Final = struct.Struct(">I")
-
-    def __init__(self, directory: Path | None, named: bool = False, blocks: Iterable[bytes] = ()) -> None:
-        create: Any = partial(tempfile.NamedTemporaryFile, prefix=NAMED, delete=False) if named else tempfile.TemporaryFile
-        self._file: IO[bytes] = create(dir=directory)
-        self._path = self._file.name if named else None  # to delete
-        self._directory = directory
-        self.blocks = self.size = 0
-        self._close_if_dropped()
-        try:
-            for block in blocks:
-                self.append(block)
-        except BaseException:
-            self.close()
-            raise
-
-    def _close_if_dropped(self) -> None:
-        """Close the file even if its receiver stops before it arrives."""
-        weakref.finalize(self, _close_quietly, self._file).atexit = False
-
-    def append(self, block: bytes) -> None:
-        require_spare(self._directory, self.size, len(block))
-        self._file.write(self._LENGTH.pack(len(block)) + block)
-        self._file.flush()  # a full disk must fail the writer, not the reader in its transaction
-        self.blocks += 1
-        self.size += len(block)
-
-    def __iter__(self) -> Iterator[bytes]:
-        self._file.seek(0)
-        while head := self._file.read(self._LENGTH.size):
-            yield self._file.read(self._LENGTH.unpack(head)[0])
-
-    def close(self) -> None:
-        _close_quietly(self._file)
-        if self._path is not None:
-            Path(self._path).unlink(missing_ok=True)
-
-    def give_away(self) -> tuple[str, int, int]:
-        """Close a named file, and return what another process needs for `take_over`."""
-        self._path = None
-        self.close()
-        return self._file.name, self.blocks, self.size
-
-    @classmethod
-    def take_over(cls, path: str, blocks: int, size: int) -> StateFile:
-        """Open a file that another process has given away, and unlink it."""
-        file = cls.__new__(cls)
-        file._file = Path(path).open("rb")  # noqa: SIM115 - `close` closes it
-        Path(path).unlink()
-        file._path, file.blocks, file.size = None, blocks, size
-        file._close_if_dropped()
-        return file
-
-
-def _close_quietly(file: IO[bytes]) -> None:
-    with contextlib.suppress(OSError):  # nobody needs the bytes that a full disk refuses
-        file.close()

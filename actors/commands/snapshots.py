@@ -11,8 +11,8 @@ from coterie.actors.buffer.messages import KeepState
 from coterie.actors.buffer.storage import Storage
 from coterie.actors.commands.sessions import Row, Sessions, StateSessions
 from coterie.actors.errors import DiskFull, StorageError, describe
-from coterie.actors.handler import StateFile
 from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.state_file import StateFile
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.command_state import ROWS, decode_block
 from coterie.proto.errors import WireError

@@ -27,7 +27,7 @@ from coterie.actors.delivery.feed import Feed
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.errors import NoQuorum, StorageError
-from coterie.actors.handler import ALL_TOPICS, SetHandler
+from coterie.actors.handler_messages import ALL_TOPICS, SetHandler
 from coterie.actors.messages import Publish
 from coterie.actors.replication.messages import (
     AcksArrived,

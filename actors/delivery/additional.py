@@ -18,7 +18,7 @@ from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.delivery.ack_sender import Acks, AckSender
 from coterie.actors.delivery.consumer import Consumer, DeliveryContext
 from coterie.actors.delivery.topic_queue import TopicQueue
-from coterie.actors.handler import ALL_TOPICS, OF_PROCESS, BeginRecords
+from coterie.actors.handler_messages import ALL_TOPICS, OF_PROCESS, BeginRecords
 from coterie.actors.messages import RegisterHandler
 from coterie.actors.replication.metrics import ReplicationMetrics
 

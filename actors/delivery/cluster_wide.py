@@ -27,7 +27,7 @@ from coterie.actors.delivery.handover import AskCopies, Handover
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.disk.lmdb_env import Damaged
 from coterie.actors.errors import InvalidRequest, LockLost, describe
-from coterie.actors.handler import Deliver, GetTurn
+from coterie.actors.handler_messages import Deliver, GetTurn
 from coterie.actors.messages import RegisterHandler
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import LightFuture, Ref

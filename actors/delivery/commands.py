@@ -29,7 +29,7 @@ from coterie.actors.delivery.reads import CHANNEL
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.errors import CoterieError, HandlerFailed, Indeterminate, InvalidRequest, describe
-from coterie.actors.handler import (
+from coterie.actors.handler_messages import (
     ApplyCommands,
     AwaitCommands,
     BeginCommands,
@@ -37,13 +37,13 @@ from coterie.actors.handler import (
     RestoreCommands,
     SetHandler,
     SnapshotCommands,
-    StateFile,
 )
 from coterie.actors.messages import Apply, ReplicationGap
 from coterie.actors.replication.messages import NewBatches, ProposeCommands, Restored, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import PublishStatistics, check_command, too_large
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock
+from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import Traced, headers_of
 from coterie.proto.command import COMMANDS_TOPIC, ORIGIN_BYTES, UnknownCommand
 

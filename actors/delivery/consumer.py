@@ -27,7 +27,7 @@ from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.disk.lmdb_env import Damaged
 from coterie.actors.errors import RejectRecord, describe
-from coterie.actors.handler import ALL_TOPICS, OF_PROCESS, Deliver, Delivered
+from coterie.actors.handler_messages import ALL_TOPICS, OF_PROCESS, Deliver, Delivered
 from coterie.actors.messages import Failing, Publish, ReplicationGap
 from coterie.actors.replication.messages import MOST_TROUBLES, HandlerTrouble
 from coterie.actors.replication.metrics import ReplicationMetrics

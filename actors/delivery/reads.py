@@ -20,7 +20,7 @@ from coterie.actors.commands.channel import Channel, ChannelPorts
 from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.commands.reads import CurrentReads, WaitingRead
 from coterie.actors.errors import CoterieError, HandlerFailed, InvalidRequest, NoQuorum, NotLeader, Overloaded
-from coterie.actors.handler import HandleReads, SetHandler
+from coterie.actors.handler_messages import HandleReads, SetHandler
 from coterie.actors.messages import Read
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.publish_queue import check_data, check_timeout

@@ -18,7 +18,7 @@ import pykka
 
 from coterie.actors.errors import describe
 from coterie.actors.gocluster.client import ForeignClient
-from coterie.actors.handler import Deliver, Delivered, SetHandler
+from coterie.actors.handler_messages import Deliver, Delivered, SetHandler
 from coterie.actors.replication.messages import LinkClosed, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import Actor, Crash, LightFuture

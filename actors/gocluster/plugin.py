@@ -13,7 +13,7 @@ from coterie.actors.gocluster.follower import ForeignFollower
 from coterie.actors.gocluster.json_client import JsonChannels
 from coterie.actors.gocluster.quorum import SharedQuorum
 from coterie.actors.gocluster.snapshots import GoSnapshots, StateSearch
-from coterie.actors.handler import SetHandler
+from coterie.actors.handler_messages import SetHandler
 from coterie.actors.node.interop import Interop
 from coterie.actors.raft.messages import Propose, TakeOver
 from coterie.actors.raft.snapshot_manager import ForeignSnapshots

@@ -6,8 +6,8 @@ from typing import Final
 
 from coterie.actors.config.development import MACHINE_FILE, PORTS_FILE
 from coterie.actors.disk import crash_file, data_dir, node_id, presence
-from coterie.actors.handler import NAMED
 from coterie.actors.raft.recovery import NEW
+from coterie.actors.state_file import NAMED
 
 CHECKED_FILE: Final = "checked.json"
 LOST_FILE: Final = "lost.json"  # the losses of a salvage, until `coterie recover` has shown them

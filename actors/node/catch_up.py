@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from coterie.actors.handler import AwaitCommands
+from coterie.actors.handler_messages import AwaitCommands
 from coterie.actors.messages import NO_LEADER, ClusterStatus
 from coterie.actors.node.old_records import OldRecordsFinder
 from coterie.actors.node.start import Components

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
 from coterie.actors.errors import Unreachable
-from coterie.actors.handler import SetHandler
+from coterie.actors.handler_messages import SetHandler
 from coterie.actors.raft.messages import Propose, TakeOver
 from coterie.actors.raft.snapshot_manager import ForeignSnapshots
 from coterie.actors.replication.messages import GetReplicationView, Topology

@@ -19,7 +19,6 @@ from coterie.actors.delivery.handover import ask_copies
 from coterie.actors.delivery.positions import KeptPositions, RemotePositions
 from coterie.actors.disk.data_dir import POSITIONS_FILE
 from coterie.actors.errors import CoterieError, InvalidRequest, NotLeader, Overloaded
-from coterie.actors.handler import StateFile
 from coterie.actors.management.client import AckStream, ForwardLink, NodeClient
 from coterie.actors.management.direct import DirectClient, DirectService, Questions
 from coterie.actors.management.messages import StateReach, WholeState
@@ -35,6 +34,7 @@ from coterie.actors.replication.messages import AcksArrived, AcksWanted, Forward
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import refused, then
 from coterie.actors.state.messages import RenewLease, StateRead
+from coterie.actors.state_file import StateFile
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.command_state import decode_block
 from coterie.proto.errors import WireError

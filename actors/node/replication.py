@@ -30,7 +30,7 @@ from coterie.actors.delivery.reads import Reads
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.disk.data_dir import HANDLERS_FILE
 from coterie.actors.errors import CoterieError, StorageError
-from coterie.actors.handler import AwaitCommands, CommandSupport, SetHandler
+from coterie.actors.handler_messages import AwaitCommands, CommandSupport, SetHandler
 from coterie.actors.maintenance.backup_header import BackupPositions, newest_write
 from coterie.actors.management.subscriptions import Subscriptions
 from coterie.actors.messages import DeadLetters, Publish, Read, RegisterHandler, Requeue

@@ -27,7 +27,8 @@ from coterie.actors.errors import (
     StorageError,
     Unreachable,
 )
-from coterie.actors.handler import HandleRead, HandleWrite, complete
+from coterie.actors.handler_messages import HandleRead, HandleWrite
+from coterie.actors.handler_registration import complete
 from coterie.actors.messages import DeleteTopics, Join, Joined, Leave, Left, Read, RegisterHandler, SetRetention, TransferLeadership, Write
 from coterie.actors.node.start import Components
 from coterie.actors.quorum.topology import (

@@ -34,7 +34,8 @@ from coterie.actors.disk.lmdb_env import Damaged
 from coterie.actors.disk.owners import refuse_shared
 from coterie.actors.errors import BindFailed, CoterieError, NoQuorum, StorageError, UnknownMember, Unreachable
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, GetMissed
-from coterie.actors.handler import SetHandler, start_handlers
+from coterie.actors.handler_messages import SetHandler
+from coterie.actors.handler_registration import start_handlers
 from coterie.actors.maintenance.findings import Finding
 from coterie.actors.maintenance.live_check import check_running
 from coterie.actors.maintenance.live_steps import BUFFER, LOG

@@ -19,7 +19,7 @@ from coterie.actors import messages
 from coterie.actors.broadcasts import messages as live
 from coterie.actors.cache.messages import CacheChange, CacheRead
 from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed, InvalidRequest, Overloaded, VersionMismatch
-from coterie.actors.handler import CommandSupport, Deliver, Delivered, GetTurn
+from coterie.actors.handler_messages import CommandSupport, Deliver, Delivered, GetTurn
 from coterie.actors.management.access import describe_caller, shown_error, shown_status
 from coterie.actors.management.private_names import check_broadcast, check_map
 from coterie.actors.process.client_input import Forbidden

@@ -27,7 +27,7 @@ from coterie.actors.broadcasts.messages import LiveMessage, LiveMissed
 from coterie.actors.config import Config
 from coterie.actors.errors import AccessDenied, BindFailed, InvalidRequest, NoQuorum, VersionMismatch, describe
 from coterie.actors.event_bus import CurrentState
-from coterie.actors.handler import OF_PROCESS
+from coterie.actors.handler_messages import OF_PROCESS
 from coterie.actors.management.access import shown_event
 from coterie.actors.management.private_names import is_hidden
 from coterie.actors.messages import Event, Subscribe

@@ -17,16 +17,16 @@ import msgpack
 import pykka
 from opentelemetry.trace import SpanContext
 
-from coterie.actors import errors, handler
+from coterie.actors import errors, handler, handler_messages
 from coterie.actors.broadcasts import messages as live_messages
 from coterie.actors.cache import messages as cache_messages
 from coterie.actors.errors import CoterieError, VersionMismatch, describe
-from coterie.actors.handler import StateFile
 from coterie.actors.messages import events, requests, status
 from coterie.actors.process import messages as own
 from coterie.actors.process import telemetry
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.state import messages as shared_state
+from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import Traced, from_text, to_text
 from coterie.proto.packing import small_packer
 
@@ -36,7 +36,7 @@ MAX_TRACEBACK: Final = 4000  # characters
 OBJECT, ERROR, CONTEXT, _FILE = range(1, 5)
 _CLASSES: Final[dict[str, type]] = {
     name: made
-    for module in (requests, status, events, handler, own, telemetry, shared_state, cache_messages, live_messages)
+    for module in (requests, status, events, handler, handler_messages, own, telemetry, shared_state, cache_messages, live_messages)
     for name, made in vars(module).items()
     if isinstance(made, type) and made.__module__ == module.__name__ and attrs.has(made)
 } | {"Traced": Traced}

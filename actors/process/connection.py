@@ -21,7 +21,7 @@ from typing import IO, Any, ClassVar, Final, cast
 
 from coterie.actors.cache.messages import CacheChange, CacheRead
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, PayloadTooLarge, describe
-from coterie.actors.handler import Deliver, Delivered
+from coterie.actors.handler_messages import Deliver, Delivered
 from coterie.actors.messages import Publish, Published
 from coterie.actors.process.codec import MAX_BYTES, Unreadable, decoder, encode, encoder
 from coterie.actors.process.messages import CallHandler

@@ -6,7 +6,7 @@ from typing import Any
 
 import attrs
 
-from coterie.actors.handler import CommandSupport
+from coterie.actors.handler_messages import CommandSupport
 from coterie.actors.messages import RegisterHandler, Request
 from coterie.actors.state.messages import WatchMap, WatchOwned
 

@@ -34,8 +34,7 @@ from coterie.actors.disk import reservation
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import ConfigError, CoterieError, HandlerFailed, Indeterminate, InvalidRequest
 from coterie.actors.event_bus import MOST_PAST, CurrentState
-from coterie.actors.handler import (
-    NAMED,
+from coterie.actors.handler_messages import (
     OF_PROCESS,
     BeginRecords,
     CommandSupport,
@@ -46,7 +45,6 @@ from coterie.actors.handler import (
     LeadershipCheck,
     RestoreCommands,
     SnapshotCommands,
-    StateFile,
 )
 from coterie.actors.messages import ElectionEnd, ElectionStart, Event, Publish, RegisterHandler, Subscribe
 from coterie.actors.node.messages import CheckTracer, SetProblem
@@ -78,6 +76,7 @@ from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, run_i
 from coterie.actors.runtime.actor import StopEvent
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateCommand, StopWatch, TaskBatch
+from coterie.actors.state_file import NAMED, StateFile
 from coterie.actors.tracing import Traced
 
 MAX_EVENTS: Final = 1 << 16  # events that may wait for the server, or for one process

@@ -149,7 +149,7 @@ class Registration:
         return host.registered
 
     def _add_instance(self, function: ActorFunction, ref: Link) -> LightFuture[bool]:
-        from coterie.actors.handler import finish_records
+        from coterie.actors.handler_registration import finish_records
         from coterie.actors.service.topics.plain_actors import ActorHandler, ActorTurnHandler
 
         name = function.handler_name
@@ -344,7 +344,7 @@ class Registration:
 
     def drain(self, ref: Link) -> None:
         """Let all receivers finish while they can still use the node and their turns."""
-        from coterie.actors.handler import finish_records
+        from coterie.actors.handler_registration import finish_records
 
         self.exempt_caller()
         until = time.monotonic() + GRACE

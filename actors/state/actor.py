@@ -24,7 +24,7 @@ from coterie.actors.buffer.reader import Reader, refuse_gap
 from coterie.actors.buffer.storage import Storage
 from coterie.actors.commands.snapshots import FETCH_PAUSE, FetchState, Replaced, Snapshots
 from coterie.actors.errors import CoterieError, Overloaded, StorageError, describe
-from coterie.actors.handler import AwaitCommands, StateFile
+from coterie.actors.handler_messages import AwaitCommands
 from coterie.actors.replication.messages import NewBatches, ProposeCommands, ProposeEntry, Restored
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock, presence, run_in_thread
 from coterie.actors.runtime.futures import succeeded
@@ -33,6 +33,7 @@ from coterie.actors.state.core import StateCore, StateCoreMessage
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.messages import ProcessEnded, RenewLease, StoreState
 from coterie.actors.state.ports import Ports
+from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import Traced
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC, UnknownCommand
 from coterie.proto.command_state import chunk_blocks

@@ -8,8 +8,8 @@ import traceback
 from typing import Any
 
 from coterie.actors.disk.lmdb_env import LmdbEnvironment
-from coterie.actors.handler import StateFile
 from coterie.actors.runtime import Actor, presence
+from coterie.actors.state_file import StateFile
 
 violations: list[str] = []
 _thread = threading.local()

@@ -16,7 +16,7 @@ from coterie.actors.buffer.contract import BufferWrite, StoredBatch, TopicState,
 from coterie.actors.buffer.lmdb_buffer import LAYOUT, STATES, LmdbBuffer
 from coterie.actors.buffer.storage import Row, first_rows
 from coterie.actors.disk.lmdb_env import META, Identity, LmdbEnvironment, seal
-from coterie.actors.handler import LOST_RECORD
+from coterie.actors.handler_messages import LOST_RECORD
 from coterie.actors.maintenance.salvage.log import OldLog
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.salvage.source import KEPT_BYTES, Source

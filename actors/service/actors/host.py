@@ -9,7 +9,8 @@ from typing import Any, Final
 import pykka
 
 from coterie.actors.errors import AccessDenied, CoterieError, InvalidRequest, VersionMismatch, describe
-from coterie.actors.handler import GetTurn, HandlerActor
+from coterie.actors.handler import HandlerActor
+from coterie.actors.handler_messages import GetTurn
 from coterie.actors.messages import RegisterHandler
 from coterie.actors.runtime import LightFuture, clock, forks
 from coterie.actors.service.actors.calls import registering

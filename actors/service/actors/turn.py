@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import attrs
 
 from coterie.actors.errors import DiskFull, RejectRecord, describe, meaning
-from coterie.actors.handler import FOR_HANDLER, REQUEUED
+from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
 from coterie.actors.messages import Request
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.holder import HolderPorts

@@ -18,7 +18,9 @@ import pykka
 
 from coterie.actors.broadcasts.messages import EVERY_NAME, NAMES_AT_ONCE, Listen, LiveMessage, LiveMissed, Receiver, StopListening, too_old
 from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed, InvalidRequest, Overloaded, VersionMismatch
-from coterie.actors.handler import BeginRecords, Deliver, Delivered, ObjectHandler, RestoreCommands, StateFile, complete
+from coterie.actors.handler import ObjectHandler
+from coterie.actors.handler_messages import BeginRecords, Deliver, Delivered, RestoreCommands
+from coterie.actors.handler_registration import complete
 from coterie.actors.messages import RegisterHandler
 from coterie.actors.process.connection import Connection
 from coterie.actors.process.messages import (
@@ -31,6 +33,7 @@ from coterie.actors.process.messages import (
 )
 from coterie.actors.runtime import LATER, LightFuture, Ref
 from coterie.actors.state.messages import MapChanges, MapsConfirmed, StopWatch, WatchMap, WatchOwned
+from coterie.actors.state_file import StateFile
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.cluster")

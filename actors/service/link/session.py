@@ -26,7 +26,7 @@ from coterie.actors.errors import (
     describe,
 )
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, ForgetState, GetMissed
-from coterie.actors.handler import start_handlers
+from coterie.actors.handler_registration import start_handlers
 from coterie.actors.messages import (
     Event,
     RegisterHandler,

@@ -17,7 +17,8 @@ import msgpack
 import pykka
 
 from coterie.actors.errors import CoterieError, LockLost
-from coterie.actors.handler import Deliver, Delivered, GetTurn, HandlerActor, Record
+from coterie.actors.handler import HandlerActor, Record
+from coterie.actors.handler_messages import Deliver, Delivered, GetTurn
 from coterie.actors.messages import DeadLetter
 from coterie.actors.runtime import forks
 from coterie.actors.service.link import Link

@@ -12,7 +12,8 @@ from inspect import Parameter
 from typing import Any, Final, Literal, cast, get_args, get_origin
 
 from coterie.actors.errors import InvalidRequest, RejectRecord, UndecodablePayload, meaning
-from coterie.actors.handler import FOR_HANDLER, REQUEUED, Record
+from coterie.actors.handler import Record
+from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
 from coterie.actors.messages import DeadLetter, Each, StartAt
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.imports import IMPORTING

@@ -17,7 +17,8 @@ from pykka._envelope import Envelope
 from pykka.messages import ProxyGetAttr
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.handler import Delivered, HandlerActor, ObjectHandler, Record
+from coterie.actors.handler import HandlerActor, ObjectHandler, Record
+from coterie.actors.handler_messages import Delivered
 from coterie.actors.messages import DeadLetter, RegisterHandler
 from coterie.actors.runtime import LightFuture, Ref
 from coterie.actors.service.calls.loop import EventLoop

@@ -20,7 +20,7 @@ from coterie.actors.broadcasts import messages as live_messages
 from coterie.actors.cache import messages as cache_messages
 from coterie.actors.cache.commands import Command
 from coterie.actors.errors import AccessDenied, CoterieError, InvalidRequest, Overloaded, PayloadTooLarge, StorageError, VersionMismatch
-from coterie.actors.handler import CommandSupport, Deliver, Delivered
+from coterie.actors.handler_messages import CommandSupport, Deliver, Delivered
 from coterie.actors.management.access import HIDDEN
 from coterie.actors.process import client_guard, client_port
 from coterie.actors.process import messages as own

@@ -13,19 +13,10 @@ import pykka
 import pytest
 
 from coterie.actors.errors import CoterieError, HandlerFailed, InvalidRequest
-from coterie.actors.handler import (
-    ApplyCommands,
-    BeginCommands,
-    Deliver,
-    Delivered,
-    HandlerActor,
-    HandleRead,
-    HandleWrite,
-    ObjectHandler,
-    Record,
-    StateFile,
-)
+from coterie.actors.handler import HandlerActor, ObjectHandler, Record
+from coterie.actors.handler_messages import ApplyCommands, BeginCommands, Deliver, Delivered, HandleRead, HandleWrite
 from coterie.actors.runtime import Ref
+from coterie.actors.state_file import StateFile
 
 WAIT = 10.0
 Start = Callable[..., Ref]

@@ -19,7 +19,7 @@ from opentelemetry.trace import SpanContext, TraceFlags, TraceState
 
 from coterie import AsyncCluster, Cluster, Config, HandlerActor, HandlerFailed, InvalidRequest, Publish, PublishMany
 from coterie.actors import tracing
-from coterie.actors.handler import Deliver
+from coterie.actors.handler_messages import Deliver
 from coterie.actors.management.spans import keep_trace
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.replication import spans

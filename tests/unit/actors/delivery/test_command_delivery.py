@@ -15,10 +15,12 @@ from coterie.actors.buffer.messages import MakeSafe
 from coterie.actors.buffer.snapshots import check, dump, restore
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.errors import AlreadyApplied, DiskFull, HandlerFailed, Indeterminate, InvalidRequest
-from coterie.actors.handler import AwaitCommands, HandlerActor, StateFile
+from coterie.actors.handler import HandlerActor
+from coterie.actors.handler_messages import AwaitCommands
 from coterie.actors.messages import Applied, Apply, ReplicationGap
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
+from coterie.actors.state_file import StateFile
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.command_state import chunk_blocks, row_blocks
 from coterie.proto.record_batch import encode_batch, encode_entry

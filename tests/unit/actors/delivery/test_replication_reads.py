@@ -9,7 +9,7 @@ import pytest
 from coterie import HandlerActor, HandlerFailed, InvalidRequest, NoQuorum, NotLeader, Overloaded, Read
 from coterie.actors.delivery import reads
 from coterie.actors.delivery.reads import KINDS, Reads
-from coterie.actors.handler import SetHandler
+from coterie.actors.handler_messages import SetHandler
 from coterie.actors.replication.messages import ReadFrom, Topology
 from coterie.actors.runtime import LightFuture
 from tests.support.cores.actors import actor_of

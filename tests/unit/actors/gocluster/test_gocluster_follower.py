@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from coterie.actors.errors import Unreachable
 from coterie.actors.gocluster import follower as foreign
 from coterie.actors.gocluster.follower import FROM, REMEMBERED, ForeignFollower, ReceivedSeqs
-from coterie.actors.handler import HandlerActor, Record, SetHandler
+from coterie.actors.handler import HandlerActor, Record
+from coterie.actors.handler_messages import SetHandler
 from coterie.actors.messages import ClusterStatus
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from coterie.actors.errors import HandlerFailed
-from coterie.actors.handler import AwaitCommands
+from coterie.actors.handler_messages import AwaitCommands
 from coterie.actors.node import catch_up
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded

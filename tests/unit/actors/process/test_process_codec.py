@@ -10,8 +10,9 @@ import pytest
 from opentelemetry.trace import SpanContext, TraceFlags
 
 import coterie
-from coterie.actors.handler import Deliver, Delivered, HandleReads, StateFile
+from coterie.actors.handler_messages import Deliver, Delivered, HandleReads
 from coterie.actors.process.codec import Unreadable, decode, encode
+from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import Traced
 
 CONTEXT = SpanContext(1 << 127, 1 << 63, is_remote=True, trace_flags=TraceFlags(1))
