@@ -33,7 +33,7 @@ from coterie.actors.errors import (
 )
 from coterie.actors.messages import Applied, Apply, Published, PublishedMany
 from coterie.actors.replication.messages import ProposeCommands
-from coterie.actors.replication.publish_queue import check_timeout
+from coterie.actors.replication.publish_checks import check_timeout
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
 from coterie.proto.command import Command, encode_command

@@ -41,7 +41,8 @@ from coterie.actors.handler_messages import (
 from coterie.actors.messages import Apply, ReplicationGap
 from coterie.actors.replication.messages import NewBatches, ProposeCommands, Restored, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
-from coterie.actors.replication.publish_queue import PublishStatistics, check_command, too_large
+from coterie.actors.replication.publish_checks import check_command, too_large
+from coterie.actors.replication.publish_statistics import PublishStatistics
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock
 from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import Traced, headers_of

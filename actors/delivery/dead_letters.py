@@ -22,7 +22,7 @@ from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, Overloaded, StorageError, describe
 from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
 from coterie.actors.messages import DeadLetter, DeadLettered, DeadLetters, Failing, LetterPage, Publish, Published, Requeue
-from coterie.actors.replication.publish_queue import check_timeout, check_topic
+from coterie.actors.replication.publish_checks import check_timeout, check_topic
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, WhenDone
 from coterie.actors.runtime.durations import brief_duration
 from coterie.actors.runtime.futures import then

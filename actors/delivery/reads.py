@@ -23,7 +23,7 @@ from coterie.actors.errors import CoterieError, HandlerFailed, InvalidRequest, N
 from coterie.actors.handler_messages import HandleReads, SetHandler
 from coterie.actors.messages import Read
 from coterie.actors.replication.messages import Topology
-from coterie.actors.replication.publish_queue import check_data, check_timeout
+from coterie.actors.replication.publish_checks import check_data, check_timeout
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, clock
 from coterie.actors.tracing import Traced
 from coterie.proto.command import COMMANDS_TOPIC

@@ -51,7 +51,7 @@ from coterie.actors.raft.messages import (
     ReadPoint,
 )
 from coterie.actors.replication.messages import GetReplicationView, Topology
-from coterie.actors.replication.publish_queue import check_timeout
+from coterie.actors.replication.publish_checks import check_timeout
 from coterie.actors.runtime import LightFuture, Ref, WhenDone, gather
 from coterie.actors.runtime.futures import refused, then
 from coterie.actors.tracing import current_context

@@ -29,7 +29,7 @@ from coterie.actors.quorum.manager import TWO_CLUSTERS, wanted_voters
 from coterie.actors.quorum.topology import LIVE, META_RAFT, META_UNFIT, META_WANTS, Observed
 from coterie.actors.raft.messages import GetRaftView, RaftView, ServerView
 from coterie.actors.replication.messages import GetReplicationView, ReplicationView
-from coterie.actors.replication.publish_queue import check_timeout
+from coterie.actors.replication.publish_checks import check_timeout
 from coterie.actors.runtime import LightFuture, WhenDone, gather
 from coterie.actors.state.actors.reports import ActorReport
 from coterie.actors.state.jobs.reports import job_warnings

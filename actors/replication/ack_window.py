@@ -13,8 +13,8 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from coterie.actors.errors import InvalidRequest, NotLeader, Overloaded
+from coterie.actors.replication.chunks import BatchPosition, Chunk
 from coterie.actors.replication.messages import ForwardedBatch
-from coterie.actors.replication.publish_queue import BatchPosition, Chunk
 from coterie.proto.errors import WireError
 from coterie.proto.forwarding import MAX_MEMBERS, decode_acked, decode_question, encode_acked, encode_question
 

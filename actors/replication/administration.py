@@ -22,7 +22,7 @@ from coterie.actors.replication.messages import (
     ReplicationView,
     Topology,
 )
-from coterie.actors.replication.publish_queue import check_name, check_timeout, check_topic
+from coterie.actors.replication.publish_checks import check_name, check_timeout, check_topic
 from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.replication.subscriber import MOST_SAID
 from coterie.actors.runtime import LightFuture, Ref, gather

@@ -14,10 +14,11 @@ from opentelemetry.trace import Span
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded
 from coterie.actors.replication import spans
 from coterie.actors.replication.ack_window import AllAcks
+from coterie.actors.replication.chunks import BatchPosition, Chunk, Ticket, answer_batch
 from coterie.actors.replication.formats import NEWER, too_old
 from coterie.actors.replication.message_ids import MIN_REMEMBERED_MS
 from coterie.actors.replication.messages import ForwardedBatch, ForwardReply, LinkClosed
-from coterie.actors.replication.publish_queue import Backlog, BatchPosition, Chunk, Limits, PublishQueue, Ticket, answer_batch
+from coterie.actors.replication.publish_queue import Backlog, Limits, PublishQueue
 from coterie.actors.tracing import TRACING
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.errors import WireError

@@ -19,9 +19,10 @@ from coterie.actors.raft.messages import (
 )
 from coterie.actors.replication import spans
 from coterie.actors.replication.ack_window import Window
+from coterie.actors.replication.chunks import Chunk
 from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.messages import ProposeEntry
-from coterie.actors.replication.publish_queue import Backlog, Chunk, Limits, PublishQueue
+from coterie.actors.replication.publish_queue import Backlog, Limits, PublishQueue
 from coterie.actors.replication.spans import EntrySpans
 from coterie.actors.runtime import Ref
 from coterie.actors.tracing import TRACING

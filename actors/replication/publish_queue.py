@@ -1,45 +1,53 @@
-"""Checks publishes, queues them until they enter the log, and answers callers.
+"""Queues publishes until they enter the log.
 
 `PublishQueue.add` runs for every record. All other work is done per chunk. A chunk holds records of one topic that arrived together.
 """
 
 from __future__ import annotations
 
-import copy
 import functools
 import time
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import count as counter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import attrs
 
 from coterie.actors.errors import (
-    CoterieError,
-    DiskFull,
-    Indeterminate,
     InvalidRequest,
-    NotDelivered,
-    NotLeader,
     Overloaded,
     PayloadTooLarge,
-    loggable,
 )
-from coterie.actors.messages import Acks, Apply, Publish, Published, PublishedMany, PublishMany
-from coterie.actors.replication.message_ids import MIN_REMEMBERED_MS
-from coterie.actors.replication.metrics import ReplicationMetrics
+from coterie.actors.messages import Acks, Publish, PublishMany
+from coterie.actors.replication.chunks import (
+    Chunk,
+    ForwardedChunk,
+    ManyChunk,
+    RunChunk,
+    Ticket,
+)
+from coterie.actors.replication.publish_checks import (
+    MAX_HEADERS,
+    check_acks,
+    check_data,
+    check_headers,
+    check_name,
+    check_records,
+    check_timeout,
+    check_topic,
+    enriched,
+    record_size,
+    too_large,
+)
 from coterie.actors.replication.publish_run import PublishRun, RunReply
+from coterie.actors.replication.publish_statistics import PublishStatistics
 from coterie.actors.runtime import LightFuture
-from coterie.actors.runtime.durations import LONGEST
-from coterie.proto.command import CHANNELS, MAX_NUMBER, STATE_TOPIC
+from coterie.proto.command import CHANNELS, STATE_TOPIC
 from coterie.proto.errors import brief
-from coterie.proto.forwarding import Duplicates, encode_answer
-from coterie.proto.record_batch import CLASS_HEADER, MAX_NAME, MAX_RECORDS, Record, has_ids, visible
-from coterie.transport.logs import Log
+from coterie.proto.record_batch import CLASS_HEADER, Record, has_ids, visible
 
 OVERHEAD: Final = 8  # the most bytes that a record takes in a batch in addition to its data
-MAX_HEADERS: Final = 64
 OWN_HEADERS: Final = 8  # headers that a dead letter has in addition to those of its record
 OWN_BYTES: Final = 8 << 10  # the most bytes of these headers
 LETTER_RECORDS: Final = 1024  # dead letters that are accepted although the queue is full
@@ -47,8 +55,6 @@ LETTER_BYTES: Final = 64 << 20
 STATE_BYTES: Final = 256 << 20  # of forwarded commands for the shared state; each node admits far fewer
 SPARE_IDS: Final = 1 << 20  # message ids that forwarded batches may add beyond the limit, since the follower has already accepted them
 MAX_MANY_BYTES: Final = 30 << 20  # of a `PublishMany` with all that we add to it, so that it fits into a message between nodes
-LOG_EVERY: Final = 5.0  # seconds between log lines about failures that no caller waits for
-REASONS: Final = {InvalidRequest: "invalid_request", PayloadTooLarge: "payload_too_large", NotLeader: "no_leader"}
 
 
 @attrs.define(frozen=True)
@@ -72,342 +78,6 @@ class Limits:
     waiting_records: int = 65_536
     waiting_bytes: int = 256 << 20
     entries: int = 4
-
-
-class PublishStatistics:
-    """Counts the outcomes of publishes, and logs failures that no caller waits for.
-
-    It logs at most one line every `LOG_EVERY` seconds.
-    """
-
-    def __init__(self, metrics: ReplicationMetrics, log: Log) -> None:
-        self.counters: dict[str, int] = {}
-        self._metrics, self._log = metrics, log
-        self._logged_at = self._repeat_logged_at = 0.0
-
-    def count(self, reason: str, n: int) -> None:
-        if n:
-            self.counters[reason] = self.counters.get(reason, 0) + n
-            self._metrics.dropped(reason, n)
-
-    def ended(self, n: int, seconds: float, error: CoterieError | None = None) -> None:
-        """Count `n` publishes that were answered `seconds` after this node accepted them."""
-        if error is None:
-            self._metrics.publish_ended("published", seconds, n)
-        elif isinstance(error, Indeterminate):
-            self._metrics.publish_ended("unknown", seconds, n)
-        elif isinstance(error, NotDelivered):
-            self._metrics.publish_ended("not_delivered", seconds, n)
-        else:
-            self._metrics.publish_ended("refused", seconds, n)
-            reason = "disk_full" if isinstance(error, DiskFull) else error.reason
-            self._metrics.publish_refused(reason or REASONS.get(type(error), "other"), n)
-
-    def repeated(self, topic: str, queued_at: float) -> None:
-        """Warn if a second attempt was stored after its ids may have expired."""
-        now = time.monotonic()
-        if now - queued_at > MIN_REMEMBERED_MS / 1000 and now - self._repeat_logged_at >= LOG_EVERY:
-            self._repeat_logged_at = now
-            self._log.warning("publishes were sent again after %.0f s without an answer, so %r may have them twice", now - queued_at, topic)
-
-    def unheard(self, n: int, error: CoterieError) -> None:
-        """Count `n` failed publishes whose callers used `tell` and so get no answer."""
-        if not n:
-            return
-        self.count(f"told_{type(error).__name__}", n)
-        now = time.monotonic()
-        if now - self._logged_at >= LOG_EVERY:
-            self._logged_at = now
-            extra = {"error": type(error).__name__}
-            self._log.warning(
-                "%d publishes sent with tell failed (later failures may only be counted): %s", n, loggable(error), extra=extra
-            )
-
-
-class BatchPosition(NamedTuple):
-    """The position of `count` records of a topic in the log.
-
-    Attributes:
-        index: The Raft index of their entry.
-        first_seq: The sequence number of the first new record. The other new records follow it. Duplicates have no number of their own.
-        duplicates: {position among the records: (seq, index) of the record that it repeats}, for records whose message id is known.
-    """
-
-    topic: str
-    index: int  # type: ignore[assignment]  # the Raft index; tuple.index() is never wanted here
-    first_seq: int
-    count: int  # type: ignore[assignment]  # tuple.count() is never wanted here
-    duplicates: Duplicates | None
-
-    @property
-    def last_seq(self) -> int:
-        """The highest sequence number of these records."""
-        repeated = self.duplicates or {}
-        fresh = self.count - len(repeated)
-        return max([self.first_seq + fresh - 1] * (fresh > 0) + [seq for seq, _ in repeated.values()])
-
-    def each(self) -> Iterable[tuple[int, int]]:
-        """Return the (seq, index) of each record."""
-        if not self.duplicates:
-            return ((seq, self.index) for seq in range(self.first_seq, self.first_seq + self.count))
-        fresh = counter(self.first_seq)
-        return (self.duplicates.get(position) or (next(fresh), self.index) for position in range(self.count))
-
-
-class Ticket(NamedTuple):
-    """Identifies a forwarded batch, so that the answer reaches its follower.
-
-    `trace` is the trace context that arrived with the batch, or "".
-    """
-
-    session: Hashable
-    forward_id: int
-    epoch: int
-    reply: Callable[[int, bytes | None, Exception | None], None]
-    trace: str = ""
-
-
-class Chunk:
-    """Records of one topic that arrived together, with the same deadline and `acks`.
-
-    Attributes:
-        order: Its position among the chunks of the topic. The position stays the same when the chunk is sent again.
-        deadline: Monotonic time.
-        timeout: The timeout in seconds that the callers gave.
-        replies: The caller's future for each record. None for a caller that used `tell`.
-        size: The bytes of data, message ids and headers.
-        sent_at: When the chunk was first sent to a leader on another node, 0.0 before that.
-        refused: Whether a leader has refused the chunk.
-        forced: See `ProposeCommands`. Such chunks get a log entry of their own.
-        newer: See `ProposeCommands`. Such chunks are forwarded apart from others.
-        told: A handler waits for these records, see `actors/told.py`. They keep their place until they are committed.
-        maybe_logged: The chunk is sent again, although it may already be in the log.
-        settled: The callers have their answer. The records may still enter the log.
-    """
-
-    __slots__ = (
-        "acks",
-        "deadline",
-        "forced",
-        "maybe_logged",
-        "newer",
-        "order",
-        "queued_at",
-        "records",
-        "refused",
-        "replies",
-        "sent_at",
-        "settled",
-        "size",
-        "statistics",
-        "timeout",
-        "told",
-        "topic",
-    )
-
-    whole = False  # whether its records must stay together
-    ticket: Ticket | None = None
-
-    def __init__(
-        self, topic: str, deadline: float, acks: Acks, statistics: PublishStatistics | None = None, order: tuple[int, int] = (0, 0)
-    ) -> None:
-        self.topic, self.deadline, self.acks, self.statistics, self.order = topic, deadline, acks, statistics, order
-        self.records: list[Record] = []
-        self.replies: list[Any] = []
-        self.size = 0
-        self.queued_at = time.monotonic()
-        self.sent_at = 0.0
-        self.timeout: float | None = None
-        self.refused = self.maybe_logged = self.settled = self.forced = self.newer = self.told = False
-
-    @property
-    def repeatable(self) -> bool:
-        """Whether every record has a message id, so that sending it again is safe."""
-        return all(record.__class__ is not bytes and record[1] is not None for record in self.records)
-
-    @property
-    def unheard(self) -> bool:
-        """Whether no caller waits for an answer."""
-        return all(reply is None for reply in self.replies)
-
-    def again(self) -> Chunk:
-        """Move the callers to a copy, which is sent again.
-
-        The first attempt may still be committed, and needs this chunk's records to number those of others.
-        """
-        repeated = copy.copy(self)
-        repeated.maybe_logged = self.settled = True
-        return repeated
-
-    def split(self, count: int) -> Chunk:
-        """Move the first `count` records to a new chunk, and return it."""
-        head = type(self)(self.topic, self.deadline, self.acks, self.statistics, self.order)
-        head.records, self.records = self.records[:count], self.records[count:]
-        head.replies, self.replies = self.replies[:count], self.replies[count:]
-        head.queued_at, head.sent_at = self.queued_at, self.sent_at
-        head.refused, head.maybe_logged = self.refused, self.maybe_logged
-        head.told = self.told
-        head.size = sum(map(record_size, head.records))
-        self.size -= head.size
-        self.order = self.order[0], self.order[1] + count
-        return head
-
-    def answer(self, place: BatchPosition) -> None:
-        """Send each caller the position of its record."""
-        self._end(place.count)
-        topic, index, seq, _, duplicates = place
-        replies, self.replies = self.replies, []
-        lost = 0
-        if duplicates:
-            for reply, (known, entry) in zip(replies, place.each(), strict=True):
-                lost += not _resolve(reply, Published(topic, known, entry))
-        else:
-            for reply in replies:  # this loop runs for every record, so it is written for speed
-                if reply is not None:
-                    try:
-                        reply.set(Published(topic, seq, index))
-                    except Exception:  # noqa: BLE001 - an error in one caller's future or callback must not keep the answers from the other callers
-                        lost += 1
-                seq += 1
-        self._count_lost(lost)
-
-    def answer_early(self, index: int) -> None:
-        """Tell the callers that the leader has stored their records in entry `index`.
-
-        Their sequence numbers are not known yet.
-        """
-        self._end(len(self.records))
-        replies, self.replies = self.replies, []
-        self._count_lost(sum(not _resolve(reply, Published(self.topic, 0, index)) for reply in replies))
-
-    def fail(self, error: CoterieError) -> None:
-        """Send the callers an error, unless they already have an answer.
-
-        The error means that their records were not published, or that the outcome is unknown.
-        """
-        if self.settled:
-            return
-        if self.maybe_logged and not isinstance(error, Indeterminate):
-            error = Indeterminate(
-                f"the leader's first answer was lost, and sending the publish again failed. It may or may not take effect: {error}"
-            )
-        self._end(len(self.records), error)
-        self._fail(error)
-
-    def not_delivered(self, place: BatchPosition, missing: tuple[str, ...], why: str) -> None:
-        """Tell the callers that `missing` have not acknowledged the published records."""
-        self._end(place.count, NotDelivered(why))
-        replies, self.replies = self.replies, []
-        for reply, (seq, index) in zip(replies, place.each(), strict=True):
-            _fail(reply, not_delivered(self.topic, seq, seq, index, missing, why))
-
-    def _end(self, count: int, error: CoterieError | None = None) -> None:
-        self.settled = True
-        if self.statistics is not None and self.topic not in CHANNELS:
-            self.statistics.ended(count, time.monotonic() - self.queued_at, error)
-
-    def _fail(self, error: CoterieError) -> None:
-        replies, self.replies = self.replies, []
-        for reply in replies:
-            _fail(reply, error)
-        if self.statistics is not None:
-            self.statistics.unheard(replies.count(None), error)
-
-    def _count_lost(self, lost: int) -> None:
-        """Count answers lost to an already resolved future or a failing callback."""
-        if lost and self.statistics is not None:
-            self.statistics.count("answers_lost", lost)
-
-
-class ManyChunk(Chunk):
-    """The records of one `PublishMany`. They stay in one batch and share one future."""
-
-    __slots__ = ()
-    whole = True
-
-    def answer(self, place: BatchPosition) -> None:
-        self._end(place.count)
-        self._count_lost(not _resolve(self.replies[0], PublishedMany(self.topic, place.first_seq, place.count, place.index)))
-
-    def answer_early(self, index: int) -> None:
-        self.answer(BatchPosition(self.topic, index, 0, len(self.records), None))
-
-    def not_delivered(self, place: BatchPosition, missing: tuple[str, ...], why: str) -> None:
-        self._end(place.count, NotDelivered(why))
-        last = place.first_seq + place.count - 1
-        _fail(self.replies[0], not_delivered(self.topic, place.first_seq, last, place.index, missing, why))
-
-    def _fail(self, error: CoterieError) -> None:
-        _fail(self.replies[0], error)
-        if self.statistics is not None and self.replies[0] is None:
-            self.statistics.unheard(len(self.records), error)
-
-
-class RunChunk(Chunk):
-    """Records of a `PublishRun`. `replies` holds their numbers in `run`."""
-
-    __slots__ = ("run",)
-    run: RunReply
-
-    def split(self, count: int) -> Chunk:
-        head = super().split(count)
-        assert isinstance(head, RunChunk)
-        head.run = self.run
-        return head
-
-    def answer(self, place: BatchPosition) -> None:
-        self._end(place.count)
-        self.run.published(self.replies, place.topic, place.first_seq, place.index)
-
-    def _fail(self, error: CoterieError) -> None:
-        for number in self.replies:
-            self.run.of(number).fail(error)
-
-
-class ForwardedChunk(Chunk):
-    """A batch that a follower forwarded. The follower passes the answer to callers."""
-
-    __slots__ = ("ticket",)
-    whole = True
-    ticket: Ticket
-
-    def answer(self, place: BatchPosition) -> None:
-        self.settled = True
-        self.ticket.reply(self.ticket.forward_id, encode_answer(place.index, place.first_seq, place.duplicates), None)
-
-    def answer_early(self, index: int) -> None:
-        self.answer(BatchPosition(self.topic, index, 0, len(self.records), None))
-
-    def fail(self, error: CoterieError) -> None:
-        if not self.settled:
-            self.settled = True
-            self.ticket.reply(self.ticket.forward_id, None, error)
-
-
-Hold = Callable[[Chunk, BatchPosition], object]
-
-
-def answer_batch(chunks: list[Chunk], place: BatchPosition, hold: Hold) -> None:
-    """Answer the chunks of a batch that is committed at `place`.
-
-    Args:
-        hold: Receives the chunks with acks="all", and answers them later.
-    """
-    position, (topic, index, seq, _, known) = 0, place
-    for chunk in chunks:
-        count, duplicates = len(chunk.records), None
-        if known:
-            duplicates = {at - position: first for at, first in known.items() if position <= at < position + count}
-        if not chunk.settled:
-            if chunk.maybe_logged and not duplicates and chunk.statistics is not None:
-                chunk.statistics.repeated(topic, chunk.queued_at)
-            found = BatchPosition(topic, index, seq, count, duplicates)
-            if chunk.acks == "all":
-                hold(chunk, found)
-            else:
-                chunk.answer(found)
-        position += count
-        seq += count - len(duplicates or ())
 
 
 class Backlog:
@@ -568,7 +238,7 @@ class PublishQueue:
             )
         self._check_room(topic, len(records), size, chunk.told)
         if message.trace is not None:
-            _check_headers(message.trace, MAX_HEADERS)
+            check_headers(message.trace, MAX_HEADERS)
             records = [_with_headers(records[0], visible(message.trace) or {}), *records[1:]]
         chunk.replies = [reply]
         self._append(chunk, records, size)
@@ -754,17 +424,6 @@ class PublishQueue:
         )
 
 
-def record_size(record: Record) -> int:
-    """Return a record's size as the queue counts it: data, message id and headers."""
-    if record.__class__ is bytes:
-        return len(record)
-    data, message_id, headers = record
-    size = len(data) + (len(message_id) if message_id else 0)
-    for key in headers or ():
-        size += len(key) + len(headers[key])
-    return size
-
-
 def _class_header(name: str) -> dict[str, str]:
     """Return the headers that all records of a class share. Raises InvalidRequest."""
     return _checked_header(name if name.__class__ is str else check_name("class_name", name))
@@ -795,140 +454,3 @@ def _fitting(records: list[Record], most: int, budget: int, at_least: int) -> in
         if size > budget and count >= at_least:
             return count
     return most
-
-
-def _resolve(reply: Any, value: Published | PublishedMany) -> bool:
-    """Resolve a future. Return False if it was already done or a callback raised."""
-    try:
-        if reply is not None:
-            reply.set(value)
-    except Exception:  # noqa: BLE001 - the future and its callbacks belong to the caller
-        return False
-    return True
-
-
-def _fail(reply: LightFuture | None, error: CoterieError) -> None:
-    if reply is not None and not reply.done:
-        reply.fail(error)
-
-
-def not_delivered(topic: str, first: int, last: int, index: int, missing: tuple[str, ...], why: str) -> NotDelivered:
-    """Create the error for records `first` to `last`, which `missing` have not acked."""
-    what = f"seq {first} is" if first == last else f"seq {first} to {last} are"
-    text = f"topic {topic!r}: {what} published (log index {index}), but not known to be delivered on {', '.join(missing)}: {why}"
-    return NotDelivered(text, topic, first, last, index, missing)
-
-
-# -- checks: each error contains the field, its value and what is valid --------------------------------------------------------------
-
-
-def check_topic(topic: Any) -> str:
-    """Check that a topic has 1 to 255 bytes of UTF-8 and is not reserved."""
-    if topic in CHANNELS:
-        raise InvalidRequest(f"topic={topic!r}: this topic is reserved for commands; use another topic, or Apply for a command")
-    return check_name("topic", topic)
-
-
-def check_name(field: str, value: Any) -> str:
-    """Check that a value is a string of 1 to 255 bytes of UTF-8."""
-    if value.__class__ is not str:
-        raise InvalidRequest(f"{field}={brief(value)}: give a string, not {type(value).__name__}")
-    try:
-        length = len(value.encode())
-    except UnicodeEncodeError:
-        raise InvalidRequest(f"{field}={brief(value)}: it cannot be written as UTF-8") from None
-    if not 1 <= length <= MAX_NAME:
-        raise InvalidRequest(f"{field}={brief(value)}: it has {length} bytes of UTF-8; give 1 to {MAX_NAME}")
-    return str(value)
-
-
-def check_data(data: Any) -> bytes:
-    """Return the bytes of a bytes-like object, copying it if it is mutable."""
-    if isinstance(data, (bytearray, memoryview, bytes)):
-        return bytes(data)
-    raise InvalidRequest(f"data={brief(data)}: give bytes, not {type(data).__name__}")
-
-
-def check_command(message: Apply) -> bytes:
-    """Check a command, and return its data."""
-    check_name("op", message.op)
-    session, number = message.session, message.number
-    if session is None and number is None:
-        return check_data(message.data)
-    if session is None or number is None:
-        raise InvalidRequest(f"session={brief(session)}, number={brief(number)}: give both or neither")
-    check_name("session", session)
-    if number.__class__ is not int or not 1 <= number <= MAX_NUMBER:
-        raise InvalidRequest(f"number={brief(number)}: give the number of the command in its session, a whole number from 1 on")
-    return check_data(message.data)
-
-
-def check_records(topic: str, data: Any, limit: int, most_bytes: int) -> tuple[list[Record], int]:
-    """Check the data of a `PublishMany`, and return the records and their total size.
-
-    Args:
-        limit: The maximum bytes of one record.
-        most_bytes: The maximum bytes of all records together.
-    """
-    if not isinstance(data, list) or not 1 <= len(data) <= MAX_RECORDS:
-        given = f"{len(data)} records" if isinstance(data, list) else f"{brief(data)}"
-        raise InvalidRequest(f"data={given}: give 1 to {MAX_RECORDS} records in a list")
-    records = data if set(map(type, data)) == {bytes} else [check_data(record) for record in data]
-    largest, size = max(map(len, records)), sum(map(len, records))
-    if largest > limit:
-        raise too_large(topic, largest, limit)
-    if size > most_bytes:
-        raise PayloadTooLarge(
-            f"{len(records)} records of {size} bytes together for {topic!r}: one call takes up to {most_bytes} bytes; split it into several calls"
-        )
-    return records, size
-
-
-def check_timeout(timeout: Any, default: float) -> float:
-    """Return the timeout in seconds, or `default` for None.
-
-    Raises:
-        InvalidRequest: It is not a positive number, or too large for a timer.
-    """
-    if timeout is None:
-        return default
-    if isinstance(timeout, bool) or not isinstance(timeout, (int, float)) or not 0 < timeout <= LONGEST:
-        raise InvalidRequest(f"timeout={brief(timeout)}: give seconds above zero, or None for the default of {default} s")
-    return float(timeout)
-
-
-def check_acks(acks: Any) -> Acks:
-    if acks in ("quorum", "leader", "all"):
-        level: Acks = acks
-        return level
-    raise InvalidRequest(f"acks={brief(acks)}: give 'quorum', 'leader' or 'all'")
-
-
-def enriched(message: Publish, data: bytes, most_headers: int = MAX_HEADERS) -> tuple[Record, int]:
-    """Return the record of a publish with a message id or headers, and its size."""
-    message_id, headers = message.message_id, message.headers
-    if message_id is not None:
-        check_name("message_id", message_id)
-    if headers is not None:
-        _check_headers(headers, most_headers)
-        headers = visible(dict(headers))  # only the node sets the others
-    record = [data, message_id, headers or None] if message_id is not None or headers else data
-    return record, record_size(record)
-
-
-def too_large(topic: str, size: int, limit: int) -> PayloadTooLarge:
-    return PayloadTooLarge(
-        f"a record of {size} bytes for {topic!r}: the limit is max_payload={limit}; split it, or raise max_payload on every node"
-    )
-
-
-def _check_headers(headers: Any, most: int) -> None:
-    if not isinstance(headers, dict) or len(headers) > most:
-        raise InvalidRequest(f"headers={brief(headers)}: give a dict of at most {most} strings")
-    for key, value in headers.items():
-        try:
-            if key.__class__ is not str or value.__class__ is not str:
-                raise InvalidRequest(f"headers[{brief(key)}]={brief(value)}: give strings")
-            key.encode(), value.encode()
-        except UnicodeEncodeError:
-            raise InvalidRequest(f"headers[{brief(key)}]={brief(value)}: it cannot be written as UTF-8") from None

@@ -31,6 +31,7 @@ from coterie.actors.replication.applier import (
     Applier,
     Collaborators,
 )
+from coterie.actors.replication.chunks import BatchPosition, ForwardedChunk, answer_batch
 from coterie.actors.replication.entries import EntryReader
 from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.forwarding import Forwarding, Reception
@@ -52,8 +53,9 @@ from coterie.actors.replication.messages import (
 )
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.proposer import Proposal, Proposer
-from coterie.actors.replication.publish_queue import BatchPosition, ForwardedChunk, Limits, PublishQueue, PublishStatistics, answer_batch
+from coterie.actors.replication.publish_queue import Limits, PublishQueue
 from coterie.actors.replication.publish_run import PublishRun, RunReply
+from coterie.actors.replication.publish_statistics import PublishStatistics
 from coterie.actors.replication.snapshots import SnapshotMessage, Snapshots
 from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture

@@ -14,7 +14,7 @@ from typing import Any, Final
 from opentelemetry.trace import Span, SpanContext, SpanKind
 
 from coterie.actors.buffer.messages import NewBatch
-from coterie.actors.replication.publish_queue import Chunk
+from coterie.actors.replication.chunks import Chunk
 from coterie.actors.tracing import COUNT, TRACING, attributes_of, context_of, from_text, to_text
 from coterie.proto.raft_messages import LogEntry
 from coterie.proto.record_batch import Batch

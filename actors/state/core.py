@@ -33,7 +33,7 @@ from coterie.actors.errors import (
     describe,
 )
 from coterie.actors.replication.messages import Topology
-from coterie.actors.replication.publish_queue import check_command, check_data, check_timeout
+from coterie.actors.replication.publish_checks import check_command, check_data, check_timeout
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.state import queries

@@ -19,8 +19,8 @@ from typing import Any
 from coterie.actors.errors import NotDelivered, NotLeader
 from coterie.actors.raft.node import RaftRole
 from coterie.actors.replication.ack_window import AckReports, AllAcks, Window
+from coterie.actors.replication.chunks import BatchPosition, ManyChunk
 from coterie.actors.replication.messages import ForwardedBatch
-from coterie.actors.replication.publish_queue import BatchPosition, ManyChunk
 from coterie.actors.replication.subscriber import MemberProgress
 from coterie.actors.runtime import LightFuture
 from tests.sim.node import SimNode

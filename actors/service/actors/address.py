@@ -10,7 +10,7 @@ import pykka
 
 from coterie.actors.errors import UndecodablePayload
 from coterie.actors.messages.fields import to_seconds
-from coterie.actors.replication.publish_queue import check_timeout
+from coterie.actors.replication.publish_checks import check_timeout
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.futures import then

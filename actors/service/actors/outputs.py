@@ -9,7 +9,7 @@ from typing import Any
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, describe
 from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.messages.fields import as_id, is_one_record
-from coterie.actors.replication.publish_queue import check_name, check_topic, enriched, too_large
+from coterie.actors.replication.publish_checks import check_name, check_topic, enriched, too_large
 from coterie.actors.service import payloads
 from coterie.actors.service.actors.actor import Sent, Told
 from coterie.actors.service.actors.codec import encode_message

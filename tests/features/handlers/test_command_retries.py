@@ -20,8 +20,8 @@ import pytest
 from coterie import AlreadyApplied, Apply, Cluster, HandlerActor, Indeterminate
 from coterie.actors.commands.sessions import STATE_ROWS, Sessions
 from coterie.actors.process import launch
+from coterie.actors.replication.chunks import ForwardedChunk
 from coterie.actors.replication.forwarding import Reception
-from coterie.actors.replication.publish_queue import ForwardedChunk
 from coterie.actors.state.commands import PutKey
 from coterie.actors.state.messages import request
 from coterie.testing import FREE_PORT, LocalCluster, LocalNode

@@ -18,8 +18,9 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags, use_s
 from coterie import AsyncCluster, DiskFull, InvalidRequest, RevisionConflict
 from coterie.actors.commands.sessions import PER_SESSION
 from coterie.actors.replication import proposer
+from coterie.actors.replication.chunks import ForwardedChunk
 from coterie.actors.replication.forwarding import Reception
-from coterie.actors.replication.publish_queue import ForwardedChunk, PublishQueue
+from coterie.actors.replication.publish_queue import PublishQueue
 from coterie.actors.state.messages import MAX_BATCH, StateBatch, StateCommand
 from coterie.actors.tracing import TRACING
 from coterie.maps import AsyncMap

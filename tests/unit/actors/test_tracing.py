@@ -23,7 +23,7 @@ from coterie.actors.handler_messages import Deliver
 from coterie.actors.management.spans import keep_trace
 from coterie.actors.node.reference import ClusterRef
 from coterie.actors.replication import spans
-from coterie.actors.replication.publish_queue import Chunk, ForwardedChunk, Ticket
+from coterie.actors.replication.chunks import Chunk, ForwardedChunk, Ticket
 from coterie.actors.tracing import TRACING, TracedPublisher, context_of, from_text, headers_of, to_text
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import encode_batch

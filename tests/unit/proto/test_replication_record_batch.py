@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import Publish
-from coterie.actors.replication.publish_queue import check_data, check_topic, enriched
+from coterie.actors.replication.publish_checks import check_data, check_topic, enriched
 from coterie.proto.errors import WireError
 from coterie.proto.forwarding import decode_answer, decode_forward, encode_answer, encode_forward
 from coterie.proto.record_batch import decode_batch, decode_patiently, decode_timed, encode_batch, encode_entry, kind_of

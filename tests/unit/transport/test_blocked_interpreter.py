@@ -19,7 +19,7 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.management.requests import OPERATIONS, parse_object
 from coterie.actors.management.standard_services import HealthBoard, health_service, reflection_service
 from coterie.actors.messages import Publish
-from coterie.actors.replication.publish_queue import enriched
+from coterie.actors.replication.publish_checks import enriched
 from coterie.proto import cluster_json, snapshot
 from coterie.proto.command import decode_command, encode_command
 from coterie.proto.command_state import decode_block

@@ -17,7 +17,8 @@ from coterie.actors.management.requests import OPERATIONS, letters_document, par
 from coterie.actors.messages import DeadLetter, DeadLettered, DeadLetters, Publish, RegisterHandler, Requeue
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
-from coterie.actors.replication.publish_queue import MAX_HEADERS, OWN_BYTES, OWN_HEADERS, Limits, record_size
+from coterie.actors.replication.publish_checks import MAX_HEADERS, record_size
+from coterie.actors.replication.publish_queue import OWN_BYTES, OWN_HEADERS, Limits
 from coterie.actors.runtime import LightFuture
 from coterie.proto.record_batch import decode_batch, encode_batch
 from tests.support.cores.actors import actor_of

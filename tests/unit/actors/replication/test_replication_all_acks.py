@@ -16,8 +16,9 @@ from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, N
 from coterie.actors.messages import Publish, Published, PublishedMany, PublishMany
 from coterie.actors.replication import ack_window
 from coterie.actors.replication.ack_window import AckReports, AllAcks
+from coterie.actors.replication.chunks import BatchPosition, ManyChunk
 from coterie.actors.replication.messages import ForwardedBatch
-from coterie.actors.replication.publish_queue import BatchPosition, Limits, ManyChunk
+from coterie.actors.replication.publish_queue import Limits
 from coterie.actors.runtime import LightFuture
 from coterie.proto.errors import WireError
 from coterie.proto.forwarding import decode_acked, decode_question, encode_acked, encode_question

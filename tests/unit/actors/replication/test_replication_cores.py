@@ -17,9 +17,10 @@ from coterie.actors.errors import InvalidRequest, Overloaded, PayloadTooLarge
 from coterie.actors.messages import Publish, Retention
 from coterie.actors.replication import subscriber
 from coterie.actors.replication.ack_window import Window
+from coterie.actors.replication.chunks import Ticket
 from coterie.actors.replication.messages import AcksArrived, TopicsMoved, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
-from coterie.actors.replication.publish_queue import Limits, PublishQueue, Ticket
+from coterie.actors.replication.publish_queue import Limits, PublishQueue
 from coterie.actors.replication.subscriber import MemberProgress, Subscribers
 from coterie.actors.runtime import LightFuture
 from tests.support.waiting import eventually
