@@ -36,6 +36,24 @@ NAMES: Final = {
 }
 _MODULES: Final = frozenset(path.rpartition(".")[0] for path in NAMES)
 
+# {module up to 0.6.0: present module}, for the modules that pickles name. They give no warning, because no program has written them.
+MOVED: Final = {
+    f"coterie.actors.service.{earlier}": f"coterie.actors.service.{present}"
+    for earlier, present in (
+        ("receivers.classes.actor", "actors.actor"),
+        ("receivers.classes.address", "actors.address"),
+        ("runners.children.application", "tasks.children.application"),
+        ("runners.children.messages", "tasks.children.messages"),
+        ("runners.children.telemetry", "tasks.children.telemetry"),
+        ("runners.core", "calls.core"),
+        ("runners.definitions.task", "tasks.task"),
+        ("runners.definitions.task_results", "tasks.task_results"),
+        ("runners.hooks", "calls.hooks"),
+        ("runners.run", "calls.run"),
+    )
+}
+_PACKAGES: Final = frozenset(f"coterie.actors.service.{name}" for name in ("receivers", "receivers.classes", "runners.definitions"))
+
 
 def names_of(module: str) -> Callable[[str], Any]:
     """Return a `__getattr__` that finds the earlier names of a module."""
@@ -63,16 +81,29 @@ def renamed(method: F, name: str) -> F:
     return cast(F, alias)
 
 
+def pickle_as_before(*definitions: object) -> None:
+    """Let pickles name these classes and functions by paths that 0.6.0 can load."""
+    earlier = {present: path for path, present in MOVED.items()}
+    for each in definitions:
+        each.__module__ = earlier.get(each.__module__, each.__module__)
+
+
 class _RemovedModules:
-    """Imports the modules in `NAMES` that have no file."""
+    """Imports the modules in `NAMES` and `MOVED` that have no file."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        return ModuleSpec(name, cast(Any, self)) if name in _MODULES else None
+        is_known = name in _MODULES or name in MOVED or name in _PACKAGES
+        return ModuleSpec(name, cast(Any, self), is_package=name in _PACKAGES) if is_known else None
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Let Python create an ordinary module."""
 
     def exec_module(self, module: ModuleType) -> None:
+        if present := MOVED.get(module.__name__):
+            vars(module).update(
+                {name: value for name, value in vars(importlib.import_module(present)).items() if not name.startswith("__")}
+            )
+            return
         names = [name for where, _, name in (path.rpartition(".") for path in NAMES) if where == module.__name__]
         vars(module).update(__getattr__=names_of(module.__name__), __all__=names)
 

@@ -15,6 +15,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, ParamSpec, Protocol, Self, TypeVar, cast, overload
 from uuid import UUID
 
+from coterie import deprecated
 from coterie.actors.errors import InvalidRequest, Retry
 from coterie.actors.runtime import clock, frozen_time
 from coterie.actors.runtime.arguments import plain, switch
@@ -362,6 +363,9 @@ def _at(module: str, path: str, using: _Using | None = None) -> Any:
     """Return the object with a dotted path in a module. This unpickles a `Task`."""
     found: Any = functools.reduce(getattr, path.split("."), importlib.import_module(module))
     return found if using is None else found._with(using)
+
+
+deprecated.pickle_as_before(_at, _Using)  # during a rolling upgrade, an earlier version may load the pickle
 
 
 def failure_task(

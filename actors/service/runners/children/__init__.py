@@ -1,0 +1,1 @@
+"""The earlier entry points of `tasks.children.guard` and `child.main`."""

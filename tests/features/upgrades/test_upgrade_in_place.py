@@ -1,0 +1,45 @@
+"""A worker goes on starting children after its package was upgraded under it."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.processes.commands import ROOT
+from tests.support.releases import checkout
+
+pytestmark = pytest.mark.long
+
+PROGRAM = """
+import os, sys
+import coterie
+
+cluster = coterie.Cluster(node_id="n1", data_dir="data", bind_addr="127.0.0.1:0", raft_addr="127.0.0.1:0", mgmt_addr="127.0.0.1:0",
+                          http_addr="127.0.0.1:0", bootstrap=True, max_tasks=1, task_processes=1)
+
+@cluster.task(process=True, retries=0)
+def is_upgraded() -> bool:
+    coterie.current_run().report(1)
+    return "coterie.actors.service.calls" in sys.modules
+
+if __name__ == "__main__":
+    with cluster:
+        print(is_upgraded.enqueue().result(60))
+        os.rename("coterie", "earlier")
+        os.symlink(sys.argv[1], "coterie")
+        print([is_upgraded.enqueue().result(60) for _ in range(2)][-1])  # the next child may have started before the upgrade
+"""
+
+
+def test_a_worker_of_the_last_release_runs_tasks_in_children_of_this_version(tmp_path: Path) -> None:
+    checkout("852ee6f4", tmp_path)
+    (tmp_path / "program.py").write_text(PROGRAM)
+    command = [sys.executable, "program.py", str(ROOT / "coterie")]
+    ran = subprocess.run(
+        command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": ""}, capture_output=True, text=True, timeout=200, check=False
+    )
+    assert (ran.returncode, ran.stdout.split()) == (0, ["False", "True"]), ran.stderr
