@@ -6,11 +6,11 @@ An adapter makes each of its queues one task, whose argument says what to run. I
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Self
 
 from coterie.actors.errors import RejectRecord, Retry, meaning
 from coterie.actors.service.calls.core import TaskOptions
-from coterie.actors.service.tasks.task import Task
+from coterie.actors.service.tasks.task import AnyTask
 from coterie.actors.state.tasks.commands import MAX_SHORT, TaskRecord
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from coterie.actors.service.tasks.task_results import TaskResult
 
 
-class QueueTask(Task[..., Any, Any]):
+class QueueTask(AnyTask):
     """The task that stands for a queue of another framework.
 
     The cluster's hooks apply to it at once. This process runs it only after `serve`.
@@ -103,17 +103,17 @@ class QueueAttempt:
         return is_last and self._run._conclude(raised=True)
 
 
-def record_of(task: TaskResult[Any]) -> TaskRecord:
+def record_of(task: TaskResult[object]) -> TaskRecord:
     """Return the current state of a task. Raises UnknownTask."""
     return task._record()
 
 
-def is_held(task: TaskResult[Any]) -> bool:
+def is_held(task: TaskResult[object]) -> bool:
     """Return whether `enqueue` has left a task to a batch or a transaction."""
     return task._deferred is not None
 
 
-def when_stored(task: TaskResult[Any], callback: Callable[[], object]) -> None:
+def when_stored(task: TaskResult[object], callback: Callable[[], object]) -> None:
     """Call a function, which must not raise, once a held task is stored."""
     assert task._deferred is not None
     task._deferred.when_stored.append(callback)

@@ -46,7 +46,7 @@ class Decorators:
         each: Each | Literal["cluster"] = "node",
         start: StartAt | None = None,
         name: str | None = None,
-        type: Any = None,  # noqa: A002 - as in `RegisterHandler`
+        type: object = None,  # noqa: A002 - as in `RegisterHandler`
         topics: str | None = None,
         start_at: StartAt | None = None,
     ) -> Callable[[F], F]:
@@ -217,7 +217,7 @@ class Decorators:
             priority, expires: The defaults for `Task.using`.
         """
         with IMPORTING:
-            from coterie.actors.service.tasks.task import Task, options_of
+            from coterie.actors.service.tasks.task import AnyTask, Task, options_of
 
         given = {"retries": retries, "backoff": backoff, "concurrency": concurrency, "limit": limit, "timeout": timeout}
         given |= {"queue": queue, "process": process}
@@ -226,7 +226,7 @@ class Decorators:
             names = sys._getframe(depth).f_locals  # annotations may use a class that is defined beside the function
             function = function.defined if isinstance(function, Task) else function
             options = options_of(name or getattr(function, "__name__", type(function).__name__), **given, keep=keep, grace=grace, ttl=ttl)
-            task = Task[..., Any, Any](function, options, self._task_node, names, on_commit)
+            task = AnyTask(function, options, self._task_node, names, on_commit)
             task._using = task.using(priority=priority, expires=expires)._using
             self._functions.add_task(task)
             return task
@@ -313,7 +313,7 @@ class Decorators:
             from coterie.actors.service import payloads
             from coterie.actors.service.tasks.task_results import TaskResult
 
-        def decode(name: str, data: bytes) -> Any:
+        def decode(name: str, data: bytes) -> object:
             task = self._functions.tasks.get(name)
             return task.codec().decode_result(data) if task is not None else payloads.decoder()(data)
 

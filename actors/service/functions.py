@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from coterie.actors.service.tasks.children.application import Application
     from coterie.actors.service.tasks.children.pool import Children
     from coterie.actors.service.tasks.invocation import Definition
-    from coterie.actors.service.tasks.task import Task
+    from coterie.actors.service.tasks.task import AnyTask
     from coterie.actors.service.topics.function import TopicFunction
 
 LOG: Final = Log("coterie.functions")
@@ -79,7 +79,7 @@ class Functions:
         self.receivers = Registration(self.loop, blocking)
         self.forked = False  # the jobs and tasks were started in the parent process, but not in this one
         self.jobs: dict[str, Job] = {}
-        self.tasks: dict[str, Task[..., Any, Any]] = {}
+        self.tasks: dict[str, AnyTask] = {}
         self.works = True  # `Config.worker`. If not, the functions are only known, so that tasks can be enqueued
         self.settings = WorkerSettings()
         self.origins = Origins()
@@ -143,7 +143,7 @@ class Functions:
         elif not self.forked and self.works:
             self._run_jobs([job])
 
-    def add_task(self, task: Task[..., Any, Any]) -> None:
+    def add_task(self, task: AnyTask) -> None:
         forks.notice()
         _check_name(self.tasks.get(task.name), task)
         self._admit(task, task.options.process and self.settings.serves(task.options.queue))
@@ -193,11 +193,11 @@ class Functions:
             getattr(self.hooks, kind)[:] = before
             raise
 
-    def served_tasks(self) -> list[Task[..., Any, Any]]:
+    def served_tasks(self) -> list[AnyTask]:
         """Return the tasks of the queues that this process runs."""
         return [task for task in self.tasks.values() if self._serves(task)]
 
-    def _serves(self, task: Task[..., Any, Any]) -> bool:
+    def _serves(self, task: AnyTask) -> bool:
         return self.settings.serves(task.options.queue) or task.name in (task.hooks or self.hooks).on_task_failed
 
     @functools.cached_property
@@ -206,7 +206,7 @@ class Functions:
             from coterie.actors.service.calls.hooks import Hooks
         return Hooks()
 
-    def adopt(self, task: Task[..., Any, Any]) -> None:
+    def adopt(self, task: AnyTask) -> None:
         """Let this object's hooks apply to a task, unless it has those of another object."""
         task.hooks = task.hooks or self.hooks
         if task.name not in task.hooks.on_task_failed:

@@ -24,7 +24,7 @@ def encode_value(value: Any, topic: str, functions: Functions) -> tuple[bytes, s
 
     Bytes stay unchanged, and everything else becomes JSON. Raises InvalidRequest.
     """
-    cls: Any = type(value)
+    cls: object = type(value)
     if cls is bytes:
         return value, ""
     encode, name = _for_class(cls)
@@ -55,7 +55,7 @@ def encode_many(message: PublishMany, functions: Functions) -> PublishMany:
     values = message.data
     if is_one_record(values):
         raise InvalidRequest(f"data={values!r:.80}: give a list of records, or use publish for a single one")
-    classes: set[Any] = set(map(type, values))
+    classes: set[object] = set(map(type, values))
     if classes <= {bytes}:  # then msgspec is never imported
         return attrs.evolve(message)
     if len(classes) == 1:
@@ -68,7 +68,7 @@ def encode_many(message: PublishMany, functions: Functions) -> PublishMany:
 
 
 @functools.lru_cache(maxsize=4096)
-def _for_class(cls: type) -> tuple[Callable[[Any], bytes], str | Callable[[Any], str]]:
+def _for_class(cls: type) -> tuple[Callable[[object], bytes], str | Callable[[object], str]]:
     """Return the encoder, and the name or a function that finds it in a value."""
     with IMPORTING:
         from coterie.actors.service.payloads import COLLECTIONS, class_name, encoder_of_class, name_of

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Never
+from typing import TYPE_CHECKING, Final, NamedTuple, Never
 
 import attrs
 import pykka
@@ -29,6 +29,7 @@ from coterie.actors.service.link import Link, in_thread
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
+    from coterie.actors.handler_messages import HandlerMessage
     from coterie.actors.service.shared.keeper import Locks
     from coterie.actors.service.topics.function import TopicFunction
     from coterie.actors.service.topics.plain_actors import ActorFunction
@@ -73,7 +74,7 @@ class Registration:
         self._actors: dict[str, _Instance] = {}
         self._replaced: list[_Instance] = []  # they may still be in their grace period
         self._hosts: list[Ref[Never]] = []  # the `ClassHost` of each class, including replaced ones
-        self._older: dict[pykka.ActorRef[Any], None] = {}  # the actors that started before the supervisor, in that order
+        self._older: dict[pykka.ActorRef[pykka.Actor], None] = {}  # the actors that started before the supervisor, in that order
 
     @property
     def has_actors(self) -> bool:
@@ -121,7 +122,7 @@ class Registration:
             return self._add_class(attrs.evolve(message, grace=grace), ref)
         return self._add_instance(ActorFunction(message, self._loop, grace), ref)
 
-    def add_handler(self, message: RegisterHandler, handler: Ref[Any]) -> None:
+    def add_handler(self, message: RegisterHandler, handler: Ref[HandlerMessage]) -> None:
         """Note that a `HandlerActor` takes a name. Raises InvalidRequest."""
         _check_arguments(message)
         if message.grace is not None:
@@ -176,7 +177,7 @@ class Registration:
             registered = ref.ask(RegisterHandler(handler), block=False)
         return run_in_thread("register", partial(self._replace, before, new, registered, ref))
 
-    def _stop_before(self, actor: pykka.ActorRef[Any], supervisor: object) -> None:
+    def _stop_before(self, actor: pykka.ActorRef[pykka.Actor], supervisor: object) -> None:
         """Let `stop_all` stop an actor before the supervisor, which holds its turn.
 
         pykka stops the latest actor first. Only registered actors pass the supervisor, and they keep their order among themselves.

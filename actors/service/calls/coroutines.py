@@ -149,7 +149,7 @@ async def _outlast(task: asyncio.Task[None]) -> None:
         await asyncio.wait((task,))
 
 
-def _all_cancelled(task: asyncio.Task[Any] | None, witness: asyncio.Task[None] | None) -> bool:
+def _all_cancelled(task: asyncio.Task[object] | None, witness: asyncio.Task[None] | None) -> bool:
     return task is not None and witness is not None and task.cancelling() > 0 and witness.cancelling() > 0
 
 

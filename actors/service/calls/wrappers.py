@@ -62,7 +62,7 @@ def passing(function: Callable[..., object]) -> Passing:
     return "more" if "more" in found else "unknown" if "unknown" in found else "same"
 
 
-def supplied(function: Callable[..., Any]) -> Supplied | None:
+def supplied(function: Callable[..., object]) -> Supplied | None:
     """Return what the wrappers of a function add to a call, if their source shows it."""
     total = Supplied()
     for _, added in map(_read, wrappers(function)):

@@ -167,7 +167,7 @@ class JobRuns:
         command = commands.RegisterJob(job.name, self._owner, self._process, job.schedule, job.ttl, job.repeat, time, entry.function)
         self._ask(command, partial(self._registered, entry))
 
-    def _registered(self, entry: _Entry, result: Any) -> None:
+    def _registered(self, entry: _Entry, result: Registered | Refused | BaseException) -> None:
         job, entry.registering = entry.job, False
         if not isinstance(result, Registered):
             entry.register_at = self._now() + RETRY
@@ -238,7 +238,7 @@ class JobRuns:
             entry.due = due + pause  # so that the cluster refuses the claim if another process has run the job meanwhile
             entry.claim_at = now + pause / 1000 + self.runner.ports.random() * SPREAD
 
-    def _warn_of_rivals(self, entry: _Entry, registrations: list[Any]) -> None:
+    def _warn_of_rivals(self, entry: _Entry, registrations: list[list[object]]) -> None:
         for other in (commands.of_row(Registration, values) for values in registrations):
             if other.process != self._process and other.function not in ("", entry.function, *entry.rivals):
                 entry.rivals.add(other.function)
@@ -359,6 +359,6 @@ def pause_before(runs: Sequence[RunRecord], now: int) -> int:
     return min(pause, max(0, runs[-1].ended + pause - now))  # the clock of another host may be ahead
 
 
-def _run_row(values: list[Any]) -> RunRecord:
+def _run_row(values: list[object]) -> RunRecord:
     run: RunRecord = commands.of_row(RunRecord, values)
     return run

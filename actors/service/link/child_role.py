@@ -13,10 +13,6 @@ from coterie.actors.config import Config
 
 Identity = tuple[str, str, int, int]  # of a cluster object, see `calls.origins`
 
-_NO_WORK: Final[dict[str, Any]] = {"worker": False} | dict.fromkeys(
-    ("app_handlers", "on_leader_change", "on_election_start", "on_election_end")
-)
-
 _worker: Final[dict[Identity, Config]] = {}  # in a child: the worker's cluster object, and the way to its node
 _clusters: Final[list[Any]] = []  # in a child: the objects that the application has created
 
@@ -41,7 +37,7 @@ def own_cluster() -> Any:
 
 
 def without_work(config: Config) -> Config:
-    return attrs.evolve(config, **_NO_WORK)
+    return attrs.evolve(config, worker=False, app_handlers=None, on_leader_change=None, on_election_start=None, on_election_end=None)
 
 
 def config_in_child(cluster: Identity, config: Config) -> Config:

@@ -59,7 +59,7 @@ def notice() -> None:
             return
 
 
-def uvicorn_has_stopped(server: Any) -> None:
+def uvicorn_has_stopped(server: object) -> None:
     """Remember the server, which knows whether a signal has stopped it."""
     global _uvicorn  # noqa: PLW0603 - a fact about the process
     _uvicorn = server

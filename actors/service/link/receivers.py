@@ -11,7 +11,7 @@ import time
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple, Never
+from typing import Final, NamedTuple, Never
 
 import attrs
 import pykka
@@ -150,7 +150,7 @@ class Handlers:
             answer.on_done(partial(_explain_refusal, answer, caller))
         connection.ask(OfferHandler(number, attrs.evolve(handler, ref=None, seen=seen, since=since), support), answer)
 
-    def actors(self) -> list[pykka.ActorRef[Any]]:
+    def actors(self) -> list[pykka.ActorRef[pykka.Actor]]:
         """Return the registered handlers. Any thread may call this."""
         return [handler.ref for handler in tuple(self._handlers.values())]
 

@@ -154,7 +154,7 @@ class SharedRef(pykka.ActorRef[Session]):
             self._parent = session
             self._forked = True
 
-    def registered(self) -> list[pykka.ActorRef[Any]]:
+    def registered(self) -> list[pykka.ActorRef[pykka.Actor]]:
         """Return all handlers that get records in this process."""
         session: Session | None = None if self._forked else self._node.actor
         return session.handlers.actors() if session is not None else []

@@ -178,7 +178,7 @@ class MapCopy:
         current: The copy has taken all that its present node has sent, so that node's `MapsConfirmed` holds for it.
     """
 
-    def __init__(self, actor: MapCopies, name: str, decode: Callable[[bytes], Any], view: View[Any]) -> None:
+    def __init__(self, actor: MapCopies, name: str, decode: Callable[[bytes], object], view: View[Any]) -> None:
         self._actor, self.name, self._decode, self._view = actor, name, decode, view
         self.current = False
         self._active = False  # whether it has a stream, or tries to get one
@@ -186,11 +186,11 @@ class MapCopy:
         self._retry_at = math.inf  # when to open a stream again
         self._confirmed = False  # whether the node had caught up when it opened the stream
         self._patient_until = time.monotonic() + PATIENCE  # until then, a node without any data may only be new
-        self._watches: list[Watch[Any]] = []
+        self._watches: list[Watch[object]] = []
         self._loading: list[LightFuture] = []
         self._reaching: list[tuple[Reach, LightFuture]] = []
         self._repeats = Repeats(FAILURES_EVERY)
-        self._parts: dict[str, Any] = {}  # the values of a snapshot that is arriving
+        self._parts: dict[str, object] = {}  # the values of a snapshot that is arriving
 
     # -- in any thread --------------------------------------------------------------------------------------------------------
 
@@ -380,7 +380,7 @@ class MapCopy:
             value = self._view._values[key] = self._value(key, data)
             self._tell(Put(key, value, revision), len(data))
 
-    def _value(self, key: str, data: bytes | None) -> Any:
+    def _value(self, key: str, data: bytes | None) -> object:
         try:
             return self._decode(data or b"")
         except UndecodablePayload as error:
@@ -389,16 +389,16 @@ class MapCopy:
                 self._actor.log.warning("%s%s", unfitting, not_logged(held))
             return unfitting
 
-    def _snapshot(self) -> Snapshot[Any]:
+    def _snapshot(self) -> Snapshot[object]:
         return Snapshot(Values(dict(self._view._values)), self._view._revision)
 
-    def _follow(self, watch: Watch[Any]) -> None:
+    def _follow(self, watch: Watch[object]) -> None:
         self._watches = [other for other in self._watches if not other.closed]  # otherwise they stay until the next change
         self._watches.append(watch)
         if self._view._loaded:
             watch.offer(self._snapshot())
 
-    def _tell(self, change: Change[Any], size: int = 0) -> None:
+    def _tell(self, change: Change[object], size: int = 0) -> None:
         self._watches = [watch for watch in self._watches if watch.offer(change, size)]
 
     @staticmethod

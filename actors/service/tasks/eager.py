@@ -25,7 +25,7 @@ from coterie.actors.errors import CoterieError, InvalidRequest, RejectRecord, Re
 from coterie.actors.service.calls.core import Call
 from coterie.actors.service.calls.run import CURRENT, Run
 from coterie.actors.service.tasks.invocation import Scope, explain
-from coterie.actors.service.tasks.task import Task, local_run
+from coterie.actors.service.tasks.task import AnyTask, local_run
 from coterie.actors.state import commands
 from coterie.actors.state.messages import random_id
 from coterie.actors.state.tasks.commands import HOOK_PREFIX, Assignment, Enqueue, Progress, TaskRecord
@@ -41,12 +41,12 @@ WORKER: Final = "eager"  # in place of a node and a process
 class EagerTasks:
     """The eager mode of a cluster object. See `eager_mode.EagerMode`."""
 
-    def __init__(self, tasks: Mapping[str, Task[..., Any, Any]], propagates: bool = False) -> None:
+    def __init__(self, tasks: Mapping[str, AnyTask], propagates: bool = False) -> None:
         self.tasks = tasks  # of the cluster object, by name
         self.propagates = propagates  # whether `enqueue` raises the exception of a task that has failed for good
         self.records: OrderedDict[str, TaskRecord] = OrderedDict()
 
-    def run(self, task: Task[..., Any, Any], command: Enqueue) -> None:
+    def run(self, task: AnyTask, command: Enqueue) -> None:
         """Run a task to its end in this thread, and then the hooks for its failure."""
         eager = _Eager(self, task, command)
         while eager.is_open:
@@ -55,7 +55,7 @@ class EagerTasks:
             self.run(hook, call)
         eager.propagate()
 
-    async def arun(self, task: Task[..., Any, Any], command: Enqueue) -> None:
+    async def arun(self, task: AnyTask, command: Enqueue) -> None:
         """Do the same for a coroutine. An `async` function runs on its event loop."""
         if not inspect.iscoroutinefunction(task.defined):
             # Django has the transaction of a coroutine in the thread of `sync_to_async`.
@@ -78,7 +78,7 @@ class EagerTasks:
 class _Eager:
     """One task on its way from `waiting` to its ending."""
 
-    def __init__(self, mode: EagerTasks, task: Task[..., Any, Any], command: Enqueue) -> None:
+    def __init__(self, mode: EagerTasks, task: AnyTask, command: Enqueue) -> None:
         commands.check(command)
         self._mode = mode
         self._task = task
@@ -106,7 +106,7 @@ class _Eager:
         with self._attempting() as values:
             values.append(await self._call())
 
-    def hook_calls(self) -> Iterator[tuple[Task[..., Any, Any], Enqueue]]:
+    def hook_calls(self) -> Iterator[tuple[AnyTask, Enqueue]]:
         """Yield the tasks of the `on_task_failed` hooks, if this one has failed."""
         failed = self._record
         if self._error is not None and not failed.name.startswith(HOOK_PREFIX):
@@ -179,7 +179,7 @@ class _Eager:
         elif not isinstance(error, Retry):
             LOG.warning("%s failed in attempt %d, and it will be retried: %s", str(call), record.attempt, text, exc_info=error)
 
-    def _end(self, state: str, **fields: Any) -> None:
+    def _end(self, state: str, **fields: object) -> None:
         self._change(state=state, run=None, ended=_now(), **fields)
 
     def _change(self, **fields: Any) -> None:

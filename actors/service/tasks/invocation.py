@@ -34,11 +34,11 @@ from coterie.actors.tracing import TRACING
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
-    from coterie.actors.service.tasks.task import Task
+    from coterie.actors.service.tasks.task import AnyTask
 
 START_PAUSE: Final = 1.0  # seconds until a task that could not be called is tried again
 
-Definition: TypeAlias = "Job | Task[..., Any, Any]"
+Definition: TypeAlias = "Job | AnyTask"
 Judge = Callable[[Ending], Ending | None]  # see `Execution.judge`
 
 
@@ -140,7 +140,7 @@ class Invocation:
             return self.failed(error)
         return self._succeeded(value)
 
-    def _call(self) -> Any:
+    def _call(self) -> object:
         try:
             return self._bound()()
         except SystemExit as error:

@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, ParamSpec, Protocol, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, ParamSpec, Protocol, Self, TypeAlias, TypeVar, cast, overload
 from uuid import UUID
 
 from coterie import deprecated
@@ -349,17 +349,20 @@ class Task(Generic[P, R, T]):
         return self.get_result(command.id)
 
 
+AnyTask: TypeAlias = Task[..., Any, Any]  # whatever its parameters and its result are
+
+
 class _Method:
     """A task in the body of a class, whose function takes `self` without using it."""
 
-    def __init__(self, task: Task[..., Any, Any]) -> None:
+    def __init__(self, task: AnyTask) -> None:
         self._task, self._bound = task, task._with(task._using._replace(first=(None,)))
 
-    def __get__(self, instance: object, owner: type | None = None) -> Task[..., Any, Any]:
+    def __get__(self, instance: object, owner: type | None = None) -> AnyTask:
         return self._task if instance is None else self._bound
 
 
-def _at(module: str, path: str, using: _Using | None = None) -> Any:
+def _at(module: str, path: str, using: _Using | None = None) -> object:
     """Return the object with a dotted path in a module. This unpickles a `Task`."""
     found: Any = functools.reduce(getattr, path.split("."), importlib.import_module(module))
     return found if using is None else found._with(using)
@@ -368,9 +371,7 @@ def _at(module: str, path: str, using: _Using | None = None) -> Any:
 deprecated.pickle_as_before(_at, _Using)  # during a rolling upgrade, an earlier version may load the pickle
 
 
-def failure_task(
-    hook: Callable[..., object], node: Callable[[], Link], tasks: Mapping[str, Task[..., Any, Any]], hooks: Hooks
-) -> Task[..., Any, Any]:
+def failure_task(hook: Callable[..., object], node: Callable[[], Link], tasks: Mapping[str, AnyTask], hooks: Hooks) -> AnyTask:
     """Return the task that calls an `on_task_failed` hook. Raises InvalidRequest."""
     check_hook("on_task_failed", hook)
     name = HOOK_PREFIX + fingerprint(hook).partition("(")[0][-200:]
@@ -378,7 +379,7 @@ def failure_task(
         raise InvalidRequest(f"two on_task_failed hooks have the name {name_of(hook)}; define each as a function with its own name")
     if name not in hooks.on_task_failed and len(hooks.on_task_failed) >= MAX_HOOKS:
         raise InvalidRequest(f"there are {MAX_HOOKS} on_task_failed hooks, which is the limit; combine some")
-    task = Task[..., Any, Any](hook, TaskOptions(name, retries=HOOK_RETRIES, keep=0.0), node, {})
+    task = AnyTask(hook, TaskOptions(name, retries=HOOK_RETRIES, keep=0.0), node, {})
     codec: Any = FailureCodec(lambda name: tasks[name]._arguments if name in tasks else None)
     task.codec = functools.cache(lambda: codec)
     return task

@@ -43,8 +43,8 @@ Call = tuple[tuple[object, ...], dict[str, object]]
 
 
 class _Codec(NamedTuple):
-    encode: Callable[[Any], bytes]
-    decode: Callable[[bytes], Any]
+    encode: Callable[[object], bytes]
+    decode: Callable[[bytes], object]
 
 
 class _Value(NamedTuple):
@@ -74,7 +74,7 @@ def _codec(annotation: object, strict: bool = False) -> _Codec:
     return _Codec(unchanged, decode)
 
 
-def _readable(hint: object) -> Any:
+def _readable(hint: object) -> object:
     """Replace an abstract class that says nothing about JSON by a type that does."""
     origin, arguments = get_origin(hint) or hint, get_args(hint)
     if origin is Hashable or origin is Sized:
@@ -117,7 +117,7 @@ class TaskCodec:
             self._codecs[parameter] = codec
         return codec
 
-    def _hint(self, parameter: str) -> tuple[Any, bool]:
+    def _hint(self, parameter: str) -> tuple[object, bool]:
         """Return the type of one value, and `strict` for `_codec`. Raises InvalidRequest."""
         name, _, key = parameter.partition(".")
         hint = self._annotations.resolve(name)
@@ -161,7 +161,7 @@ class TaskCodec:
             data = pack({EXACT: self._values(args, kwargs)})
         return self._limited("arguments have", data)
 
-    def _values(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[_Value]:
+    def _values(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[_Value]:
         return [*starmap(self._exact, enumerate(args)), *starmap(self._exact, kwargs.items())]
 
     def _named(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes | None:
@@ -354,7 +354,7 @@ class TaskCodec:
                     return PLAIN_RESULT + data
         return b""
 
-    def _member_result(self, value: Any) -> bytes:
+    def _member_result(self, value: object) -> bytes:
         """Encode a result by one member of its union, or return b""."""
         for member in self._members(RESULT):
             with contextlib.suppress(InvalidRequest):
@@ -383,13 +383,13 @@ class TaskCodec:
         return data
 
 
-def _members(hint: Any) -> dict[str, Any]:
+def _members(hint: object) -> dict[str, object]:
     """Return the members of a union by class name, which all processes share."""
     shape = Shape(hint)
     return {each.cls.__name__: each.hint for each in reversed(shape.args)} if shape.cls is Union else {}
 
 
-def _is_loose(hint: Any) -> bool:
+def _is_loose(hint: object) -> bool:
     """Return whether a type, such as `dict`, turns some values into plain JSON."""
     shapes = [] if hint is Parameter.empty else [Shape(_readable(hint))]
     for shape in shapes:
@@ -404,7 +404,7 @@ def _is_loose(hint: Any) -> bool:
 def _warning_once(codec: _Codec, where: str) -> _Codec:
     warned = False
 
-    def encode(value: Any) -> bytes:
+    def encode(value: object) -> bytes:
         nonlocal warned
         data = codec.encode(value)
         with ignoring_errors():  # the `__eq__` of the application may raise

@@ -11,7 +11,7 @@ import copy
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from typing import Final
 
 import msgpack
 import pykka
@@ -116,7 +116,7 @@ class TurnHandler(HandlerActor):
 
     # -- records ----------------------------------------------------------------------------------------------------------------
 
-    def on_receive(self, message: Any) -> object:
+    def on_receive(self, message: object) -> object:
         item = self._item
         if isinstance(message, GetTurn):
             return item.token if item is not None and not item.lost.is_set() else 0

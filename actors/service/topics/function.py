@@ -51,7 +51,7 @@ class TopicFunction:
         start: StartAt,
         loop: EventLoop,
         names: Mapping[str, object] | None = None,
-        kind: Any = None,
+        kind: object = None,
     ) -> None:
         topics, name, each, start = plain(topics), plain(name), plain(each), plain(start)
         if not callable(function):
@@ -70,8 +70,8 @@ class TopicFunction:
         if each == "cluster" and len(self.handler_name.encode()) > MAX_CLUSTER_NAME:
             raise InvalidRequest(f"the name {self.handler_name!r:.80} has more than {MAX_CLUSTER_NAME} bytes; pass a shorter name=…")
         self.began: Began = lambda cancel: None  # a `TurnHandler` replaces it, to cancel a coroutine
-        self._decode: Callable[[bytes], Any] | None = None
-        self._type: Any = bytes
+        self._decode: Callable[[bytes], object] | None = None
+        self._type: object = bytes
         self._positional: list[str] | None = None  # what the function gets: `data` or `record`
         self._named: dict[str, str] = {}  # the same for parameters that must be passed by keyword
         self._annotations = Annotations(function, names or {})
@@ -82,7 +82,7 @@ class TopicFunction:
         return f"the function {name_of(self.defined)}"
 
     @property
-    def takes(self) -> Any:
+    def takes(self) -> object:
         """The type into which records are decoded."""
         return self._type
 
@@ -100,7 +100,7 @@ class TopicFunction:
         """Resolve the annotations of the function's arguments. Raises InvalidRequest."""
         if self._positional is not None:
             return
-        positional, named, kind = list[str](), dict[str, str](), cast(Any, bytes)
+        positional, named, kind = list[str](), dict[str, str](), cast(object, bytes)
         signature, certain = unsupplied(self.defined)
         parameters = [each for each in signature.parameters.values() if each.kind is not each.VAR_KEYWORD]
         record = next((each for each in parameters if self._takes_record(each, may_import)), None)
@@ -160,13 +160,13 @@ class TopicFunction:
                 raise
             return False
 
-    def _type_of(self, parameter: Parameter, may_import: bool) -> Any:
+    def _type_of(self, parameter: Parameter, may_import: bool) -> object:
         try:
             return self._annotations.resolve(parameter.name, may_import)
         except UnresolvedAnnotation as error:
             raise UnresolvedAnnotation(f"{self}, parameter {parameter.name!r}: {error}") from None
 
-    def _decoder(self, kind: Any) -> Callable[[bytes], Any]:
+    def _decoder(self, kind: object) -> Callable[[bytes], object]:
         with IMPORTING:
             from coterie.actors.service import payloads
         try:

@@ -10,7 +10,7 @@ import inspect
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final, Never
 
 import pykka
 from pykka._envelope import Envelope
@@ -99,11 +99,11 @@ class ActorFunction(TopicFunction):
             else:
                 return
 
-    def _send(self, message: object) -> pykka.Future[Any]:
+    def _send(self, message: object) -> pykka.Future[object]:
         """Ask the actor, and learn its thread from the first answer."""
         if self._thread is None and self.actor.is_alive():
             if not isinstance(self.actor, Ref):
-                answer = LightFuture[Any]()
+                answer = LightFuture[object]()
                 answer.on_done(self._note_thread)
                 self.actor.actor_inbox.put(Envelope(message, reply_to=answer))
                 return answer
@@ -140,7 +140,7 @@ class ActorFunction(TopicFunction):
         while thread.is_alive() and (left := self.grace_left()):
             thread.join(min(left, CHECK_PAUSE))  # `exempt_caller` may end the grace period meanwhile
 
-    def hand_over(self, handler: Ref[Any], successor: ActorFunction) -> bool:
+    def hand_over(self, handler: Ref[Never], successor: ActorFunction) -> bool:
         """Give the running handler to another actor. Returns False if that needs its own.
 
         A second handler would overlap with the current batch, and with `each="process"` it would skip the backlog.
@@ -187,7 +187,7 @@ class _KeepsRecords(HandlerActor):
         self.function.await_end()  # once we have stopped, the next actor gets the records
         super()._stop()
 
-    def on_receive(self, message: Any) -> object:
+    def on_receive(self, message: object) -> object:
         result = super().on_receive(message)
         if isinstance(result, Delivered) and isinstance(result.error, _ActorStopped):
             self._finish_records()
@@ -228,7 +228,7 @@ class ActorTurnHandler(_KeepsRecords, TurnHandler):
         self.function = function
 
 
-def _running_actor(given: object) -> pykka.ActorRef[Any]:
+def _running_actor(given: object) -> pykka.ActorRef[pykka.Actor]:
     ref = given.actor_ref if isinstance(given, pykka.ActorProxy) else given
     if not isinstance(ref, pykka.ActorRef) or not ref.is_alive():
         raise InvalidRequest(f"ref={ref!r:.120} is not a running actor; pass the reference that its start() returned")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -10,16 +11,16 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes.commands import ROOT
+from tests.support.processes.services import ALONE
 from tests.support.releases import checkout
 
 pytestmark = pytest.mark.long
 
 PROGRAM = """
-import os, sys
+import json, os, sys
 import coterie
 
-cluster = coterie.Cluster(node_id="n1", data_dir="data", bind_addr="127.0.0.1:0", raft_addr="127.0.0.1:0", mgmt_addr="127.0.0.1:0",
-                          http_addr="127.0.0.1:0", bootstrap=True, max_tasks=1, task_processes=1)
+cluster = coterie.Cluster(**json.loads(sys.argv[2]), data_dir="data", max_tasks=1, processes=1)
 
 @cluster.task(process=True, retries=0)
 def is_upgraded() -> bool:
@@ -38,7 +39,7 @@ if __name__ == "__main__":
 def test_a_worker_of_the_last_release_runs_tasks_in_children_of_this_version(tmp_path: Path) -> None:
     checkout("852ee6f4", tmp_path)
     (tmp_path / "program.py").write_text(PROGRAM)
-    command = [sys.executable, "program.py", str(ROOT / "coterie")]
+    command = [sys.executable, "program.py", str(ROOT / "coterie"), json.dumps(ALONE)]
     ran = subprocess.run(
         command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": ""}, capture_output=True, text=True, timeout=200, check=False
     )

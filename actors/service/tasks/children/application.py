@@ -41,7 +41,7 @@ class Django(NamedTuple):
     """A project's settings, and {alias: name} of its databases, which tests change."""
 
     settings: str
-    databases: dict[str, Any]
+    databases: dict[str, object]
 
 
 class Application(NamedTuple):
@@ -51,7 +51,7 @@ class Application(NamedTuple):
     django: Django | None
 
 
-def module_of(what: object, function: Any, origin: Origin, hook: bool = False) -> str:
+def module_of(what: object, function: object, origin: Origin, hook: bool = False) -> str:
     """Return the module from which a child gets a function.
 
     Raises:

@@ -92,8 +92,13 @@ class Children:
                 directory = self._config.data_dir
                 if in_thread(self._ref):
                     directory = self._resources.enter_context(socket_for_children(self._config.replace(node_id=self._node), self._ref))
-                limits: dict[str, Any] = {"request_timeout": self._config.request_timeout, "max_payload": self._config.max_payload}
-                self._way = Config(node_id=self._node, data_dir=directory, worker=False, **limits)
+                self._way = Config(
+                    node_id=self._node,
+                    data_dir=directory,
+                    worker=False,
+                    request_timeout=self._config.request_timeout,
+                    max_payload=self._config.max_payload,
+                )
             return self._way
 
     def pool(self, kind: str, resized: Callable[[int], object]) -> Pool:

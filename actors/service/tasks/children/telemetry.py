@@ -249,7 +249,7 @@ class Forwarding:
             for name, value in tags.items():
                 _global_scope().set_tag(name, value)
 
-    def _capture(self, event: Any, hint: Any) -> None:
+    def _capture(self, event: object, hint: Any) -> None:
         self._send(Captured(_pickled(event), _pickled(hint["exc_info"][1]) if hint.get("exc_info") else b""))
 
     def after_call(self) -> None:
