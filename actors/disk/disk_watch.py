@@ -1,4 +1,4 @@
-"""Detects disks that are full, slow or don't answer, and describes them in the status.
+"""Detects full, slow and hanging disks, and describes them in the status.
 
 An actor that writes to a hanging disk can't report that, because it waits for the disk. So the supervisor checks the stores. While the disk
 of the Raft log hangs, the node does not count as the leader. Raft needs no extra rule: the heartbeats stop, so the other servers elect a

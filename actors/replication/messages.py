@@ -304,7 +304,7 @@ class Topology:
 
     @property
     def fast_quorum(self) -> list[str]:
-        """The voters with fast disks if they form a quorum. Otherwise every commit is slow."""
+        """The voters with fast disks, if they form a quorum and so keep commits fast."""
         fast = [voter.id for voter in self.voters if voter.id in self.fast]
         return fast if len(fast) > len(self.voters) // 2 else []
 
