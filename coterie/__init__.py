@@ -48,7 +48,7 @@ _NAMES = {
         "Read RegisterHandler ReplicationGap Requeue Retention RosterMember SetRetention Status StoreStatus Subscribe "
         "TaskQueueStatus TopicStatus TransferLeadership Write"
     ),
-    "coterie.actors.service.actors.actor": "ClusterActor",
+    "coterie.actors.service.actors.actor": "AsyncClusterActor ClusterActor",
     "coterie.actors.service.actors.address": "ActorAddress AsyncActorAddress",
     "coterie.actors.service.supervisor": "ClusterSupervisor SupervisorRef",
     "coterie.aio": "AsyncCluster",

@@ -84,6 +84,7 @@ from coterie.actors.messages import TaskQueueStatus as TaskQueueStatus
 from coterie.actors.messages import TopicStatus as TopicStatus
 from coterie.actors.messages import TransferLeadership as TransferLeadership
 from coterie.actors.messages import Write as Write
+from coterie.actors.service.actors.actor import AsyncClusterActor as AsyncClusterActor
 from coterie.actors.service.actors.actor import ClusterActor as ClusterActor
 from coterie.actors.service.actors.address import ActorAddress as ActorAddress
 from coterie.actors.service.actors.address import AsyncActorAddress as AsyncActorAddress

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Literal, Self, TypeVar, Unpack, overload
 from uuid import UUID
 
 from coterie.actors.config import Config
@@ -47,7 +47,7 @@ from coterie.actors.messages import (
 )
 from coterie.actors.runtime import LightFuture, gather, run_in_thread
 from coterie.actors.runtime.durations import Duration
-from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.actors.naming import AsyncNaming
 from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.futures import AsyncStream, resolved
 from coterie.actors.service.link import Link, R, child_role
@@ -62,10 +62,6 @@ from coterie.locks import AsyncLock, Locks
 from coterie.maps import AsyncMap, Maps
 from coterie.stores import AsyncStore
 from coterie.transport.logs import Log
-
-if TYPE_CHECKING:
-    from coterie.actors.service.actors.actor import M, Receives
-    from coterie.actors.service.actors.address import AsyncActorAddress
 
 LOG = Log("coterie.aio")
 T = TypeVar("T")
@@ -97,7 +93,7 @@ class AsyncEvents(AsyncStream[Event]):
         return self._stream.missed if self._stream is not None else 0
 
 
-class AsyncCluster(ClusterBase):
+class AsyncCluster(AsyncNaming, ClusterBase):
     """A node for asyncio, with the methods of `Cluster` as coroutines.
 
     It takes the same arguments as `Cluster`, and lacks only `queue` and `consumer`.
@@ -205,7 +201,7 @@ class AsyncCluster(ClusterBase):
         self,
         handler: Any,
         *,
-        name: str | None = None,
+        name: str | int | UUID | None = None,
         each: Each | Literal["cluster"] | None = None,
         start_at: StartAt | None = None,
         topics: str | None = None,
@@ -213,6 +209,9 @@ class AsyncCluster(ClusterBase):
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
         grace: Duration | None = None,
+        retries: int | None = None,
+        backoff: Duration | None = None,
+        timeout: Duration | None = None,
         start: StartAt | None = None,
         topic: str | None = None,
     ) -> None:
@@ -222,20 +221,25 @@ class AsyncCluster(ClusterBase):
         """
         await self._ask(
             RegisterHandler(
-                handler, name, each, start_at, topics, type=type, args=args, kwargs=kwargs or {}, grace=grace, start=start, topic=topic
+                handler,
+                name,
+                each,
+                start_at,
+                topics,
+                type=type,
+                args=args,
+                kwargs=kwargs or {},
+                grace=grace,
+                retries=retries,
+                backoff=backoff,
+                timeout=timeout,
+                start=start,
+                topic=topic,
             )
         )
 
-    @overload
-    def actor_named(self, name: str, cls: type[Receives[M, R]]) -> AsyncActorAddress[M, R]: ...
-    @overload
-    def actor_named(self, name: str) -> AsyncActorAddress[Any, Any]: ...
-
-    def actor_named(self, name: str, cls: object = None) -> AsyncActorAddress[Any, Any]:
-        """Return the address of an actor. See `SupervisorRef.actor_named`."""
-        with IMPORTING:
-            from coterie.actors.service.actors.address import AsyncActorAddress
-        return AsyncActorAddress(lambda: self.ref, name, cls, self._node_config().request_timeout)
+    def _route_to_actors(self) -> tuple[Callable[[], Link], float]:
+        return lambda: self.ref, self._node_config().request_timeout
 
     async def publish(
         self,

@@ -44,6 +44,7 @@ from coterie.actors.runtime import preloading
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.actors.naming import Naming
 from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.link import Link, first_call
 from coterie.actors.service.link.connector import Connector
@@ -56,9 +57,6 @@ if TYPE_CHECKING:
     from uuid import UUID
 
     from coterie.actors.event_bus import EventStream
-    from coterie.actors.service.actors.actor import M, Receives
-    from coterie.actors.service.actors.address import ActorAddress
-    from coterie.actors.service.link import R
     from coterie.broadcasts import Broadcasts, Listener
     from coterie.caches import Cache, Caches
     from coterie.locks import Lock, Locks
@@ -69,7 +67,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Cluster(ClusterBase):
+class Cluster(Naming, ClusterBase):
     """A node of the cluster, for this process.
 
     ```python
@@ -160,7 +158,7 @@ class Cluster(ClusterBase):
         self,
         handler: Any,
         *,
-        name: str | None = None,
+        name: str | int | UUID | None = None,
         each: Each | Literal["cluster"] | None = None,
         start_at: StartAt | None = None,
         topics: str | None = None,
@@ -168,6 +166,9 @@ class Cluster(ClusterBase):
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
         grace: Duration | None = None,
+        retries: int | None = None,
+        backoff: Duration | None = None,
+        timeout: Duration | None = None,
         start: StartAt | None = None,
         topic: str | None = None,
     ) -> None:
@@ -180,20 +181,25 @@ class Cluster(ClusterBase):
         """
         self.ref.ask(
             RegisterHandler(
-                handler, name, each, start_at, topics, type=type, args=args, kwargs=kwargs or {}, grace=grace, start=start, topic=topic
+                handler,
+                name,
+                each,
+                start_at,
+                topics,
+                type=type,
+                args=args,
+                kwargs=kwargs or {},
+                grace=grace,
+                retries=retries,
+                backoff=backoff,
+                timeout=timeout,
+                start=start,
+                topic=topic,
             )
         )
 
-    @overload
-    def actor_named(self, name: str, cls: type[Receives[M, R]]) -> ActorAddress[M, R]: ...
-    @overload
-    def actor_named(self, name: str) -> ActorAddress[Any, Any]: ...
-
-    def actor_named(self, name: str, cls: object = None) -> ActorAddress[Any, Any]:
-        """Return the address of an actor. See `SupervisorRef.actor_named`."""
-        with IMPORTING:
-            from coterie.actors.service.actors.address import ActorAddress
-        return ActorAddress(lambda: self.ref, name, cls, self._node_config().request_timeout)
+    def _route_to_actors(self) -> tuple[Callable[[], Link], float]:
+        return lambda: self.ref, self._node_config().request_timeout
 
     def publish(
         self,

@@ -35,7 +35,7 @@ from coterie.actors.config.environment import DEVELOPMENT_ID
 from coterie.actors.config.keywords import ConfigKeywords
 from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.handler import HandlerActor, ObjectHandler
-from coterie.actors.messages import Applied, Published, PublishedMany
+from coterie.actors.messages import Applied, Published, PublishedMany, RegisterHandler
 from coterie.actors.runtime import Ref
 from coterie.actors.service.actors.local import LocalActor
 from coterie.actors.service.decorators import Decorators
@@ -155,6 +155,11 @@ class _OnAllNodes(Functions):
         super().add_task(task)
         for node in self._nodes.values():
             node._functions.add_task(task)
+
+    def add_actor(self, message: RegisterHandler) -> None:
+        super().add_actor(message)
+        for node in self._nodes.values():
+            node._functions.add_actor(message)
 
 
 class LocalCluster(Decorators):

@@ -39,7 +39,7 @@ class Section(NamedTuple):
 MESSAGES = "Messages and replies"  # also gets each public name that no other section has
 SECTIONS = (
     Section("The node", "Cluster AsyncCluster ClusterSupervisor SupervisorRef Config"),
-    Section("Actors", "ClusterActor ActorAddress AsyncActorAddress"),
+    Section("Actors", "ClusterActor AsyncClusterActor ActorAddress AsyncActorAddress"),
     Section("Tasks and jobs", "Task TaskResult Run current_run"),
     Section("Maps", "maps.Map maps.View maps.Watch maps.Snapshot maps.Put maps.Deleted maps.Expired maps.Entry maps.AsyncMap"),
     Section(

@@ -9,6 +9,7 @@ import inspect
 import json
 import pkgutil
 import re
+import typing
 import urllib.error
 import urllib.request
 import warnings
@@ -94,12 +95,18 @@ def _described(path: str, value: Any) -> Iterator[str]:
 
 
 def _parameters(path: str, function: Any) -> Iterator[str]:
-    parameters = [parameter for parameter in inspect.signature(function).parameters.values() if parameter.name != "self"]
-    for position, parameter in enumerate(parameters):
-        if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
-            yield f"python {path}({parameter.name}=)"
-        if parameter.kind is parameter.POSITIONAL_OR_KEYWORD:
-            yield f"python {path}({parameter.name}=) is argument {position + 1}"
+    for form in (function, *(typing.get_overloads(function) if _takes_anything(function) else ())):
+        parameters = [parameter for parameter in inspect.signature(form).parameters.values() if parameter.name != "self"]
+        for position, parameter in enumerate(parameters):
+            if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
+                yield f"python {path}({parameter.name}=)"
+            if parameter.kind is parameter.POSITIONAL_OR_KEYWORD:
+                yield f"python {path}({parameter.name}=) is argument {position + 1}"
+
+
+def _takes_anything(function: Any) -> bool:
+    """Return whether only its overloads name the parameters of a function."""
+    return inspect.isfunction(function) and list(inspect.signature(function).parameters) == ["self", "args", "kwargs"]
 
 
 def commands(command: click.Command = cli.commands, path: str = "clusterctl") -> Iterator[str]:

@@ -22,7 +22,7 @@ from coterie.actors.buffer.storage import Row, first_rows
 from coterie.actors.disk import lmdb_search
 from coterie.actors.disk.lmdb_env import META, LmdbEnvironment, seal, unseal
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
-from coterie.proto.record_batch import ACTORS, TABLES
+from coterie.proto.record_batch import ACTORS, CALLS, TABLES
 
 if TYPE_CHECKING:
     from coterie.actors.disk.lmdb_env import Transaction
@@ -132,8 +132,8 @@ class RowTables:
         head = pack_state_with_rows(new.head, RowsHead(table, self._count(transaction, table)))
         transaction.put(KEY_SHARED, seal(KEY_SHARED, head), db=meta)
         lowest = transaction.cursor(db=database)
-        has_actors = lowest.first() and bytes(lowest.key()[:1]).isupper()  # only their tables have capital letters
-        self._environment.raise_format(transaction, ACTORS if has_actors else TABLES)
+        letter = bytes(lowest.key()[:1]) if lowest.first() else b""  # only the tables of actors have capitals, and "A" marks format 10
+        self._environment.raise_format(transaction, CALLS if letter == b"A" else ACTORS if letter.isupper() else TABLES)
 
     def sweep(self) -> None:
         """Delete the rows that are neither current nor open. Raises DiskFull."""

@@ -13,6 +13,9 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.arguments import if_valid, plain, size, switch, whole
 from coterie.actors.runtime.durations import Duration, seconds
 
+if TYPE_CHECKING:
+    from uuid import UUID
+
 T = TypeVar("T")
 Acks = Literal["quorum", "leader", "all"]
 Consistency = Literal["linearizable", "lease", "local"]
@@ -54,6 +57,16 @@ if TYPE_CHECKING:  # type checkers don't follow a generic converter
     def as_start_at(value: StartAt | None) -> StartAt | None: ...
 else:
     as_text = as_name = as_acks = as_consistency = as_each = as_start_at = plain
+
+
+def as_actor_name(value: str | int | UUID) -> str:
+    """Let a whole number or a UUID stand for its text. The receiver checks the rest."""
+    name: str = str(value) if type(value) is int else as_id(value)
+    return name
+
+
+def as_handler_name(value: str | int | UUID | None) -> str | None:
+    return None if value is None else as_actor_name(value)
 
 
 def either(name: str, value: T | None, alias: str, other: T | None) -> T | None:

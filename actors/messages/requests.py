@@ -17,6 +17,7 @@ from coterie.actors.messages.fields import (
     as_consistency,
     as_count,
     as_each,
+    as_handler_name,
     as_headers,
     as_id,
     as_name,
@@ -312,6 +313,9 @@ class RegisterHandler(Request[bool]):
         type: The type of these messages, such as a dataclass. None: bytes.
         args, kwargs: If `ref` is a class, the arguments of its constructor.
         grace: How long the next actor waits for one that stops, including its `on_stop`. None: 10 s.
+        retries: For a class, how often a message runs again after it has raised. None: as `Config.repl_attempts` says.
+        backoff: For a class, the pause before the first retry. It doubles up to ten minutes. None: always `Config.repl_retry`.
+        timeout: For an `AsyncClusterActor`, the time after which a call is cancelled, and has failed. None: no limit.
         start, topic: Other names for `start_at` and `topics`.
 
     Raises:
@@ -319,7 +323,7 @@ class RegisterHandler(Request[bool]):
     """
 
     ref: Any
-    name: str | None = attrs.field(default=None, converter=as_name)
+    name: str | None = attrs.field(default=None, converter=as_handler_name)
     each: Each | Literal["cluster"] | None = attrs.field(default=None, converter=as_each)
     start_at: StartAt | None = attrs.field(default=None, converter=as_start_at)
     topics: str | None = attrs.field(default=None, converter=as_name)
@@ -327,6 +331,9 @@ class RegisterHandler(Request[bool]):
     args: Sequence[Any] = attrs.field(default=(), kw_only=True, repr=False, hash=False, metadata=_LOCAL)
     kwargs: Mapping[str, Any] = attrs.field(factory=dict, kw_only=True, repr=False, hash=False, metadata=_LOCAL)
     grace: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
+    retries: int | None = attrs.field(default=None, kw_only=True, metadata=_LOCAL)
+    backoff: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
+    timeout: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     start: StartAt | None = attrs.field(default=None, kw_only=True, repr=False, converter=as_start_at, metadata=_LOCAL)
     topic: str | None = attrs.field(default=None, kw_only=True, repr=False, converter=as_name, metadata=_LOCAL)
     # The library sets this for a handler that continues: {topic: next record}.

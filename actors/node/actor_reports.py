@@ -49,7 +49,7 @@ class ActorReporter:
             if not self._observed.topology.leader_id:  # no actor can store anything
                 self._monitor.forget()
             refuses = self._observed.raft.refuses if self._observed.topology.leads else components.fitness.signs.low_disk
-            hosts = Hosts(self._observed.topology.unfit, bool(refuses))
+            hosts = Hosts(self._observed.topology.unfit, bool(refuses), self._observed.topology.without_calls)
             report = self._monitor.report(actors, backlog, time.monotonic(), time.time(), hosts)
             components.metrics.named_actors.show(report.actors or ())
             reply.set(report)

@@ -270,6 +270,7 @@ class Topology:
         joining: A leader has added this node to its quorum, and its log or its snapshot has not arrived yet.
         without_tables: The same for version 0.4.0 or earlier.
         without_actors: The same for version 0.5.0 or earlier.
+        without_calls: The same for version 0.6.0 or earlier.
         without_cache: Those of the same members whose version has neither the cache nor broadcasts. It includes `behind`.
         voters: The rows of the quorum's servers in the roster. If gossip does not know a server, its `meta` is None and its `addr` is the
             Raft address.
@@ -300,6 +301,7 @@ class Topology:
     outdated: frozenset[str] = frozenset()
     without_tables: frozenset[str] = frozenset()
     without_actors: frozenset[str] = frozenset()
+    without_calls: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)
     joining: bool = False
 
     @property

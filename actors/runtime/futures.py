@@ -6,12 +6,13 @@ import _thread
 import queue
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import pykka
 
 from coterie.actors.runtime import forks
+from coterie.actors.runtime.imports import IMPORTING
 from coterie.transport.interruptions import is_interruption, raise_if_interrupted
 from coterie.transport.logs import Log
 
@@ -147,6 +148,19 @@ class LightFuture(pykka.Future[T]):
             finally:
                 self = None  # type: ignore[assignment]  # noqa: PLW0642 - otherwise the traceback would keep this future and the callers' variables in memory
         return self._value
+
+    def __await__(self) -> Generator[Any, None, T]:
+        """Wait without blocking asyncio's event loop, which pykka's futures do."""
+        asyncio = sys.modules.get("asyncio")
+        if asyncio is None or (loop := asyncio._get_running_loop()) is None:
+            return (yield from super().__await__())
+        if self._get_hook is not None and not self._done:
+            return (yield from loop.run_in_executor(None, self.get))  # type: ignore[no-any-return]
+        with IMPORTING:
+            from coterie.actors.runtime.wakeups import resolved
+        return (yield from resolved(self).__await__())
+
+    __iter__ = __await__
 
     @property
     def error(self) -> BaseException | None:

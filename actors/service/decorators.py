@@ -1,21 +1,24 @@
-"""The decorators for topic functions, jobs, tasks and hooks."""
+"""The decorators for topic functions, jobs, tasks, actors and hooks."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import timedelta, tzinfo
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.messages import Each, StartAt
+from coterie.actors.messages import Each, RegisterHandler, StartAt
 from coterie.actors.messages.fields import either
+from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.functions import Functions
 from coterie.actors.service.link import Link
 from coterie.actors.service.tasks.worker_settings import DEFAULT_QUEUE
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from coterie.actors.service.calls.hooks import TaskFailure
     from coterie.actors.service.calls.run import Run
     from coterie.actors.service.tasks.deferred import Batch
@@ -27,6 +30,7 @@ T = TypeVar("T")
 BeforeEnqueue = TypeVar("BeforeEnqueue", bound=Callable[[dict[str, str]], object])
 AroundTask = TypeVar("AroundTask", bound="Callable[[Run], object]")
 OnTaskFailed = TypeVar("OnTaskFailed", bound="Callable[[TaskFailure], object]")
+C = TypeVar("C", bound=type)
 F = TypeVar("F", bound=Callable[..., object])
 
 
@@ -234,6 +238,60 @@ class Decorators:
         if isinstance(function, str):
             raise TypeError(f"use @cluster.task(name={function!r})")
         return register if function is None else register(function, 2)
+
+    def actor(
+        self,
+        cls: None = None,
+        /,
+        *,
+        name: str | int | UUID | None = None,
+        topics: str | None = None,
+        start_at: StartAt | None = None,
+        type: object = None,  # noqa: A002 - as in `RegisterHandler`
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+        retries: int | None = None,
+        backoff: Duration | None = None,
+        timeout: Duration | None = None,
+        grace: Duration | None = None,
+    ) -> Callable[[C], C]:
+        """Let the cluster run a class as an actor, in the processes that run tasks.
+
+        ```python
+        @cluster.actor(name="stock")
+        class Stock(ClusterActor[int]):
+            def add(self, count: int) -> int:
+                self.state += count
+                return self.state
+
+
+        cluster.actor_named("stock", Stock).ask(Stock.add, 5)
+        ```
+
+        The arguments are those of `RegisterHandler`. The name is required, because it identifies the stored state.
+        """
+        if cls is not None or name is None:
+            raise TypeError('use @cluster.actor(name="…"); the name identifies the stored state, so it must outlast the name of the class')
+
+        def register(cls: C) -> C:
+            message = RegisterHandler(
+                cls,
+                name,
+                None,
+                start_at,
+                topics,
+                type=type,
+                args=args,
+                kwargs=kwargs or {},
+                grace=grace,
+                retries=retries,
+                backoff=backoff,
+                timeout=timeout,
+            )
+            self._functions.add_actor(message)
+            return cls
+
+        return register
 
     def before_enqueue(self, hook: BeforeEnqueue, /) -> BeforeEnqueue:
         """Call a function in each `enqueue`, with a dict for the task's headers.

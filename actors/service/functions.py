@@ -10,7 +10,7 @@ import functools
 import inspect
 import os
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,15 +19,16 @@ import attrs
 from coterie.actors.config import Config
 from coterie.actors.config.development import apart_from_tests
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.messages import RegisterHandler
 from coterie.actors.runtime import Ref, forks, green, preloading
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service import unstarted
 from coterie.actors.service.calls import shutdown
 from coterie.actors.service.calls.loop import EventLoop
 from coterie.actors.service.calls.origins import Origins
-from coterie.actors.service.calls.signatures import is_redefinition
+from coterie.actors.service.calls.signatures import is_redefinition, name_of
 from coterie.actors.service.link import Link, child_role, in_thread
-from coterie.actors.service.registration import Registration
+from coterie.actors.service.registration import Registration, check_arguments, is_actor_class
 from coterie.actors.service.tasks.worker_settings import WorkerSettings
 from coterie.transport.logs import Log
 
@@ -80,6 +81,7 @@ class Functions:
         self.forked = False  # the jobs and tasks were started in the parent process, but not in this one
         self.jobs: dict[str, Job] = {}
         self.tasks: dict[str, AnyTask] = {}
+        self.actors: dict[str, RegisterHandler] = {}  # the decorated classes. They run where tasks do
         self.works = True  # `Config.worker`. If not, the functions are only known, so that tasks can be enqueued
         self.settings = WorkerSettings()
         self.origins = Origins()
@@ -114,11 +116,11 @@ class Functions:
         """Run all functions after a fork, if the parent has left them to us."""
         if self._withheld and preloading.in_worker() and self._ref is not None and self._ref.is_alive():
             self._withheld = self.forked = False
-            self._run_jobs_and_tasks()
+            self._run_all()
         if self._master and self._master == os.getppid() and self._ref is not None and self._ref.is_alive():
             self._master, self.works, self.forked = 0, True, False
             self.receivers.start_topics()
-            self._run_jobs_and_tasks()
+            self._run_all()
 
     def add_schedule(self, job: Job) -> None:
         """Add a job named after its function, and keep that one's other schedules.
@@ -151,6 +153,37 @@ class Functions:
         self.adopt(task)
         if self._ref is not None and not self.forked and self.works and self._serves(task):
             self._run([task])
+
+    def add_actor(self, message: RegisterHandler) -> None:
+        """Add a decorated class. Raises InvalidRequest."""
+        with IMPORTING:
+            from coterie.actors.service.actors.definition import Offer
+
+        forks.notice()
+        if not is_actor_class(message.ref):
+            raise InvalidRequest(f"{message.ref!r:.80} is no class of an actor; derive it from ClusterActor or AsyncClusterActor")
+        check_arguments(message)
+        name = Offer.of(message).name
+        if (before := self.actors.get(name)) is not None and _place(before.ref) != _place(message.ref):
+            raise InvalidRequest(
+                f"the classes {name_of(message.ref)} and {name_of(before.ref)} have the same name {name!r}; pass another name=…"
+            )
+        if self._ref is None:
+            self._unstarted()
+        else:
+            self._declare([message])
+            if not self.forked and self.works:
+                self._run_actors([message])
+        self.actors[name] = message
+
+    def _declare(self, messages: Iterable[RegisterHandler]) -> None:
+        for message in messages:
+            with IMPORTING:
+                from coterie.actors.service.actors.definition import Offer
+                from coterie.actors.service.actors.sending import declare
+
+            assert self._ref is not None
+            declare(self._ref, Offer.of(message).command)
 
     def _admit(self, definition: Definition, in_child: bool) -> None:
         """Note where a function is defined. Raises InvalidRequest if it can't run now."""
@@ -220,6 +253,8 @@ class Functions:
             self.add_job(job)
         for task in other.tasks.values():
             self.add_task(task)
+        for message in other.actors.values():
+            self.add_actor(message)
 
     def configure(self, config: Config) -> Config:
         """Return the configuration with a handler for each topic function."""
@@ -263,12 +298,13 @@ class Functions:
         else:
             self.receivers.await_inherited(ref)
         self.forked = False
-        self._run_jobs_and_tasks()
+        self._run_all()
 
     def _attach(self, node: str, ref: Link) -> None:
         self._node = node or ref.node
         self._ref = self._last_ref = ref
         self.receivers.attach(self._node, ref)
+        self._declare(self.actors.values())
         _begun.add(self)
         shutdown.watch(self)
 
@@ -280,13 +316,26 @@ class Functions:
         self._insists = self.works = True
         if idle:
             self.receivers.start_topics()
-            self._run_jobs_and_tasks()
+            self._run_all()
 
-    def _run_jobs_and_tasks(self) -> None:
+    def _run_all(self) -> None:
         if self.jobs and self.works:
             self._run_jobs(list(self.jobs.values()))
         if self.served_tasks() and self.works:
             self._run(self.served_tasks())
+        if self.actors and self.works:
+            self._run_actors([message for name, message in self.actors.items() if not self.receivers.has_class(name)])
+
+    def _may_run(self) -> bool:
+        """Return whether this process may begin work that another one would take over."""
+        if self._blocking and preloading.in_master() and not in_thread(self._ref):  # a long task would delay or endanger the forks
+            self._withheld = True
+            return False
+        return not shutdown.has_ended()
+
+    def _run_actors(self, messages: list[RegisterHandler]) -> None:
+        if self._may_run():
+            self.receivers.start_classes(messages)
 
     def _run_jobs(self, jobs: list[Job]) -> None:
         others = [other for other in tuple(_begun) if other is not self and other._runner is not None and other._node == self._node]
@@ -299,10 +348,7 @@ class Functions:
 
     def _run(self, functions: Sequence[Definition]) -> None:
         """Give jobs or tasks to the runner, which starts with the first of them."""
-        if shutdown.has_ended():
-            return
-        if self._blocking and preloading.in_master() and not in_thread(self._ref):  # a long task would delay or endanger the forks
-            self._withheld = True
+        if not self._may_run():
             return
         shutdown.watch_main_thread()
         self.update_children()

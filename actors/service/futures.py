@@ -5,97 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-import weakref
-from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
-from functools import partial
-from typing import Final, Generic, Protocol, Self, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from typing import Generic, Protocol, Self, TypeVar
 
-from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime.wakeups import resolved as resolved
+from coterie.actors.runtime.wakeups import waker as waker
+from coterie.actors.runtime.wakeups import waking_together as waking_together
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
-
-
-class _Wakeups:
-    """Wakes the tasks of an event loop in batches.
-
-    Each call into the loop costs a system call, so one call wakes all tasks whose answers have arrived by then.
-    """
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = weakref.ref(loop)
-        self._waiters: deque[asyncio.Future[None]] = deque()
-        self._called = False
-
-    def wake(self, waiter: asyncio.Future[None]) -> None:
-        """Wake the task that awaits `waiter`. Any thread may call this."""
-        self._waiters.append(waiter)
-        if _held.loops is None:
-            self.call_loop()
-        else:
-            _held.loops.add(self)
-
-    def call_loop(self) -> None:
-        if not self._called:
-            self._called = True
-            loop = self._loop()
-            if loop is not None:
-                with contextlib.suppress(RuntimeError):  # the loop is closed
-                    loop.call_soon_threadsafe(self._wake_all)
-
-    def _wake_all(self) -> None:
-        self._called = False  # first, so that a waiter that arrives from now on calls again
-        while self._waiters:
-            waiter = self._waiters.popleft()
-            if not waiter.done():
-                waiter.set_result(None)
-
-
-_wakeups: Final[weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Wakeups]] = weakref.WeakKeyDictionary()
-
-
-class _Held(threading.local):
-    loops: set[_Wakeups] | None = None  # inside `waking_together`
-
-
-_held: Final = _Held()
-
-
-@contextlib.contextmanager
-def waking_together() -> Iterator[None]:
-    """Call each loop once, at the end of the block.
-
-    Each call releases the GIL. So a loop could take its tasks one by one, and this thread would wait for the GIL after each.
-    """
-    loops = _held.loops = set[_Wakeups]()
-    try:
-        yield
-    finally:
-        _held.loops = None
-        for wakeups in loops:
-            wakeups.call_loop()
-
-
-def waker() -> tuple[asyncio.Future[None], Callable[[], None]]:
-    """Return a future of this loop, and a thread-safe function that resolves it."""
-    loop = asyncio.get_running_loop()
-    wakeups = _wakeups.get(loop)
-    if wakeups is None:
-        wakeups = _wakeups[loop] = _Wakeups(loop)
-    waiter = loop.create_future()
-    return waiter, partial(wakeups.wake, waiter)
-
-
-async def resolved(future: LightFuture[T]) -> T:
-    """Await a `LightFuture`, and return its result.
-
-    If the caller is cancelled, the request may still take effect.
-    """
-    waiter, wake = waker()
-    future.on_done(wake)
-    await waiter
-    return future.get(timeout=0)
 
 
 class Stream(Protocol[T_co]):

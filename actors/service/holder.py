@@ -23,6 +23,7 @@ from coterie.proto.packing import pack
 ASK, LOST = "ask", "lost"  # what a holder must do, see `HolderLease`
 START_PAUSE: Final = 0.1  # seconds between questions about an item whose work waits for its lease
 TICK: Final = 0.005  # least seconds between two checks of all items
+TICK_PER_ITEM: Final = 0.0001  # so that the checks of a thousand turns take a small share of the time
 
 
 class HolderPorts(NamedTuple):
@@ -245,7 +246,7 @@ class Holder:
         if now >= self.wake_at:
             self.wake_at = math.inf  # a step may lower it
             soonest = min((self._step(item, now) for item in tuple(self._items)), default=math.inf)
-            self.wake_at = max(now + TICK, min(soonest, self.wake_at))
+            self.wake_at = max(now + max(TICK, min(0.1, TICK_PER_ITEM * len(self._items))), min(soonest, self.wake_at))
 
     def _step(self, item: Item, now: float) -> float:
         """Ask the node in time how long the lease lasts. Returns when to check again."""

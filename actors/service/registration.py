@@ -17,7 +17,7 @@ import attrs
 import pykka
 
 from coterie.actors.config import Config
-from coterie.actors.errors import InvalidRequest, describe
+from coterie.actors.errors import CoterieError, InvalidRequest, describe
 from coterie.actors.messages import GetFailure, RegisterHandler
 from coterie.actors.runtime import Actor, LightFuture, Ref, forks, gather, run_in_thread
 from coterie.actors.runtime.durations import LONGEST, seconds
@@ -30,6 +30,8 @@ from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
     from coterie.actors.handler_messages import HandlerMessage
+    from coterie.actors.service.actors.engine import Engine
+    from coterie.actors.service.actors.host import ClassHost
     from coterie.actors.service.shared.keeper import Locks
     from coterie.actors.service.topics.function import TopicFunction
     from coterie.actors.service.topics.plain_actors import ActorFunction
@@ -73,7 +75,8 @@ class Registration:
         self._turns: dict[str, Ref[Never]] = {}  # those of functions with `each="cluster"`, by name
         self._actors: dict[str, _Instance] = {}
         self._replaced: list[_Instance] = []  # they may still be in their grace period
-        self._hosts: list[Ref[Never]] = []  # the `ClassHost` of each class, including replaced ones
+        self._hosts: dict[str, list[ClassHost]] = {}  # by name, including replaced ones
+        self._engine: Engine | None = None  # it starts with the first of them
         self._older: dict[pykka.ActorRef[pykka.Actor], None] = {}  # the actors that started before the supervisor, in that order
 
     @property
@@ -86,6 +89,9 @@ class Registration:
         """Whether another process would take over from one of the receivers."""
         of_actors = any(function.each == "cluster" for function, _ in self._instances())
         return self._ref is not None and bool(self._turns or self._hosts or of_actors)
+
+    def has_class(self, name: str) -> bool:
+        return any(host.actor_ref.is_alive() for host in self._hosts.get(name, ()))
 
     def types_for(self, topic: str) -> list[object]:
         """Return the types into which this process decodes the records of a topic."""
@@ -116,15 +122,26 @@ class Registration:
         with IMPORTING:
             from coterie.actors.service.topics.plain_actors import ActorFunction
 
-        _check_arguments(message)
-        grace = _grace_of(message)
+        check_arguments(message)
         if is_actor_class(message.ref):
-            return self._add_class(attrs.evolve(message, grace=grace), ref)
-        return self._add_instance(ActorFunction(message, self._loop, grace), ref)
+            return self._add_class(message, ref)
+        return self._add_instance(ActorFunction(message, self._loop, _grace_of(message)), ref)
+
+    def start_classes(self, messages: Iterable[RegisterHandler]) -> None:
+        """Register decorated classes, and wait only for those with topics."""
+        if (ref := self._ref) is None:
+            return
+        for message in messages:
+            registered = self._add_class(message, ref)
+            registered.on_done(partial(_log_refusal, message, registered))
+            if message.topics:
+                self.registering.append(registered)
+                registered.on_done(partial(self.registering.remove, registered))
+        self._await_registrations()
 
     def add_handler(self, message: RegisterHandler, handler: Ref[HandlerMessage]) -> None:
         """Note that a `HandlerActor` takes a name. Raises InvalidRequest."""
-        _check_arguments(message)
+        check_arguments(message)
         if message.grace is not None:
             raise InvalidRequest(f"grace={message.grace!r:.80}: a HandlerActor without `type` has no grace period; leave it out")
         name = message.name or getattr(handler.actor, "handler_name", None)
@@ -136,18 +153,26 @@ class Registration:
 
     def _add_class(self, message: RegisterHandler, ref: Link) -> LightFuture[bool]:
         with IMPORTING:
+            from coterie.actors.service.actors.definition import ActorClass, Offer
+            from coterie.actors.service.actors.engine import Engine
             from coterie.actors.service.actors.host import ClassHost
 
         self._check_name(message.name, f"the class {message.ref.__qualname__}")
+        offer = Offer.of(message)
+        definition = ActorClass(message.ref, message.args or (), message.kwargs, message.type, offer.calls)
         with self._adding():
-            started = ClassHost.start(message, ref, self._open_locks(ref))
-            host: ClassHost = started.actor
-            self._stop_class(host.handler_name)
-            if (before := self._retire(host.handler_name)) is not None:
+            if self._engine is None:
+                self._engine = Engine.start(ref, self._open_locks(ref), self._loop).actor
+            self._stop_class(offer.name)
+            if (before := self._retire(offer.name)) is not None:
                 before.handler.stop(block=False)
             shutdown.watch_main_thread()
-            self._hosts = [*(each for each in self._hosts if each.actor is not None), started]
+            host: ClassHost = ClassHost.start(offer, definition, self._engine).actor
+            self._hosts[offer.name] = [*(each for each in self._hosts.get(offer.name, ()) if not each.ended.done), host]
         return host.registered
+
+    def _all_hosts(self) -> list[ClassHost]:
+        return [host for same in tuple(self._hosts.values()) for host in same]
 
     def _add_instance(self, function: ActorFunction, ref: Link) -> LightFuture[bool]:
         from coterie.actors.handler_registration import finish_records
@@ -229,10 +254,8 @@ class Registration:
         return before
 
     def _stop_class(self, name: object) -> None:
-        for each in self._hosts:
-            if (host := each.actor) is not None and host.handler_name == name:
-                host.leave()
-                each.stop(block=False)
+        for host in self._hosts.get(name, ()) if isinstance(name, str) else ():
+            host.actor_ref.stop(block=False)
 
     def _open_locks(self, ref: Link) -> Locks:
         locks = self._locks_of(ref)
@@ -349,7 +372,7 @@ class Registration:
 
         self.exempt_caller()
         until = time.monotonic() + GRACE
-        hosts = [host for each in self._hosts if (host := each.actor) is not None]
+        hosts = self._all_hosts()
         instances = self._instances()
         for host in hosts:
             host.leave()
@@ -371,10 +394,12 @@ class Registration:
 
     def close(self) -> None:
         """Stop the handlers without waiting. Call this after the node has stopped."""
-        handlers = [*self._handlers, *self._hosts]
+        handlers, hosts, engine = self._handlers, self._all_hosts(), self._engine
         self._clear()
-        for handler in handlers:
+        for handler in (*handlers, *(host.actor_ref for host in hosts)):
             handler.stop(block=False)
+        if engine is not None:
+            gather([host.ended for host in hosts]).on_done(partial(engine.ref.stop, block=False))
         self.close_locks()
         self._locks = None
 
@@ -384,7 +409,13 @@ def is_actor_class(given: object) -> bool:
     return isinstance(given, type) and issubclass(given, pykka.Actor) and not issubclass(given, Actor)
 
 
-def _check_arguments(message: RegisterHandler) -> None:
+def _log_refusal(message: RegisterHandler, registered: LightFuture[bool]) -> None:
+    if isinstance(registered.error, CoterieError):
+        LOG.error("this process can't run the actor %r: %s", message.name, describe(registered.error))
+
+
+def check_arguments(message: RegisterHandler) -> None:
+    """Check the options that only a class takes. Raises InvalidRequest."""
     args: object = message.args
     kwargs: object = message.kwargs
     if not isinstance(args, Sequence) or isinstance(args, str | bytes):
@@ -393,6 +424,9 @@ def _check_arguments(message: RegisterHandler) -> None:
         raise InvalidRequest(f"kwargs is a {type(kwargs).__name__}; give the constructor's keyword arguments as a dict")
     if (args or kwargs) and not is_actor_class(message.ref):
         raise InvalidRequest("args and kwargs are for the constructor of a class; register the class, or pass them to its start()")
+    for option in ("retries", "backoff", "timeout"):
+        if getattr(message, option) is not None and not is_actor_class(message.ref):
+            raise InvalidRequest(f"{option} is an option of a class; register the class, or use the node's repl_attempts and repl_retry")
 
 
 def _grace_of(message: RegisterHandler) -> float:

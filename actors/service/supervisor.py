@@ -24,6 +24,8 @@ from coterie.actors.runtime import LightFuture, Ref, forks, green, run_in_thread
 from coterie.actors.runtime.futures import refused
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.runtime.outage import Outage
+from coterie.actors.service.actors.naming import Naming
+from coterie.actors.service.calls.actor_call import warn_of_bypass
 from coterie.actors.service.functions import Functions
 from coterie.actors.service.link import Link, R
 from coterie.actors.service.link.start import open_link
@@ -36,8 +38,6 @@ if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
     from coterie.actors.event_bus import EventStream
-    from coterie.actors.service.actors.actor import M, Receives
-    from coterie.actors.service.actors.address import ActorAddress
 
     S = TypeVar("S", bound="ClusterSupervisor", default=Any)
 else:
@@ -192,7 +192,7 @@ class ClusterSupervisor(pykka.ThreadingActor):
         self.actor_ref._close()
 
 
-class SupervisorRef(pykka.ActorRef[S]):
+class SupervisorRef(Naming, pykka.ActorRef[S]):
     """The `pykka.ActorRef` of a `ClusterSupervisor`. Any thread may use it.
 
     The type of a request gives the type of its reply.
@@ -279,24 +279,11 @@ class SupervisorRef(pykka.ActorRef[S]):
             except InvalidRequest as error:
                 self._log_failure(message, error)
 
-    @overload
-    def actor_named(self, name: str, cls: type[Receives[M, R]]) -> ActorAddress[M, R]: ...
-    @overload
-    def actor_named(self, name: str) -> ActorAddress[Any, Any]: ...
-
-    def actor_named(self, name: str, cls: object = None) -> ActorAddress[Any, Any]:
-        """Return the address of the actor that was registered as a class with this name.
-
-        The call sends nothing, so an unknown name fails at the first message.
-
-        Args:
-            cls: Its class, or any class whose `on_receive` has the same annotations. Without it, replies are plain JSON.
-        """
-        with IMPORTING:
-            from coterie.actors.service.actors.address import ActorAddress
-        return ActorAddress(lambda: self, name, cls, self._request_timeout)
+    def _route_to_actors(self) -> tuple[Callable[[], Link], float]:
+        return lambda: self, self._request_timeout
 
     def _tell_for_handler(self, message: Publish | PublishMany, collector: told.TellCollector) -> None:
+        warn_of_bypass("the supervisor's own tell", "self.node.tell")
         try:
             message = self._prepare(message)
         except InvalidRequest as error:

@@ -1,6 +1,6 @@
 """The commands of the shared state, their results, and the encoding of both.
 
-    data   = [1, field…]      msgpack; the version is 1, or 2 to 5 if it needs format 6 to 9 of the log; `op` names it
+    data   = [1, field…]      msgpack; the version is 1, or 2 to 6 if it needs format 6 to 10 of the log; `op` names it
     result = [kind, field…]
 
 A later version may append fields that don't change what a command does. Earlier versions ignore them.
@@ -20,7 +20,7 @@ import msgspec
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import LONGEST
-from coterie.actors.state.actors.commands import ACTOR_OPS, ActorCommand, decode_for_actor, encode_for_actor
+from coterie.actors.state.actors.commands import ACTOR_OPS, ActorCommand, decode_for_actor, encode_for_actor, format_for_actor
 from coterie.actors.state.earlier.format5 import FIELDS_IN_5, needs_upgrade
 from coterie.actors.state.jobs.commands import CHANGES, JOB_OPS, JobCommand
 from coterie.actors.state.limits import UNLIMITED, SetLimits
@@ -541,7 +541,7 @@ def encode(command: Command) -> tuple[str, bytes]:
 def format_needed(command: Command) -> int:
     """Return the first format of the log in which a command has the right effect."""
     if type(command) in OF_FORMAT_9:
-        return 9
+        return format_for_actor(command)
     if type(command) in OF_FORMAT_8:
         return 8
     if type(command) in OF_FORMAT_7 or (isinstance(command, Enqueue) and len(command.arguments) > MAX_ARGUMENTS):

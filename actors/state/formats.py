@@ -2,7 +2,8 @@
 
 All nodes must apply each command by the same rules. So new rules begin at one command, which the leader proposes when they are wanted
 and no member runs an earlier version: `UpgradeTasks` for format 6, `SetTaskPolicy` for 7, and `SetLimits` for 8.
-Format 9 changes no rule, so it begins with the first actor, whose own node checks the versions.
+Format 9 changes no rule, so it begins with the first actor, whose own node checks the versions. So does format 10 with the first
+command that needs it, unless the leader has begun it earlier with `BeginFormat10`.
 """
 
 from __future__ import annotations
@@ -17,13 +18,14 @@ import attrs
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, VersionMismatch
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
+from coterie.actors.state.actors.commands import BeginFormat10
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.messages import StateCommand
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks.commands import AdvanceTasks, SetTaskPolicy, UpgradeTasks
-from coterie.proto.record_batch import ACTORS, RULES, TABLES
+from coterie.proto.record_batch import ACTORS, CALLS, RULES, TABLES
 
 PAUSE: Final = 0.5  # seconds between two attempts to begin the format
 PATIENCE: Final = 2.0  # seconds for which the first commands of a cluster wait for the format, although they don't need it
@@ -33,6 +35,7 @@ FEATURES: Final = {
     7: "stores and messages of more than 1 MiB",
     8: "a store's touch and incr, and locks with a timeout",
     9: "actors that the cluster runs",
+    10: "methods of actors, and tasks that commit with a message",
 }
 
 
@@ -83,7 +86,7 @@ class TaskFormat:
         return unknown if self.state.tasks.used else unknown - topology.silent
 
     @property
-    def _upgrade(self) -> UpgradeTasks | SetTaskPolicy | SetLimits | None:
+    def _upgrade(self) -> UpgradeTasks | SetTaskPolicy | SetLimits | BeginFormat10 | None:
         """The command that this node should propose now."""
         tasks = self.state.tasks
         topology = self._topology
@@ -91,6 +94,8 @@ class TaskFormat:
             return None
         if self.state.format >= RULES and tasks.policy != POLICY:
             return POLICY
+        if self.state.format == ACTORS and not (topology.without_calls or self._unknown):
+            return BeginFormat10()
         if self.state.format >= TABLES:
             return self._limits if self.state.limits != self._limits else None
         if not (tasks.used or tasks.wanted) or topology.behind or self._unknown:
@@ -145,11 +150,15 @@ class TaskFormat:
 
     def _decide(self, held: _Held, now: float) -> None:
         topology = self._topology
-        behind = {RULES: topology.outdated, TABLES: topology.without_tables, ACTORS: topology.without_actors}.get(
-            held.needs, topology.behind
-        )
+        lacking = {
+            RULES: topology.outdated,
+            TABLES: topology.without_tables,
+            ACTORS: topology.without_actors,
+            CALLS: topology.without_calls,
+        }
+        behind = lacking.get(held.needs, topology.behind)
         begun = self.state.format >= max(6, held.needs)
-        if held.needs == ACTORS and self.state.format == TABLES:
+        if held.needs >= ACTORS and not begun and self.state.format >= TABLES:
             begun = bool(topology.leader_id) and not (behind or self._unknown)
         if now >= held.deadline:
             names = ", ".join(sorted(self._unknown))
@@ -162,7 +171,7 @@ class TaskFormat:
                 held.reply.fail(error)
         elif behind:
             text = f"some nodes run a version of coterie without {FEATURES[held.needs]} ({', '.join(sorted(behind))})"
-            kind = VersionMismatch if held.needs == ACTORS else InvalidRequest
+            kind = VersionMismatch if held.needs >= ACTORS else InvalidRequest
             self._fail(held, kind(f"{text}; nothing was changed: upgrade all nodes first"))
         else:
             self._held.append(held)

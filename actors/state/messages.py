@@ -88,7 +88,13 @@ class BatchOfFormat9(BatchOfFormat7):
     """A `StateBatch` for actors. Version 0.5.0 doesn't know it."""
 
 
-STATE_COMMANDS: Final = (StateCommand, StateBatch, TaskBatch, NewTaskBatch, BatchOfFormat7, BatchOfFormat8, BatchOfFormat9)
+@attrs.define(slots=True)
+class BatchOfFormat10(BatchOfFormat7):
+    """A `StateBatch` that needs format 10. Version 0.6.0 doesn't know it."""
+
+
+_BATCHES: Final = {5: TaskBatch, 6: NewTaskBatch, 7: BatchOfFormat7, 8: BatchOfFormat8, 9: BatchOfFormat9, 10: BatchOfFormat10}
+STATE_COMMANDS: Final = (StateCommand, StateBatch, *_BATCHES.values())
 
 
 @attrs.define(eq=False)
@@ -148,7 +154,7 @@ def check_size(message: StateCommand, size: int) -> None:
 def format_of(data: bytes) -> int:
     """Return the format of the log that an encoded command needs, at least 5."""
     version = data[3:4] if data[:1] == b"\xdc" else data[1:2]  # an array of 16 values has a longer head
-    return {b"\x02": 6, b"\x03": 7, b"\x04": 8, b"\x05": 9}.get(version, 5)
+    return {b"\x02": 6, b"\x03": 7, b"\x04": 8, b"\x05": 9, b"\x06": 10}.get(version, 5)
 
 
 def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None) -> StateCommand:
@@ -156,8 +162,7 @@ def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None
     session = random_id(8)
     form = max(format_of(data) for _, data in commands)
     if form > 5 or commands[0][0] in _TASK_OPS or commands[0][0] == "change_job":
-        kind = {5: TaskBatch, 6: NewTaskBatch, 7: BatchOfFormat7, 8: BatchOfFormat8, 9: BatchOfFormat9}[form]
-        return kind("batch", pack(commands), session=session, number=1, timeout=timeout)
+        return _BATCHES[form]("batch", pack(commands), session=session, number=1, timeout=timeout)
     if len(commands) == 1:
         return StateCommand(*commands[0], session=session, number=1, timeout=timeout)
     return StateBatch("batch", pack(commands), session=session, number=1, timeout=timeout)
@@ -210,6 +215,7 @@ class DeliveryRules:
     attempts: int = 10
     letters: str = "dead-letters"
     max_payload: int = 1 << 20
+    doubles: bool = False  # whether `retry` doubles with each attempt. Only the options of a class set this
 
 
 @attrs.define(frozen=True)

@@ -15,7 +15,16 @@ import msgpack
 
 from coterie.actors.buffer.storage import RowChange, Storage
 from coterie.actors.errors import InvalidRequest, StorageError
-from coterie.actors.state.actors.commands import Checkpoint, DeleteActor, RegisterActor, ReplaceState, SendMail, SentOutbox
+from coterie.actors.state.actors.commands import (
+    ACTOR_OPS,
+    BeginFormat10,
+    Checkpoint,
+    DeleteActor,
+    RegisterActor,
+    ReplaceState,
+    SendMail,
+    SentOutbox,
+)
 from coterie.actors.state.actors.table import ACTOR_ROWS, ActorChange, ActorTable
 from coterie.actors.state.commands import (
     NOTHING,
@@ -44,6 +53,7 @@ from coterie.actors.state.commands import (
     Result,
     SkipRevisions,
     SkipTo,
+    Taken,
     UnregisterJob,
     decode,
     encode_result,
@@ -58,7 +68,9 @@ from coterie.actors.state.limits import BEFORE_FORMAT_8, SetLimits
 from coterie.actors.state.locks import LockGranted, LockRequest, LockTable
 from coterie.actors.state.map_rows import MapRows
 from coterie.actors.state.maps import KeyChanged, MapTable, StoredValue, sorted_keys
+from coterie.actors.state.messages import format_of
 from coterie.actors.state.ownership import Lost, Owned, Ownership
+from coterie.actors.state.standing import CONTINUES
 from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, IncrStored, PutStored, TouchStored
 from coterie.actors.state.stores.entries import STORE_ROWS
 from coterie.actors.state.stores.table import StoreChanged, StoreTable
@@ -78,7 +90,7 @@ from coterie.actors.state.tasks.store import TASK_ROWS
 from coterie.actors.state.tasks.table import TaskTable
 from coterie.proto.command import UnknownCommand
 from coterie.proto.command_state import MAX_CHUNK
-from coterie.proto.record_batch import ACTORS, RULES, TABLES
+from coterie.proto.record_batch import ACTORS, CALLS, RULES, TABLES
 
 SNAPSHOT: Final = 1  # version of the snapshot's format; a later one may append values to rows that earlier versions can ignore
 CHUNK_BYTES: Final = 1 << 20
@@ -95,7 +107,7 @@ class SharedState:
         skipped: See `commands.SkipRevisions`.
         epoch: See `commands.SkipTo`.
         term: The term of the leader that times the leases.
-        format: The format of the log that the commands have begun: 5 to 9.
+        format: The format of the log that the commands have begun: 5 to 10.
         tables: The rows of stores, and of tasks that don't run. From format 8 on, the node commits them to its disk.
         tasks: They follow the rules of `format`. Only this class chooses between those.
         changes: What the commands have changed, in order. The caller must empty the list.
@@ -112,7 +124,7 @@ class SharedState:
         self.stores = StoreTable(self.changes.append, self.tables)
         self.locks = LockTable(self.ownership, self.changes.append)
         self.jobs = JobTable(self.ownership, self.changes.append)
-        self.actors = ActorTable(self.maps, self.locks, self.tables, self.changes.append)
+        self.actors = ActorTable(self.maps, self.locks, self.tables, self.changes.append, self._enqueue_for_actor)
         self._commands: dict[type[Command], Callable[[Any, int], Result]] = {
             PutKey: self.maps.put,
             Delete: self.maps.delete,
@@ -132,6 +144,7 @@ class SharedState:
             Release: self.locks.release,
             BreakLock: self._break_lock,
             MovePositions: self.actors.move,
+            BeginFormat10: lambda command, index: Done(index),
             RegisterActor: self._register_actor,
             SendMail: self.actors.send,
             Checkpoint: self.actors.checkpoint,
@@ -188,8 +201,20 @@ class SharedState:
         return Done(index)
 
     def _register_actor(self, command: RegisterActor, index: int) -> Result:
-        self.format = ACTORS
+        self.format = max(self.format, ACTORS)
         return self.actors.register(command, index)
+
+    def _enqueue_for_actor(self, data: bytes) -> str:
+        """Enqueue a task as accepted work. Returns why that is impossible, or ""."""
+        try:
+            command = decode("enqueue", data, self.format)
+        except (InvalidRequest, UnknownCommand) as error:
+            return str(error)
+        assert isinstance(command, Enqueue)
+        result = self.tasks.enqueue(command._replace(standing=CONTINUES), self.revision + 1)
+        if isinstance(result, Taken):
+            return f"id={command.id!r} belongs to a task of {result.node!r}; use another id"
+        return result.text if isinstance(result, Refused) else ""
 
     def apply(self, index: int, op: str, data: bytes) -> bytes:
         """Apply a command, and return its encoded result, which may be Refused.
@@ -201,9 +226,13 @@ class SharedState:
         except InvalidRequest as error:
             result: Result = Refused(str(error))
         else:
+            if op in ACTOR_OPS and self.format < CALLS <= format_of(data):
+                self.format = CALLS
+                self.actors.begin_format_10()
             result = self._commands[type(command)](command, index + self.skipped)
             if self.tasks.stirred:
-                self.tasks.assign(index + self.skipped, getattr(command, "time", 0))
+                time = int(self.actors.time * 1000) if op in ACTOR_OPS and self.format >= CALLS else getattr(command, "time", 0)
+                self.tasks.assign(index + self.skipped, time)
         self.applied(index)
         return encode_result(result)
 
@@ -416,8 +445,8 @@ class SharedState:
         elif kind == "limits":  # after the tasks. Earlier versions refuse it
             self._set_limits(of_row(SetLimits, row), self.revision)
         elif kind in ACTOR_ROWS:
-            self.format = ACTORS
             self.actors.load(kind, row)
+            self.format = CALLS if self.actors.has_format_10 else ACTORS
         elif kind in TASK_ROWS:
             self.tasks.load(kind, row)
             if kind == "task_format":

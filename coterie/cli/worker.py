@@ -136,9 +136,16 @@ def _work(cluster: Cluster | AsyncCluster, target: str, over: threading.Event) -
             raise CommandError(problem)
         LOG.warning("%s", problem)
     tasks = [task.name for task in functions.served_tasks()]
-    kinds = {"tasks": tasks, "jobs": list(functions.jobs), "topic functions": list(functions.receivers.topics)}
+    kinds = {
+        "tasks": tasks,
+        "jobs": list(functions.jobs),
+        "topic functions": list(functions.receivers.topics),
+        "actors": list(functions.actors),
+    }
     if not functions.tasks and not any(kinds.values()) and not cluster._node_config().app_handlers:
-        raise CommandError(f"{target} has no tasks, jobs or topic functions; let its module import the modules that define them")
+        raise CommandError(
+            f"{target} has no tasks, jobs or topic functions, and no actors; let its module import the modules that define them"
+        )
     known = "; ".join(f"{kind}: {', '.join(names)}" for kind, names in kinds.items() if names) or "handlers"
     LOG.info("worker %d is running (%s); SIGTERM or Ctrl+C stops it", os.getpid(), known)
     manager.ready("running")

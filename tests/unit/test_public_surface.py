@@ -124,3 +124,76 @@ def test_strict_mypy_accepts_the_first_program_and_rejects_a_message_of_another_
     ]
     report = check("mypy", tmp_path, "--strict", "--follow-imports=silent", text=program + "\n".join(wrong))
     assert {int(line) - program.count("\n") for line in re.findall(r"program\.py:(\d+): error", report)} == {1, 2, 3, 4}, report
+
+
+METHODS = """
+from collections import Counter
+from typing import assert_type
+
+from coterie import ActorAddress, AsyncCluster, AsyncClusterActor, Cluster, ClusterActor, HandlerFailed
+from coterie.testing import LocalActor
+
+cluster = Cluster.from_env()
+
+class SoldOut(HandlerFailed): ...
+
+@cluster.task
+def pack(sku: str, count: int) -> None: ...
+
+@cluster.actor(name="stock")
+class Stock(AsyncClusterActor[Counter[str]]):
+    async def on_start(self) -> None: ...
+
+    async def restock(self, sku: str, count: int) -> None:
+        self.state[sku] += count
+
+    async def reserve(self, sku: str, count: int = 1) -> int:
+        self.node.enqueue(pack, sku, count)
+        self.node.enqueue(pack.using(delay=1), count, sku)  # wrong
+        self.node.actor_named("stock", Stock).tell(Stock.restock, sku)  # wrong
+        return self.state[sku]
+
+    def size(self) -> int:
+        return len(self.state)
+
+class Echo(AsyncClusterActor[None]):
+    async def on_receive(self, message: str) -> bytes:
+        return message.encode()
+
+class Old(ClusterActor[int]):
+    def on_receive(self, message: int) -> str:
+        return ""
+
+stock = cluster.actor_named("stock", Stock)
+stock.using(timeout=30, message_id="delivery-7").tell(Stock.restock, "book", 5)
+assert_type(stock.ask(Stock.reserve, "book", count=2), int)
+assert_type(stock.ask(Stock.size), int)
+assert_type(stock.state()["book"], int)
+assert_type(cluster.actor_named("echo", Echo).ask("text"), bytes)
+assert_type(LocalActor(Stock).ask(Stock.reserve, "book"), int)
+old: ActorAddress[int, str] = cluster.actor_named("old", Old)
+stock.ask(Stock.reserve, 5)  # wrong
+stock.ask(Stock.reserve)  # wrong
+stock.ask(Stock.reserve, "book").upper()  # wrong
+stock.tell(Stock.restock, "book", "five")  # wrong
+
+async def call(other: AsyncCluster) -> None:
+    assert_type(await other.actor_named("stock", Stock).ask(Stock.reserve, "book"), int)
+    assert_type(await other.actor_named("stock", Stock).state(), Counter[str])
+"""
+WRONG_CALLS = {number for number, line in enumerate(METHODS.split("\n"), 1) if line.endswith("# wrong")}
+
+
+@pytest.mark.long
+def test_strict_mypy_checks_the_calls_of_methods(tmp_path: Path) -> None:
+    report = check("mypy", tmp_path, "--strict", "--follow-imports=silent", text=METHODS)
+    assert set(map(int, re.findall(r"program\.py:(\d+): error", report))) == WRONG_CALLS, report
+
+
+@pytest.mark.long
+def test_pyright_checks_the_calls_of_methods(tmp_path: Path) -> None:
+    if shutil.which("node") is None:
+        pytest.skip("pyright needs Node.js")
+    report = json.loads(check("pyright", tmp_path, "--outputjson", "--pythonpath", sys.executable, text=METHODS))
+    errors = {found["range"]["start"]["line"] + 1 for found in report["generalDiagnostics"] if found["severity"] == "error"}
+    assert errors == WRONG_CALLS, report

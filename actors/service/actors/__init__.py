@@ -1,4 +1,5 @@
-"""Classes of which the cluster runs one instance, and their addresses.
+"""The application's actors: their classes, calls, state, turns and addresses.
 
-`host` waits for the turn, `runner` gives the `instance` its thread, and `turn` decides what is handled and stored.
+A `host` waits for the turn, and a `runner` then gives the `instance` a thread or a coroutine. `turn` decides what is handled and stored.
+One `engine` keeps the time for all of them. On the other side, an `address` passes each message to the `mailer`.
 """

@@ -92,9 +92,14 @@ class _Member:
 
 
 class Classes:
-    """The types that an annotation lists. `Any` lists none. Raises InvalidRequest."""
+    """The types that an annotation lists. `Any` lists none. Raises InvalidRequest.
 
-    def __init__(self, hint: object) -> None:
+    Args:
+        method: The name of the annotated method, for errors.
+    """
+
+    def __init__(self, hint: object, method: str = "on_receive") -> None:
+        self._method = method
         shape = Shape(hint)
         self._members = [] if shape.cls is object else [_Member(each) for each in shape.members]
         self._by_name: dict[str, list[_Member]] = {}
@@ -122,7 +127,7 @@ class Classes:
         if not name:
             return self._only_fitting([each for each in self._members if from_topic or each.shape.cls is not bytes], data)
         if not (members := self._taking(name)):
-            raise UndecodablePayload(f"its class is {name!r:.80}, but on_receive lists {self}; add the class to that annotation")
+            raise UndecodablePayload(f"its class is {name!r:.80}, but {self._method} lists {self}; add the class to that annotation")
         return self._only_fitting(members, data)
 
     def _taking(self, name: str) -> list[_Member]:
@@ -165,7 +170,7 @@ class Classes:
                 return Encoded(data, headers)
             except (InvalidRequest, UndecodablePayload) as error:
                 problem = str(error)
-        raise InvalidRequest(f"on_receive returned a {type(value).__name__}, but its result lists {self}: {problem}")
+        raise InvalidRequest(f"{self._method} returned a {type(value).__name__}, but its result lists {self}: {problem}")
 
     def decode_reply(self, data: bytes, headers: dict[str, str] | None) -> Any:
         """Like `decode`. A caller that knows no types gets plain JSON."""

@@ -6,16 +6,42 @@ import inspect
 from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
 from types import SimpleNamespace
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_origin, get_type_hints
 
+import attrs
 import pykka
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.runtime.arguments import plain
-from coterie.actors.service.actors.actor import ClusterActor
-from coterie.actors.service.actors.codec import Classes
+from coterie.actors.messages import RegisterHandler, StartAt
+from coterie.actors.messages.fields import as_actor_name
+from coterie.actors.runtime.durations import LONGEST, seconds
+from coterie.actors.service.actors.actor import AsyncClusterActor, StatefulActor
+from coterie.actors.service.actors.codec import ANY_JSON, Classes
+from coterie.actors.service.actors.methods import check_handler
 from coterie.actors.service.actors.state import StateCodec
 from coterie.actors.service.topics.function import MAX_CLUSTER_NAME
+from coterie.actors.state.actors.commands import RegisterActor
+from coterie.actors.state.messages import DeliveryRules
+
+GRACE: Final = 10.0  # seconds
+MAX_PATTERN: Final = 1024  # characters
+MAX_RETRIES: Final = 1_000_000
+
+
+class CallOptions(NamedTuple):
+    """How the calls of a class are retried and timed. None: as the node's settings say."""
+
+    retries: int | None = None
+    backoff: float | None = None
+    timeout: float | None = None
+
+    def applied_to(self, rules: DeliveryRules) -> DeliveryRules:
+        if self.retries is not None:
+            rules = attrs.evolve(rules, attempts=self.retries + 1)
+        return rules if self.backoff is None else attrs.evolve(rules, retry=self.backoff, doubles=True)
+
+
+_DEFAULTS: Final = CallOptions()
 
 
 class ActorClass:
@@ -26,13 +52,21 @@ class ActorClass:
     """
 
     def __init__(
-        self, cls: type[pykka.Actor], args: Sequence[object] = (), kwargs: Mapping[str, object] | None = None, takes: object = None
+        self,
+        cls: type[pykka.Actor],
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+        takes: object = None,
+        options: CallOptions = _DEFAULTS,
     ) -> None:
         self.cls = cls
         self.replies = replies_of(cls)
+        self.options = options
+        self.is_async = issubclass(cls, AsyncClusterActor)
         for hook in (cls.on_start, cls.on_receive, cls.on_stop):
-            if inspect.iscoroutinefunction(hook) or inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
-                raise InvalidRequest(f"{hook.__qualname__} would never run; define it as a plain method, without `async` or `yield`")
+            check_handler(cls, hook)
+        if inspect.iscoroutinefunction(getattr(cls, "migrate_state", None)):
+            raise InvalidRequest(f"{cls.__name__}.migrate_state is `async`, but callers of `state()` run it too; define it without `async`")
         try:
             self.create: partial[Any] = partial(cls, *args, **(kwargs or {}))
             inspect.signature(cls.__init__).bind(None, *self.create.args, **self.create.keywords)
@@ -40,18 +74,86 @@ class ActorClass:
             raise InvalidRequest(f"the constructor of {cls.__name__} can't be called: {error}; correct args=… or kwargs=…") from None
         parameters = list(inspect.signature(cls.on_receive).parameters)
         self.messages = Classes(_annotation(cls, parameters[:2][-1]) if takes is None else takes)
-        self.state = StateCodec(_checked_state_type(cls)) if issubclass(cls, ClusterActor) else None
+        self.state = _state_codec(cls) if issubclass(cls, StatefulActor) else None
 
     @property
     def receives(self) -> bool:
         return self.cls.on_receive is not pykka.Actor.on_receive
 
 
-def check_actor_name(name: object) -> str:
-    """Return a valid name of an actor. Raises InvalidRequest."""
-    if not (isinstance(name, str) and name.isprintable() and 0 < len(name.encode()) <= MAX_CLUSTER_NAME):
-        raise InvalidRequest(f"name={name!r:.80}: an actor needs a name of 1 to {MAX_CLUSTER_NAME} bytes of printable text")
-    return plain(name)
+class Offer(NamedTuple):
+    """The options with which a process offers a class to the cluster."""
+
+    name: str
+    topics: str
+    start_at: StartAt
+    grace: float  # seconds for an instance to stop
+    calls: CallOptions
+
+    @classmethod
+    def of(cls, message: RegisterHandler) -> Offer:
+        """Check a registration without resolving any annotation. Raises InvalidRequest."""
+        name = check_actor_name(message.name)
+        topics = message.topics
+        if message.each not in (None, "cluster"):
+            raise InvalidRequest(
+                f"each={message.each!r:.80}: the cluster runs one instance of a class; omit `each`, or register a running actor"
+            )
+        if message.start_at not in (None, "now", "oldest"):
+            raise InvalidRequest(f"start_at={message.start_at!r:.80}: use 'now' or 'oldest'")
+        if topics is not None and not (isinstance(topics, str) and topics.isprintable() and 0 < len(topics) <= MAX_PATTERN):
+            raise InvalidRequest(f"topics={topics!r:.80}: give one topic, or a pattern such as 'orders.*'")
+        if topics and message.ref.on_receive is pykka.Actor.on_receive:
+            raise InvalidRequest(f"{message.ref.__name__} would drop its records; define on_receive")
+        grace = _seconds("grace", message.grace)
+        return cls(name, topics or "", message.start_at or "now", GRACE if grace is None else grace, _call_options(message))
+
+    @property
+    def command(self) -> RegisterActor:
+        return RegisterActor(self.name, self.start_at == "oldest")
+
+
+def _call_options(message: RegisterHandler) -> CallOptions:
+    retries: object = message.retries
+    if retries is not None and not (type(retries) is int and 0 <= retries <= MAX_RETRIES):
+        raise InvalidRequest(f"retries={retries!r:.80}: give a whole number from 0 to {MAX_RETRIES}")
+    timeout = _seconds("timeout", message.timeout)
+    if timeout == 0:
+        raise InvalidRequest("timeout=0: give a time above zero, or None for no limit")
+    if timeout is not None and not issubclass(message.ref, AsyncClusterActor):
+        name = message.ref.__name__
+        raise InvalidRequest(f"timeout={timeout:g}: nothing can interrupt a thread; derive {name} from AsyncClusterActor, or leave it out")
+    return CallOptions(message.retries, _seconds("backoff", message.backoff), timeout)
+
+
+def _seconds(option: str, value: float | None) -> float | None:
+    try:
+        return None if value is None else min(seconds(value), LONGEST)
+    except ValueError as error:
+        raise InvalidRequest(f"{option}={value!r:.80}: {error}") from None
+
+
+def check_actor_name(given: object) -> str:
+    """Return the name of an actor as text. Raises InvalidRequest."""
+    name: object = as_actor_name(given)  # type: ignore[arg-type]
+    if not (isinstance(name, str) and 0 < len(encoded := name.encode(errors="replace")) <= MAX_CLUSTER_NAME and encoded.decode() == name):
+        raise InvalidRequest(
+            f"name={name!r:.80}: an actor needs a name of 1 to {MAX_CLUSTER_NAME} bytes of UTF-8, a whole number or a UUID"
+        )
+    return name
+
+
+def read_state(cls: type | None, stored: bytes | None) -> Any:
+    """Decode a stored state for a caller. Raises UndecodablePayload or InvalidRequest."""
+    if cls is None or not issubclass(cls, StatefulActor):
+        return None if stored is None else ANY_JSON(stored)
+    codec = _state_codec(cast(type, cls))
+    return codec.first() if stored is None else codec.load(stored, cls.migrate_state)
+
+
+@lru_cache(maxsize=1024)
+def _state_codec(cls: type) -> StateCodec:
+    return StateCodec(_checked_state_type(cls))
 
 
 def replies_of(cls: object) -> Classes:
@@ -83,20 +185,19 @@ def _checked_state_type(cls: type) -> object:
     hint = _state_type(cls)
     if isinstance(hint, TypeVar) or hasattr(hint, "__forward_arg__"):
         name = cls.__name__
-        raise InvalidRequest(
-            f"{name} has no type of state; write `class {name}(ClusterActor[State])` without quotes, or ClusterActor[None]"
-        )
+        base = "AsyncClusterActor" if issubclass(cls, AsyncClusterActor) else "ClusterActor"
+        raise InvalidRequest(f"{name} has no type of state; write `class {name}({base}[State])` without quotes, or {base}[None]")
     return hint
 
 
 def _state_type(cls: Any) -> Any:
     """Return the parameter of `ClusterActor`, through any generic base classes."""
-    if cls is ClusterActor:
+    if cls is StatefulActor:
         return vars(cls)["__parameters__"][0]
     hints = []
     for base in vars(cls).get("__orig_bases__", cls.__bases__):
         origin: Any = get_origin(base) or base
-        if ClusterActor in getattr(origin, "__mro__", ()):
+        if StatefulActor in getattr(origin, "__mro__", ()):
             hint = _state_type(origin)
             given = dict(zip(origin.__parameters__, get_args(base), strict=False))
             if get_origin(hint) and (open_ones := getattr(hint, "__parameters__", ())):

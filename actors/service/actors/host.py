@@ -3,26 +3,33 @@
 from __future__ import annotations
 
 import contextlib
-import threading
-from typing import Any, Final
+import contextvars
+import math
+import queue
+from collections.abc import Callable, Generator
+from functools import partial
+from typing import Any, Final, TypeVar
 
+import msgpack
 import pykka
+from pykka.messages import _ActorStop
 
 from coterie.actors.errors import AccessDenied, CoterieError, InvalidRequest, VersionMismatch, describe
 from coterie.actors.handler import HandlerActor
 from coterie.actors.handler_messages import GetTurn
-from coterie.actors.messages import RegisterHandler
-from coterie.actors.runtime import LightFuture, clock, forks
-from coterie.actors.service.actors.calls import registering
-from coterie.actors.service.actors.definition import ActorClass, check_actor_name
-from coterie.actors.service.actors.runner import LOG, Grant, Runner
-from coterie.actors.service.link import Link
-from coterie.actors.service.shared.keeper import LeaveLock, Locks, Take, TaskLock
-from coterie.actors.service.topics.cluster_wide import RETRY_PAUSE, TTL, await_beginning
-from coterie.actors.state.actors.commands import ActorRecord, RegisterActor, decode_actor
+from coterie.actors.messages import RegisterHandler, Request
+from coterie.actors.runtime import LightFuture, clock
+from coterie.actors.service.actors.definition import ActorClass, Offer
+from coterie.actors.service.actors.engine import Engine
+from coterie.actors.service.actors.performer import LOG
+from coterie.actors.service.actors.runner import Grant, Runner
+from coterie.actors.service.actors.sending import expect
+from coterie.actors.service.shared.keeper import LeaveLock, Take, TaskLock
+from coterie.actors.service.topics.cluster_wide import POLL_PAUSE, RETRY_PAUSE, TTL
+from coterie.actors.state.actors.commands import ActorRecord, decode_actor
 from coterie.actors.state.commands import Refused, decode_result
 from coterie.actors.state.messages import GetDeliveryRules, StateRead, request
-from coterie.actors.state.positions import PREFIX
+from coterie.actors.state.positions import BEGUN, PREFIX
 from coterie.proto.packing import pack
 
 PATIENCE: Final = 5.0  # seconds that the caller waits for the cluster. The registration then continues in the background
@@ -30,72 +37,141 @@ PAUSE: Final = 1.0  # seconds before an instance follows one that has given up. 
 LONGEST_PAUSE: Final = 8.0
 STEADY: Final = 60.0  # seconds after which an instance's end counts as its first
 RELEASE_PATIENCE: Final = 2.0  # seconds
-MAX_PATTERN: Final = 1024  # characters
+
+T = TypeVar("T")
+Steps = Generator[None, None, T]  # work that yields while it waits. The engine resumes it whenever something may have changed
 
 
 class _Leaving(Exception):
     """Ends a wait, because this process no longer offers the class."""
 
 
+class _Answering:
+    """An inbox that lets the sender's thread answer each message."""
+
+    answer: Callable[[object, LightFuture[object]], None]
+
+    def put(self, item: tuple[object, LightFuture[object] | None]) -> None:
+        self.answer(item[0], item[1] or LightFuture())
+
+    def get_nowait(self) -> None:
+        raise queue.Empty
+
+
 class ClassHost(HandlerActor):
-    """A registered class in one process. Raises InvalidRequest.
+    """A registered class in one process. It has no thread, so a standby costs none.
 
     To the node, it is a handler with `each="cluster"` that never has the turn. So the node keeps the records, and the `Turn` fetches them.
 
     Attributes:
         registered: The answer to the `RegisterHandler`.
+        ended: Resolved when the turn has passed on for good.
     """
 
     takes_turns = True
 
-    def __init__(self, message: RegisterHandler, node: Link, locks: Locks) -> None:
-        self.handler_name = check_actor_name(message.name)
-        self._definition = ActorClass(message.ref, message.args or (), message.kwargs, message.type)
-        _check_options(message, self._definition)
-        assert message.grace is not None  # `Registration` has set it
-        self.grace = message.grace
-        self.handler_topics = message.topics or ""
-        self.handler_function = message.ref.__qualname__
+    def __init__(self, offer: Offer, definition: ActorClass, engine: Engine) -> None:
+        self.handler_name = offer.name
+        self.handler_topics = offer.topics
+        self.handler_function = definition.cls.__qualname__
         self.each = "cluster"  # type: ignore[assignment]
-        self.start_at = message.start_at or "now"
+        self.start_at = offer.start_at
         super().__init__()
+        self.actor_inbox.answer = self._answer_message  # type: ignore[attr-defined]
         self.registered: LightFuture[bool] = LightFuture()
-        self._node = node
-        self._locks = locks
-        self._changed = threading.Condition()  # guards `_leaving` and `_runner`, and wakes `_wait`
-        self._leaving = False
+        self.ended: LightFuture[None] = LightFuture()
+        self._offer = offer
+        self._definition = definition
+        self._engine = engine
+        self._left_at = math.inf
         self._runner: Runner | None = None
-        self._ended = threading.Event()
+        self._steps = self._live(expect(engine.link, offer.name))
 
-    def on_start(self) -> None:
-        forks.own_thread("turns", self._live).start()
+    # -- any thread -------------------------------------------------------------------------------------------------------------
 
-    def on_receive(self, message: Any) -> object:
-        return 0 if isinstance(message, GetTurn) else None
+    @staticmethod
+    def _create_actor_inbox() -> Any:
+        return _Answering()
 
-    def on_stop(self) -> None:
-        self.drain()
+    def _start_actor_loop(self) -> None:
+        self._wake()
+
+    def _finish_records(self, until: float | None = None) -> None:
+        """Do nothing, because `drain` waits for the instance."""
+
+    def _answer_message(self, message: object, reply: LightFuture[object]) -> None:
+        if isinstance(message, _ActorStop):
+            self._unregister()
+            self.leave()
+            self.ended.pass_to(reply)
+        else:
+            reply.set(0 if isinstance(message, GetTurn) else None)
+
+    def _unregister(self) -> None:
+        if not self.actor_stopped.happened:
+            self.actor_stopped.set()
+            pykka.ActorRegistry.unregister(self.actor_ref)
 
     def leave(self) -> None:
         """Take no further message or turn, and begin the grace period."""
-        with self._changed:
-            self._leaving = True
-            self._changed.notify_all()
+        self._left_at = min(self._left_at, clock.now())
         if (runner := self._runner) is not None:
             runner.leave()
+        self._wake()
 
     def drain(self) -> None:
         """Leave, and wait until the turn has passed on."""
         self.leave()
-        self._ended.wait(self.grace + RELEASE_PATIENCE)
+        with contextlib.suppress(pykka.Timeout):
+            self.ended.get(timeout=self._offer.grace + RELEASE_PATIENCE)
 
-    # -- a thread of its own ----------------------------------------------------------------------------------------------------
+    def _wake(self) -> None:
+        self._engine.soon(self._resume)
 
-    def _live(self) -> None:
+    # -- the engine's thread: waiting -------------------------------------------------------------------------------------------
+
+    def _resume(self) -> None:
+        next(self._steps, None)
+
+    def _check_staying(self) -> None:
+        if self._left_at < math.inf:
+            raise _Leaving
+
+    def _wait(self, future: LightFuture[T]) -> Steps[T]:
+        """Return the result of a future. Raises its error, or `_Leaving`."""
+        future.on_done(self._wake)
+        while not future.done and self._left_at == math.inf:
+            yield
+        self._check_staying()
+        return future.get()
+
+    def _ask(self, message: Request[T]) -> Steps[T]:
+        return self._wait(self._engine.link.ask(message, block=False))
+
+    def _pause(self, seconds: float) -> Steps[None]:
+        until = clock.now() + seconds
+        if seconds > 0:
+            self._engine.at(until, self._resume)
+        while clock.now() < until and self._left_at == math.inf:
+            yield
+        self._check_staying()
+
+    def _outlast(self, future: LightFuture[Any], seconds: float = math.inf) -> Steps[None]:
+        """Wait for a future, even while this process leaves."""
+        until = clock.now() + seconds
+        future.on_done(self._wake)
+        if until < math.inf:
+            self._engine.at(until, self._resume)
+        while not future.done and clock.now() < until:
+            yield
+
+    # -- the engine's thread: the life of a registration ------------------------------------------------------------------------
+
+    def _live(self, expecting: contextlib.ExitStack) -> Steps[None]:
         try:
-            with registering(self._node, self.handler_name):
-                self._register()
-            self._take_turns()
+            with expecting:
+                yield from self._register()
+            yield from self._take_turns()
         except (_Leaving, pykka.ActorDeadError):
             self._answer(pykka.ActorDeadError(f"the registration of the actor {self.handler_name!r} has ended"))
         except CoterieError as error:
@@ -103,60 +179,46 @@ class ClassHost(HandlerActor):
                 LOG.error("this process can't run the actor %r: %s", self.handler_name, describe(error))
             self._answer(error)
         finally:
-            self._ended.set()
-            self.actor_ref.stop(block=False)
+            self._unregister()
+            self._runner = None
+            self.ended.set(None)
 
     def _answer(self, error: BaseException | None = None) -> None:
         if not self.registered.done:
             self.registered.set(True) if error is None else self.registered.fail(error)
 
-    def _wait(self, future: LightFuture) -> Any:
-        """Return the result of a future. Raises its error, or `_Leaving`."""
-        future.on_done(self._notify)
-        with self._changed:
-            self._changed.wait_for(lambda: future.done or self._leaving)
-            if self._leaving:
-                raise _Leaving
-        return future.get()
-
-    def _notify(self) -> None:
-        with self._changed:
-            self._changed.notify_all()
-
-    def _pause(self, seconds: float) -> None:
-        with self._changed:
-            if self._changed.wait_for(lambda: self._leaving, max(0.0, seconds)):
-                raise _Leaving
-
-    def _register(self) -> None:
+    def _register(self) -> Steps[None]:
         if self.handler_topics:
-            self._wait(self._node.ask(RegisterHandler(self.actor_ref), block=False))
-        self._create()
-        if self.handler_topics and not self.registered.done:
-            await_beginning(self._node, [self.handler_name], PATIENCE)
+            yield from self._ask(RegisterHandler(self.actor_ref))
+        yield from self._create()
+        until = clock.now() + PATIENCE
+        while self.handler_topics and not self.registered.done and (left := until - clock.now()) > 0:
+            with contextlib.suppress(CoterieError):  # once it has positions, any host can continue there
+                if msgpack.unpackb((yield from self._ask(StateRead("get", pack((PREFIX + self.handler_name, BEGUN)), left, "local")))):
+                    return
+            yield from self._pause(POLL_PAUSE)
 
-    def _create(self) -> None:
+    def _create(self) -> Steps[None]:
         """Create the mailbox, however long that takes. Raises a permanent refusal."""
         warned = False
         while True:
-            command = RegisterActor(self.handler_name, self.start_at == "oldest")
             try:
-                result = decode_result(self._wait(self._node.ask(request(command, PATIENCE), block=False)).result)
+                result = decode_result((yield from self._ask(request(self._offer.command, PATIENCE))).result)
             except AccessDenied:
                 raise
             except CoterieError as error:
                 if not warned:
-                    why = "all nodes run version 0.6.0" if isinstance(error, VersionMismatch) else "the cluster answers"
+                    why = "all nodes are upgraded" if isinstance(error, VersionMismatch) else "the cluster answers"
                     LOG.warning("the actor %r waits until %s: %s", self.handler_name, why, describe(error))
                 warned = True
                 self._answer()  # a rolling upgrade may wait for this process to be ready
-                self._pause(PAUSE)
+                yield from self._pause(PAUSE)
                 continue
             if isinstance(result, Refused):
                 raise InvalidRequest(result.text)
             return
 
-    def _take_turns(self) -> None:
+    def _take_turns(self) -> Steps[None]:
         item, granted = self._queue()
         self._answer()
         pause = 0.0
@@ -165,67 +227,56 @@ class ClassHost(HandlerActor):
             while True:
                 runner = None
                 with contextlib.suppress(CoterieError):  # the node logs and shows why the cluster refuses
-                    self._wait(granted)
-                    self._pause(start_at - clock.now())
+                    yield from self._wait(granted)
+                    yield from self._pause(start_at - clock.now())
                     began = clock.now()
-                    runner = self._run(item)
+                    runner = yield from self._run(item)
                 if runner is None:
-                    self._pause(RETRY_PAUSE)
+                    yield from self._pause(RETRY_PAUSE)
                 elif runner.gave_up:
                     pause = PAUSE if clock.now() > began + STEADY else min(max(PAUSE, 2 * pause), LONGEST_PAUSE)
                     start_at = clock.now() + pause
                 if runner is not None and not runner.ended.done:  # it hangs, and one process has at most one instance
                     _release(item)
-                    self._wait(runner.ended)
-                self._pause(0)
+                    yield from self._wait(runner.ended)
+                self._runner = runner = None
+                self._check_staying()
                 before = item
                 item, granted = self._queue()  # first, so that the cluster knows throughout that a process has the actor
                 _release(before)
-        finally:
-            with contextlib.suppress(pykka.Timeout, pykka.ActorDeadError):
-                _release(item).get(timeout=RELEASE_PATIENCE)
+        except Exception:
+            yield from self._outlast(_release(item), RELEASE_PATIENCE)
+            raise
 
-    def _queue(self) -> tuple[TaskLock, LightFuture]:
-        item = self._locks.request(PREFIX + self.handler_name, None, TTL, object())
+    def _queue(self) -> tuple[TaskLock, LightFuture[None]]:
+        ask_for = partial(self._engine.locks.request, PREFIX + self.handler_name, None, TTL, object())
+        item = contextvars.Context().run(ask_for)  # this thread's context would list the locks of all hosts
         item.awaits_repair = False  # so that an unfit node's grant is released
         return item, item.keeper.ask(Take(item), block=False)
 
-    def _run(self, item: TaskLock) -> Runner | None:
+    def _run(self, item: TaskLock) -> Steps[Runner | None]:
         """Run an instance until the end of the turn. Returns None if none began."""
-        rules = self._wait(self._node.ask(GetDeliveryRules(), block=False))
-        record, state = self._stored()
+        rules = self._engine.link.ask(GetDeliveryRules(), block=False)
+        record, state = yield from self._stored()
         if record is None:  # it was deleted while this process was cut off, or a restored backup lacks it
-            self._create()
+            yield from self._create()
         while record is not None and record.lost and item.valid:  # keep the turn, so that the wait writes nothing
-            self._pause(PAUSE)
-            record, state = self._stored()
+            yield from self._pause(PAUSE)
+            record, state = yield from self._stored()
         if record is None or not item.valid:
             return None
-        with self._changed:
-            self._pause(0)
-            runner = self._runner = Runner(self._definition, self.handler_topics, self._node, Grant(item, record, state, rules, self.grace))
-        runner.run()
+        grant = Grant(item, record, state, self._definition.options.applied_to((yield from self._wait(rules))))
+        runner = self._runner = Runner(self._offer, self._definition, self._engine, grant)
+        self._check_staying()  # after the assignment, since `leave` reads it in another thread
+        runner.start()
+        yield from self._outlast(runner.over)
         return runner
 
-    def _stored(self) -> tuple[ActorRecord | None, bytes | None]:
-        return decode_actor(self._wait(self._node.ask(StateRead("actor", pack([self.handler_name])), block=False)))
+    def _stored(self) -> Steps[tuple[ActorRecord | None, bytes | None]]:
+        return decode_actor((yield from self._ask(StateRead("actor", pack([self.handler_name])))))
 
 
-def _release(item: TaskLock) -> LightFuture:
+def _release(item: TaskLock) -> LightFuture[bool]:
     item.over = True
-    released: LightFuture = item.keeper.ask(LeaveLock(item), block=False)
+    released: LightFuture[bool] = item.keeper.ask(LeaveLock(item), block=False)
     return released
-
-
-def _check_options(message: RegisterHandler, definition: ActorClass) -> None:
-    topics = message.topics
-    if message.each not in (None, "cluster"):
-        raise InvalidRequest(
-            f"each={message.each!r:.80}: the cluster runs one instance of a class; omit `each`, or register a running actor"
-        )
-    if message.start_at not in (None, "now", "oldest"):
-        raise InvalidRequest(f"start_at={message.start_at!r:.80}: use 'now' or 'oldest'")
-    if topics is not None and not (isinstance(topics, str) and topics.isprintable() and 0 < len(topics) <= MAX_PATTERN):
-        raise InvalidRequest(f"topics={topics!r:.80}: give one topic, or a pattern such as 'orders.*'")
-    if topics and not definition.receives:
-        raise InvalidRequest(f"{definition.cls.__name__} would drop its records; define on_receive")

@@ -1,23 +1,43 @@
 """Calls one instance of a class, and collects the effects of each call.
 
-It has no thread and needs no cluster, so `runner` and `coterie.testing.LocalActor` share it.
+A call begins, and then commits or rolls back. It has no thread and needs no cluster, so runners and `LocalActor` share it.
 """
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, RejectRecord, UndecodablePayload
 from coterie.actors.handler import Record
-from coterie.actors.service.actors.actor import ActorNode, ClusterActor
+from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.actors.actor import StatefulActor
+from coterie.actors.service.actors.call import ActorCall, current_call
+from coterie.actors.service.actors.codec import Classes
 from coterie.actors.service.actors.definition import ActorClass
+from coterie.actors.service.actors.methods import method_named, never_awaited
+from coterie.actors.service.actors.node import ActorNode, AsyncActorNode, Sent
 from coterie.actors.service.actors.state import StateCodec
 from coterie.actors.service.actors.turn import Effects
-from coterie.actors.state.actors.commands import Output, size_of
+from coterie.actors.service.calls.actor_call import CURRENT_CALL
+from coterie.actors.service.link import Link
+from coterie.actors.state.actors.commands import Output, method_in, size_of
 
 MAX_SENT: Final = 12 << 20  # bytes that one call may send. With the rest of its checkpoint, they must fit into one request
+
+
+class Work(NamedTuple):
+    """What a call runs.
+
+    Attributes:
+        replies: The types of its reply. None: nobody waits for one.
+    """
+
+    function: Callable[[], object]
+    record: Record | None = None
+    replies: Classes | None = None
 
 
 class Instance:
@@ -25,12 +45,14 @@ class Instance:
 
     Args:
         stored: The stored state, if there is one.
+        link, send: For `self.node`.
     """
 
-    def __init__(self, definition: ActorClass, stored: bytes | None, token: int, node: ActorNode) -> None:
+    def __init__(
+        self, definition: ActorClass, stored: bytes | None, token: int, link: Callable[[], Link], send: Callable[[Sent], object]
+    ) -> None:
         self._definition = definition
         self._codec = definition.state
-        self._outputs: list[Output] = []  # of the current call
         self._state = b""  # as of the last call that succeeded
         self._is_stored = stored is not None
         name = definition.cls.__name__
@@ -41,10 +63,10 @@ class Instance:
             raise InvalidRequest(f"{name} has no actor_ref; call super().__init__() in its __init__")
         if self._codec is not None:
             self._equip(self.actor, self._codec, stored)
-            self.actor.node = node
+            self.actor.node = (AsyncActorNode if definition.is_async else ActorNode)(link, send)
             self.actor.token = token
 
-    def _equip(self, actor: ClusterActor[Any], codec: StateCodec, stored: bytes | None) -> None:
+    def _equip(self, actor: StatefulActor[object], codec: StateCodec, stored: bytes | None) -> None:
         if stored is not None:
             actor.state = codec.load(stored, actor.migrate_state)
         elif not hasattr(actor, "state"):
@@ -52,51 +74,115 @@ class Instance:
         self._state, _ = codec.encode(actor.state)
         actor.state = codec.decode(self._state)  # the constructor may give each instance the same object
 
-    def send(self, outputs: list[Output]) -> None:
-        """Add outputs to the current call."""
-        self._outputs += outputs
+    def send(self, outputs: list[Output]) -> bool:
+        """Add outputs to the caller's call. Returns False if it is outside any."""
+        call = current_call(self.actor.actor_inbox)
+        return call is not None and call.add(outputs)
 
-    def decode(self, data: bytes, headers: dict[str, str] | None, from_topic: bool) -> object:
-        """Return a message as the class that was sent. Raises RejectRecord."""
-        name = self._definition.cls.__name__
-        if not self._definition.receives:
-            raise RejectRecord(f"{name} takes no messages; define on_receive")
+    def work_for(self, data: bytes, headers: dict[str, str] | None, from_topic: bool, record: Record, asks: bool) -> Work:
+        """Decode a message as the class or the call that was sent. Raises RejectRecord."""
+        definition = self._definition
+        name = definition.cls.__name__
         try:
-            return self._definition.messages.decode(data, headers, from_topic)
-        except UndecodablePayload as error:
+            if not from_topic and (called := method_in(headers)):
+                method = method_named(definition.cls, called)
+                args, kwargs = method.arguments.decode(data)
+                return Work(partial(method.function, self.actor, *args, **kwargs), record, method.replies if asks else None)
+            if not definition.receives:
+                raise RejectRecord(f"{name} takes no messages; define on_receive, or call one of its methods")
+            message = definition.messages.decode(data, headers, from_topic)
+        except (UndecodablePayload, InvalidRequest) as error:
             raise RejectRecord(f"the message doesn't fit {name}: {error}") from None
+        return Work(partial(self.actor.on_receive, message), record, definition.replies if asks else None)
 
-    def receive(self, message: object, record: Record, asks: bool) -> Effects:
-        """Like `call`, for a stored message."""
-        return self.call(partial(self.actor.on_receive, message), record, asks)[1]
+    # -- calls. Each returns its result and its effects. If it raises, it has none -----------------------------------------------
 
-    def call(self, function: Callable[[], object], record: Record | None = None, asks: bool = False) -> tuple[object, Effects]:
-        """Return the result and the effects of a call. If it raises, it has none."""
-        codec = self._codec
-        self._outputs = []
-        if codec is None:
-            result = function()
-            return result, Effects(reply=self._reply(result) if asks else None)
-        self.actor.record = record
-        self.actor.actor_inbox.hold()
+    def call(self, work: Work) -> tuple[object, Effects]:
+        if self._codec is None:
+            result = self._plain(work.function())
+            return result, Effects(reply=_reply(work, result))
+        call = self._begin(work)
+        before = CURRENT_CALL.set(call)
         try:
-            result = function()
-            reply = self._reply(result) if asks else None
-            state, self.actor.state = codec.encode(self.actor.state)
-            if (size := sum(map(size_of, self._outputs))) > MAX_SENT:
-                raise PayloadTooLarge(f"one call has sent {size:,} bytes, and the limit is {MAX_SENT:,}; divide the work among messages")
+            result = self._plain(work.function())
+            return result, self._commit(call, work, result)
         except BaseException as error:
-            self.actor.actor_inbox.release(error)
-            vars(self.actor).pop("state", None)  # if it can't be decoded, later calls must fail rather than store the half-changed one
-            self.actor.state = codec.decode(self._state)
+            self._roll_back(call, error)
             raise
         finally:
-            self.actor.record = None
-        self.actor.actor_inbox.release(None)
+            CURRENT_CALL.reset(before)
+
+    async def acall(self, work: Work, check: Callable[[], object] = lambda: None) -> tuple[object, Effects]:
+        """Like `call`, for an `AsyncClusterActor`.
+
+        Args:
+            check: Raises if a call that has returned must not count, since it may have swallowed its cancellation.
+        """
+        call = self._begin(work)
+        before = CURRENT_CALL.set(call)
+        try:
+            result = work.function()
+            if inspect.isawaitable(result):
+                result = await _within(self._definition.options.timeout, result)
+            check()
+            return result, self._commit(call, work, result)
+        except BaseException as error:
+            self._roll_back(call, error)
+            raise
+        finally:
+            if CURRENT_CALL.get() is call:  # the garbage collector may close this coroutine in another context
+                CURRENT_CALL.reset(before)
+
+    def _plain(self, result: object) -> object:
+        if result is not None and inspect.iscoroutine(result):  # a decorator has hidden the `async def`
+            result.close()
+            raise InvalidRequest(never_awaited(self._definition.cls, result.__qualname__))
+        return result
+
+    def _begin(self, work: Work) -> ActorCall:
+        self.actor.record = work.record
+        return ActorCall(self._definition.cls, self.actor.actor_inbox)
+
+    def _commit(self, call: ActorCall, work: Work, result: object) -> Effects:
+        assert self._codec is not None
+        call.close()
+        reply = _reply(work, result)
+        state, self.actor.state = self._codec.encode(self.actor.state)
+        if (size := sum(map(size_of, call.outputs))) > MAX_SENT:
+            raise PayloadTooLarge(f"one call has sent {size:,} bytes, and the limit is {MAX_SENT:,}; divide the work among messages")
+        self.actor.record = None
+        call.release(None)
         changed = state != self._state or not self._is_stored
         self._state = state
         self._is_stored = True
-        return result, Effects(state if changed else None, self._outputs, reply)
+        return Effects(state if changed else None, call.outputs, reply)
 
-    def _reply(self, result: object) -> Output:
-        return Output("reply", "", *self._definition.replies.encode_reply(result))
+    def _roll_back(self, call: ActorCall, error: BaseException) -> None:
+        assert self._codec is not None
+        self.actor.record = None
+        call.release(error)
+        vars(self.actor).pop("state", None)  # if it can't be decoded, later calls must fail rather than store the half-changed one
+        self.actor.state = self._codec.decode(self._state)
+
+
+def _reply(work: Work, result: object) -> Output | None:
+    return None if work.replies is None else Output("reply", "", *work.replies.encode_reply(result))
+
+
+async def _within(seconds: float | None, awaitable: Any) -> object:
+    if seconds is None:
+        return await awaitable
+    with IMPORTING:
+        import asyncio
+
+    limit = asyncio.timeout(seconds)
+    try:
+        async with limit:
+            result = await awaitable
+        if limit.expired():  # the call has swallowed its cancellation, and may have done half of its work
+            raise TimeoutError
+    except TimeoutError as error:
+        if limit.expired():
+            raise TimeoutError(f"the call has exceeded the actor's timeout of {seconds:g} s") from error.__cause__
+        raise
+    return result

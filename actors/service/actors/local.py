@@ -2,30 +2,39 @@
 
 from __future__ import annotations
 
+import builtins
 import copy
+import inspect
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Generic, Never
+from typing import Any, Concatenate, Generic, Never, cast, overload
+
+import pykka
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.handler import Record
 from coterie.actors.messages import PublishMany
 from coterie.actors.service import payloads
-from coterie.actors.service.actors.actor import ActorNode, ClusterActor, S, Sent, Told
-from coterie.actors.service.actors.codec import encode_message
+from coterie.actors.service.actors.actor import S, StatefulActor
 from coterie.actors.service.actors.definition import ActorClass
-from coterie.actors.service.actors.instance import Instance
+from coterie.actors.service.actors.hints import Awaited, P, T
+from coterie.actors.service.actors.instance import Instance, Work
+from coterie.actors.service.actors.methods import encode_content, read_call
+from coterie.actors.service.actors.node import Enqueued, Sent, Tell
 from coterie.actors.service.actors.outputs import outputs_of
+from coterie.actors.service.actors.turn import Effects
+from coterie.actors.service.calls.loop import EventLoop
 from coterie.actors.state.actors.commands import MAILBOX
 from coterie.actors.state.messages import DeliveryRules
 
 
 class LocalActor(Generic[S]):
-    """A `ClusterActor` without a cluster and without a thread.
+    """A `ClusterActor` or `AsyncClusterActor` without a cluster.
 
     Messages, replies and the state pass through JSON, as in a cluster. An error undoes its call, and reaches the test unchanged. So does
     the error of a tell that would become a dead letter. The constructor calls `on_start`, and the end of a `with` block calls `on_stop`.
+    Plain methods run in the caller's thread, and coroutines on an event loop of this object. So a test awaits nothing.
 
     Args:
         state: The stored state, as a value or as the plain JSON of an earlier version. None: there is none.
@@ -33,12 +42,13 @@ class LocalActor(Generic[S]):
 
     Attributes:
         published: (topic, value) of each record that the actor has published.
-        told: (name, message) of each message that it has sent to an actor.
+        told: (name, message) of each message that it has sent to an actor. The call of a method is (method, args, kwargs).
+        enqueued: (task, args, kwargs) of each task that it has enqueued.
     """
 
     def __init__(
         self,
-        cls: type[ClusterActor[S]],
+        cls: type[StatefulActor[S]],
         state: object = None,
         *,
         args: Sequence[object] = (),
@@ -47,11 +57,14 @@ class LocalActor(Generic[S]):
     ) -> None:
         self.published: list[tuple[str, Any]] = []
         self.told: list[tuple[str, Any]] = []
+        self.enqueued: list[tuple[Callable[..., object], tuple[object, ...], dict[str, object]]] = []
         self._sent: list[Sent] = []  # by the current call
         self._seq = 0
-        self._definition = ActorClass(cls, args, kwargs, type)
-        self._instance = Instance(self._definition, None if state is None else payloads.encode(state), 1, ActorNode(_no_node, self._send))
-        self._run(partial(self._instance.call, self._instance.actor.on_start))
+        self._loop = EventLoop()
+        self._definition = ActorClass(cast("builtins.type[pykka.Actor]", cls), args, kwargs, type)
+        stored = None if state is None else payloads.encode(state)
+        self._instance: Instance = self._where_it_runs(partial(Instance, self._definition, stored, 1, _no_node, self._send))
+        self._run(Work(self._instance.actor.on_start))
 
     @property
     def state(self) -> S:
@@ -59,21 +72,37 @@ class LocalActor(Generic[S]):
         state: S = self._instance.actor.state
         return state
 
-    def ask(self, message: object) -> Any:
-        """Handle a message, and return its reply."""
-        reply = self._receive(message, None, asks=True).reply
-        return self._definition.replies.decode_reply(reply.data, reply.headers)
+    @overload
+    def ask(self, method: Callable[Concatenate[Any, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    def ask(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    def ask(self, /, message: object) -> Any: ...
 
-    def tell(self, message: object, *, topic: str | None = None) -> None:
-        """Handle a message from the mailbox, or as a record of `topic`."""
-        self._receive(message, topic, asks=False)
+    def ask(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Handle a message or call a method, and return the reply."""
+        work = self._work(read_call(args, kwargs, ())[0], None, asks=True)
+        reply = self._run(work)[1].reply
+        assert work.replies is not None
+        assert reply is not None
+        return work.replies.decode_reply(reply.data, reply.headers)
+
+    @overload
+    def tell(self, method: Callable[Concatenate[Any, P], object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
+    @overload
+    def tell(self, /, message: object, *, topic: str | None = None) -> None: ...
+
+    def tell(self, /, *args: Any, **kwargs: Any) -> None:
+        """Handle a message or call a method. With `topic`, a message is its record."""
+        content, options = read_call(args, kwargs, ("topic",))
+        self._run(self._work(content, str(options.get("topic") or ""), asks=False))
 
     def run_inbox(self) -> None:
         """Handle the messages that have been sent to `actor_ref` so far."""
         actor = self._instance.actor
         for _ in range(actor.actor_inbox.qsize()):
             envelope = actor.actor_inbox.get()
-            result, _ = self._run(partial(self._instance.call, partial(actor._handle_receive, envelope.message)))
+            result, _ = self._run(Work(partial(actor._handle_receive, envelope.message)))
             if envelope.reply_to is not None:
                 envelope.reply_to.set(result)
 
@@ -82,7 +111,10 @@ class LocalActor(Generic[S]):
         actor = self._instance.actor
         if not actor.actor_stopped.is_set():
             actor.actor_stopped.set()
-            actor.on_stop()
+            try:
+                self._where_it_runs(actor.on_stop)
+            finally:
+                self._loop.end_thread()
 
     def __enter__(self) -> LocalActor[S]:
         return self
@@ -90,28 +122,48 @@ class LocalActor(Generic[S]):
     def __exit__(self, *details: object) -> None:
         self.stop()
 
-    def _receive(self, message: object, topic: str | None, asks: bool) -> Any:
-        data, headers = (message, None) if topic and isinstance(message, bytes) else encode_message(message)
+    def _work(self, content: object, topic: str | None, asks: bool) -> Work:
+        data, headers = (content, None) if topic and isinstance(content, bytes) else encode_content(self._definition.cls, content)
         self._seq += 1
         record = Record(topic or MAILBOX + self._definition.cls.__name__, self._seq, self._seq, time.time())
-        return self._run(partial(self._instance.receive, self._instance.decode(data, headers, bool(topic)), record, asks))
+        return self._instance.work_for(data, headers, bool(topic), record, asks)
 
     def _send(self, sent: Sent) -> None:
-        self._instance.send(outputs_of(sent, DeliveryRules()))
-        self._sent.append(copy.deepcopy(sent))  # it may be a part of the state, which changes later
+        outputs = outputs_of(sent, DeliveryRules())
+        sent = copy.deepcopy(sent)  # it may be a part of the state, which changes later
+        if self._instance.send(outputs):
+            self._sent.append(sent)
+        elif not self._instance.actor.actor_stopped.is_set():
+            self._show(sent)
 
-    def _run(self, call: Callable[[], Any]) -> Any:
+    def _run(self, work: Work) -> tuple[object, Effects]:
         self._sent = []
-        result = call()
+        instance = self._instance
+        ending: tuple[object, Effects] = self._where_it_runs(partial(instance.acall if self._definition.is_async else instance.call, work))
         for sent in self._sent:
-            if isinstance(sent, Told):
-                self.told.append((sent.name, sent.message))
-            else:
-                self.published += [(sent.topic, value) for value in (sent.data if isinstance(sent, PublishMany) else [sent.data])]
-        return result
+            self._show(sent)
+        return ending
+
+    def _where_it_runs(self, function: Callable[[], object]) -> Any:
+        if not self._definition.is_async:
+            return function()
+        return self._loop.coroutines().run(_on_loop(function), lambda cancel: None)
+
+    def _show(self, sent: Sent) -> None:
+        if isinstance(sent, Tell):
+            self.told.append((sent.name, sent.message))
+        elif isinstance(sent, Enqueued):
+            self.enqueued.append(sent[1:])
+        else:
+            self.published += [(sent.topic, value) for value in (sent.data if isinstance(sent, PublishMany) else [sent.data])]
+
+
+async def _on_loop(function: Callable[[], object]) -> object:
+    result = function()
+    return await result if inspect.isawaitable(result) else result
 
 
 def _no_node() -> Never:
     raise InvalidRequest(
-        "a LocalActor has no node, and can only publish and tell; for other requests, register the class with a LocalCluster"
+        "a LocalActor has no node, and can only publish, tell and enqueue; for other requests, register the class with a LocalCluster"
     )

@@ -17,25 +17,40 @@ from coterie.actors.errors import (
     AlreadyApplied,
     CoterieError,
     DeadlineExceeded,
-    HandlerFailed,
     Indeterminate,
     InvalidRequest,
     NoQuorum,
     NotLeader,
     Overloaded,
     SessionExpired,
+    VersionMismatch,
     describe,
 )
 from coterie.actors.messages import Consistency
 from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.failures import error_of
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import ID_TIME, MAX_DATA, MAX_MAIL, Mail, SendMail, decode_outcomes, size_of
+from coterie.actors.state.actors.commands import (
+    ID_TIME,
+    MAX_DATA,
+    MAX_MAIL,
+    Mail,
+    RegisterActor,
+    SendMail,
+    decode_actor,
+    decode_outcomes,
+    is_of_format_10,
+    lost_to_damage,
+    size_of,
+)
 from coterie.actors.state.commands import Declined, Refused, decode_result
 from coterie.actors.state.messages import StateRead, outcomes_of, request
 from coterie.proto.packing import pack
 
 ATTEMPT: Final = 5.0  # seconds for one request
 LAST_ATTEMPT: Final = 0.5  # seconds before its deadline at which a refused call gives up, so that its caller learns the cause
+INQUIRY: Final = 0.3  # seconds before the deadline of a stored call at which the mailer looks for the cause
+CAUSE_TIME: Final = 1.0  # seconds for which it relies on the answer
 RETRY_PAUSE: Final = 0.1  # seconds
 TICK: Final = 0.02  # least seconds between two searches for late calls
 MAX_CALLS: Final = 65_536  # without an answer
@@ -56,16 +71,27 @@ class Call:
     refusal: BaseException | None = None  # of the latest attempt
 
 
+@attrs.define
+class _Cause:
+    """Why an actor doesn't answer."""
+
+    asked_at: float
+    text: str = ""
+
+
 class Mailer:
     """Call `flush` after other calls, after each callback, and at `wake_at`.
 
     Attributes:
         expected: The actors that this process is still registering. Their messages wait for that.
+        declared: The actors whose class this process knows. Their first message may precede the first worker.
     """
 
     def __init__(self, ports: HolderPorts) -> None:
         self._ports = ports
         self.expected: list[str] = []
+        self.declared: dict[str, RegisterActor] = {}
+        self._causes: dict[str, _Cause] = {}  # by actor
         self._calls: dict[Call, None] = {}
         self._size = 0
         self._queues: dict[str, deque[Call]] = {}  # by actor
@@ -86,18 +112,27 @@ class Mailer:
         self._size += size_of(call.mail)
         self._queues.setdefault(call.actor, deque()).append(call)
         self._send_at.setdefault(call.actor, -math.inf)
-        self._expire_at = min(self._expire_at, call.deadline)
+        self._expire_at = min(self._expire_at, call.deadline - INQUIRY)
 
     def flush(self) -> None:
         now = self._ports.now()
         if now >= self._expire_at:
-            for call in [call for call in self._calls if call.deadline <= now]:
-                self._end(call, _late(call))
-            self._expire_at = max(now + TICK, min((call.deadline for call in self._calls), default=math.inf))
+            self._expire(now)
         for actor in [actor for actor, when in self._send_at.items() if when <= now]:
             self._send(actor, now)
         while self._polls and self._polls[0][0] <= now:
             self._poll(self._polls.popleft()[1], "linearizable")
+
+    def _expire(self, now: float) -> None:
+        self._causes = {actor: cause for actor, cause in self._causes.items() if now < cause.asked_at + CAUSE_TIME + INQUIRY}
+        for call in [call for call in self._calls if call.deadline - INQUIRY <= now]:
+            cause = self._causes.get(call.actor)
+            if call.deadline <= now:
+                self._end(call, _late(call, cause.text if cause is not None else ""))
+            elif call.stored and (cause is None or now >= cause.asked_at + CAUSE_TIME):
+                cause = self._causes[call.actor] = _Cause(now, cause.text if cause is not None else "")
+                self._ports.when_done(self._ports.ask(StateRead("actor", pack([call.actor]), ATTEMPT, "local")), partial(_explain, cause))
+        self._expire_at = max(now + TICK, min((call.deadline - INQUIRY for call in self._calls), default=math.inf))
 
     def stop(self) -> None:
         for call in tuple(self._calls):
@@ -140,6 +175,9 @@ class Mailer:
         (outcome,) = outcomes_of(answer, 1)
         result = decode_result(outcome) if isinstance(outcome, bytes) else outcome
         self._send_at[actor] = -math.inf
+        if isinstance(result, Refused) and actor in self.declared and not expected:
+            self._ports.ask(request(self.declared[actor], ATTEMPT))
+            expected = True
         if isinstance(result, Refused):
             result = NoQuorum(f"the actor {actor!r} is not registered yet; nothing was sent") if expected else InvalidRequest(result.text)
         if isinstance(result, NotLeader):  # a caller of an address can't choose another node
@@ -160,11 +198,15 @@ class Mailer:
 
     def _not_stored(self, actor: str, calls: dict[Call, float], error: BaseException) -> None:
         now = self._ports.now()
+        blames_some = isinstance(error, VersionMismatch) and any(is_of_format_10(call.mail) for call in calls)
         for call, before in reversed(calls.items()):
             call.refusal = error
             if not isinstance(error, (Indeterminate, SessionExpired, AlreadyApplied)):
                 call.sent_at = before
-            if isinstance(error, PASSING) and (call.sent_at < math.inf or now < call.deadline - LAST_ATTEMPT):
+            if blames_some and not is_of_format_10(call.mail):
+                call.refusal = None
+                self._queues[actor].appendleft(call)
+            elif isinstance(error, PASSING) and (call.sent_at < math.inf or now < call.deadline - LAST_ATTEMPT):
                 self._queues[actor].appendleft(call)
                 self._send_at[actor] = now + RETRY_PAUSE
             else:
@@ -184,18 +226,29 @@ class Mailer:
         outcomes = decode_outcomes(answer.get())
         for call in calls:
             if (output := outcomes.get(call.mail.ticket)) is not None:
-                failure = f"the actor {call.actor!r} failed: {output.data.decode(errors='replace')}" if output.kind == "error" else ""
-                self._end(call, HandlerFailed(failure) if failure else output)
+                self._end(call, error_of(call.actor, output) if output.kind == "error" else output)
             elif call.mail.ticket in outcomes and consistency != "local":  # otherwise the node may just be replaying its log
                 text = "it was first sent with tell, or the reply has expired"
                 self._end(call, AlreadyApplied(f"the actor {call.actor!r} has handled the message, but there is no reply: {text}"))
         self._poll(calls, "linearizable" if None in outcomes.values() else "local")
 
 
-def _late(call: Call) -> BaseException:
+def _explain(cause: _Cause, answer: LightFuture) -> None:
+    record = decode_actor(answer.get())[0] if answer.error is None else None
+    if record is not None and record.lost:
+        cause.text = f": it {lost_to_damage(record)}"
+    elif record is not None and record.condition == "failed":
+        cause.text = f": it can't start on {record.node}: {record.error}"
+    elif record is not None and record.condition == "retrying":
+        cause.text = f": it keeps failing on an earlier message: {record.error}"
+    else:
+        cause.text = ""
+
+
+def _late(call: Call, cause: str = "") -> BaseException:
     if call.stored:
         return DeadlineExceeded(
-            f"the actor {call.actor!r} has not answered in time, and may still handle the message; see `coterie actors`"
+            f"the actor {call.actor!r} has not answered in time, and may still handle the message{cause}; see `coterie actors`"
         )
     if call.sent_at < math.inf:
         cause = f" ({call.refusal})" if isinstance(call.refusal, CoterieError) else ""

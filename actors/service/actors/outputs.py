@@ -11,9 +11,10 @@ from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.messages.fields import as_id, is_one_record
 from coterie.actors.replication.publish_checks import check_name, check_topic, enriched, too_large
 from coterie.actors.service import payloads
-from coterie.actors.service.actors.actor import Sent, Told
-from coterie.actors.service.actors.codec import encode_message
 from coterie.actors.service.actors.definition import check_actor_name
+from coterie.actors.service.actors.methods import encode_content
+from coterie.actors.service.actors.node import Enqueued, Sent, Tell
+from coterie.actors.state import commands
 from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, MAILBOX, MAX_DATA, Mail, Output, ticket_of
 from coterie.actors.state.messages import DeliveryRules
 from coterie.actors.tracing import current_context, headers_of
@@ -21,9 +22,9 @@ from coterie.proto.dead_letter import PARTIAL, letter_headers
 from coterie.proto.record_batch import CLASS_HEADER, MAX_NAME
 
 
-def mail_of(name: str, message: object, message_id: object) -> Mail:
-    """Encode a message for an actor. Raises InvalidRequest or PayloadTooLarge."""
-    data, headers = encode_message(message)
+def mail_of(name: str, content: object, message_id: object, cls: type | None = None) -> Mail:
+    """Encode a message or a call for an actor. Raises InvalidRequest or PayloadTooLarge."""
+    data, headers = encode_content(cls, content)
     if message_id is None:
         return Mail(data, _traced(headers))
     return Mail(data, _traced(headers), ticket_of(name, check_name("message_id", as_id(message_id))), ID_TIME + ID_MARGIN)
@@ -31,9 +32,11 @@ def mail_of(name: str, message: object, message_id: object) -> Mail:
 
 def outputs_of(sent: Sent, rules: DeliveryRules) -> list[Output]:
     """Encode what an actor sends. Raises InvalidRequest or PayloadTooLarge."""
-    if isinstance(sent, Told):
-        mail = mail_of(check_actor_name(sent.name), sent.message, sent.message_id)
+    if isinstance(sent, Tell):
+        mail = mail_of(check_actor_name(sent.name), sent.message, sent.message_id, sent.cls)
         return [Output("tell", sent.name, mail.data, mail.headers, None, mail.ticket, mail.keep)]
+    if isinstance(sent, Enqueued):
+        return [Output("enqueue", sent.command.task, commands.encode(sent.command)[1])]
     if isinstance(sent, Publish):
         return [_published(sent, rules)]
     if is_one_record(sent.data):
@@ -59,11 +62,13 @@ def _traced(headers: dict[str, str] | None) -> dict[str, str] | None:
     return (headers or None) if context is None else headers_of(context) | (headers or {})
 
 
-def letters_of(sent: Sent, error: InvalidRequest | PayloadTooLarge, actor: str, node: str, rules: DeliveryRules) -> list[Output]:
+def letters_of(
+    sent: Publish | PublishMany | Tell, error: InvalidRequest | PayloadTooLarge, actor: str, node: str, rules: DeliveryRules
+) -> list[Output]:
     """Return the dead letters for what `outputs_of` has refused."""
-    topic = f"{MAILBOX}{sent.name}" if isinstance(sent, Told) else str(sent.topic)
+    topic = f"{MAILBOX}{sent.name}" if isinstance(sent, Tell) else str(sent.topic)
     topic = topic[: len(MAILBOX) + MAX_NAME].encode(errors="replace").decode()
-    data: Any = sent.message if isinstance(sent, Told) else sent.data
+    data: Any = sent.message if isinstance(sent, Tell) else sent.data
     letters = []
     for value in data if isinstance(sent, PublishMany) and isinstance(data, list) else [data]:
         content, whole = _content(value, min(rules.max_payload, MAX_DATA))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 import attrs
@@ -17,6 +18,8 @@ from coterie.actors.errors import DiskFull, RejectRecord, describe, meaning
 from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
 from coterie.actors.messages import Request
 from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.failures import is_answer, reply_for
+from coterie.actors.service.actors.suspects import Admission, at_once
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import MAILBOX, ActorRecord, Attempt, Checkpoint, Condition, Message, Output, decode_page, size_of
 from coterie.actors.state.commands import Done, Refused, decode_result
@@ -32,6 +35,7 @@ MAIL_WAIT: Final = 5.0  # seconds that a fetch waits in the node
 TIMEOUT: Final = 10.0  # seconds for one request
 SUSPICIOUS: Final = 2  # turns without progress, after which a message may be what ends them
 DEATHS: Final = 5  # turns that must end at one message before it fails. Fewer could be bad luck
+LONGEST_RETRY: Final = 600.0  # seconds up to which the pause between attempts doubles
 HUNG: Final = 10.0  # seconds after which the status reports a call
 OVERDRAFT: Final = 64 << 10  # bytes that a turn may add to a full disk beyond those that it frees, so that it can begin
 
@@ -71,6 +75,7 @@ class Turn:
         record: The actor, as read after this process got the token.
         topics: The pattern of its topics, or "".
         node: The name of this host, for dead letters.
+        admit: Lets a message run that may have ended so many turns. See `suspects`.
 
     Attributes:
         lost: Why the cluster stores nothing further of this turn, or "".
@@ -78,7 +83,16 @@ class Turn:
         obstacle: Why the latest checkpoint has failed, until one succeeds.
     """
 
-    def __init__(self, record: ActorRecord, token: int, topics: str, node: str, rules: DeliveryRules, ports: HolderPorts) -> None:
+    def __init__(
+        self,
+        record: ActorRecord,
+        token: int,
+        topics: str,
+        node: str,
+        rules: DeliveryRules,
+        ports: HolderPorts,
+        admit: Callable[[int], Admission] = at_once,
+    ) -> None:
         self._name = record.name
         self._since = record.since
         self._token = token
@@ -86,6 +100,7 @@ class Turn:
         self._node = node
         self._rules = rules
         self._ports = ports
+        self._admit = admit
         self.lost = ""
         self.attempt = 1
         self.obstacle = ""
@@ -99,12 +114,14 @@ class Turn:
         self._retry_at = -math.inf  # of the first message
         self._called_at: float | None = None  # None between calls
         self._current: Message | None = None  # None also during a call without a stored message
+        self._alone: list[Output] = []  # sent outside the current call, and after it
 
         # For the first page after such turns, each attempt is stored before it begins. So it counts even if the process dies.
         self._careful = record.fruitless >= SUSPICIOUS or record.attempt is not None
-        self._announced = record.attempt
+        self._announced = record.attempt  # what the checkpoints say
         self._deaths = 0  # of the first message
-        self._allowed: Attempt | None = None  # the stored one
+        self._admission: Admission | None = None  # for the next attempt at it
+        self._allowed = False  # whether that attempt is stored
 
         self._revision = record.revision  # of the last stored checkpoint
         self._moved = 0  # the revision of the last one that changed the map of positions. The first one does, with its token
@@ -124,7 +141,7 @@ class Turn:
 
     @property
     def has_message(self) -> bool:
-        return bool(self._messages) and self._retry_at == -math.inf and self._announced in (None, self._allowed)
+        return bool(self._messages) and self._retry_at == -math.inf and (self._allowed or not self._careful)
 
     def begin(self) -> None:
         """Begin a call without a stored message."""
@@ -154,21 +171,43 @@ class Turn:
 
     def failed(self, error: BaseException) -> None:
         """End a call that has had no effect."""
-        text = self.note(describe(error))
-        if (message := self._current) is not None:
-            self._retry(message, text, final=message.asks or isinstance(meaning(error), RejectRecord))
+        message = self._current
+        if not (message is not None and message.asks and is_answer(error)):
+            self.note(describe(error))
+        if message is not None and message.asks:
+            self._pass(reply_for(error))
+        elif message is not None and (isinstance(meaning(error), RejectRecord) or 0 < self._rules.attempts <= self.attempt):
+            self._give_up(message, describe(error))
+        elif message is not None:
+            self._retry()
         self._end_call()
 
-    def _retry(self, message: Message, reason: str, final: bool) -> None:
-        if not final and not 0 < self._rules.attempts <= self.attempt:
-            self.attempt += 1
-            self._retry_at = self._ports.now() + self._rules.retry
-        elif message.asks:
+    def abandon_call(self) -> None:
+        """End a call, if there is one, that has neither succeeded nor failed."""
+        self._called_at = self._current = None
+        self.send_alone([])
+
+    def send_alone(self, outputs: list[Output]) -> None:
+        """Store outputs that belong to no call. They don't overtake the current one."""
+        self._alone += outputs
+        if self._alone and self._called_at is None:
+            self._send(self._alone)
+            self._alone = []
+
+    def _retry(self) -> None:
+        rules = self._rules
+        pause = min(rules.retry * 2 ** min(self.attempt - 1, 64), max(rules.retry, LONGEST_RETRY)) if rules.doubles else rules.retry
+        self.attempt += 1
+        self._retry_at = self._ports.now() + pause
+        self._withdraw()
+
+    def _give_up(self, message: Message, reason: str) -> None:
+        if message.asks:
             self._pass(Output("error", "", reason.encode()))
-        else:
-            if message.topic != self._rules.letters:  # otherwise each dead letter would cause another one
-                self._send([self._letter(message, reason)])
-            self._pass()
+            return
+        if message.topic != self._rules.letters:  # otherwise each dead letter would cause another one
+            self._send([self._letter(message, reason)])
+        self._pass()
 
     def note(self, error: str) -> str:
         """Store the actor's last error, and return it."""
@@ -176,17 +215,35 @@ class Turn:
         return error
 
     def _end_call(self) -> None:
-        self._called_at = self._current = None
+        self.abandon_call()
         self._report("retrying" if self.attempt > 1 else "running")
         self._skip()
-        self._announce()
 
-    def _announce(self) -> None:
-        if self._careful and self._messages:
-            attempt = None if self._closing else Attempt(self._messages[0].topic, self._messages[0].seq, self._deaths + 1)
-            if attempt != self._announced:
-                self._announced = attempt
-                self._open()
+    def _ask_admission(self) -> None:
+        """Ask to run the first message, if it is a suspect."""
+        if self._careful and self._messages and self._admission is None and self._retry_at == -math.inf and not self._closing:
+            self._admission = self._admit(self._deaths)
+            self._ports.when_done(self._admission.granted, partial(self._admitted, self._admission))
+
+    def _admitted(self, admission: Admission, _: LightFuture) -> None:
+        if admission is self._admission:
+            self._announced = Attempt(self._messages[0].topic, self._messages[0].seq, self._deaths + 1)
+            self._open().waiters.append(partial(self._allow, admission))
+
+    def _allow(self, admission: Admission, stored: bool) -> None:
+        self._allowed |= stored and admission is self._admission
+
+    def _withdraw(self) -> None:
+        """End the announced attempt. Until that is stored, another death would blame it."""
+        admission, self._admission = self._admission, None
+        self._allowed = False
+        if self._announced is not None:
+            self._announced = None
+            self._open()
+        if admission is not None and self.lost:
+            admission.leave()
+        elif admission is not None:
+            self._open().waiters.append(lambda stored: admission.leave())
 
     def _blame(self, message: Message, earlier: Attempt) -> None:
         """Count the attempt during which the previous turn has ended."""
@@ -196,7 +253,7 @@ class Turn:
             reason = self.note(f"the process ended or lost its turn at {place} ({self._deaths} in a row)")
             if self._rules.attempts and self._deaths >= DEATHS:
                 self.attempt = self._deaths
-                self._retry(message, reason, final=True)
+                self._give_up(message, reason)
             else:
                 self._report("retrying")
 
@@ -210,7 +267,7 @@ class Turn:
         message = self._messages.popleft()
         batch = self._open()
         self.attempt = 1
-        self._announced = None
+        self._withdraw()
         self._deaths = 0
         self._careful &= bool(self._messages)
         if message.topic:
@@ -256,8 +313,8 @@ class Turn:
     def close(self, condition: Condition | None = None) -> None:
         """Begin no further call. The effects so far are still stored."""
         self._closing = True
-        if self._current is None:
-            self._announce()  # withdraws an attempt that has not begun
+        if self._current is None and self._admission is not None:
+            self._withdraw()  # an attempt that has not begun
         if condition is not None:
             self._report(condition)
 
@@ -268,6 +325,7 @@ class Turn:
             for batch in (self._storing and self._storing[1], self._batch):
                 for waiter in batch.waiters if batch else ():
                     waiter(False)
+            self._withdraw()
 
     @property
     def ending(self) -> bool:
@@ -311,6 +369,7 @@ class Turn:
         now = self._ports.now()
         if now >= self._retry_at:
             self._retry_at = -math.inf
+        self._ask_admission()
         if now >= self._hung_at:
             self._report("hung")
         if self._batch is not None and now >= self._store_at:
@@ -350,7 +409,7 @@ class Turn:
         if self.lost or self._storing is None:
             return
         (outcome,) = outcomes_of(answer, 1)
-        checkpoint, batch = self._storing
+        batch = self._storing[1]
         overdraft = self._overdraft + batch.size + batch.growth
         if isinstance(outcome, DiskFull) and not batch.frees and overdraft <= OVERDRAFT:
             batch.frees = True
@@ -364,7 +423,6 @@ class Turn:
             self.lose(result.text if isinstance(result, Refused) else "another process has the turn, or an operator has replaced the state")
             return
         self._overdraft = overdraft if batch.frees else 0
-        self._allowed = checkpoint.attempt
         self._storing = None
         self.obstacle = ""
         self._revision = result.revision
@@ -384,7 +442,6 @@ class Turn:
             self._fetch_at = self._ports.now() + RETRY_PAUSE
         elif not self.ending:
             self._messages.extend(decode_page(answer.get()).messages)
-            if self._messages and self._announced is not None:
+            if self._messages and self._announced is not None and self._admission is None:
                 self._blame(self._messages[0], self._announced)
             self._skip()
-            self._announce()

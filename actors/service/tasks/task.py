@@ -21,6 +21,7 @@ from coterie.actors.runtime import clock, frozen_time
 from coterie.actors.runtime.arguments import plain, switch
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.service.calls import notes, wrappers
+from coterie.actors.service.calls.actor_call import warn_of_bypass
 from coterie.actors.service.calls.core import TaskOptions
 from coterie.actors.service.calls.hooks import INTEGRATIONS, Arguments, FailureCodec, Hooks, check_hook, fits, replaces
 from coterie.actors.service.calls.run import CURRENT, Run
@@ -279,6 +280,7 @@ class Task(Generic[P, R, T]):
             NoQuorum, Overloaded, DiskFull: The task was not enqueued.
             Indeterminate: The task may or may not run. With `using(id=…)`, you can safely enqueue it again.
         """
+        warn_of_bypass("a task's own enqueue", "self.node.enqueue(task, …)")
         with self._command(args, kwargs) as command:
             if (eager := self._eager()) is not None:
                 eager.run(self, command)
@@ -290,6 +292,7 @@ class Task(Generic[P, R, T]):
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
         """Let the cluster run the function, from asyncio. See `enqueue`."""
+        warn_of_bypass("a task's own enqueue", "self.node.enqueue(task, …)")
         with self._command(args, kwargs) as command, explain_old_node(self._node):
             if (eager := self._eager()) is not None:
                 await eager.arun(self, command)

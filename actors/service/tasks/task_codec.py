@@ -87,10 +87,15 @@ def _readable(hint: object) -> object:
 
 
 class TaskCodec:
-    """The codec of one function, which resolves annotations on demand."""
+    """The codec of one function, which resolves annotations on demand.
 
-    def __init__(self, name: str, function: Callable[..., object], names: Mapping[str, object]) -> None:
-        self._name, self._function, self._annotations = name, function, Annotations(function, names)
+    Args:
+        noun: What errors call the function.
+    """
+
+    def __init__(self, name: str, function: Callable[..., object], names: Mapping[str, object], noun: str = "task") -> None:
+        self._subject = f"{noun} {name!r}"
+        self._function, self._annotations = function, Annotations(function, names)
         self._signature = signature_of(function)
         self._parameters = self._signature.parameters
         self._positional = [name for name, each in self._parameters.items() if each.kind in _POSITIONAL]
@@ -137,7 +142,7 @@ class TaskCodec:
         return []
 
     def _where(self, what: str) -> str:
-        return f"task {self._name!r}, {what} of {name_of(self._function)}"
+        return f"{self._subject}, {what} of {name_of(self._function)}"
 
     # -- the caller's side ------------------------------------------------------------------------------------------------------
 
@@ -154,7 +159,7 @@ class TaskCodec:
             data = None
         except TypeError as error:
             if self._trusted():
-                raise TypeError(f"task {self._name!r}: {error}") from None
+                raise TypeError(f"{self._subject}: {error}") from None
             data = None
         if data is None:
             self._check_wrapper(args, kwargs)
@@ -204,7 +209,7 @@ class TaskCodec:
             try:
                 self._own.bind(*args, **kwargs)
             except TypeError as error:
-                raise TypeError(f"task {self._name!r}: {error}") from None
+                raise TypeError(f"{self._subject}: {error}") from None
 
     def _exact(self, place: int | str, value: object) -> _Value:
         """Encode an argument by the first annotation with which it arrives as it is."""
@@ -378,7 +383,7 @@ class TaskCodec:
     def _limited(self, what: str, data: bytes) -> bytes:
         if len(data) > MAX_ARGUMENTS:
             raise PayloadTooLarge(
-                f"task {self._name!r}: the {what} {len(data)} bytes, and the limit is {MAX_ARGUMENTS}; store the data elsewhere, and pass its id"
+                f"{self._subject}: the {what} {len(data)} bytes, and the limit is {MAX_ARGUMENTS}; store the data elsewhere, and pass its id"
             )
         return data
 

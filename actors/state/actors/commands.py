@@ -1,4 +1,4 @@
-"""The commands of actors, and the values in them. They need format 9 of the log.
+"""The commands of actors, and the values in them. They need format 9 or 10 of the log.
 
 The annotations are the checks: a command that doesn't fit them is refused on every node. `table` applies the commands.
 """
@@ -14,9 +14,10 @@ from msgspec import Meta
 
 from coterie.actors.errors import InvalidRequest
 from coterie.proto.command import UnknownCommand
-from coterie.proto.record_batch import MAX_NAME
+from coterie.proto.record_batch import ACTORS, CALLS, CLASS_HEADER, MAX_NAME
 
-VERSION: Final = 5
+VERSIONS: Final = {9: 5, 10: 6}  # {the format of the log that a command needs: its version}
+METHOD: Final = "()"  # follows the name of a called method, in place of a message's class
 MAILBOX: Final = "coterie.actor/"  # before an actor's name, where a record or a dead letter needs a topic
 
 # These limits are part of the protocol, since nodes with other limits would give other results.
@@ -71,11 +72,11 @@ class Page(NamedTuple):
 
 
 class Output(NamedTuple):
-    """A record, a message or a reply that an actor sends."""
+    """A record, a message, a task or a reply that an actor sends."""
 
-    kind: Literal["publish", "tell", "reply", "error"]
-    target: Text  # the topic or the actor
-    data: bytes
+    kind: Literal["publish", "tell", "reply", "error", "enqueue"]
+    target: Text  # the topic, the actor or the task
+    data: bytes  # for a task, its encoded `Enqueue`
     headers: Headers = None
     message_id: Name | None = None
     ticket: Ticket = b""  # this and `keep` are those of a `Mail`
@@ -209,8 +210,13 @@ class DeleteActor(NamedTuple):
     step_bytes: Number = 1 << 20
 
 
-ActorCommand = RegisterActor | SendMail | Checkpoint | SentOutbox | ReplaceState | DeleteActor
+class BeginFormat10(NamedTuple):
+    """Begin format 10. The leader proposes this once all members can read it."""
+
+
+ActorCommand = BeginFormat10 | RegisterActor | SendMail | Checkpoint | SentOutbox | ReplaceState | DeleteActor
 ACTOR_OPS: Final[dict[str, type[Any]]] = {
+    "begin_format_10": BeginFormat10,
     "register_actor": RegisterActor,
     "send_mail": SendMail,
     "checkpoint": Checkpoint,
@@ -225,22 +231,52 @@ decode_actor: Final = msgspec.msgpack.Decoder(tuple[ActorRecord | None, bytes | 
 decode_outcomes: Final = msgspec.msgpack.Decoder(dict[bytes, Output | None]).decode
 
 
+def method_in(headers: dict[str, str] | None) -> str:
+    """Return the name of the method that a message calls, or ""."""
+    name = headers.get(CLASS_HEADER, "") if headers else ""
+    return name.removesuffix(METHOD) if name.endswith(METHOD) else ""
+
+
+def is_of_format_10(item: Mail | Output) -> bool:
+    """Return whether a node or a process of version 0.6.0 would mishandle this."""
+    if isinstance(item, Output) and item.kind != "tell":
+        return item.kind == "enqueue"
+    return bool(method_in(item.headers))
+
+
+def format_for_actor(command: tuple[object, ...]) -> int:
+    """Return the first format of the log in which a command has the right effect."""
+    if isinstance(command, SendMail):
+        return CALLS if any(map(is_of_format_10, command.mail)) else ACTORS
+    if isinstance(command, Checkpoint):
+        return CALLS if any(map(is_of_format_10, command.outputs)) else ACTORS
+    return CALLS if isinstance(command, BeginFormat10) else ACTORS
+
+
 def encode_for_actor(command: tuple[object, ...]) -> bytes:
-    return msgspec.msgpack.encode((VERSION, msgspec.msgpack.encode(command)))
+    return msgspec.msgpack.encode((VERSIONS[format_for_actor(command)], msgspec.msgpack.encode(command)))
 
 
 def decode_for_actor(op: str, data: bytes) -> ActorCommand:
     """Decode and check a command. Raises InvalidRequest or UnknownCommand."""
     try:
         version, fields = _VERSIONED.decode(data)
-        if version == VERSION:
+        if version in VERSIONS.values():
             command: ActorCommand = _DECODERS[op].decode(fields)
-            return command
+            if version == VERSIONS[CALLS] or _is_known_in_9(command):
+                return command
     except (msgspec.DecodeError, ValueError) as error:
         raise InvalidRequest(f"{op}: the data is not a command: {error}") from None
-    if version > VERSION:
-        raise UnknownCommand(f"shared state: format {version} of {op!r}; this version knows {VERSION}")
+    if version > VERSIONS[CALLS]:
+        raise UnknownCommand(f"shared state: format {version} of {op!r}; this version knows {VERSIONS[CALLS]}")
     raise InvalidRequest(f"{op}: the data is not a command: it has the format {version}")
+
+
+def _is_known_in_9(command: ActorCommand) -> bool:
+    """Return whether a node of version 0.6.0 decodes a command too."""
+    if isinstance(command, Checkpoint):
+        return all(output.kind != "enqueue" for output in command.outputs)
+    return not isinstance(command, BeginFormat10)
 
 
 def ticket_of(actor: str, message_id: str) -> bytes:

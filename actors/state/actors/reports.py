@@ -68,10 +68,12 @@ class Hosts(NamedTuple):
     Attributes:
         unfit: The nodes that can't serve. Their processes can't ask for a turn.
         short_of_room: Whether the disks are below their reserve.
+        outdated: The nodes that keep format 10 from beginning.
     """
 
     unfit: frozenset[str] = frozenset()
     short_of_room: bool = False
+    outdated: frozenset[str] = frozenset()
 
 
 HEALTHY: Final = Hosts()
@@ -222,6 +224,10 @@ def _why_hung(actor: ActorStatus, record: ActorRecord, hosts: Hosts) -> str:
         return f"makes no progress, because its host {actor.host} can't serve; mend that host, or register the class on another one"
     if hosts.short_of_room:
         return f"makes no progress on {actor.host}: the disks are nearly full, so only work that frees space is stored; free space on them"
+    if hosts.outdated:
+        remedy = (
+            f"if the log of its process says that it waits for an upgrade, upgrade {', '.join(sorted(hosts.outdated))}; otherwise {remedy}"
+        )
     return f"hangs on {actor.host}: it has handled no waiting message for {PATIENCE:g} s, so its process may be frozen; {remedy}"
 
 

@@ -35,13 +35,14 @@ from coterie.actors.state.locks import LockRequest, LockTable
 from coterie.actors.state.maps import MapTable
 from coterie.actors.state.positions import NEXT, PREFIX
 from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
-from coterie.proto.dead_letter import letter_headers
-from coterie.proto.record_batch import RESERVED_TOPICS, is_name
+from coterie.proto.dead_letter import PARTIAL, letter_headers
+from coterie.proto.record_batch import CALLS, RESERVED_TOPICS, is_name
 
-ACTOR_ROWS: Final = frozenset({"actors", "actor", "actor_row"})
+ACTOR_ROWS: Final = frozenset({"actors", "actors_10", "actor", "actor_row"})
 PAGE_MESSAGES: Final = 1024
 PAGE_BYTES: Final = 1 << 20  # a page ends with the message that exceeds this
 DELETED: Final = "deleted"  # a key in the map of positions
+TASK: Final = "coterie.task/"  # before the name of a task, as the topic of its dead letter
 TELL_HEADERS: Final = 64  # so that an `Output` has room for those of a dead letter
 
 
@@ -72,20 +73,30 @@ class Settled(NamedTuple):
 
 ActorChange = MailArrived | Settled | SentOutbox
 
+_MARK: Final = Kind[int](b"A")  # one row, by which the storage knows format 10
 _STATES: Final = Kind[bytes](b"S")  # {actor: its state, or b""}
 _MAIL: Final = Kind[_Waiting](b"M", pack, msgspec.msgpack.Decoder(_Waiting).decode)  # by number, for each actor
 _OUTBOX: Final = Kind[Outgoing](b"O", pack, msgspec.msgpack.Decoder(Outgoing).decode)  # by number
 
 
 class ActorTable(dict[str, ActorRecord]):
-    """All actors by name, with their commands."""
+    """All actors by name, with their commands.
 
-    def __init__(self, maps: MapTable, locks: LockTable, tables: Tables, changed: Callable[[ActorChange], object]) -> None:
+    Args:
+        enqueue: Takes an encoded `Enqueue`. Returns why it is refused, or "".
+    """
+
+    def __init__(
+        self, maps: MapTable, locks: LockTable, tables: Tables, changed: Callable[[ActorChange], object], enqueue: Callable[[bytes], str]
+    ) -> None:
         super().__init__()
         self._maps = maps
         self._locks = locks
         self._tables = tables
         self._changed = changed
+        self._enqueue = enqueue
+        self.has_format_10 = False
+        self._mark = tables.open(_MARK)
         self._states = tables.open(_STATES)
         self._mailboxes: dict[str, Table[_Waiting]] = {}
         self.receipts = Receipts(tables)
@@ -123,6 +134,10 @@ class ActorTable(dict[str, ActorRecord]):
         return Page(messages)
 
     # -- commands of processes --------------------------------------------------------------------------------------------------
+
+    def begin_format_10(self) -> None:
+        self.has_format_10 = True
+        self._mark.add(b"", CALLS)
 
     def register(self, command: RegisterActor, index: int) -> Result:
         name = command.actor
@@ -260,14 +275,22 @@ class ActorTable(dict[str, ActorRecord]):
 
     def _deliver(self, outgoing: Outgoing, order: int = 0) -> None:
         output = outgoing.output
-        if output.kind != "tell":
+        if output.kind == "enqueue":
+            if refusal := self._enqueue(output.data):
+                reason = f"the actor {outgoing.actor!r} could not enqueue the task {output.target!r}: {refusal}"
+                self._send_letter(outgoing._replace(output=output._replace(headers={PARTIAL: "1"})), TASK + output.target, reason)
+        elif output.kind != "tell":
             self._settle(output.ticket, output.keep, output)
         elif output.target not in self:
             reason = f"the actor {outgoing.actor!r} has sent a message, but {unknown_actor(output.target)}"
-            failure = letter_headers(MAILBOX + output.target, 0, self.entry, self.time, outgoing.node, 1, reason)
-            self._queue(outgoing._replace(output=Output("publish", outgoing.letters, output.data, (output.headers or {}) | failure)))
+            self._send_letter(outgoing, MAILBOX + output.target, reason)
         elif not self.receipts.knows(output.ticket):  # no limit applies, since a circle of full mailboxes would stop
             self._append(self[output.target], Mail(output.data, output.headers, output.ticket, output.keep), order)
+
+    def _send_letter(self, outgoing: Outgoing, topic: str, reason: str) -> None:
+        output = outgoing.output
+        failure = letter_headers(topic, 0, self.entry, self.time, outgoing.node, 1, reason)
+        self._queue(outgoing._replace(output=Output("publish", outgoing.letters, output.data, (output.headers or {}) | failure)))
 
     def _settle(self, ticket: bytes, keep: int, reply: Output | None) -> None:
         if ticket:
@@ -337,7 +360,8 @@ class ActorTable(dict[str, ActorRecord]):
     # -- snapshots --------------------------------------------------------------------------------------------------------------
 
     def rows_beside_tables(self) -> list[tuple[Any, ...]]:
-        return [("actors", self.sent, pack(self.receipts.counters)), *(("actor", pack(actor)) for actor in self.values())]
+        newer = [("actors_10",)] if self.has_format_10 else []  # earlier versions refuse it
+        return [("actors", self.sent, pack(self.receipts.counters)), *newer, *(("actor", pack(actor)) for actor in self.values())]
 
     def rows(self) -> Iterator[tuple[Any, ...]]:
         """Return all rows, on the terms of `Table.items_for_snapshot`."""
@@ -348,12 +372,14 @@ class ActorTable(dict[str, ActorRecord]):
 
     def _all_tables(self) -> list[Table[Any]]:
         receipts = self.receipts
-        return [self._states, self.outbox, receipts.tickets, receipts.expiring, receipts.replies, *self._mailboxes.values()]
+        return [self._mark, self._states, self.outbox, receipts.tickets, receipts.expiring, receipts.replies, *self._mailboxes.values()]
 
     def load(self, kind: str, row: list[Any]) -> None:
         if kind == "actors":
             self.sent = row[0]
             self.receipts.counters = msgspec.msgpack.decode(row[1], type=Counters)
+        elif kind == "actors_10":
+            self.has_format_10 = True
         elif kind == "actor":
             self._add(msgspec.msgpack.decode(row[0], type=ActorRecord))
         else:
@@ -366,7 +392,7 @@ def _is_valid(command: Checkpoint) -> bool:
     topics = {command.letters, *(output.target for output in command.outputs if output.kind == "publish")}
     return (
         all(is_name(topic) and topic not in RESERVED_TOPICS for topic in topics)
-        and all(output.kind in ("publish", "tell") for output in command.outputs)
+        and all(output.kind in ("publish", "tell", "enqueue") for output in command.outputs)
         and all(len(output.headers or ()) <= TELL_HEADERS for output in command.outputs if output.kind == "tell")
         and all(output.message_id is None or is_name(output.message_id) for output in command.outputs)
         and all(reply.kind in ("reply", "error") for reply in command.replies.values())

@@ -12,8 +12,8 @@ from typing import Any
 from coterie.actors.handler import Record
 from coterie.actors.messages import Publish
 from coterie.actors.runtime import LightFuture, clock
-from coterie.actors.service.actors.actor import ActorNode, ClusterActor
-from coterie.actors.service.actors.instance import Instance
+from coterie.actors.service.actors.actor import ClusterActor
+from coterie.actors.service.actors.instance import Instance, Work
 from coterie.actors.service.actors.mailer import Call, Mailer
 from coterie.actors.service.actors.outputs import mail_of, outputs_of
 from coterie.actors.service.actors.turn import Turn
@@ -130,8 +130,8 @@ class Host:
         ports = HolderPorts(clock.now, process.ask, self.thread.when_done)
         turn = self._turn = Turn(record, item.token, self._world.patterns[self._name], process.node.id, RULES, ports)
         self.thread.when_done(item.gone, lambda _: turn.lose(item.why))
-        node = ActorNode(lambda: process, lambda sent: self._instance.send(outputs_of(sent, RULES)))
-        self._instance = Instance(self._world.classes[self._name], state, item.token, node)
+        definition = self._world.classes[self._name]
+        self._instance = Instance(definition, state, item.token, lambda: process, lambda sent: self._instance.send(outputs_of(sent, RULES)))
         turn.begin()
         self._call(self._on_start)
 
@@ -152,7 +152,7 @@ class Host:
 
     def _on_start(self) -> None:
         try:
-            self._turn.succeeded(self._instance.call(self._instance.actor.on_start)[1])
+            self._turn.succeeded(self._instance.call(Work(self._instance.actor.on_start))[1])
         except PlannedError as error:
             self._kernel.seen["failed starts"] += 1
             self._turn.failed(error)
@@ -168,7 +168,7 @@ class Host:
         self._kernel.seen["timers fired"] += 1
         self._timer_due = False
         self._set_timer()
-        call, effects = self._instance.call(partial(self._instance.actor.decide, None))
+        call, effects = self._instance.call(Work(partial(self._instance.actor.decide, None)))
         self._turn.succeeded(effects, partial(self._world.truth.timer_answered, self._name, call))
 
     def _begin_next(self, confirmed: bool = False) -> None:
@@ -183,9 +183,9 @@ class Host:
             self._call(self._on_timer)
         else:
             message = turn.take()
-            value = self._instance.decode(message.data, message.headers, bool(message.topic))
             record = Record(message.topic, message.seq, message.entry, message.time, turn.attempt, {})
-            self._call(lambda: turn.succeeded(self._instance.receive(value, record, message.asks)))
+            work = self._instance.work_for(message.data, message.headers, bool(message.topic), record, message.asks)
+            self._call(lambda: turn.succeeded(self._instance.call(work)[1]))
 
     def _confirmed(self, answer: LightFuture) -> None:
         self._busy = False

@@ -1,5 +1,6 @@
 """The values of an actor: its messages, its replies and the versions of its state."""
 
+import asyncio
 import uuid
 from collections import defaultdict
 from dataclasses import dataclass, field
@@ -9,7 +10,17 @@ from typing import Generic, Literal, TypeVar
 import pydantic
 import pytest
 
-from coterie import ClusterActor, InvalidRequest, PayloadTooLarge, Publish, PublishMany, RejectRecord, UndecodablePayload
+from coterie import (
+    AsyncClusterActor,
+    Cluster,
+    ClusterActor,
+    InvalidRequest,
+    PayloadTooLarge,
+    Publish,
+    PublishMany,
+    RejectRecord,
+    UndecodablePayload,
+)
 from coterie.testing import LocalActor
 
 T = TypeVar("T")
@@ -230,3 +241,36 @@ def test_an_optional_state_begins_as_none():
 def test_a_message_with_a_field_of_another_class_is_not_sent():
     with pytest.raises(InvalidRequest, match="orders"):
         LocalActor(echo(Ledger)).tell(Ledger([Purchase(1)]))
+
+
+@pytest.mark.parametrize("base", [ClusterActor, AsyncClusterActor])
+def test_methods_and_tasks_work_without_a_cluster(base):
+    pack = Cluster(node_id="unused", worker=False).task(name="pack")(lambda count: None)
+
+    class Stock(base[int]):
+        def take(self, count: int) -> int:
+            self.state -= count
+            self.node.enqueue(pack, count)
+            self.node.actor_named("other", Stock).tell(Stock.take, count=1)
+            if self.state < 0:
+                raise ValueError("sold out")
+            return self.state
+
+    with LocalActor(Stock, state=5) as stock:
+        assert stock.ask(Stock.take, 2) == 3
+        with pytest.raises(ValueError, match="sold out"):
+            stock.tell(Stock.take, count=9)
+        assert (stock.state, stock.enqueued, stock.told) == (3, [(pack, (2,), {})], [("other", (Stock.take, (), {"count": 1}))])
+
+
+def test_coroutines_share_one_event_loop():
+    class Waiter(AsyncClusterActor[int]):
+        async def on_start(self) -> None:
+            self.future = asyncio.get_running_loop().create_future()
+
+        async def on_receive(self, message: int) -> int:
+            self.future.get_loop().call_soon(self.future.set_result, message)
+            return await self.future
+
+    with LocalActor(Waiter) as waiter:
+        assert waiter.ask(message=4) == 4

@@ -6,7 +6,6 @@ import contextlib
 import itertools
 import os
 import weakref
-from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
@@ -16,9 +15,11 @@ from coterie.actors.runtime import LATER, Actor, Ref, clock, forks
 from coterie.actors.service.actors.mailer import Call, Mailer
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.link import Link
+from coterie.actors.state.actors.commands import RegisterActor
 
 _actors: Final[weakref.WeakKeyDictionary[Link, Ref[Call]]] = weakref.WeakKeyDictionary()
 _expected: Final[weakref.WeakKeyDictionary[Link, list[str]]] = weakref.WeakKeyDictionary()
+_declared: Final[weakref.WeakKeyDictionary[Link, dict[str, RegisterActor]]] = weakref.WeakKeyDictionary()
 _starting: Final = forks.ProcessLock()
 forks.reset_after_fork(_expected.clear)
 
@@ -30,6 +31,7 @@ class Calls(Actor[Call]):
         super().__init__()
         self._mailer = Mailer(HolderPorts(clock.now, lambda message: link.ask(message, block=False), self.when_done))
         self._mailer.expected = _expected.setdefault(link, [])
+        self._mailer.declared = _declared.setdefault(link, {})
         self._origin = os.urandom(10)  # with a counter, so that the tickets of a process share pages on disk
         self._numbers = itertools.count()
 
@@ -64,12 +66,19 @@ def submit(link: Link, call: Call) -> None:
     ref.ask_for(call, call.reply)
 
 
-@contextlib.contextmanager
-def registering(link: Link, name: str) -> Iterator[None]:
-    """Let this process's messages to an actor wait for its registration."""
+def expect(link: Link, name: str) -> contextlib.ExitStack:
+    """Let this process's messages to an actor wait, until the result is closed."""
     names = _expected.setdefault(link, [])
     names.append(name)
-    try:
-        yield
-    finally:
-        names.remove(name)
+    expecting = contextlib.ExitStack()
+    expecting.callback(names.remove, name)
+    return expecting
+
+
+def declare(link: Link, command: RegisterActor) -> None:
+    """Let this process's first message create a mailbox, if no worker has done that."""
+    _declared.setdefault(link, {})[command.actor] = command
+
+
+def is_declared(link: Link, name: str) -> bool:
+    return name in _declared.get(link, ())

@@ -1,0 +1,113 @@
+"""One call of an actor, which collects all that it sends until it has ended.
+
+A context variable says to which call the running code belongs, so child tasks and `asyncio.to_thread` belong to it too.
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import NamedTuple
+
+import pykka
+from pykka.messages import _ActorStop
+
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.service.calls.actor_call import CURRENT_CALL
+from coterie.actors.state.actors.commands import Output
+
+
+class Envelope(NamedTuple):
+    """Has the fields of pykka's envelopes."""
+
+    message: object
+    reply_to: pykka.Future[object] | None = None
+
+
+class _Stage(Enum):
+    OPEN = auto()
+    SUCCEEDED = auto()
+    FAILED = auto()
+
+
+class ActorCall:
+    """The effects of one call. Any thread may add some.
+
+    Attributes:
+        inbox: That of its instance, which it identifies.
+    """
+
+    def __init__(self, actor_class: type, inbox: Inbox) -> None:
+        self.actor_class = actor_class
+        self.inbox = inbox
+        self.outputs: list[Output] = []
+        self._held: list[Envelope] = []  # for its own inbox
+        self._lock = threading.RLock()  # so that nothing is added after `close`. A signal handler may send too
+        self._stage = _Stage.OPEN
+
+    @property
+    def is_open(self) -> bool:
+        return self._stage is _Stage.OPEN
+
+    def add(self, outputs: list[Output]) -> bool:
+        """Add outputs. Returns False if the call has succeeded, and raises if it has failed."""
+        with self._lock:
+            if self._stage is _Stage.FAILED:
+                raise InvalidRequest(
+                    f"the call of {self.actor_class.__name__} that started this task has failed, so nothing is sent; "
+                    "await a task inside its call, or start it in on_start"
+                )
+            if self._stage is _Stage.OPEN:
+                self.outputs += outputs
+            return self._stage is _Stage.OPEN
+
+    def hold(self, envelope: Envelope) -> bool:
+        """Keep a message to `actor_ref`. Returns False if the call has ended."""
+        with self._lock:
+            if self._stage is _Stage.OPEN:
+                self._held.append(envelope)
+            return self._stage is _Stage.OPEN
+
+    def close(self) -> None:
+        """Take nothing further. `release` follows."""
+        with self._lock:
+            self._stage = _Stage.SUCCEEDED
+
+    def release(self, error: BaseException | None) -> None:
+        """Pass on the held messages. After an error, only a request to stop passes."""
+        with self._lock:
+            self._stage = _Stage.SUCCEEDED if error is None else _Stage.FAILED
+        for envelope in self._held:
+            if error is None or isinstance(envelope.message, _ActorStop):
+                self.inbox.put(envelope)
+            elif envelope.reply_to is not None:
+                fail(envelope.reply_to, error)
+
+
+class Inbox(queue.Queue[Envelope]):
+    """Keeps what a call sends to its own actor, until that call has succeeded.
+
+    Attributes:
+        arrived: Called after each message, for a receiver that can't block.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.arrived: Callable[[], object] = lambda: None
+
+    def put(self, item: Envelope, block: bool = True, timeout: float | None = None) -> None:
+        if (call := current_call(self)) is None or not call.hold(item):
+            super().put(item)
+            self.arrived()
+
+
+def current_call(inbox: object) -> ActorCall | None:
+    """Return the caller's call if it is one of the actor with this inbox."""
+    call = CURRENT_CALL.get()
+    return call if isinstance(call, ActorCall) and call.inbox is inbox else None
+
+
+def fail(reply: pykka.Future[object], error: BaseException) -> None:
+    reply.set_exception((type(error), error, error.__traceback__))

@@ -1,0 +1,139 @@
+"""Carries the error of a call to its caller.
+
+The caller gets a subclass of `HandlerFailed` only if it has imported that class itself. Nothing is unpickled, imported or evaluated.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import traceback
+from collections.abc import Callable, Iterator
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from typing import Any, Final
+from uuid import UUID
+
+import msgspec
+
+from coterie.actors.errors import HandlerFailed, describe
+from coterie.actors.state.actors.commands import Output
+from coterie.transport.interruptions import ignoring_errors
+
+DETAILS: Final = "\x1fe"  # the header of a reply with `_Details`
+MAX_TRACEBACK: Final = 16_000  # characters
+MAX_VALUE: Final = 64 << 10  # bytes of one attribute
+MAX_ATTRIBUTES: Final = 16
+_AS_JSON: Final = (type(None), bool, int, str)
+_CONTAINERS: Final[dict[str, type]] = {each.__name__: each for each in (list, tuple, set, frozenset)}
+_AS_TEXT: Final[dict[type, tuple[Callable[[Any], str], Callable[[str], object]]]] = {
+    float: (repr, float),
+    bytes: (bytes.hex, bytes.fromhex),
+    Decimal: (str, Decimal),
+    UUID: (str, UUID),
+    date: (date.isoformat, date.fromisoformat),
+    datetime: (datetime.isoformat, datetime.fromisoformat),
+    timedelta: (lambda span: str(span // timedelta.resolution), lambda text: int(text) * timedelta.resolution),
+}
+_READERS: Final = {kind.__name__: read for kind, (_, read) in _AS_TEXT.items()}
+
+
+class ActorTraceback(Exception):
+    """The `__cause__` of a caller's error. Its text is the traceback in the actor."""
+
+
+class _Details(msgspec.Struct, omit_defaults=True):
+    traceback: str = ""
+    classes: list[tuple[str, str]] = []  # the module and the name of each class below `HandlerFailed`, the error's own first
+    text: str = ""
+    args: object = None
+    attributes: dict[str, object] = {}
+
+
+def is_answer(error: BaseException) -> bool:
+    """Return whether the application has defined this error for its callers."""
+    return isinstance(error, HandlerFailed) and type(error) is not HandlerFailed
+
+
+def reply_for(error: BaseException) -> Output:
+    """Return the reply to an `ask` that has raised."""
+    details = _Details()
+    with ignoring_errors():  # the application's class may misbehave
+        details.traceback = _shortened("".join(traceback.format_exception(error)))
+    if is_answer(error):
+        below = [each for each in type(error).__mro__ if issubclass(each, HandlerFailed) and each is not HandlerFailed]
+        details.classes = [(each.__module__, each.__qualname__) for each in below]
+        details.text = describe(error).removeprefix(f"{type(error).__name__}: ")
+        details.args = dict(_plain([("args", error.args)])).get("args")
+        details.attributes = dict(_plain(list(vars(error).items())[:MAX_ATTRIBUTES]))
+    return Output("error", "", describe(error).encode(), {DETAILS: msgspec.json.encode(details).decode()})
+
+
+def error_of(actor: str, reply: Output) -> HandlerFailed:
+    """Return the error that the caller raises."""
+    error = HandlerFailed(f"the actor {actor!r} failed: {reply.data.decode(errors='replace')}")
+    details = _Details()
+    with ignoring_errors():  # a class that can't be rebuilt leaves the plain error
+        details = msgspec.json.decode((reply.headers or {}).get(DETAILS, "{}"), type=_Details)
+        error = _rebuilt(details) or error
+    if details.traceback:
+        error.__cause__ = ActorTraceback(f"in the actor {actor!r}:\n{details.traceback.rstrip()}")
+    return error
+
+
+def _shortened(text: str) -> str:
+    """Keep the first cause and the last error."""
+    half = MAX_TRACEBACK // 2
+    return (text if len(text) <= MAX_TRACEBACK else f"{text[:half]}\n…\n{text[-half:]}").encode(errors="replace").decode()
+
+
+def _rebuilt(details: _Details) -> HandlerFailed | None:
+    cls = next(filter(None, (_imported(*each) for each in details.classes)), None)
+    if cls is None:
+        return None
+    error = cls.__new__(cls)  # its constructor may take other arguments than it passes on
+    error.args = (details.text,) if details.args is None else _read(details.args)
+    vars(error).update({"reason": ""} | {name: _read(value) for name, value in details.attributes.items()})
+    str(error)  # raises if it needs an attribute that was not plain
+    return error
+
+
+def _imported(module: str, name: str) -> type[HandlerFailed] | None:
+    """Return the latest class with this name. A program's own module has two names."""
+    same = [each for each in _subclasses(HandlerFailed) if each.__qualname__ == name]
+    exact = [each for each in same if each.__module__ == module]
+    of_program = [each for each in same if {"__main__", "__mp_main__"} & {module, each.__module__}]
+    return next(reversed(exact or of_program), None)
+
+
+def _subclasses(cls: type[HandlerFailed]) -> Iterator[type[HandlerFailed]]:
+    for each in cls.__subclasses__():
+        yield each
+        yield from _subclasses(each)
+
+
+def _plain(values: list[tuple[str, object]]) -> Iterator[tuple[str, object]]:
+    """Yield the values that come back exactly, in their form for JSON."""
+    for name, value in values:
+        with contextlib.suppress(KeyError, ValueError, RecursionError):
+            if not name.startswith("__") and len(msgspec.json.encode(written := _write(value))) <= MAX_VALUE:
+                yield name, written
+
+
+def _write(value: Any) -> object:
+    kind = type(value)
+    if kind in _AS_JSON:
+        return value
+    if kind is dict:
+        return ["dict", [[_write(key), _write(each)] for key, each in value.items()]]
+    if _CONTAINERS.get(kind.__name__) is kind:
+        return [kind.__name__, [_write(each) for each in value]]
+    return [kind.__name__, _AS_TEXT[kind][0](value)]
+
+
+def _read(written: Any) -> Any:
+    if not isinstance(written, list):
+        return written
+    name, content = written
+    if name == "dict":
+        return {_read(key): _read(each) for key, each in content}
+    return _CONTAINERS[name](map(_read, content)) if name in _CONTAINERS else _READERS[name](content)

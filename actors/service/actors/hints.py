@@ -1,0 +1,35 @@
+"""The protocols from which type checkers infer the parameters of an address."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    S_co = typing_extensions.TypeVar("S_co", covariant=True, default=Any)
+else:
+    S_co = TypeVar("S_co", covariant=True)  # it has no default before Python 3.13
+
+M = TypeVar("M")
+P = ParamSpec("P")
+S = TypeVar("S")
+T = TypeVar("T")
+M_contra = TypeVar("M_contra", contravariant=True)
+R_co = TypeVar("R_co", covariant=True)
+
+Awaited = Coroutine[Any, Any, T]  # what an `async def` returns
+
+
+class Receives(Protocol[M_contra, R_co]):
+    """Gives type checkers the messages and the replies of an actor's class."""
+
+    def on_receive(self, message: M_contra, /) -> R_co: ...
+
+
+class Keeps(Receives[M_contra, R_co], Protocol[M_contra, R_co, S_co]):
+    """Gives them its state too."""
+
+    @property
+    def state(self) -> S_co: ...

@@ -1,0 +1,130 @@
+"""Calls of methods as messages: which methods qualify, and how their calls are encoded."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from functools import cached_property, lru_cache
+from types import FunctionType, MethodType
+from typing import Final, NamedTuple
+
+import pykka
+
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.service.actors.actor import AsyncClusterActor, StatefulActor
+from coterie.actors.service.actors.codec import Classes, Encoded, encode_message, limited
+from coterie.actors.service.calls.annotations import RESULT, Annotations
+from coterie.actors.service.tasks.task_codec import TaskCodec
+from coterie.actors.state.actors.commands import METHOD
+from coterie.proto.record_batch import CLASS_HEADER
+
+_OURS: Final = frozenset(
+    {*dir(pykka.ThreadingActor), *dir(StatefulActor), *StatefulActor.__annotations__, "node", "actor_urn", "actor_inbox", "actor_stopped"}
+)
+_OPTIONS: Final = ("timeout", "message_id")
+
+
+class MethodCall(NamedTuple):
+    """A call of a method, as the sender has written it."""
+
+    method: Callable[..., object]
+    args: tuple[object, ...] = ()
+    kwargs: Mapping[str, object] = {}
+
+
+class Method:
+    """A public method of an actor. Its annotations are resolved when a call needs them.
+
+    Raises InvalidRequest.
+    """
+
+    def __init__(self, owner: type, name: str, function: FunctionType) -> None:
+        self.name = name
+        self.function = function
+        self._label = function.__qualname__ if owner is object else f"{owner.__name__}.{name}"
+        if name.startswith("_"):
+            raise InvalidRequest(f"{self._label} is private, so it is no message; call a public method")
+        if name in _OURS:
+            raise InvalidRequest(f"{self._label} is a hook, or a name of pykka or coterie; call a method of your own, or send a message")
+        if issubclass(owner, pykka.Actor):
+            check_handler(owner, function)
+        self._bound = MethodType(function, owner)  # only for its parameters
+        self.arguments = TaskCodec(self._label, self._bound, {}, noun="method")
+
+    @cached_property
+    def replies(self) -> Classes:
+        """The types of its results. Raises InvalidRequest."""
+        hint = Annotations(self._bound, {}).resolve(RESULT)
+        return Classes(object if hint is inspect.Parameter.empty else hint, self._label)
+
+    def encode(self, call: MethodCall) -> Encoded:
+        """Raises TypeError, InvalidRequest or PayloadTooLarge, as `Task.enqueue` does."""
+        try:
+            data = self.arguments.encode(call.args, call.kwargs)
+        except TypeError as error:
+            if option := next((name for name in _OPTIONS if name in call.kwargs), ""):
+                raise TypeError(f"{error}; for the option of the call, write address.using({option}=…)") from None
+            raise
+        return Encoded(limited("call", data), {CLASS_HEADER: self.name + METHOD})
+
+
+def check_handler(cls: type, function: Callable[..., object]) -> None:
+    """Raise InvalidRequest if a call would not run the body of this method."""
+    name = function.__qualname__
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise InvalidRequest(f"{name} would never run; define it as a plain method, without `yield`")
+    if inspect.iscoroutinefunction(function) and not issubclass(cls, AsyncClusterActor):
+        raise InvalidRequest(never_awaited(cls, name))
+
+
+def never_awaited(cls: type, what: str) -> str:
+    return f"{what} would never run, because it is `async`; derive {cls.__name__} from AsyncClusterActor, or use a plain method"
+
+
+@lru_cache(maxsize=4096)
+def method_named(cls: type, name: str) -> Method:
+    """Return a method of a class. Raises InvalidRequest."""
+    function = next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
+    if not isinstance(function, FunctionType):
+        raise InvalidRequest(f"{cls.__name__} has no method {name!r:.80} that takes `self`; deploy an actor's methods before their callers")
+    return Method(cls, name, function)
+
+
+@lru_cache(maxsize=4096)
+def method_of(cls: type | None, function: Callable[..., object]) -> Method:
+    """Return the method that a sender means, with or without a class. Raises InvalidRequest."""
+    owner, _, name = function.__qualname__.rpartition(".")
+    if not isinstance(function, FunctionType):
+        raise InvalidRequest(
+            f"{function.__qualname__} is bound to an object or a class; pass a method that takes `self`, as in Class.method"
+        )
+    if cls is None:
+        if not owner or owner.endswith("<locals>"):
+            raise InvalidRequest(f"{function.__qualname__} is no method; pass one of the actor's class, as in Class.method")
+        return Method(object, name, function)
+    names = [each for base in cls.__mro__ for each, value in vars(base).items() if value is function]
+    if names or any(base.__qualname__ == owner for base in cls.__mro__):  # a notebook may have defined the class again
+        return method_named(cls, name if name in names or not names else names[0])
+    raise InvalidRequest(f"{function.__qualname__} is no method of {cls.__name__}; use the address of its own class")
+
+
+def read_call(args: tuple[object, ...], kwargs: dict[str, object], allowed: tuple[str, ...]) -> tuple[object, dict[str, object]]:
+    """Split the arguments of `tell` or `ask` into a message or `MethodCall`, and options.
+
+    All keywords of a method's call belong to the method. Raises TypeError.
+    """
+    if args and isinstance(args[0], (FunctionType, MethodType)):
+        return MethodCall(args[0], args[1:], kwargs), {}
+    if not args and "message" in kwargs:
+        args = (kwargs.pop("message"),)
+    if len(args) != 1:
+        raise TypeError(f"got {len(args)} arguments; give one message, or a method and its arguments")
+    for name in kwargs:
+        if name not in allowed:
+            raise TypeError(f"got the unexpected keyword argument {name!r}; a message takes only {', '.join(allowed) or 'its value'}")
+    return args[0], kwargs
+
+
+def encode_content(cls: type | None, content: object) -> Encoded:
+    """Encode a message or a `MethodCall` for an actor of this class."""
+    return method_of(cls, content.method).encode(content) if isinstance(content, MethodCall) else encode_message(content)

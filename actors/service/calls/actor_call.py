@@ -1,0 +1,35 @@
+"""Knows whether the caller is part of an actor's call, and warns if it bypasses that.
+
+Tasks and the supervisor use this module, so it imports nothing of actors.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import Final, Protocol
+
+from coterie.transport.logs import Log
+
+LOG: Final = Log("coterie.actors")
+
+
+class InProgress(Protocol):
+    """A call of an actor. A task or thread can outlive the one that it has inherited."""
+
+    @property
+    def is_open(self) -> bool: ...
+
+    @property
+    def actor_class(self) -> type: ...
+
+
+CURRENT_CALL: Final[ContextVar[InProgress | None]] = ContextVar("coterie_actor_call", default=None)
+_warned: Final[set[tuple[str, str]]] = set()
+
+
+def warn_of_bypass(what: str, remedy: str) -> None:
+    """Warn once for each class if one of its calls sends `what` past `self.node`."""
+    call = CURRENT_CALL.get()
+    if call is not None and call.is_open and (place := (call.actor_class.__qualname__, what)) not in _warned:
+        _warned.add(place)
+        LOG.warning("%s uses %s, which acts at once, even if its message fails or is repeated; use %s", *place, remedy)

@@ -1,0 +1,1 @@
+from tests.support.actors import cluster, config, run  # noqa: F401 - fixtures
