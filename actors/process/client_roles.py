@@ -33,7 +33,7 @@ REQUESTS: Final[dict[type, Role]] = {
 }
 WATCHES: Final[dict[type, Role]] = {WatchMap: Role.READ, WatchOwned: Role.OPERATE}
 QUERIES: Final[dict[str, Role]] = {
-    **dict.fromkeys(("get", "items", "keys", "maps", "lock", "task_counts", "age", "progress"), Role.READ),
+    **dict.fromkeys(("get", "items", "keys", "maps", "lock", "task_counts", "age", "progress", "format"), Role.READ),
     "locks": Role.OPERATE,  # the name of a cache's lock contains its key
     **dict.fromkeys(("held", "lease"), Role.OPERATE),  # they renew leases
     # These return arguments, results, states or error texts.
@@ -46,7 +46,7 @@ COMMANDS: Final = frozenset(
         *("put", "delete", "acquire", "release", "break_lock", "move_positions", "end_process"),
         *("register_job", "unregister_job", "claim", "finish", "change_job", "enqueue", "work", "end_attempt", "change_tasks"),
         *("touch_stored", "incr_stored", "register_actor", "send_mail", "checkpoint", "replace_state", "delete_actor"),
-        *("note_attempt", "put_stored", "delete_stored", "expect_parts", "add_part", "acquire_timed", "extend_lock"),
+        *("note_attempt", "put_stored", "delete_stored", "expect_parts", "add_part", "acquire_timed", "extend_lock", "begin_format_10"),
     }
 )
 # A reader must know the key. Every change of the cache is a `CacheChange`.

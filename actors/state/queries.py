@@ -23,6 +23,7 @@
                             the first `tasks.peeking.Page` of this slice of the waiting tasks
     peek_more [name, cursor]  the next one
     lease   [ttl]           the same for any item of the node; processes of version 0.1.0 ask this
+    format  []              the format of the log that the commands have begun
     age     []              seconds since the node's copy was last known to be current
     session [session, first number, count, after]
                             the outcomes of a request, see `commands.proposals.outcomes_in`
@@ -143,6 +144,7 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
     "peek_more": lambda node, name, rest: peeking.resume(node.state.tasks, name, rest),
     "held": _held,
     "lease": lambda node, ttl: node.processes.seconds_left_for_all(ttl),
+    "format": lambda node: node.state.format,
     "age": lambda node: node.age,
     "progress": lambda node: (node.state.index, node.state.skipped, node.state.epoch),
 }

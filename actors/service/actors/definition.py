@@ -76,6 +76,16 @@ class ActorClass:
         self.messages = Classes(_annotation(cls, parameters[:2][-1]) if takes is None else takes)
         self.state = _state_codec(cls) if issubclass(cls, StatefulActor) else None
 
+    def without_first_state(self) -> InvalidRequest | None:
+        """Return the error of each start without a stored state, if it is certain."""
+        may_set_it = self.cls.__init__.__module__.partition(".")[0] not in ("pykka", "coterie") or hasattr(self.cls, "state")
+        try:
+            if self.state is not None and not may_set_it:
+                self.state.encode(self.state.first())
+        except InvalidRequest as error:
+            return error
+        return None
+
     @property
     def receives(self) -> bool:
         return self.cls.on_receive is not pykka.Actor.on_receive

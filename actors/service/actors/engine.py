@@ -10,13 +10,27 @@ import itertools
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
-from coterie.actors.runtime import Actor, clock
+import msgpack
+import pykka
+
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.messages import Applied, Request
+from coterie.actors.runtime import Actor, LightFuture, clock
 from coterie.actors.service.actors.suspects import Admission, Suspects
 from coterie.actors.service.calls.loop import EventLoop
 from coterie.actors.service.link import Link
 from coterie.actors.service.shared.keeper import Locks
+from coterie.actors.state.actors.commands import BeginFormat10
+from coterie.actors.state.messages import StateRead, request
+from coterie.proto.packing import pack
+from coterie.proto.record_batch import ACTORS, CALLS
+
+FORMAT_PAUSE: Final = 1.0  # seconds between two reads of the format, while nodes of 0.6.0 remain
+FORMAT_PATIENCE: Final = 5.0  # seconds
+
+T = TypeVar("T")
 
 
 class Step(NamedTuple):
@@ -24,6 +38,10 @@ class Step(NamedTuple):
 
     when: float
     run: Callable[[], object]
+
+
+def _format_query() -> StateRead:
+    return StateRead("format", pack(()), FORMAT_PATIENCE, "local")
 
 
 class Engine(Actor[Step]):
@@ -36,6 +54,8 @@ class Engine(Actor[Step]):
         self.link = link
         self.locks = locks
         self.loop = loop
+        self.has_format_10 = False  # then no node of 0.6.0 remains. It never changes back
+        self._watches_format = False
         self._suspects = Suspects()
         self._steps: list[tuple[float, int, Step]] = []  # a heap
         self._numbers = itertools.count()
@@ -55,6 +75,55 @@ class Engine(Actor[Step]):
         admission.leave = partial(self.soon, lambda: self._suspects.remove(admission, clock.now()))
         self.soon(lambda: self._suspects.add(admission, clock.now()))
         return admission
+
+    def learn_format(self) -> LightFuture[None]:
+        """Bring `has_format_10` up to date, and keep it so. Call it in this thread.
+
+        The future fails if the node doesn't answer.
+        """
+        known: LightFuture[None] = LightFuture()
+        if self.has_format_10:
+            known.set(None)
+            return known
+
+        def on_read(read: LightFuture[bytes]) -> None:
+            if read.error is not None and not isinstance(read.error, InvalidRequest):  # a node of 0.6.0 refuses the query
+                known.fail(read.error)
+            elif self._note_format(read) == ACTORS:  # in a new cluster, the leader may be slower than the first call
+                self._ask(request(BeginFormat10(), FORMAT_PATIENCE), on_begun)
+            else:
+                known.set(None)
+
+        def on_begun(begun: LightFuture[Applied]) -> None:
+            self.has_format_10 |= begun.error is None
+            known.set(None)
+
+        self._ask(_format_query(), on_read)
+        if not self._watches_format:
+            self._watches_format = True
+            self._watch_format()
+        return known
+
+    def _watch_format(self) -> None:
+        def on_read(read: LightFuture[bytes]) -> None:
+            self._note_format(read)
+            if not self.has_format_10:
+                self._watch_format()
+
+        self.at(clock.now() + FORMAT_PAUSE, lambda: self._ask(_format_query(), on_read))
+
+    def _note_format(self, read: LightFuture[bytes]) -> int:
+        form: int = 0 if read.error is not None else msgpack.unpackb(read.get())
+        self.has_format_10 |= form >= CALLS
+        return form
+
+    def _ask(self, message: Request[T], then: Callable[[LightFuture[T]], None]) -> None:
+        try:
+            answer = self.link.ask(message, block=False)
+        except pykka.ActorDeadError as error:
+            answer = LightFuture()
+            answer.fail(error)
+        answer.on_done(lambda: self.soon(partial(then, answer)))
 
     def on_receive(self, message: Step) -> None:
         heapq.heappush(self._steps, (message.when, next(self._numbers), message))

@@ -188,6 +188,12 @@ class ClassHost(HandlerActor):
             self.registered.set(True) if error is None else self.registered.fail(error)
 
     def _register(self) -> Steps[None]:
+        if (refusal := self._definition.without_first_state()) is not None:
+            stored: bytes | None = b""
+            with contextlib.suppress(CoterieError):  # the instance then reports the fault
+                _, stored = yield from self._stored()
+            if stored is None:
+                raise refusal
         if self.handler_topics:
             yield from self._ask(RegisterHandler(self.actor_ref))
         yield from self._create()
@@ -263,6 +269,7 @@ class ClassHost(HandlerActor):
         while record is not None and record.lost and item.valid:  # keep the turn, so that the wait writes nothing
             yield from self._pause(PAUSE)
             record, state = yield from self._stored()
+        yield from self._wait(self._engine.learn_format())
         if record is None or not item.valid:
             return None
         grant = Grant(item, record, state, self._definition.options.applied_to((yield from self._wait(rules))))

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+import pykka
+
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, RejectRecord, UndecodablePayload
 from coterie.actors.handler import Record
 from coterie.actors.runtime.imports import IMPORTING
@@ -19,7 +21,7 @@ from coterie.actors.service.actors.codec import Classes
 from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.methods import method_named, never_awaited
 from coterie.actors.service.actors.node import ActorNode, AsyncActorNode, Sent
-from coterie.actors.service.actors.state import StateCodec
+from coterie.actors.service.actors.state import StateCodec, StateMemory
 from coterie.actors.service.actors.turn import Effects
 from coterie.actors.service.calls.actor_call import CURRENT_CALL
 from coterie.actors.service.link import Link
@@ -46,15 +48,23 @@ class Instance:
     Args:
         stored: The stored state, if there is one.
         link, send: For `self.node`.
+        memory: A new one, for this instance alone. None: no node of 0.6.0 remains.
     """
 
     def __init__(
-        self, definition: ActorClass, stored: bytes | None, token: int, link: Callable[[], Link], send: Callable[[Sent], object]
+        self,
+        definition: ActorClass,
+        stored: bytes | None,
+        token: int,
+        link: Callable[[], Link],
+        send: Callable[[Sent], object],
+        memory: StateMemory | None = None,
     ) -> None:
         self._definition = definition
         self._codec = definition.state
         self._state = b""  # as of the last call that succeeded
-        self._is_stored = stored is not None
+        self._stored = stored  # it may lack what loading has generated
+        self._memory = memory or StateMemory()
         name = definition.cls.__name__
         if self._codec is None and stored is not None:
             raise InvalidRequest(f"the actor has a stored state, but {name} is no ClusterActor; use another name, or delete the actor")
@@ -71,8 +81,9 @@ class Instance:
             actor.state = codec.load(stored, actor.migrate_state)
         elif not hasattr(actor, "state"):
             actor.state = codec.first()
-        self._state, _ = codec.encode(actor.state)
-        actor.state = codec.decode(self._state)  # the constructor may give each instance the same object
+        self._state, actor.state = codec.encode(actor.state, self._memory)
+        if stored is None:
+            actor.state = codec.decode(self._state)  # the constructor may give each instance the same object
 
     def send(self, outputs: list[Output]) -> bool:
         """Add outputs to the caller's call. Returns False if it is outside any."""
@@ -147,14 +158,17 @@ class Instance:
         assert self._codec is not None
         call.close()
         reply = _reply(work, result)
-        state, self.actor.state = self._codec.encode(self.actor.state)
+        state, self.actor.state = self._codec.encode(self.actor.state, self._memory)
         if (size := sum(map(size_of, call.outputs))) > MAX_SENT:
             raise PayloadTooLarge(f"one call has sent {size:,} bytes, and the limit is {MAX_SENT:,}; divide the work among messages")
         self.actor.record = None
         call.release(None)
-        changed = state != self._state or not self._is_stored
+        # Without an `on_start` of its own, a start shows nothing. The earlier code can then still load the state.
+        shows = getattr(work.function, "__func__", None) is not pykka.Actor.on_start
+        changed = self._stored is None or (shows and state != self._stored)
         self._state = state
-        self._is_stored = True
+        if changed:
+            self._stored = state
         return Effects(state if changed else None, call.outputs, reply)
 
     def _roll_back(self, call: ActorCall, error: BaseException) -> None:

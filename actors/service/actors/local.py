@@ -15,7 +15,6 @@ import pykka
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.handler import Record
 from coterie.actors.messages import PublishMany
-from coterie.actors.service import payloads
 from coterie.actors.service.actors.actor import S, StatefulActor
 from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.hints import Awaited, P, T
@@ -23,6 +22,7 @@ from coterie.actors.service.actors.instance import Instance, Work
 from coterie.actors.service.actors.methods import encode_content, read_call
 from coterie.actors.service.actors.node import Enqueued, Sent, Tell
 from coterie.actors.service.actors.outputs import outputs_of
+from coterie.actors.service.actors.state import encode_given
 from coterie.actors.service.actors.turn import Effects
 from coterie.actors.service.calls.loop import EventLoop
 from coterie.actors.state.actors.commands import MAILBOX
@@ -62,7 +62,7 @@ class LocalActor(Generic[S]):
         self._seq = 0
         self._loop = EventLoop()
         self._definition = ActorClass(cast("builtins.type[pykka.Actor]", cls), args, kwargs, type)
-        stored = None if state is None else payloads.encode(state)
+        stored = None if state is None else encode_given(self._definition.state, state)
         self._instance: Instance = self._where_it_runs(partial(Instance, self._definition, stored, 1, _no_node, self._send))
         self._run(Work(self._instance.actor.on_start))
 

@@ -25,6 +25,7 @@ from coterie.actors.service.actors.engine import Engine
 from coterie.actors.service.actors.instance import Instance, Work
 from coterie.actors.service.actors.node import Sent
 from coterie.actors.service.actors.performer import LOG, Aborted, Performer
+from coterie.actors.service.actors.state import StateMemory
 from coterie.actors.service.actors.turn import Effects, Turn
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.shared.keeper import Confirm, TaskLock
@@ -216,8 +217,9 @@ class Runner(Performer):
     # -- both -------------------------------------------------------------------------------------------------------------------
 
     def _create(self) -> Instance:
-        link = self._engine.link
-        self._instance = Instance(self._definition, self._grant.state, self._grant.item.token, lambda: link, self._send)
+        engine = self._engine
+        memory = StateMemory(engine)
+        self._instance = Instance(self._definition, self._grant.state, self._grant.item.token, lambda: engine.link, self._send, memory)
         return self._instance
 
     @contextlib.contextmanager

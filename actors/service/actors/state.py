@@ -10,7 +10,7 @@ import contextlib
 import dataclasses
 from collections.abc import Callable
 from functools import cached_property, lru_cache
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import attrs
 
@@ -20,6 +20,26 @@ from coterie.actors.service.actors.codec import ANY_JSON, limited, lost_paths
 from coterie.actors.service.payloads.shapes import Shape, has_fields, keys_of
 
 _LEAVES: Final = frozenset({type(None), bool, int, float, str, bytes})
+
+
+class KnowsFormat(Protocol):
+    has_format_10: bool
+
+
+class StateMemory:
+    """What the codec remembers of one instance's state.
+
+    Args:
+        cluster: The engine. None: no node of 0.6.0 remains.
+    """
+
+    def __init__(self, cluster: KnowsFormat | None = None) -> None:
+        self.cluster = cluster
+
+
+def encode_given(codec: StateCodec | None, state: object) -> bytes:
+    """Encode a state, or the plain JSON of one, for `StateCodec.load`."""
+    return payloads.encode(state)
 
 
 class StateCodec:
@@ -41,7 +61,7 @@ class StateCodec:
                 f"{self._shape}() gives no first state: {error}; give each field a default, or set self.state in the constructor"
             ) from None
 
-    def encode(self, state: object) -> tuple[bytes, Any]:
+    def encode(self, state: object, memory: StateMemory | None = None) -> tuple[bytes, Any]:
         """Return the JSON, and the state with which the actor continues.
 
         That is a copy if the state has one object in two places, since a successor has two. Raises InvalidRequest or PayloadTooLarge.

@@ -315,6 +315,8 @@ class ActorTable(dict[str, ActorRecord]):
             return Refused(unknown_actor(command.actor))
         if self.runs(actor):
             return Refused(f"the actor {actor.name!r} runs on {actor.node!r}; stop the processes that have it, and then replace its state")
+        if self.has_format_10 and actor.state_bytes is None:  # a class that is no ClusterActor could never start again
+            return Refused(f"the actor {actor.name!r} has no state to replace; only a ClusterActor that has started has one")
         self._store(actor, command.state)
         actor.revision = index  # an instance that is starting has loaded the old state, and must store nothing
         actor.token = 0
