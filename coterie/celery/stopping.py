@@ -1,14 +1,13 @@
 """Lets a worker stop while it waits for the cluster.
 
 Celery's signal handler only sets a flag. So another thread makes the call, and the caller watches the flag.
-The children of the prefork pool get no signal, and share a byte of memory with their parent instead.
+The children of the prefork pool get no signal, and read an entry of the `pool_file` instead.
 """
 
 from __future__ import annotations
 
 import contextlib
 import contextvars
-import mmap
 import signal
 import sys
 from collections.abc import Callable
@@ -20,12 +19,11 @@ from celery import signals
 
 from coterie.actors.errors import Unreachable
 from coterie.actors.runtime import LightFuture, run_in_thread
+from coterie.celery import pool_file
 
 T = TypeVar("T")
 
 PATIENCE: Final = 1.0  # seconds between two checks. So a call that begins during the shutdown has that long
-
-_warm: Final[list[mmap.mmap]] = []  # one in a worker with the prefork pool, and otherwise none
 
 
 def in_worker() -> bool:
@@ -41,7 +39,7 @@ def has_begun() -> bool:
 
 def is_warm() -> bool:
     """Return whether the worker of this prefork pool waits for its tasks to end."""
-    return any(flag[0] for flag in _warm)
+    return bool(pool_file.read(pool_file.POOL))
 
 
 def affects_tasks() -> bool:
@@ -49,17 +47,10 @@ def affects_tasks() -> bool:
     return has_begun() or is_warm()
 
 
-def _before_fork(**_: object) -> None:
-    if not _warm:
-        _warm.append(mmap.mmap(-1, 1))
-
-
 def _on_signal(how: str = "", **_: object) -> None:
-    for flag in _warm:
-        flag[0] = how == "Warm"
+    pool_file.write(pool_file.POOL, how == "Warm")
 
 
-signals.worker_before_create_process.connect(_before_fork)
 signals.worker_shutting_down.connect(_on_signal)
 
 

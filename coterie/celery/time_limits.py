@@ -1,7 +1,7 @@
 """Keeps Celery's time limits from ending a task that only waits for the cluster.
 
-The prefork pool kills a child at the hard limit. So while a child stores an outcome, it locks the byte with its process id in a file that
-it shares with its parent. The kernel frees that lock if the child dies. The file also has the start of each child's task.
+The prefork pool kills a child at the hard limit. So while a child stores an outcome, it locks the byte with its process id in the
+`pool_file`. The kernel frees that lock if the child dies. The child's entry has the start of its task, by the monotonic clock.
 """
 
 from __future__ import annotations
@@ -12,25 +12,21 @@ import logging
 import math
 import os
 import signal
-import struct
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Iterator
 from functools import partial
 from types import FrameType
-from typing import IO, Any, Final
+from typing import Any, Final
 
 from celery import signals
 from celery.exceptions import SoftTimeLimitExceeded
 
 from coterie.actors.runtime.patches import patching, replace
+from coterie.celery import pool_file
 
 LOG: Final = logging.getLogger("coterie.celery")
-_START: Final = struct.Struct("d")  # by the monotonic clock, at the index of the child's process id
-
-_files: Final[list[IO[bytes]]] = []  # one in a worker with the prefork pool, and otherwise none
 
 
 def errors() -> list[type[BaseException]]:
@@ -51,15 +47,13 @@ def suspended() -> Iterator[None]:
 
 def can_restart() -> bool:
     """Return whether this worker's pool supports `restarted`."""
-    return bool(_files)
+    return bool(pool_file.FILES)
 
 
 @contextlib.contextmanager
 def restarted(soft: float) -> Iterator[None]:
     """Let the limits of a child's task count from now. `soft` may be infinite."""
-    for file in _files:
-        with contextlib.suppress(OSError):  # the hard limit then counts from the pool's start
-            os.pwrite(file.fileno(), _START.pack(time.monotonic()), os.getpid() * _START.size)
+    pool_file.write(os.getpid(), time.monotonic())
     if soft == math.inf:
         yield
         return
@@ -91,16 +85,10 @@ def soft_limit_ignored() -> Iterator[None]:
         signal.signal(signal.SIGUSR1, before)
 
 
-def _started(pid: int) -> float:
-    """Return the time of a child's latest `restarted`, or 0."""
-    data = os.pread(_files[0].fileno(), _START.size, pid * _START.size)
-    return float(_START.unpack(data)[0]) if len(data) == _START.size else 0.0
-
-
 def _lock(operation: int, pid: int) -> bool:
     """Change the lock of a child. Returns False if another process holds it."""
     try:
-        for file in _files:
+        for file in pool_file.FILES:
             fcntl.lockf(file, operation, 1, pid)
     except OSError as error:  # a file system without locks only lets the limit apply
         return not isinstance(error, (BlockingIOError, PermissionError))
@@ -117,7 +105,7 @@ def _on_hard_timeout(pool: Any, job: int) -> None:
             get_event_loop().call_later(result._timeout, _on_hard_timeout, pool, job)
             return
         _lock(fcntl.LOCK_UN, pid)
-        if (left := _started(pid) + float(result._timeout) - time.monotonic()) > 0:
+        if (left := pool_file.read(pid) + float(result._timeout) - time.monotonic()) > 0:
             get_event_loop().call_later(left, _on_hard_timeout, pool, job)
             return
     type(pool)._on_hard_timeout(pool, job)
@@ -126,9 +114,6 @@ def _on_hard_timeout(pool: Any, job: int) -> None:
 @patching("celery.AsynPool._on_hard_timeout", "a hard time limit may end a task that waits for the cluster")
 def _before_fork(sender: Any, **_: Any) -> None:
     replace(sender, "_on_hard_timeout", partial(_on_hard_timeout, sender))
-    if not _files:
-        # A container may have no folder for temporary files.
-        _files.append(os.fdopen(os.memfd_create("coterie"), "wb") if hasattr(os, "memfd_create") else tempfile.TemporaryFile())  # noqa: SIM115
 
 
 signals.worker_before_create_process.connect(_before_fork)
