@@ -76,7 +76,8 @@ def run(ticket: Ticket, target: Callable[..., object], /, *args: Any, **kwargs: 
         verdict = _verdict(ticket)
         if isinstance(verdict, Skipped):
             return verdict
-        with time_limits.restarted(ticket.soft_limit) if ticket.restarts else contextlib.nullcontext():
+        restarts = ticket.restarts or (not verdict and time_limits.can_restart())  # it is too late to enqueue the task again
+        with time_limits.restarted(ticket.soft_limit) if restarts else contextlib.nullcontext():
             result = target(*args, **kwargs)
     return result if verdict else Unconfirmed(result)
 

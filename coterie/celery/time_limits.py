@@ -64,7 +64,7 @@ def restarted(soft: float) -> Iterator[None]:
             due.clear()
             raise SoftTimeLimitExceeded
 
-    signal.signal(signal.SIGUSR1, on_signal)
+    before = signal.signal(signal.SIGUSR1, on_signal)
     timer = threading.Timer(soft, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
     timer.start()
     try:
@@ -73,6 +73,7 @@ def restarted(soft: float) -> Iterator[None]:
         due.clear()
         timer.cancel()
         timer.join()
+        signal.signal(signal.SIGUSR1, before)
 
 
 @contextlib.contextmanager
