@@ -139,6 +139,11 @@ def before_task(write: Callable[[], T]) -> T:
     return _continue(write, _Occasion.START)
 
 
+def is_outside_function() -> bool:
+    """Return whether Celery makes the caller's write before or after a task's function."""
+    return _has_worker() and _occasion() is _Occasion.OUTCOME
+
+
 def _continue(write: Callable[[], T], occasion: _Occasion) -> T:
     shields = occasion in _OUTSIDE_FUNCTION and not standing.continues()  # a chord's callback is sent inside another write
     with (

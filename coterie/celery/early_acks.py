@@ -99,6 +99,22 @@ def _verdict(ticket: Ticket) -> Skipped | bool:
         return False
 
 
+def store_started(write: Callable[[], object]) -> None:
+    """Store the state STARTED of an acknowledged task, unless its worker stops.
+
+    The task's function waits for this write, and its message is gone.
+    """
+    if stopping.affects_tasks():
+        return
+    endings: tuple[type[BaseException], ...] = (*process.UNAVAILABLE, SystemExit, *time_limits.errors())
+    try:
+        continuing.before_task(write)
+    except endings as error:
+        if isinstance(error, SystemExit) and not _whole_worker_stops():
+            raise
+        LOG.warning("a task begins without the state STARTED, because its worker stops: %s", describe(error))
+
+
 class _Start:
     """The writes before one task."""
 

@@ -22,7 +22,7 @@ from coterie.actors.errors import DiskFull
 from coterie.actors.runtime import arguments
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.state.stores.commands import MAX_CONTENT
-from coterie.celery import continuing, outages, worker
+from coterie.celery import continuing, early_acks, outages, worker
 from coterie.celery.options import BACKEND_OPTIONS, check_backend, expiry
 from coterie.celery.process import UNAVAILABLE, cluster, namespace
 from coterie.celery.resending import current_occasion
@@ -207,7 +207,13 @@ class Storage(KeyValueStoreBackend):
 
     def put_state(self, unstored: Unstored, state: str) -> None:
         # A second run of the task, for example by a worker that was cut off, must not replace a success.
-        self.retried(lambda: self.store().put(*unstored, final=state == states.SUCCESS))
+        def write() -> object:
+            return self.store().put(*unstored, final=state == states.SUCCESS)
+
+        if state == states.STARTED and continuing.is_outside_function() and not getattr(self.app.current_task, "acks_late", True):
+            early_acks.store_started(write)
+        else:
+            self.retried(write)
 
     def encoded(self, value: object, task_id: str, request: Any) -> bytes:
         """Serialize what a task has returned. Raises EncodeError."""

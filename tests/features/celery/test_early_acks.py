@@ -31,13 +31,13 @@ def numbers(shop):
 
 
 @contextlib.contextmanager
-def frozen_with_backlog(shop, pool, **options):
+def frozen_with_backlog(shop, pool, task="note", **options):
     """Start a worker, and freeze its node just before a prefetched task has its turn."""
     shop.env["COTERIE_REQUEST_TIMEOUT"] = "2"
     shop.tasks["note"].delay("first")
     shop.tasks["hold"].delay("gate")
     for number in BACKLOG:
-        shop.tasks["note"].apply_async([number], **options)
+        shop.tasks[task].apply_async([number], **options)
     worker = shop.worker("-P", pool, "-c", "1", "--without-gossip")
     shop.await_note(["gate", False])
     node = node_of(Path(shop.cluster.config.data_dir))
@@ -92,6 +92,52 @@ def test_a_worker_that_stops_in_an_outage_runs_the_task_whose_acknowledgement_is
     shop.worker("-P", "solo", "--without-gossip")
     eventually(lambda: sorted(set(numbers(shop))) == BACKLOG)
     assert numbers(shop)[-len(BACKLOG) :] == BACKLOG
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_worker_that_stops_in_an_outage_begins_a_task_without_the_state_started(shop, pool):
+    shop.env["SHOP_BACKEND"] = "coterie://"
+    with frozen_with_backlog(shop, pool, "tracked") as worker:
+        eventually(lambda: WAITS in shop.log())
+        worker.terminate()
+        shop.await_note(0)
+    assert worker.wait(TIMEOUT) == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kill", [os.kill, os.killpg])
+def test_a_worker_that_stops_in_an_outage_begins_a_task_that_waits_for_the_state_started(shop, kill):
+    node = node_of(Path(shop.cluster.config.data_dir))
+    shop.env |= {"SHOP_BACKEND": "coterie://", "COTERIE_REQUEST_TIMEOUT": "2"}
+    shop.tasks["tracked"].apply_async([0], headers={"freezes": node})
+    worker = shop.worker("-c", "1", "--without-gossip")
+    try:
+        eventually(lambda: WAITS in shop.log())
+        assert numbers(shop) == []
+        kill(worker.pid, signal.SIGTERM)
+        shop.await_note(0)
+    finally:
+        os.kill(node, signal.SIGCONT)
+    assert worker.wait(TIMEOUT) == 0
+
+
+@pytest.mark.long
+def test_a_spawned_child_learns_that_its_worker_stops(shop):
+    shop.env["SHOP_START_METHOD"] = "spawn"
+    with frozen_with_backlog(shop, "prefork") as worker:
+        eventually(lambda: WAITS in shop.log())
+        worker.terminate()
+        shop.await_note(0)
+
+
+@pytest.mark.long
+def test_a_task_that_begins_because_its_worker_stops_has_its_whole_limits(shop):
+    with frozen_with_backlog(shop, "prefork", "doze", soft_time_limit=2.5, time_limit=4) as worker:
+        eventually(lambda: "limit begins again" in shop.log())
+        worker.terminate()
+        (seconds,) = eventually(lambda: [note for note in shop.notes() if isinstance(note, float)])
+    assert seconds > 2
 
 
 @pools("threads")

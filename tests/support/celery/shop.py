@@ -7,18 +7,21 @@ import os
 import time
 from pathlib import Path
 
-from celery import Celery
+from celery import Celery, signals
 from celery.exceptions import Reject, SoftTimeLimitExceeded
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
 import coterie.celery  # noqa: F401
+from tests.support.processes.nodes import pause_process
 
 
 def create(home: Path, name: str = "", **options: object) -> Celery:
     """Return the application. Each `name` has queues and workers of its own."""
-    app = Celery("shop", broker=f"coterie:///{name}", backend=f"file://{home}", set_as_current=False)
+    app = Celery("shop", broker=f"coterie:///{name}", backend=os.environ.get("SHOP_BACKEND", f"file://{home}"), set_as_current=False)
     app.conf.update(
+        worker_pool_start_method=os.environ.get("SHOP_START_METHOD", "fork"),
+        worker_proc_alive_timeout=60,
         accept_content=["json", "pickle"],
         broker_transport_options=options,
         broker_connection_retry_on_startup=True,
@@ -33,8 +36,12 @@ def create(home: Path, name: str = "", **options: object) -> Celery:
     def note(what):
         write(what)
 
+    @app.task(name="tracked", shared=False, track_started=True)
+    def tracked(what):
+        write(what)
+
     @app.task(name="doze", shared=False, ignore_result=True)
-    def doze():
+    def doze(*_):
         """Note the seconds until the soft time limit."""
         began = time.monotonic()
         try:
@@ -68,6 +75,13 @@ def create(home: Path, name: str = "", **options: object) -> Celery:
     return app
 
 
+def freeze(task, **_):
+    """Pause the process that a header names, between a task's acknowledgement and its start."""
+    if pid := task.request.get("freezes"):
+        pause_process(pid)
+
+
 if "SHOP" in os.environ:  # in a worker
+    signals.task_prerun.connect(freeze)
     app = create(Path.cwd(), os.environ["SHOP"], **json.loads(os.environ["SHOP_OPTIONS"]))
     app.set_current()
