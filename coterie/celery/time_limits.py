@@ -27,6 +27,8 @@ from coterie.actors.runtime.patches import patching, replace
 from coterie.celery import pool_file
 
 LOG: Final = logging.getLogger("coterie.celery")
+_PATCH: Final = "celery.AsynPool._on_hard_timeout"
+_CONSEQUENCE: Final = "a hard time limit may end a task that waits for the cluster"
 
 
 def errors() -> list[type[BaseException]]:
@@ -96,25 +98,43 @@ def _lock(operation: int, pid: int) -> bool:
     return True
 
 
+def _seconds_left(result: Any) -> float:
+    """Return the rest of a hard limit that has ended by the pool's count."""
+    if not (pid := result._worker_pid):
+        return 0.0
+    waits = not _lock(fcntl.LOCK_EX | fcntl.LOCK_NB, pid)
+    if not waits:
+        _lock(fcntl.LOCK_UN, pid)
+    left = max(0.0, pool_file.read(pid) + float(result._timeout) - time.monotonic())
+    if left or not waits:
+        return left
+    LOG.warning("the task in process %d waits for the cluster, so its hard time limit begins again", pid)
+    pool_file.write(pid, time.monotonic())
+    return float(result._timeout)
+
+
 def _on_hard_timeout(pool: Any, job: int) -> None:
     from kombu.asynchronous import get_event_loop  # a process that only sends never needs it
 
-    result = pool._cache.get(job)
-    if result is not None and (pid := result._worker_pid):
-        if not _lock(fcntl.LOCK_EX | fcntl.LOCK_NB, pid):
-            LOG.warning("the task in process %d waits for the cluster, so its hard time limit begins again", pid)
-            get_event_loop().call_later(result._timeout, _on_hard_timeout, pool, job)
-            return
-        _lock(fcntl.LOCK_UN, pid)
-        if (left := pool_file.read(pid) + float(result._timeout) - time.monotonic()) > 0:
-            get_event_loop().call_later(left, _on_hard_timeout, pool, job)
-            return
-    type(pool)._on_hard_timeout(pool, job)
+    if (result := pool._cache.get(job)) is not None and (left := _seconds_left(result)):
+        get_event_loop().call_later(left, _on_hard_timeout, pool, job)
+    else:
+        type(pool)._on_hard_timeout(pool, job)
 
 
-@patching("celery.AsynPool._on_hard_timeout", "a hard time limit may end a task that waits for the cluster")
+def _timeout_handler(pool: Any, *args: Any, **kwargs: Any) -> Any:
+    """Create the object that polls the limits while the pool stops, beside its timers."""
+    handler = type(pool).TimeoutHandler(*args, **kwargs)
+    with patching(_PATCH, _CONSEQUENCE):
+        kill = handler.on_hard_timeout
+        handler.on_hard_timeout = lambda result: None if _seconds_left(result) else kill(result)
+    return handler
+
+
+@patching(_PATCH, _CONSEQUENCE)
 def _before_fork(sender: Any, **_: Any) -> None:
     replace(sender, "_on_hard_timeout", partial(_on_hard_timeout, sender))
+    replace(sender, "TimeoutHandler", partial(_timeout_handler, sender))
 
 
 signals.worker_before_create_process.connect(_before_fork)
