@@ -48,8 +48,11 @@ class _Guard:
         request = getattr(options.get("accept_callback"), "__self__", None)
         if not isinstance(getattr(request, "message", None), Incoming):
             return self._apply(target, *args, **options)
+        limits = {name: options.get(name) or self._consumer.pool.options.get(name) for name in ("timeout", "soft_timeout")}
+        # While the prefork pool stops, it fails on a limit that is text, and no longer waits for its tasks.
+        options |= {name: float(limit) for name, limit in limits.items() if isinstance(limit, str) and _seconds(limit) < math.inf}
         if (early := _EarlyAck.of(request, options)) is not None:
-            target = partial(early_acks.run, early_acks.Ticket.of(early.stored, *self._time_limits(options)), target)
+            target = partial(early_acks.run, early_acks.Ticket.of(early.stored, *map(_seconds, limits.values())), target)
             options = options | early.callbacks()
         if self._tasks_wait:
             # The time limit of gevent already runs during the wait.
@@ -65,11 +68,6 @@ class _Guard:
         if (semaphore := self._consumer.controller.semaphore) is not None:
             self._consumer.call_soon(semaphore.release)  # a call from here would recurse through all prefetched tasks
         return None
-
-    def _time_limits(self, options: dict[str, Any]) -> list[float]:
-        """Return the seconds of a task's hard limit and of its soft limit."""
-        defaults = self._consumer.pool.options
-        return [_seconds(options.get(name) or defaults.get(name)) for name in ("timeout", "soft_timeout")]
 
     def _may_start(self, request: Any, patience: float = PATIENCE) -> bool:
         """Return whether the worker holds a request's message. Otherwise drop it."""

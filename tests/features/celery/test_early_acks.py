@@ -140,6 +140,16 @@ def test_a_task_that_begins_because_its_worker_stops_has_its_whole_limits(shop):
     assert seconds > 2
 
 
+@pytest.mark.long
+def test_a_worker_that_stops_in_an_outage_runs_a_task_whose_limit_is_text(shop):
+    with frozen_with_backlog(shop, "prefork", time_limit="300") as worker:
+        eventually(lambda: WAITS in shop.log())
+        worker.terminate()
+        shop.await_note(0)
+        assert worker.wait(TIMEOUT) == 0
+    assert "TypeError" not in shop.log()
+
+
 @pools("threads")
 def test_a_warm_shutdown_keeps_a_task_whose_acknowledgement_is_under_way(shop, pool):
     with frozen_with_backlog(shop, pool) as worker:
@@ -160,7 +170,7 @@ def test_the_wait_does_not_use_up_a_time_limit(shop, pool):
     assert "enqueued again" in shop.log()
 
 
-@pools("threads")  # Celery's pool for gevent refuses text with any broker
+@pools("threads", "gevent")
 def test_a_time_limit_may_be_text(shop, pool):
     shop.tasks["note"].apply_async([0], time_limit="300")
     shop.tasks["note"].apply_async([1], soft_time_limit="200", time_limit=300)
