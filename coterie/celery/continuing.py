@@ -140,7 +140,7 @@ def before_task(write: Callable[[], T]) -> T:
 
 
 def is_outside_function() -> bool:
-    """Return whether Celery makes the caller's write before or after a task's function."""
+    """Return whether the caller writes before or after a task's function."""
     return _has_worker() and _occasion() is _Occasion.OUTCOME
 
 

@@ -123,7 +123,7 @@ def _on_hard_timeout(pool: Any, job: int) -> None:
 
 
 def _timeout_handler(pool: Any, *args: Any, **kwargs: Any) -> Any:
-    """Create the object that polls the limits while the pool stops, beside its timers."""
+    """Create the object that polls the limits while the pool stops."""
     handler = type(pool).TimeoutHandler(*args, **kwargs)
     with patching(_PATCH, _CONSEQUENCE):
         kill = handler.on_hard_timeout
