@@ -61,4 +61,8 @@ class PaceMeter:
             return Pace.SLOW if self.seconds >= SLOW_FROM / 2 else Pace.UNCLEAR
         if now < self._changed_at + SETTLING or FAST_BELOW <= self.seconds < SLOW_FROM:
             return Pace.UNCLEAR
-        return Pace.FAST if self.seconds < FAST_BELOW else Pace.SLOW
+        if self.seconds < FAST_BELOW:
+            return Pace.FAST
+        latest = self._commits[-1]  # on a quiet node, the others may be from a stall long ago
+        is_still_slow = latest.seconds >= SLOW_FROM and latest.ended >= self._changed_at + SETTLING
+        return Pace.SLOW if is_still_slow else Pace.UNCLEAR

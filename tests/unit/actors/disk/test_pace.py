@@ -36,3 +36,15 @@ def test_a_disk_is_unclear_for_a_while_in_both_directions():
 
 def test_a_mediocre_disk_is_neither_slow_nor_fast():
     assert list(paces((120, 0.1)).values()) == [Pace.UNCLEAR]
+
+
+def test_a_stall_before_a_quiet_time_makes_no_disk_slow():
+    meter = PaceMeter()
+    for now in (1001.0, 1002.0, 1003.0):
+        meter.look(last := Commit(now, 1.0), now)
+    meter.look(last, 1100.0)
+    assert meter.pace is not Pace.SLOW
+    for now in (1200.0, 1300.0, 1400.0):
+        meter.look(Commit(now, 0.001), now)
+        assert meter.pace is not Pace.SLOW
+    assert meter.pace is Pace.FAST
