@@ -91,7 +91,7 @@ class Reader:
                 return self._buffer.read(self.topic, self.cursor, READ_BYTES, most)
             except Gap as gap:
                 if self._on_gap is not None:
-                    self._on_gap(gap)
+                    self._on_gap(gap.with_traceback(None))  # its frames hold one of LMDB's 126 slots for readers
                 self.cursor = gap.first_retained
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from coterie import Cluster, ClusterActor
+from coterie import Cluster, ClusterActor, Publish
 from coterie.actors.errors import VersionMismatch
 from coterie.actors.management.client import NodeClient
 from coterie.actors.runtime.futures import refused
@@ -189,3 +189,27 @@ def test_the_turn_leaves_a_damaged_record_on_a_node_that_must_keep_its_files(hos
     assert hosts.oldest("b") == 1
     flip_stored(hosts.directory / "b", ORDERS[10].encode())
     assert compete(hosts, "b", "a") == [(order, "b" if order < ORDERS[10] else "a") for order in ORDERS]
+
+
+def publish_to_many_topics(hosts: Hosts, **settings: object) -> list[str]:
+    """Start two hosts that keep only the second order of each customer, and return those."""
+    nodes = [hosts.start(name, retain_records=1, **settings) for name in "ab"]
+    customers = range(200)
+    for kind in ("first", "second"):
+        for answer in [nodes[0].ref.ask(Publish(f"orders.{each}", f"{kind} of {each}"), block=False) for each in customers]:
+            answer.get()
+    eventually(lambda: all(sum(each.retained_from == 2 for each in node.status(local=True).topics) >= 200 for node in nodes))
+    return sorted(f"second of {each}" for each in customers)
+
+
+def book_all(hosts: Hosts, orders: list[str]) -> None:
+    hosts.may_book.set()
+    hosts.serve("a", "oldest")
+    eventually(lambda: len(hosts.booked) >= len(orders))
+    assert sorted(order for order, _ in hosts.booked) == orders
+
+
+def test_gaps_in_many_topics_stop_no_node(hosts: Hosts) -> None:
+    book_all(hosts, publish_to_many_topics(hosts))
+    statuses = [node.status(local=True) for node in hosts.nodes.values()]
+    assert [(status.healthy, status.warnings) for status in statuses] == [(True, ())] * 2
