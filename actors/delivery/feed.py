@@ -124,12 +124,12 @@ class Feed:
             heap.append((mail.messages[0][:4], None, iter([*mail.messages, None] if mail.more else mail.messages)))
         waiting = {name: topic for name, topic in self._consumer.topics.items() if topic.cursor <= topic.last}
         self._firsts = {name: first for name, first in self._firsts.items() if name in waiting and first[0] == waiting[name].cursor}
-        for name, topic in waiting.items():
-            if name not in self._firsts:
-                if (first := next(self._records(topic))) is None:
-                    return
+        for name, topic in waiting.items():  # all of them, so that one comparison with the other hosts covers all gaps
+            if name not in self._firsts and (first := next(self._records(topic))) is not None:
                 self._firsts[name] = topic.cursor, first[:4]
-            heap.append((self._firsts[name][1], None, self._records(topic)))
+        if len(self._firsts) < len(waiting):
+            return
+        heap += [(self._firsts[name][1], None, self._records(topic)) for name, topic in waiting.items()]
         heapq.heapify(heap)
         while heap:
             _, message, source = heapq.heappop(heap)
@@ -137,6 +137,8 @@ class Feed:
                 yield message
             for following in source:
                 if following is None:
+                    if message is None:  # a first record has gone since it was read, and so may those of other topics
+                        self._firsts = {}
                     return
                 heapq.heappush(heap, (following[:4], following, source))
                 break

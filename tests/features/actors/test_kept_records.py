@@ -213,3 +213,13 @@ def test_gaps_in_many_topics_stop_no_node(hosts: Hosts) -> None:
     book_all(hosts, publish_to_many_topics(hosts))
     statuses = [node.status(local=True) for node in hosts.nodes.values()]
     assert [(status.healthy, status.warnings) for status in statuses] == [(True, ())] * 2
+
+
+@pytest.mark.long
+def test_gaps_in_many_topics_are_compared_together(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each comparison may wait 20 s for a better host."""
+    questions = []
+    ask = NodeClient.shortfall
+    monkeypatch.setattr(NodeClient, "shortfall", lambda *arguments: questions.append(arguments) or ask(*arguments))
+    book_all(hosts, publish_to_many_topics(hosts, isolation="thread"))
+    assert 0 < len(questions) < 20
