@@ -5,12 +5,13 @@ The fees are random, so an instance that handles a message again gets another re
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from coterie import ClusterActor, Publish
+from coterie import AsyncClusterActor, ClusterActor, Publish
 
 FIRST: Final = "first"
 SECOND: Final = "second"
@@ -23,14 +24,6 @@ HIGHEST_FEE: Final = 999
 
 @dataclass
 class Transfer:
-    id: str
-    cents: int
-
-
-@dataclass
-class Returned:
-    """The rest of a transfer. It has the same fields, so only its class tells it from a new one."""
-
     id: str
     cents: int
 
@@ -59,6 +52,43 @@ class Entry:
     token: int
 
 
+def enter(account: Gateway | Account, transfer: str, received: int, sent: int) -> Entry:
+    book = account.state
+    book.entries += 1
+    book.balance += received - sent
+    entry = Entry(account.name, book.entries, transfer, received, sent, book.balance, account.token)
+    account.node.tell(Publish(ENTRIES, entry))
+    return entry
+
+
+class Gateway(AsyncClusterActor[Book]):
+    """The first account. It has methods, which send from a thread and from a child task."""
+
+    def __init__(self, name: str, note: Callable[..., None]) -> None:
+        super().__init__()
+        self.name = name
+        self.note = note
+
+    async def on_start(self) -> None:
+        self.note("turn", self.name, self.token)
+
+    async def on_receive(self, message: Audit) -> Book:
+        return self.state
+
+    async def transfer(self, transfer: str, cents: int) -> Entry:
+        self.note("handled")
+        rest = cents - random.randint(1, HIGHEST_FEE)
+        await asyncio.to_thread(self.node.actor_named(SECOND, Account).tell, Transfer(transfer, rest))
+        return enter(self, transfer, cents, rest)
+
+    async def take_back(self, transfer: str, cents: int) -> None:
+        self.note("handled")
+        await asyncio.create_task(self._keep(transfer, cents))
+
+    async def _keep(self, transfer: str, cents: int) -> None:
+        enter(self, transfer, cents, 0)
+
+
 class Account(ClusterActor[Book]):
     def __init__(self, name: str, note: Callable[..., None]) -> None:
         super().__init__()
@@ -68,24 +98,16 @@ class Account(ClusterActor[Book]):
     def on_start(self) -> None:
         self.note("turn", self.name, self.token)
 
-    def on_receive(self, message: Transfer | Returned | Audit) -> Entry | Book:
+    def on_receive(self, message: Transfer | Audit) -> Entry | Book:
         if isinstance(message, Audit):
             return self.state
         self.note("handled")
-        if isinstance(message, Returned):
-            return self.enter(message.id, message.cents, 0)
         rest = message.cents - random.randint(1, HIGHEST_FEE)
-        if self.name == FIRST:
-            self.node.actor_named(SECOND, Account).tell(Transfer(message.id, rest))
-        elif self.name == SECOND:
+        if self.name == SECOND:
             self.node.tell(Publish(HOP, Transfer(message.id, rest)))
         else:
-            self.node.actor_named(FIRST, Account).tell(Returned(message.id, rest))
-        return self.enter(message.id, message.cents, rest)
+            self.node.actor_named(FIRST, Gateway).tell(Gateway.take_back, message.id, rest)
+        return enter(self, message.id, message.cents, rest)
 
-    def enter(self, transfer: str, received: int, sent: int) -> Entry:
-        self.state.entries += 1
-        self.state.balance += received - sent
-        entry = Entry(self.name, self.state.entries, transfer, received, sent, self.state.balance, self.token)
-        self.node.tell(Publish(ENTRIES, entry))
-        return entry
+
+CLASSES: Final = {FIRST: Gateway, SECOND: Account, THIRD: Account}

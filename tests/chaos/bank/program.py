@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import coterie
 from coterie import Cluster, CoterieError, Indeterminate, NoQuorum, Overloaded, Record
-from tests.chaos.bank.accounts import ACCOUNTS, ENTRIES, FIRST, HOP, THIRD, Account, Audit, Transfer
+from tests.chaos.bank.accounts import ACCOUNTS, CLASSES, ENTRIES, FIRST, HOP, THIRD, Audit, Gateway
 from tests.chaos.remote_checks import read_history
 
 SENDERS: Final = 50  # threads of a worker. Each waits for one transfer before it sends the next
@@ -45,24 +45,25 @@ class Worker:
 
     def send(self, sender: str, done: set[str]) -> None:
         """Send transfers. Repeat one whose outcome is unknown, also if an earlier process began it."""
-        first = self.cluster.actor_named(FIRST, Account)
+        first = self.cluster.actor_named(FIRST, Gateway)
         number = sum(each.startswith(f"{sender}/") for each in done)
         while not self.stopping.wait(random.uniform(*PACE)):
             if number >= int((self.directory / ALLOWED).read_text()):
                 continue
             name = f"{sender}/{number}"
-            transfer = Transfer(name, random.Random(name).randint(10_000, 99_999))
-            call = first.ask if number % 3 else first.tell
+            cents = random.Random(name).randint(10_000, 99_999)
+            address = first.using(message_id=name, timeout=random.choice(TIMEOUTS))
+            call = address.ask if number % 3 else address.tell
             try:
-                reply = call(transfer, message_id=name, timeout=random.choice(TIMEOUTS))
+                reply = call(Gateway.transfer, name, cents)
             except TEMPORARY as error:
                 self.note("repeated", name, repr(error))
             else:
-                self.note("sent", name, transfer.cents, asdict(reply) if number % 3 else None)
+                self.note("sent", name, cents, asdict(reply) if number % 3 else None)
                 number += 1
 
     def audit(self, account: str) -> None:
-        address = self.cluster.actor_named(account, Account)
+        address = self.cluster.actor_named(account, CLASSES[account])
         while not self.stopping.wait(0.3):
             began = time.monotonic()
             with contextlib.suppress(*TEMPORARY):
@@ -81,7 +82,7 @@ class Worker:
         done = {row[1] for row in read_history(self.directory.glob(f"{self.machine}.*.history"))["sent"]}
         with self.cluster:
             for name in random.sample(ACCOUNTS, len(ACCOUNTS)):  # so that the turns go to different processes
-                self.cluster.register(Account, name=name, topics=HOP if name == THIRD else None, args=(name, self.note))
+                self.cluster.register(CLASSES[name], name=name, topics=HOP if name == THIRD else None, args=(name, self.note))
             threads = [threading.Thread(target=self.send, args=(f"{self.machine}-{number}", done)) for number in range(SENDERS)]
             threads += [threading.Thread(target=self.audit, args=(name,)) for name in ACCOUNTS]
             threads.append(threading.Thread(target=self.report))
