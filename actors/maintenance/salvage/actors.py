@@ -39,6 +39,8 @@ class Actors(Part):
 
     def load(self) -> Iterator[None]:
         old = self._old
+        if self._actors.has_format_10:
+            self._actors.begin_format_10()  # writes the row that marks the format
         for actor in self._actors.values():
             digest = text_key(actor.name)
             body = old.get(b"S" + digest)
@@ -136,7 +138,7 @@ class Actors(Part):
             else:
                 self._receipts.settle(ticket, KEEP, NO_ANSWER)
         for number, name in self._outputs.items():
-            text = "a record, message or reply is lost" if number > self._actors.sent else "a message or reply may be lost"
+            text = "a record, message, task or reply is lost" if number > self._actors.sent else "a message, task or reply may be lost"
             yield Loss("outbox", name, str(number), text)
         if count := self._old.missing(b"R"):
             yield Loss("replies", "", "", f"stored replies of actors are lost: {count}")

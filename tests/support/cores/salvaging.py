@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
@@ -40,7 +40,7 @@ BUDGET = 1 << 20
 class History:
     """The commands of a used cluster. Further ones follow its stored state."""
 
-    def __init__(self, receiver: str = "billing", ticket: bytes = b"") -> None:
+    def __init__(self, receiver: str = "billing", ticket: bytes = b"", last: Sequence[Output] = ()) -> None:
         self.state = SharedState()
         self.batches: list[StoredBatch] = []
         self.do(SetLimits())
@@ -60,7 +60,7 @@ class History:
         mail = [Mail(b"%d" % 10**number, None, ticket_of("billing", str(number)), 600, True) for number in range(4)]
         self.do(SendMail("billing", mail))
         self.checkpoint(b'{"total":1}', 1)
-        self.checkpoint(b'{"total":11}', 2, Output("publish", "totals", b"11"), Output("tell", receiver, b"50000", ticket=ticket))
+        self.checkpoint(b'{"total":11}', 2, Output("publish", "totals", b"11"), Output("tell", receiver, b"50000", ticket=ticket), *last)
         chunks, changes = self.state.begin_commit()
         self._blocks = [*StateSessions().blocks(), *chunk_blocks(chunks)]
         self._changes = list(changes)

@@ -10,7 +10,7 @@ from coterie.actors.state.actors.commands import (
     ACTOR_OPS,
     MAX_DATA,
     MAX_MAIL,
-    VERSION,
+    VERSIONS,
     Checkpoint,
     DeleteActor,
     Mail,
@@ -301,10 +301,10 @@ def test_an_invalid_command_changes_nothing(replica, command):
 
 @pytest.mark.parametrize("op", ACTOR_OPS)
 def test_malformed_data_is_refused_and_a_later_version_needs_an_upgrade(replica, op):
-    for data in (b"", b"\xc1", msgspec.msgpack.encode((VERSION, b"\x90")), msgspec.msgpack.encode((VERSION - 1, b""))):
+    for data in (b"", b"\xc1", msgspec.msgpack.encode((VERSIONS[9], b"\x90")), msgspec.msgpack.encode((VERSIONS[9] - 1, b""))):
         assert "not a command" in replica.apply(op, data).text
     with pytest.raises(UnknownCommand):
-        replica.apply(op, msgspec.msgpack.encode((VERSION + 1, b"")))
+        replica.apply(op, msgspec.msgpack.encode((VERSIONS[10] + 1, b"")))
 
 
 # -- format 9
