@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import re
+import shlex
 from typing import Final
 
 # Control characters, line separators, marks and overrides of the writing direction, and lone surrogates.
@@ -23,6 +24,20 @@ def escaped(text: str) -> str:
 def escaped_json(line: str) -> str:
     """Escape the control characters that JSON allows, keeping the meaning."""
     return _UNSAFE.sub(lambda found: f"\\u{ord(found[0]):04x}", line)
+
+
+def as_argument(name: str) -> str:
+    """Return a name as the next argument of a command that a message suggests.
+
+    The result has only printable characters and single spaces, so no output changes it. No argument can contain NUL.
+    """
+    if "\0" in name:
+        return "NAME"
+    word = shlex.quote(name)
+    if not name.isprintable() or "  " in name:
+        data = name.encode(errors="replace")
+        word = "$'" + "".join(chr(byte) if byte < 128 and chr(byte).isalnum() else f"\\{byte:03o}" for byte in data) + "'"
+    return f"-- {word}" if name.startswith("-") else word
 
 
 def indented(text: str) -> str:

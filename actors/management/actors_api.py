@@ -15,7 +15,7 @@ from coterie.actors.messages import Applied
 from coterie.actors.state.actors.commands import MAX_DATA, DeleteActor, ReplaceState, decode_actor, lost_to_damage, unknown_actor
 from coterie.actors.state.commands import Counted, decode_result
 from coterie.actors.state.messages import StateCommand, request
-from coterie.proto.record_batch import MAX_NAME
+from coterie.proto.record_batch import is_name
 from coterie.proto.untrusted import decode_base64, encode_base64, shown
 from coterie.transport.json_text import compact_json
 from coterie.transport.tokens import Role
@@ -23,7 +23,7 @@ from coterie.transport.tokens import Role
 
 def _name(document: Document) -> str:
     name = document.get("actor")
-    if not (isinstance(name, str) and name.isprintable() and 0 < len(name) <= MAX_NAME):
+    if not (isinstance(name, str) and name.encode(errors="replace").decode() == name and is_name(name)):
         raise InvalidRequest(f"actor={shown(name)}: give the name of an actor, which GET /status lists")
     return name
 

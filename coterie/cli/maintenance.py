@@ -9,7 +9,6 @@ import contextlib
 import json
 import os
 import secrets
-import shlex
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -37,6 +36,7 @@ from coterie.cli.output import (
     program,
     progress,
 )
+from coterie.transport.escaping import as_argument
 
 if TYPE_CHECKING:
     from coterie.actors.maintenance.backup import Verified
@@ -457,7 +457,7 @@ def _pending_lines(pending: Pending, skipped: bool) -> Iterator[str]:
         yield f"to review them, start the node with {program()} run before any worker, and see {program()} tasks"
     if pending.locks:
         yield "these locks stay held, because their holders may still run; if those have ended, start the node and run:"
-        yield from (f"  {program()} locks break --token {token} {shlex.quote(name)}" for name, token in pending.locks.items())
+        yield from (f"  {program()} locks break --token {token} {as_argument(name)}" for name, token in pending.locks.items())
 
 
 def _single_server(node: str, raft_addr: str) -> Configuration:

@@ -5,7 +5,6 @@ The annotations are the checks: a command that doesn't fit them is refused on ev
 
 from __future__ import annotations
 
-import shlex
 from hashlib import blake2b
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
@@ -15,6 +14,7 @@ from msgspec import Meta
 from coterie.actors.errors import InvalidRequest
 from coterie.proto.command import UnknownCommand
 from coterie.proto.record_batch import ACTORS, CALLS, CLASS_HEADER, MAX_NAME
+from coterie.transport.escaping import as_argument
 
 VERSIONS: Final = {9: 5, 10: 6}  # {the format of the log that a command needs: its version}
 METHOD: Final = "()"  # follows the name of a called method, in place of a message's class
@@ -293,7 +293,7 @@ def size_of(item: Mail | Message | Output) -> int:
 
 def lost_to_damage(actor: ActorRecord) -> str:
     """Return why an actor stays stopped, as the rest of a sentence about it."""
-    name = shlex.quote(actor.name)
+    name = as_argument(actor.name)
     remedy = f"run `coterie actors replace {name} FILE`, or `coterie actors delete {name}`"
     return f"has lost {actor.lost} to damage on a disk, and stays stopped; {remedy}"
 

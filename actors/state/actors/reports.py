@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -20,6 +19,7 @@ from coterie.actors.state.maps import StoredValue
 from coterie.actors.state.positions import BEGUN, NEXT, PREFIX, TOKEN, number
 from coterie.actors.state.state import SharedState
 from coterie.proto.command import CHANNELS
+from coterie.transport.escaping import as_argument
 
 PATIENCE: Final = 30.0  # seconds for which messages may wait without progress. A deploy or a takeover takes less
 GAVE_UP_FOR: Final = 60.0  # seconds of the warning, since the next instance may start at once
@@ -189,7 +189,7 @@ def _problems(actor: ActorStatus, record: ActorRecord, stalled: bool, wall: floa
     if record.lost:
         yield "stopped", lost_to_damage(record)
         return
-    name = shlex.quote(actor.name)
+    name = as_argument(actor.name)
     ended = record.gave_up
     if ended is not None and (actor.condition == ended.condition or wall < ended.time + GAVE_UP_FOR):
         if ended.condition == "failed":
@@ -217,7 +217,7 @@ def _problems(actor: ActorStatus, record: ActorRecord, stalled: bool, wall: floa
 
 
 def _why_hung(actor: ActorStatus, record: ActorRecord, hosts: Hosts) -> str:
-    remedy = f"end that process, or run `coterie locks break {shlex.quote(PREFIX + actor.name)}`"
+    remedy = f"end that process, or run `coterie locks break {as_argument(PREFIX + actor.name)}`"
     if record.condition == "hung":
         return f"hangs on {actor.host}: a call does not return; {remedy}"
     if actor.host in hosts.unfit:
