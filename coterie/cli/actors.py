@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import base64
+from pathlib import Path
 from typing import Final
 
 import click
 
 from coterie.cli.answers import print_answer
+from coterie.cli.choice import Choice, NoNode
 from coterie.cli.client import Target
 from coterie.cli.cluster import fetch_status, refusal
 from coterie.cli.data import MAX_INPUT
 from coterie.cli.flags import OUTPUT, examples, target_options
-from coterie.cli.output import REFUSED, CommandError, Document, print_result
+from coterie.cli.maintenance import BUFFER_DIR
+from coterie.cli.output import REFUSED, CommandError, Document, NoAnswer, print_note, print_result
 from coterie.transport.escaping import escaped_json
 
 MAX_STATE: Final = 1 << 20  # as in `actors.state.actors.commands`, whose import would slow down every command
@@ -86,14 +89,41 @@ def _read_state(path: str) -> bytes:
 
 @actors.command("delete", epilog=examples("actors delete", "old_billing"))
 @NAME
-@target_options("15s")
+@target_options("15s", late=True)
+@BUFFER_DIR
 @OUTPUT
-def delete_actor(target: Target, name: str, output: str | None) -> None:
-    """Delete an actor that no process has, with its state and its messages."""
+def delete_actor(choice: Choice, name: str, repl_buffer_dir: Path | None, output: str | None) -> None:
+    """Delete an actor that no process has, with its state and its messages.
+
+    On a single host, this also works while no node runs. The node's next start then begins with an empty cache.
+    """
+    try:
+        answer = _delete_in_steps(choice.target(), name)
+    except (NoNode, NoAnswer) as error:
+        if (isinstance(error, NoAnswer) and error.sent) or (directory := choice.local_directory()) is None:
+            raise
+        answer = _delete_in_files(directory, repl_buffer_dir, name, error)
+    print_result(answer, f"{name}: deleted", output)
+
+
+def _delete_in_steps(target: Target, name: str) -> Document:
     answer = _post(target, "delete", name)
     while answer["left"]:  # a large mailbox takes several requests
         answer = _post(target, "delete", name)
-    print_result(answer, f"{name}: deleted", output)
+    return answer
+
+
+def _delete_in_files(directory: Path, buffer_path: Path | None, name: str, no_node: CommandError) -> Document:
+    from coterie.actors.errors import CoterieError
+    from coterie.actors.maintenance import delete_actor
+    from coterie.proto.errors import WireError
+
+    try:
+        delete_actor.delete_actor(directory, buffer_path, name)
+    except (CoterieError, WireError, OSError) as error:
+        raise CommandError(f"delete {name}: no node has answered ({no_node.message.partition(';')[0]}), and {error}", REFUSED) from None
+    print_note(f"no node runs, so the actor was deleted in the files of {directory}")
+    return {"deleted": True, "left": 0}
 
 
 def _post(target: Target, action: str, name: str, **fields: str) -> Document:

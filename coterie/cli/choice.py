@@ -97,6 +97,16 @@ class Choice(NamedTuple):
         except NoNode:
             raise NoNode(f"the development node in {directory} is not running; start your application, or give --hosts or --addr") from None
 
+    def local_directory(self) -> Path | None:
+        """Return the data directory that is meant, whether or not its node runs."""
+        if "--addr" in self.typed:
+            return None
+        if self.directory is not None:
+            return self.directory
+        if "--hosts" in self.typed or self.addr is not None:
+            return None
+        return _directory_of_variable() or (None if self.hosts or self.secret or self.secret_file else development_directory())
+
     def _remote_tls(self) -> Tls | None:
         """Return the TLS of the flags, or else that of the secret."""
         secret, secret_file = one_secret(self.secret, self.secret_file, self.typed)

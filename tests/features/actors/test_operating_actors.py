@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import base64
 import json
+import shutil
+import subprocess
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -11,12 +13,14 @@ from pathlib import Path
 
 import pykka
 import pytest
+from prometheus_client.parser import text_string_to_metric_families
 
 from coterie import AccessDenied, ActorStatus, Cluster, ClusterActor, Config, HandlerFailed, RegisterHandler
 from coterie.actors.buffer import writer
 from coterie.actors.state.messages import StateRead
 from coterie.proto.packing import pack
 from coterie.testing import LocalCluster, LocalNode
+from coterie.transport.escaping import escaped
 from coterie.transport.tokens import line_of, new_token
 from tests.support.http import fetch
 from tests.support.processes.commands import clusterctl
@@ -218,3 +222,51 @@ def test_the_role_read_sees_no_state_message_or_reply(tmp_path: Path) -> None:
                     reader.ref.ask(StateRead(op, pack(data)))
             with pytest.raises(AccessDenied):
                 reader.actor_named("billing").ask(0)
+
+
+@pytest.mark.parametrize("name", ["a\nb\x1b[2J\u202e", "two  spaces", "-x", "it's <b>$(x)</b> [red]/*?&#\\ 😀\u200d"])
+def test_any_name_is_shown_as_text_and_the_suggested_command_works(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coterie.actors.state.actors.reports.PATIENCE", 0)
+    with LocalCluster(1) as cluster:
+        node = cluster["n1"]
+        node.register(Billing, name=name)
+        assert node.actor_named(name).ask(5) == 5
+        assert json.loads(run(node, "actors"))["Actors"][0]["Name"] == name
+        table = run(node, "actors", "--output", "table")
+        assert escaped(name) in table and "\x1b" not in table
+        families = {each.name: each for each in text_string_to_metric_families(fetch(url(node, "metrics"))[1])}
+        assert [sample.labels["name"] for sample in families["coterie_named_actor_waiting"].samples] == [name]
+
+        cluster.stop("n1")
+        node = cluster.restart("n1")
+        node.actor_named(name).tell(1)
+        command = warning(node, "no process has its class").split("`")[1]
+        assert command.isprintable()
+        shell = subprocess.run(["bash", "-c", f"printf '%s\\0' {command}"], capture_output=True, check=True)
+        words = shell.stdout.decode().split("\0")[:-1]
+        assert words[:3] == ["coterie", "actors", "delete"] and words[-1] == name
+        address = ("--addr", node.ref.addresses()["http"])
+        assert json.loads(clusterctl("actors", "state", *address, *words[3:]).stdout)["total"] == 5
+        assert json.loads(clusterctl("actors", "delete", *address, *words[3:]).stdout)["deleted"]
+
+
+def test_a_single_host_deletes_an_actor_while_it_is_stopped(tmp_path: Path) -> None:
+    addresses = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
+    config = Config(node_id="n1", bootstrap=True, data_dir=tmp_path / "data", request_timeout=60, **addresses)
+    with Cluster(config) as node:
+        for name in ("old", "kept"):
+            node.register(Billing, name=name)
+            assert node.actor_named(name).ask(5) == 5
+        shutil.copytree(tmp_path / "data", tmp_path / "killed", ignore=shutil.ignore_patterns("node.sock"))  # its turns are held
+    with Cluster(config) as node:
+        for _ in range(3):
+            node.actor_named("old").tell("x" * 600_000)
+    for directory in (tmp_path / "data", tmp_path / "killed"):
+        eventually(lambda: clusterctl("check", str(directory)).returncode == 0)  # noqa: B023 - until the node's process has ended
+        assert json.loads(clusterctl("actors", "delete", "old", "--data", str(directory)).stdout) == {"deleted": True, "left": 0}
+        again = clusterctl("actors", "delete", "old", "--data", str(directory))
+        assert again.returncode == 1 and "nobody has registered an actor with the name 'old'" in again.stderr
+        with Cluster(config.replace(data_dir=directory)) as node:
+            node.register(Billing, name="old")
+            assert node.actor_named("old").ask(1) == 1
+            assert node.actor_named("kept", Billing).state().total == 5
