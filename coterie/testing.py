@@ -38,8 +38,10 @@ from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.messages import Applied, Published, PublishedMany, RegisterHandler
 from coterie.actors.runtime import Ref
 from coterie.actors.service.actors.local import LocalActor
+from coterie.actors.service.actors.naming import Naming
 from coterie.actors.service.decorators import Decorators
 from coterie.actors.service.functions import Functions
+from coterie.actors.service.link import Link
 from coterie.actors.service.tasks import deferred, eager_mode
 from coterie.actors.service.tasks.eager import EagerTasks
 from coterie.actors.service.topics.function import TopicFunction
@@ -162,10 +164,10 @@ class _OnAllNodes(Functions):
             node._functions.add_actor(message)
 
 
-class LocalCluster(Decorators):
+class LocalCluster(Naming, Decorators):
     """A cluster with the nodes n1, n2, n3 and so on.
 
-    The constructor returns when the cluster is healthy and n1 leads. The decorators `on`, `job` and `task` register a function on all nodes.
+    The constructor returns when the cluster is healthy and n1 leads. The decorators `on`, `job`, `task` and `actor` apply to all nodes.
 
     Args:
         nodes: The number of nodes.
@@ -276,6 +278,9 @@ class LocalCluster(Decorators):
     def lock(self, name: str, wait: Any = None, ttl: Any = 10.0) -> Lock:
         """Return a lock, which any running node takes. See `Cluster.lock`."""
         return self._any_node().lock(name, wait, ttl)
+
+    def _route_to_actors(self) -> tuple[Callable[[], Link], float]:
+        return lambda: self._any_node().ref, self._any_node().config.request_timeout
 
     def apply(self, op: str, data: bytes = b"", **more: Any) -> Applied:
         """Run a replicated command through any running node.

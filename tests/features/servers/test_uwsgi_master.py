@@ -62,12 +62,20 @@ check = mail.delay
 check()
 """
 APPLICATION = """
-import json, logging, os, uwsgi
+import coterie, json, logging, os, uwsgi
 logging.basicConfig(level="INFO")
 
 @cluster.task
 def in_worker() -> bool:
     return uwsgi.worker_id() > 0
+
+@cluster.actor(name="place")
+class Place(coterie.ClusterActor[None]):
+    def on_start(self) -> None:
+        open(f"actor-in-{uwsgi.worker_id() > 0}", "w").close()
+
+    def in_worker(self) -> bool:
+        return uwsgi.worker_id() > 0
 
 flags = cluster.map("flags", int)
 with cluster.lock("start"):
@@ -77,6 +85,7 @@ assert view["pid"] == 0
 
 def application(environ, start_response):
     check()
+    assert cluster.actor_named("place", Place).ask(Place.in_worker)
     with cluster.lock("start"):
         flags.put("pid", os.getpid())
     start_response("200 OK", [])
@@ -117,6 +126,7 @@ def test_the_master_has_one_thread_and_its_workers_take_over(tmp_path, source, o
         output = (tmp_path / "output").read_text()
         assert "Traceback" not in output
         assert "lazy-apps" not in output
+        assert not (tmp_path / "actor-in-False").exists()
 
 
 def test_without_a_master_the_first_worker_continues(tmp_path):

@@ -21,7 +21,7 @@ from coterie.transport import logs
 
 
 class Command(BaseCommand):
-    help = "Run tasks, jobs and topic functions until SIGTERM or Ctrl+C, whatever COTERIE_WORKER says."
+    help = "Run tasks, actors, jobs and topic functions until SIGTERM or Ctrl+C, whatever COTERIE_WORKER says."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         add = parser.add_argument
