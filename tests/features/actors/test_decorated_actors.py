@@ -70,5 +70,5 @@ def test_each_cluster_in_memory_begins_with_a_new_state() -> None:
     cluster = Cluster(node_id="n1")
     cluster.actor(name="sum")(Sum)
     for _ in range(2):
-        with in_memory(cluster):
+        with in_memory(cluster), cluster:
             assert cluster.actor_named("sum", Sum).ask(Sum.add, 2) == 2

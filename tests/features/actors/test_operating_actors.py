@@ -225,9 +225,9 @@ def test_the_role_read_sees_no_state_message_or_reply(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["a\nb\x1b[2J\u202e", "two  spaces", "-x", "it's <b>$(x)</b> [red]/*?&#\\ 😀\u200d"])
-def test_any_name_is_shown_as_text_and_the_suggested_command_works(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_any_name_is_shown_as_text_and_the_suggested_command_works(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coterie.actors.state.actors.reports.PATIENCE", 0)
-    with LocalCluster(1) as cluster:
+    with LocalCluster(1, directory=tmp_path) as cluster:
         node = cluster["n1"]
         node.register(Billing, name=name)
         assert node.actor_named(name).ask(5) == 5

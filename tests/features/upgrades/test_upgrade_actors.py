@@ -86,7 +86,7 @@ def test_calls_of_format_10_wait_for_the_last_old_node(tmp_path: Path, tmp_path_
             Config(node_id="elder", data_dir=tmp_path / "data", raft_addr=elder_raft, seeds_csv=gossip, auto_join=True, **PORTS)
         ) as upgraded:
             upgraded.register(Tally, name="tally")
-            assert (attempt.get(WAIT), packed.get(timeout=WAIT), shop.state()) == (1, 10, 10)
+            assert (attempt.get(timeout=WAIT), packed.get(timeout=WAIT), shop.state()) == (1, 10, 10)
             assert tally.ask(Tally.add, 100) == 117
             assert not cluster.dead_letters().letters and packed.empty()
             made = clusterctl("backup", str(tmp_path / "backup"), "--data", str(tmp_path / "n1"))
