@@ -11,6 +11,7 @@ from coterie.actors.state.actors.commands import (
     MAX_DATA,
     MAX_MAIL,
     VERSIONS,
+    BeginFormat10,
     Checkpoint,
     DeleteActor,
     Mail,
@@ -39,6 +40,7 @@ from coterie.actors.state.messages import request
 from coterie.actors.state.positions import NEXT, PREFIX
 from coterie.actors.state.state import SharedState
 from coterie.proto.command import STATE_TOPIC, UnknownCommand
+from coterie.proto.record_batch import CLASS_HEADER
 from tests.support.cores.state_cores import Driven
 
 REPLY = Output("reply", "", b"42")
@@ -307,7 +309,7 @@ def test_malformed_data_is_refused_and_a_later_version_needs_an_upgrade(replica,
         replica.apply(op, msgspec.msgpack.encode((VERSIONS[10] + 1, b"")))
 
 
-# -- format 9
+# -- formats 9 and 10
 
 
 @pytest.mark.parametrize("leader", ["n1", "n2"])
@@ -319,7 +321,7 @@ def test_no_command_of_actors_reaches_the_log_of_an_old_member(leader, command):
     with pytest.raises(VersionMismatch, match=r"n3.*upgrade all nodes"):
         node.do(command)
     assert (node.proposed, node.state.format) == ([], 8)
-    node.ask(Topology(1, leader, leader == "n1"))
+    node.ask(Topology(1, leader, leader == "n1", without_calls=frozenset({"n3"})))
     assert isinstance(node.do(RegisterActor("a")), Done)
     assert node.state.format == 9
 
@@ -348,6 +350,21 @@ def test_a_snapshot_has_no_rows_of_actors_before_the_first_one(replica):
     assert replica.state.format == 8
 
 
+@pytest.mark.parametrize("leader", ["n1", "n2"])
+def test_a_call_of_a_method_waits_for_the_last_member_of_format_9(leader):
+    call = SendMail("a", [Mail(b"[]", {CLASS_HEADER: "add()"})])
+    node = Driven(leader)
+    node.apply(SetLimits())
+    node.ask(Topology(1, leader, leader == "n1", without_calls=frozenset({"n3"})))
+    assert isinstance(node.do(RegisterActor("a")), Done)
+    with pytest.raises(VersionMismatch, match=r"methods of actors.*n3"):
+        node.do(call)
+    assert (node.state.format, node.state.actors["a"].received) == (9, 0)
+    node.ask(Topology(1, leader, leader == "n1"))
+    node.do(call)
+    assert (node.state.format, node.state.actors["a"].received) == (10, 1)
+
+
 # -- snapshots
 
 
@@ -374,6 +391,15 @@ def test_a_loaded_state_continues_like_the_original(reload):
         assert [replica.actors.receipts.reply(ticket).data for ticket in (b"1", b"2")] == [b"42", b"42"]
         replica.work_for(60)
     assert loaded.state.digest() == original.state.digest()
+
+
+@pytest.mark.parametrize("reload", [Replica.reload_snapshot, Replica.reload_commit])
+def test_a_loaded_state_keeps_format_10(reload):
+    replica = busy_replica()
+    replica.do(BeginFormat10())
+    digest = replica.state.digest()
+    reload(replica)
+    assert (replica.state.format, replica.state.digest()) == (10, digest)
 
 
 def test_later_commands_do_not_change_a_snapshot():
