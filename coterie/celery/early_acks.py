@@ -113,6 +113,7 @@ def store_started(write: Callable[[], object]) -> None:
         if isinstance(error, SystemExit) and not _whole_worker_stops():
             raise
         LOG.warning("a task begins without the state STARTED, because its worker stops: %s", describe(error))
+    time_limits.restart_hard()
 
 
 class _Start:

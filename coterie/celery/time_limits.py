@@ -52,10 +52,15 @@ def can_restart() -> bool:
     return bool(pool_file.FILES)
 
 
+def restart_hard() -> None:
+    """Let the hard limit of a child's task count from now."""
+    pool_file.write(os.getpid(), time.monotonic())
+
+
 @contextlib.contextmanager
 def restarted(soft: float) -> Iterator[None]:
     """Let the limits of a child's task count from now. `soft` may be infinite."""
-    pool_file.write(os.getpid(), time.monotonic())
+    restart_hard()
     if soft == math.inf:
         yield
         return
@@ -122,19 +127,19 @@ def _on_hard_timeout(pool: Any, job: int) -> None:
         type(pool)._on_hard_timeout(pool, job)
 
 
-def _timeout_handler(pool: Any, *args: Any, **kwargs: Any) -> Any:
-    """Create the object that polls the limits while the pool stops."""
-    handler = type(pool).TimeoutHandler(*args, **kwargs)
-    with patching(_PATCH, _CONSEQUENCE):
-        kill = handler.on_hard_timeout
-        handler.on_hard_timeout = lambda result: None if _seconds_left(result) else kill(result)
-    return handler
-
-
 @patching(_PATCH, _CONSEQUENCE)
 def _before_fork(sender: Any, **_: Any) -> None:
     replace(sender, "_on_hard_timeout", partial(_on_hard_timeout, sender))
-    replace(sender, "TimeoutHandler", partial(_timeout_handler, sender))
+
+
+@patching(_PATCH, _CONSEQUENCE)
+def _on_ready(sender: Any, **_: Any) -> None:
+    """Add the same check to the object that polls the limits while the pool stops."""
+    module = sys.modules.get("celery.concurrency.asynpool")
+    if module is not None and isinstance(pool := getattr(sender.pool, "_pool", None), module.AsynPool):
+        kill = pool._timeout_handler.on_hard_timeout
+        pool._timeout_handler.on_hard_timeout = lambda result: None if _seconds_left(result) else kill(result)
 
 
 signals.worker_before_create_process.connect(_before_fork)
+signals.worker_ready.connect(_on_ready)

@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import kombu.pools
@@ -31,14 +32,14 @@ def numbers(shop):
 
 
 @contextlib.contextmanager
-def frozen_with_backlog(shop, pool, task="note", **options):
+def frozen_with_backlog(shop, pool, task="note", size="--concurrency=1", **options):
     """Start a worker, and freeze its node just before a prefetched task has its turn."""
     shop.env["COTERIE_REQUEST_TIMEOUT"] = "2"
     shop.tasks["note"].delay("first")
     shop.tasks["hold"].delay("gate")
     for number in BACKLOG:
         shop.tasks[task].apply_async([number], **options)
-    worker = shop.worker("-P", pool, "-c", "1", "--without-gossip")
+    worker = shop.worker("-P", pool, size, "--without-gossip")
     shop.await_note(["gate", False])
     node = node_of(Path(shop.cluster.config.data_dir))
     pause_process(node)
@@ -123,6 +124,21 @@ def test_a_worker_that_stops_in_an_outage_begins_a_task_that_waits_for_the_state
 
 
 @pytest.mark.long
+def test_the_wait_for_the_state_started_does_not_use_up_the_hard_limit(shop):
+    node = node_of(Path(shop.cluster.config.data_dir))
+    shop.env |= {"SHOP_BACKEND": "coterie://", "COTERIE_REQUEST_TIMEOUT": "2"}
+    shop.tasks["tracked"].apply_async([0, 3], headers={"freezes": node}, time_limit=5)
+    shop.worker("-c", "1", "--without-gossip")
+    try:
+        eventually(lambda: "limit begins again" in shop.log())
+        time.sleep(3)  # the outage leaves less of that limit than the task needs
+    finally:
+        os.kill(node, signal.SIGCONT)
+    eventually(lambda: numbers(shop) or "Hard time limit" in shop.log())
+    assert numbers(shop) == [0]
+
+
+@pytest.mark.long
 def test_a_spawned_child_learns_that_its_worker_stops(shop):
     shop.env["SHOP_START_METHOD"] = "spawn"
     with frozen_with_backlog(shop, "prefork") as worker:
@@ -132,8 +148,9 @@ def test_a_spawned_child_learns_that_its_worker_stops(shop):
 
 
 @pytest.mark.long
-def test_a_task_that_begins_because_its_worker_stops_has_its_whole_limits(shop):
-    with frozen_with_backlog(shop, "prefork", "doze", soft_time_limit=2.5, time_limit=4) as worker:
+@pytest.mark.parametrize("size", ["--concurrency=1", "--autoscale=1,0"])
+def test_a_task_that_begins_because_its_worker_stops_has_its_whole_limits(shop, size):
+    with frozen_with_backlog(shop, "prefork", "doze", size, soft_time_limit=2.5, time_limit=4) as worker:
         eventually(lambda: "limit begins again" in shop.log())
         worker.terminate()
         (seconds,) = eventually(lambda: [note for note in shop.notes() if isinstance(note, float)])

@@ -37,7 +37,8 @@ def create(home: Path, name: str = "", **options: object) -> Celery:
         write(what)
 
     @app.task(name="tracked", shared=False, track_started=True)
-    def tracked(what):
+    def tracked(what, seconds=0):
+        time.sleep(seconds)
         write(what)
 
     @app.task(name="doze", shared=False, ignore_result=True)
