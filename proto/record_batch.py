@@ -34,7 +34,7 @@ POLICIES: Final = 6  # the commands for tasks from `upgrade_tasks` on, also in e
 RULES: Final = 7  # the commands from `set_task_policy` on, likewise
 TABLES: Final = 8  # the commands from `set_limits` on, likewise
 ACTORS: Final = 9  # the commands of actors, likewise
-CALLS: Final = 10  # calls of methods, and the tasks of actors, likewise
+CALLS: Final = 10  # the methods, tasks, keys and timers of actors, likewise
 RESERVED_TOPICS: Final = ("coterie.commands", "coterie.state")  # the channels of `command`
 MAX_NAME: Final = 255  # bytes of UTF-8 in a topic, and in a message id
 MAX_RECORDS: Final = 65_536  # records in a batch; this also limits the memory that the decoder reserves for a list
@@ -42,7 +42,10 @@ MAX_TIME: Final = (1 << 63) - 1
 # Applications never see these headers. The control character keeps them apart from the names that applications choose.
 CLASS_HEADER: Final = "\x1fc"  # the name of the class of the published value
 ORDER_HEADER: Final = "\x1fo"  # the record's place among those that an actor has sent
-HIDDEN_HEADERS: Final = frozenset((CLASS_HEADER, ORDER_HEADER))
+KEY_HEADER: Final = "\x1fk"  # the key of the actor for which a message is meant
+TIMER_HEADER: Final = "\x1ft"  # the timer that has sent a message
+NUMBER_HEADER: Final = "\x1fn"  # the `seq` that an actor sees, if a restore has made it differ from the place in the mailbox
+HIDDEN_HEADERS: Final = frozenset((CLASS_HEADER, ORDER_HEADER, KEY_HEADER, TIMER_HEADER, NUMBER_HEADER))
 
 EntryKind = Literal["batch", "roster", "topics", "unknown"]
 Record = Any  # bytes, or [bytes, str | None, dict[str, str] | None]

@@ -30,7 +30,7 @@ from coterie.actors.state import messages as shared_state
 from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, MAILBOX, Mail, SendMail, ticket_of
 from coterie.actors.state.commands import Declined, Refused, decode_result
 from coterie.proto.dead_letter import FIELDS, PARTIAL, PREFIX, letter_headers
-from coterie.proto.record_batch import CLASS_HEADER, Record, content_of, visible
+from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER, Record, content_of, visible
 from coterie.transport.logs import Log
 
 _LOG: Final = Log("coterie.handler")
@@ -101,6 +101,7 @@ def read_letter(seq: int, time: float, record: Record) -> DeadLetter | None:
             data=data,
             headers=_of_application(headers),
             handler=headers.get(FOR_HANDLER, ""),
+            key=headers.get(KEY_HEADER, ""),
         )
     except (KeyError, ValueError):
         return None
@@ -356,19 +357,20 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
 
     def _send(self, request: Requeue, reply: LightFuture | None) -> None:
         try:
-            publish = requeued(*self._find(request.letter))
+            letter, class_name = self._find(request.letter)
         except InvalidRequest as error:
             if reply is not None and not reply.done:
                 reply.fail(error)
             return
+        publish = requeued(letter, class_name)
         publish.timeout = request.timeout
-        send = self._to_mailbox if publish.topic.startswith(MAILBOX) else self._publish
-        send(publish).pass_to(reply)
+        (self._to_mailbox(publish, letter.key) if publish.topic.startswith(MAILBOX) else self._publish(publish)).pass_to(reply)
 
-    def _to_mailbox(self, publish: Publish) -> LightFuture:
+    def _to_mailbox(self, publish: Publish, key: str) -> LightFuture:
         actor = publish.topic.removeprefix(MAILBOX)
         headers = (publish.headers or {}) | ({CLASS_HEADER: publish.class_name} if publish.class_name else {})
-        mail = Mail(publish.data, headers, ticket_of(actor, publish.message_id or ""), ID_TIME + ID_MARGIN)
+        headers |= {KEY_HEADER: key} if key else {}
+        mail = Mail(publish.data, headers, ticket_of(actor, publish.message_id or "", key), ID_TIME + ID_MARGIN)
 
         def published(applied: shared_state.AppliedBatch) -> Published:
             if isinstance(result := decode_result(applied.result), Refused):

@@ -84,8 +84,8 @@ def replayed(buffer: ReplicationBuffer, entries: Iterable[LogEntry]) -> SharedSt
             continue
         verdict = None if command.session is None else sessions.decide(index, command.session, command.number)
         if verdict is None or (verdict.row is not None and not verdict.again):
-            state.actors.entry = entry
-            state.actors.time = time
+            state.actors.clock.entry = entry
+            state.actors.clock.time = time
             state.apply(index, command.op, command.data)
             state.changes.clear()
     return state

@@ -309,11 +309,14 @@ class RegisterHandler(Request[bool]):
     Any other pykka actor needs `topics`, and gets each record in `on_receive`. So does a `HandlerActor` with `type`. The rules are those of
     `Cluster.on`, including `each="cluster"`. The default name is that of the actor's class, with the topics.
 
+    If `ref` is a class, the cluster runs one instance of it. With `each="key"`, it runs one for each key.
+
     Attributes:
         type: The type of these messages, such as a dataclass. None: bytes.
         args, kwargs: If `ref` is a class, the arguments of its constructor.
         grace: How long the next actor waits for one that stops, including its `on_stop`. None: 10 s.
         retries: For a class, how often a message runs again after it has raised. None: as `Config.repl_attempts` says.
+        concurrency: With `each="key"`, how many calls run at a time in this process. None: 16 threads, or 1,000 coroutines.
         backoff: For a class, the pause before the first retry. It doubles up to ten minutes. None: always `Config.repl_retry`.
         timeout: For an `AsyncClusterActor`, the time after which a call is cancelled, and has failed. None: no limit.
         start, topic: Other names for `start_at` and `topics`.
@@ -324,7 +327,7 @@ class RegisterHandler(Request[bool]):
 
     ref: Any
     name: str | None = attrs.field(default=None, converter=as_handler_name)
-    each: Each | Literal["cluster"] | None = attrs.field(default=None, converter=as_each)
+    each: Each | Literal["cluster", "key"] | None = attrs.field(default=None, converter=as_each)
     start_at: StartAt | None = attrs.field(default=None, converter=as_start_at)
     topics: str | None = attrs.field(default=None, converter=as_name)
     type: Any = attrs.field(default=None, kw_only=True)
@@ -332,6 +335,7 @@ class RegisterHandler(Request[bool]):
     kwargs: Mapping[str, Any] = attrs.field(factory=dict, kw_only=True, repr=False, hash=False, metadata=_LOCAL)
     grace: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     retries: int | None = attrs.field(default=None, kw_only=True, metadata=_LOCAL)
+    concurrency: int | None = attrs.field(default=None, kw_only=True, metadata=_LOCAL)
     backoff: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     timeout: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     start: StartAt | None = attrs.field(default=None, kw_only=True, repr=False, converter=as_start_at, metadata=_LOCAL)
@@ -554,6 +558,7 @@ class DeadLetter:
         attempts: How often the handler failed.
         reason: Type and text of the last exception.
         handler: The name of the handler. "" for the main one.
+        key: For a message to an actor with keys, its key.
     """
 
     letter: int
@@ -568,6 +573,7 @@ class DeadLetter:
     data: bytes
     headers: dict[str, str] = attrs.field(factory=dict)
     handler: str = ""
+    key: str = ""
 
 
 @attrs.define(frozen=True)

@@ -38,7 +38,7 @@ QUERIES: Final[dict[str, Role]] = {
     **dict.fromkeys(("held", "lease"), Role.OPERATE),  # they renew leases
     # These return arguments, results, states or error texts.
     **dict.fromkeys(("jobs", "task", "await_task", "shown_task", "tasks", "offered", "peek", "peek_more"), Role.OPERATE),
-    **dict.fromkeys(("stored", "parts", "groups", "actor", "mail", "outcomes"), Role.OPERATE),
+    **dict.fromkeys(("stored", "parts", "groups", "actor", "mail", "outcomes", "grants", "key", "key_page"), Role.OPERATE),
 }
 # These need `operate`. The other commands are those of the leader and of a restore.
 COMMANDS: Final = frozenset(
@@ -47,6 +47,7 @@ COMMANDS: Final = frozenset(
         *("register_job", "unregister_job", "claim", "finish", "change_job", "enqueue", "work", "end_attempt", "change_tasks"),
         *("touch_stored", "incr_stored", "register_actor", "send_mail", "checkpoint", "replace_state", "delete_actor"),
         *("note_attempt", "put_stored", "delete_stored", "expect_parts", "add_part", "acquire_timed", "extend_lock", "begin_format_10"),
+        *("key_steps", "change_key"),
     }
 )
 # A reader must know the key. Every change of the cache is a `CacheChange`.

@@ -424,7 +424,9 @@ def check_arguments(message: RegisterHandler) -> None:
         raise InvalidRequest(f"kwargs is a {type(kwargs).__name__}; give the constructor's keyword arguments as a dict")
     if (args or kwargs) and not is_actor_class(message.ref):
         raise InvalidRequest("args and kwargs are for the constructor of a class; register the class, or pass them to its start()")
-    for option in ("retries", "backoff", "timeout"):
+    if message.each == "key" and not is_actor_class(message.ref):
+        raise InvalidRequest('with each="key", the cluster starts an instance for each key; register the class of a ClusterActor')
+    for option in ("retries", "backoff", "timeout", "concurrency"):
         if getattr(message, option) is not None and not is_actor_class(message.ref):
             raise InvalidRequest(f"{option} is an option of a class; register the class, or use the node's repl_attempts and repl_retry")
 

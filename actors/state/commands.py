@@ -422,7 +422,7 @@ LOCKING: Final = frozenset({"acquire", "acquire_timed"})
 ACQUIRING: Final = LOCKING | {"register_job", "claim", "work"}  # a node that can't apply the log refuses these
 ADDING: Final = frozenset({"put", "enqueue", "put_stored", "incr_stored", "expect_parts", "add_part", "send_mail"})
 # All other commands free or maintain, and get into the log despite full queues and disks. A worker frees the backlog.
-GROWING: Final = (ACQUIRING - {"work"}) | ADDING | {"checkpoint"}
+GROWING: Final = (ACQUIRING - {"work"}) | ADDING | {"checkpoint", "key_steps"}
 WINDOWED: Final = ADDING | {"delete", "delete_stored", "touch_stored"}  # these stay in order, and wait if many are under way
 
 

@@ -39,7 +39,7 @@ from coterie.actors.runtime.futures import succeeded
 from coterie.actors.state import queries
 from coterie.actors.state.actors import node as actor_node
 from coterie.actors.state.actors import reports as actor_reports
-from coterie.actors.state.actors.commands import ACTOR_OPS, BeginFormat10
+from coterie.actors.state.actors.commands import ACTOR_OPS, KEYS, BeginFormat10
 from coterie.actors.state.clients import Clients
 from coterie.actors.state.commands import ACQUIRING, ADDING, GATED, GROWING, LOCKING, WINDOWED, Command, decode, encode, format_needed
 from coterie.actors.state.formats import TaskFormat
@@ -89,7 +89,10 @@ from coterie.proto.record_batch import ACTORS, CALLS, RULES, TABLES, Record
 PROPOSAL_TIMEOUT: Final = 5.0  # seconds for the node's own commands; it proposes them again if they have had no effect
 MAX_BULK_READS: Final = 1024  # reads of whole maps that may wait for the thread that answers them
 NEWER_OPS: Final = frozenset({*TASK_OPS, *JOB_OPS})  # of format 5
-TABLE_OPS: Final = frozenset({*TASK_OPS, *STORE_OPS, *ACTOR_OPS, "end_process", "expire_leases"})  # the commands that may read the disk
+RELEASING: Final = frozenset({"release", "break_lock", "expire_lock"})  # they read the disk only for the lock of a worker for keys
+TABLE_OPS: Final = frozenset(
+    {*TASK_OPS, *STORE_OPS, *ACTOR_OPS, "end_process", "expire_leases", *RELEASING}
+)  # the commands that may read the disk
 PORTABLE_OPS: Final = frozenset({"enqueue", "end_attempt", *STORE_OPS})  # see `Request.is_portable`
 TABLE_READS: Final = queries.OF_TABLES.union(store_node.QUERIES, actor_node.QUERIES)
 CONSISTENCIES: Final = ("linearizable", "lease", "local")  # a read for `lease` gets the stronger guarantee
@@ -135,7 +138,7 @@ class StateCore:
         self._tasks = TaskNode(node, self.state, ports, self._propose, self._processes.is_attached)
         self._format = TaskFormat(node, self.state, ports, self._propose, self._admit, limits or SetLimits())
         self._stores = store_node.StoreNode(self.state, ports)
-        self._actors = actor_node.ActorReads(self.state, ports, self.progress)
+        self._actors = actor_node.ActorReads(node, self.state, ports, self.progress, self._propose)
         self._aside = StandingAside(node, ports, self._propose, self.progress)
         self._processes.gives_up = self._aside.gives_up
         self._bulk_reads: deque[tuple[StateRead, LightFuture]] = deque()  # the first one is being answered
@@ -171,7 +174,7 @@ class StateCore:
             self._leading.set_topology(message)
             self._format.set_topology(message)
             self._aside.set_topology(message)
-            self._actors.sender.set_topology(message)
+            self._actors.set_topology(message)
             self._processes.set_leader(message.leader_id)
             self._clients.set_leader(message.leader_id)
             self._watches.set_live(self._has_leader)
@@ -322,8 +325,8 @@ class StateCore:
             StorageError: The state is no longer valid.
         """
         state, index, version = self.state, self.progress.applied, self.state.ownership.version
-        state.actors.entry = entry
-        state.actors.time = time
+        state.actors.clock.entry = entry
+        state.actors.clock.time = time
         postponed = () if self._may_read else TABLE_OPS
         try:
             for record in records:
@@ -368,7 +371,7 @@ class StateCore:
         except WireError:
             self.counters["commands_malformed"] += 1
             return True
-        if command.op in postponed:
+        if command.op in postponed and (command.op not in RELEASING or KEYS.encode() in command.data):
             return False
         own, row = command.origin == self._origin, None
         if command.session is not None:
@@ -524,7 +527,7 @@ def _request(message: StateCommand, reply: LightFuture) -> Request:
     request.is_portable = request.continues and not request.moves and request.session is not None and request.ops <= PORTABLE_OPS
     request.growing, request.windowed = request.ops & GROWING, not request.ops.isdisjoint(WINDOWED)
     if message.frees is True:
-        request.growing -= {"acquire", "checkpoint"}
+        request.growing -= {"acquire", "checkpoint", "key_steps"}
     return request
 
 

@@ -84,6 +84,7 @@ class LockTable(dict[str, OrderedDict[Owner, LockRequest]]):
     def __init__(self, ownership: Ownership, changed: Callable[[LockGranted], object]) -> None:
         super().__init__()
         self._ownership, self._changed = ownership, changed
+        self.left: Callable[[str], object] = lambda lock: None  # called when a holder leaves
         self.limits = BEFORE_FORMAT_8
         self._places = 0
         self.expiries: dict[str, ExpireLock] = {}  # {lock: the command that ends it}, for each holder with a timeout
@@ -149,6 +150,8 @@ class LockTable(dict[str, OrderedDict[Owner, LockRequest]]):
         del self[name][place.owner]
         self._places -= 1
         self._ownership.remove(place.node, Owned("lock", name, place.process, place.number), place.ttl)
+        if place.token:
+            self.left(name)
 
     def release(self, command: Release, index: int) -> Result:
         place = self.request(command.lock, Owner(command.node, command.process, command.number))

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.replication.messages import Topology
-from coterie.actors.state.actors.commands import ActorRecord
+from coterie.actors.state.actors.commands import KEYS, ActorRecord
 from coterie.actors.state.commands import BeginTerm, BreakLock, Command
 from coterie.actors.state.locks import LockRequest
 from coterie.actors.state.ownership import Owned
@@ -93,6 +93,11 @@ class StandingAside:
     def _take_turns(self, state: SharedState, now: float) -> None:
         """Pass turns to better nodes before their leases end. Checkpoints are fenced."""
         self._moves = {name: move for name, move in self._moves.items() if now < move.until}
+        for keys in state.actors.keyed.values():
+            workers = list(keys.grants.workers.values())
+            if any(worker.node not in self._unfit for worker in workers):
+                for worker in (worker for worker in workers if worker.node in self._unfit):
+                    self._propose(BreakLock(worker.lock, time=int(self._ports.wall() * 1000)), None)
         for name in state.actors:
             if (holder := state.actors.holder(name)) is None:
                 continue
@@ -141,4 +146,4 @@ class StandingAside:
 
 
 def _is_turn(owned: Owned) -> bool:
-    return owned.kind == "lock" and owned.name.startswith(PREFIX)
+    return owned.kind == "lock" and owned.name.startswith((PREFIX, KEYS))

@@ -18,8 +18,12 @@ from coterie.actors.errors import InvalidRequest, StorageError
 from coterie.actors.state.actors.commands import (
     ACTOR_OPS,
     BeginFormat10,
+    ChangeKey,
     Checkpoint,
     DeleteActor,
+    FireTimers,
+    KeySteps,
+    RecallKeys,
     RegisterActor,
     ReplaceState,
     SendMail,
@@ -125,6 +129,7 @@ class SharedState:
         self.locks = LockTable(self.ownership, self.changes.append)
         self.jobs = JobTable(self.ownership, self.changes.append)
         self.actors = ActorTable(self.maps, self.locks, self.tables, self.changes.append, self._enqueue_for_actor)
+        self.locks.left = self.actors.lock_left
         self._commands: dict[type[Command], Callable[[Any, int], Result]] = {
             PutKey: self.maps.put,
             Delete: self.maps.delete,
@@ -151,6 +156,10 @@ class SharedState:
             SentOutbox: self.actors.sent_outbox,
             ReplaceState: self.actors.replace_state,
             DeleteActor: self.actors.delete,
+            KeySteps: self.actors.key_steps,
+            RecallKeys: self.actors.recall_keys,
+            FireTimers: self.actors.fire_timers,
+            ChangeKey: self.actors.change_key,
             RegisterJob: self.jobs.register_job,
             UnregisterJob: self.jobs.unregister_job,
             Claim: self.jobs.claim,
@@ -229,9 +238,13 @@ class SharedState:
             if op in ACTOR_OPS and self.format < CALLS <= format_of(data):
                 self.format = CALLS
                 self.actors.begin_format_10()
+            self.actors.clock.revision = index + self.skipped
+            self.actors.clock.skipped = self.skipped
             result = self._commands[type(command)](command, index + self.skipped)
+            if self.actors.stirred:
+                self.actors.assign()
             if self.tasks.stirred:
-                time = int(self.actors.time * 1000) if op in ACTOR_OPS and self.format >= CALLS else getattr(command, "time", 0)
+                time = self.actors.clock.milliseconds if op in ACTOR_OPS and self.format >= CALLS else getattr(command, "time", 0)
                 self.tasks.assign(index + self.skipped, time)
         self.applied(index)
         return encode_result(result)

@@ -103,8 +103,8 @@ class _Builder:
                 self._commit(COMMIT_WEIGHT)
         for record, entry, time in commands:
             self._index += 1
-            self._entry = state.actors.entry = entry
-            state.actors.time = time
+            self._entry = state.actors.clock.entry = entry
+            state.actors.clock.time = time
             self._apply(record, parts)
             state.changes.clear()
             self._commit(COMMIT_WEIGHT)

@@ -9,10 +9,11 @@ import pykka
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.handler import Record
-from coterie.actors.service.actors.call import Inbox
+from coterie.actors.service.actors.call import Inbox, open_call
 
 if TYPE_CHECKING:
     from coterie.actors.service.actors.node import ActorNode, AsyncActorNode
+    from coterie.actors.service.actors.timers import Timers
 
 S = TypeVar("S")
 
@@ -23,6 +24,8 @@ class StatefulActor(Generic[S]):
     state: S
     token: int
     record: Record | None
+    key: str
+    timers: Timers
 
     if TYPE_CHECKING:  # so that the address of a class without `on_receive` takes only calls of methods
 
@@ -46,6 +49,13 @@ class StatefulActor(Generic[S]):
         """
         return stored
 
+    def delete_key(self) -> None:
+        """Delete this key's state and timers, together with the current message.
+
+        Later messages find the first state. Raises InvalidRequest in an actor without keys.
+        """
+        open_call(vars(self)["actor_inbox"], "delete_key").delete_key()
+
 
 class ClusterActor(StatefulActor[S], pykka.ThreadingActor):
     """An actor whose state survives its host. Register the class, with a name.
@@ -59,6 +69,8 @@ class ClusterActor(StatefulActor[S], pykka.ThreadingActor):
         node: Sends records, messages, tasks and requests.
         token: The fencing token of this instance. Each later instance has a higher one.
         record: The current message's record. None in `on_start`, in `on_stop`, and for a message to `actor_ref`.
+        key: With `each="key"`, the key of this instance.
+        timers: Sets and cancels timers, which commit with the message too.
     """
 
     node: ActorNode
@@ -87,3 +99,4 @@ class AsyncClusterActor(StatefulActor[S], _ActorWithCoroutines):
     """
 
     node: AsyncActorNode
+    _coterie_awaits = True

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, cast, overload
 
 import pykka
 
@@ -15,17 +15,20 @@ from coterie.actors.messages.fields import to_seconds
 from coterie.actors.replication.publish_checks import check_timeout
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.runtime.durations import Duration
-from coterie.actors.runtime.futures import then
+from coterie.actors.runtime.futures import gather, then
 from coterie.actors.service.actors.codec import Classes
-from coterie.actors.service.actors.definition import check_actor_name, read_state, replies_of
-from coterie.actors.service.actors.hints import Awaited, M_contra, P, R_co, S_co, T
+from coterie.actors.service.actors.definition import read_state, replies_of
+from coterie.actors.service.actors.hints import Awaited, Key, M_contra, P, R_co, S_co, T
 from coterie.actors.service.actors.mailer import Call
 from coterie.actors.service.actors.methods import MethodCall, method_of, read_call
+from coterie.actors.service.actors.names import check_actor_name, check_key
 from coterie.actors.service.actors.outputs import mail_of
 from coterie.actors.service.actors.sending import is_declared, submit
 from coterie.actors.service.calls.actor_call import warn_of_bypass
 from coterie.actors.service.link import Link, first_call
+from coterie.actors.service.tasks import deferred
 from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, Output, decode_actor, lost_to_damage, unknown_actor
+from coterie.actors.state.actors.key_queries import MAX_PAGE, decode_key, decode_key_page
 from coterie.actors.state.messages import StateRead
 from coterie.actors.tracing import TRACING
 from coterie.proto.packing import pack
@@ -35,8 +38,9 @@ if TYPE_CHECKING:
 
 
 class _Address(Generic[M_contra, R_co, S_co]):
-    def __init__(self, link: Callable[[], Link], name: str | int | UUID, cls: type | None, timeout: float) -> None:
+    def __init__(self, link: Callable[[], Link], name: str | int | UUID, cls: type | None, timeout: float, key: Key | None = None) -> None:
         self.name = check_actor_name(name)
+        self.key = check_key(key)
         self._link = link
         self._cls = cls
         self._replies = replies_of(pykka.Actor if cls is None else cls)
@@ -70,7 +74,7 @@ class _Address(Generic[M_contra, R_co, S_co]):
             TRACING.refresh()
         if not asks:
             warn_of_bypass("the cluster's own actor_named(…).tell", "self.node.actor_named(…).tell")
-        mail = mail_of(self.name, content, self._message_id if message_id is None else message_id, self._cls)
+        mail = mail_of(self.name, content, self._message_id if message_id is None else message_id, self._cls, self.key)
         keep = mail.keep or min(math.ceil(seconds), ID_TIME) + ID_MARGIN
         link = first_call.within(seconds, self._link)
         call = Call(self.name, mail._replace(asks=asks, keep=keep), clock.now() + seconds, LightFuture())
@@ -87,22 +91,32 @@ class _Address(Generic[M_contra, R_co, S_co]):
         except UndecodablePayload as error:
             raise UndecodablePayload(f"the actor {self.name!r} has handled the message, but its reply doesn't fit: {error}") from None
 
-    def _read_state(self) -> LightFuture[bytes]:
+    def _reading(self, found: list[bytes | None]) -> deferred.Steps:
+        """Add the stored state to a list."""
         link = first_call.within(self._timeout, self._link)
-        return link.ask(StateRead("actor", pack([self.name]), self._timeout), block=False)
-
-    def _state_in(self, answer: bytes) -> S_co:
-        record, stored = decode_actor(answer)
-        if record is None and not is_declared(self._link(), self.name):
-            raise InvalidRequest(unknown_actor(self.name))
-        if record is not None and record.lost:
-            raise UndecodablePayload(f"the actor {self.name!r} {lost_to_damage(record)}")
-        state: S_co = read_state(self._cls, stored)
-        return state
+        if not self.key:
+            yield (read := link.ask(StateRead("actor", pack([self.name]), self._timeout), block=False))
+            record, stored = decode_actor(read.get())
+            if record is not None and record.lost:
+                raise UndecodablePayload(f"the actor {self.name!r} {lost_to_damage(record)}")
+            if record is None and not is_declared(link, self.name):
+                raise InvalidRequest(unknown_actor(self.name))
+            if record is None or stored is not None:
+                found.append(stored)
+                return
+        read = link.ask(StateRead("key", pack((self.name, self.key, False)), self._timeout), block=False)
+        yield gather([read])
+        if not self.key and isinstance(read.error, InvalidRequest):  # a node of 0.6.0, which has no keys
+            found.append(None)
+            return
+        report = decode_key(read.get())
+        if report.refusal and not (report.unknown and is_declared(link, self.name)):
+            raise InvalidRequest(report.refusal)
+        found.append(report.state)
 
 
 class ActorAddress(_Address[M_contra, R_co, S_co]):
-    """Sends messages to a named actor, wherever it runs. Any thread may use it."""
+    """Sends messages to a named actor or to one key, wherever it runs. Any thread may use it."""
 
     @overload
     def tell(self, method: Callable[Concatenate[Any, P], object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
@@ -173,7 +187,9 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
             UndecodablePayload: The state doesn't fit the class.
             NoQuorum, AccessDenied: Nothing was read. It needs the role `operate`.
         """
-        return self._state_in(self._read_state().get())
+        found: list[bytes | None] = []
+        deferred.run(self._reading(found))
+        return cast(S_co, read_state(self._cls, *found))
 
 
 class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
@@ -204,4 +220,42 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
 
     async def state(self) -> S_co:
         """Return the last committed state. See `ActorAddress.state`."""
-        return self._state_in(await self._read_state())
+        found: list[bytes | None] = []
+        await deferred.arun(self._reading(found))
+        return cast(S_co, read_state(self._cls, *found))
+
+
+class KeyPages:
+    """Reads the stored keys of a class, one page after the other."""
+
+    def __init__(self, link: Callable[[], Link], name: str | int | UUID, prefix: str, timeout: float) -> None:
+        given: object = prefix
+        if not isinstance(given, str):
+            raise InvalidRequest(f"the prefix is a {type(given).__name__}; give text")
+        self._link = link
+        self._name = check_actor_name(name)
+        self._prefix = check_key(prefix or None)
+        self._timeout = timeout
+
+    def _read(self, after: str) -> LightFuture[bytes]:
+        query = pack((self._name, self._prefix, after, MAX_PAGE, "stored", False))
+        return first_call.within(self._timeout, self._link).ask(StateRead("key_page", query, self._timeout), block=False)
+
+    def _keys_in(self, answer: bytes) -> tuple[list[str], str]:
+        page = decode_key_page(answer)
+        if page.refusal and not (page.refusal == unknown_actor(self._name) and is_declared(self._link(), self._name)):
+            raise InvalidRequest(page.refusal)
+        return [each.head.key for each in page.keys if each.head is not None], page.next
+
+    def __iter__(self) -> Iterator[str]:
+        after = None
+        while after != "":
+            keys, after = self._keys_in(self._read(after or "").get())
+            yield from keys
+
+    async def __aiter__(self) -> AsyncIterator[str]:
+        after = None
+        while after != "":
+            keys, after = self._keys_in(await self._read(after or ""))
+            for key in keys:
+                yield key

@@ -16,7 +16,7 @@ from pykka.messages import _ActorStop
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.service.calls.actor_call import CURRENT_CALL
-from coterie.actors.state.actors.commands import Output
+from coterie.actors.state.actors.commands import Output, TimerChange
 
 
 class Envelope(NamedTuple):
@@ -37,9 +37,15 @@ class ActorCall:
 
     Attributes:
         inbox: That of its instance, which it identifies.
+        key: That of its instance, or "".
+        has_message: False in `on_start`, and for a message to `actor_ref`.
     """
 
-    def __init__(self, actor_class: type, inbox: Inbox) -> None:
+    def __init__(self, actor_class: type, inbox: Inbox, key: str, has_message: bool) -> None:
+        self.key = key
+        self.has_message = has_message
+        self.timers: list[TimerChange] = []
+        self.deletes = False
         self.actor_class = actor_class
         self.inbox = inbox
         self.outputs: list[Output] = []
@@ -62,6 +68,26 @@ class ActorCall:
             if self._stage is _Stage.OPEN:
                 self.outputs += outputs
             return self._stage is _Stage.OPEN
+
+    def change_timer(self, change: TimerChange) -> None:
+        if self.key and not self.has_message:
+            raise InvalidRequest("a key can't change timers in on_start, or one mistyped key would tick for ever; do it in a method")
+        with self._lock:
+            self._check_open("self.timers")
+            self.timers.append(change)
+
+    def delete_key(self) -> None:
+        if not self.key:
+            raise InvalidRequest(f'{self.actor_class.__name__} has no key to delete; register it with each="key", or reset self.state')
+        if not self.has_message:
+            raise InvalidRequest("a key can't delete itself in on_start; do it in a method")
+        with self._lock:
+            self._check_open("delete_key")
+            self.deletes = True
+
+    def _check_open(self, what: str) -> None:
+        if not self.is_open:
+            raise _outside(what)
 
     def hold(self, envelope: Envelope) -> bool:
         """Keep a message to `actor_ref`. Returns False if the call has ended."""
@@ -91,13 +117,17 @@ class Inbox(queue.Queue[Envelope]):
 
     Attributes:
         arrived: Called after each message, for a receiver that can't block.
+        refuses: Whether it belongs to a key, which another process may run at any time.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.arrived: Callable[[], object] = lambda: None
+        self.refuses = False
 
     def put(self, item: Envelope, block: bool = True, timeout: float | None = None) -> None:
+        if self.refuses:
+            raise InvalidRequest("a key has no inbox, so it can't use actor_ref or stop(); use self.timers, or tell its own address")
         if (call := current_call(self)) is None or not call.hold(item):
             super().put(item)
             self.arrived()
@@ -107,6 +137,17 @@ def current_call(inbox: object) -> ActorCall | None:
     """Return the caller's call if it is one of the actor with this inbox."""
     call = CURRENT_CALL.get()
     return call if isinstance(call, ActorCall) and call.inbox is inbox else None
+
+
+def open_call(inbox: object, what: str) -> ActorCall:
+    """Like `current_call`, but raise InvalidRequest without one."""
+    if (call := current_call(inbox)) is None:
+        raise _outside(what)
+    return call
+
+
+def _outside(what: str) -> InvalidRequest:
+    return InvalidRequest(f"{what} works only inside a call of the actor, with which it commits; use it in a method or in on_receive")
 
 
 def fail(reply: pykka.Future[object], error: BaseException) -> None:

@@ -13,19 +13,21 @@ import pykka
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import RegisterHandler, StartAt
-from coterie.actors.messages.fields import as_actor_name
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.service.actors.actor import AsyncClusterActor, StatefulActor
 from coterie.actors.service.actors.codec import ANY_JSON, Classes
 from coterie.actors.service.actors.methods import check_handler
+from coterie.actors.service.actors.names import check_actor_name
 from coterie.actors.service.actors.state import StateCodec
-from coterie.actors.service.topics.function import MAX_CLUSTER_NAME
 from coterie.actors.state.actors.commands import RegisterActor
 from coterie.actors.state.messages import DeliveryRules
 
 GRACE: Final = 10.0  # seconds
 MAX_PATTERN: Final = 1024  # characters
 MAX_RETRIES: Final = 1_000_000
+THREADS: Final = 16  # calls of keys at a time in one process
+COROUTINES: Final = 1000
+MAX_CONCURRENCY: Final = 100_000
 
 
 class CallOptions(NamedTuple):
@@ -99,16 +101,16 @@ class Offer(NamedTuple):
     start_at: StartAt
     grace: float  # seconds for an instance to stop
     calls: CallOptions
+    concurrency: int  # 0: it has no keys
 
     @classmethod
     def of(cls, message: RegisterHandler) -> Offer:
         """Check a registration without resolving any annotation. Raises InvalidRequest."""
         name = check_actor_name(message.name)
         topics = message.topics
-        if message.each not in (None, "cluster"):
-            raise InvalidRequest(
-                f"each={message.each!r:.80}: the cluster runs one instance of a class; omit `each`, or register a running actor"
-            )
+        if message.each not in (None, "cluster", "key"):
+            remedy = 'omit `each`, use "key" for one for each key, or register a running actor'
+            raise InvalidRequest(f"each={message.each!r:.80}: the cluster runs one instance of a class; {remedy}")
         if message.start_at not in (None, "now", "oldest"):
             raise InvalidRequest(f"start_at={message.start_at!r:.80}: use 'now' or 'oldest'")
         if topics is not None and not (isinstance(topics, str) and topics.isprintable() and 0 < len(topics) <= MAX_PATTERN):
@@ -116,11 +118,13 @@ class Offer(NamedTuple):
         if topics and message.ref.on_receive is pykka.Actor.on_receive:
             raise InvalidRequest(f"{message.ref.__name__} would drop its records; define on_receive")
         grace = _seconds("grace", message.grace)
-        return cls(name, topics or "", message.start_at or "now", GRACE if grace is None else grace, _call_options(message))
+        return cls(
+            name, topics or "", message.start_at or "now", GRACE if grace is None else grace, _call_options(message), _concurrency(message)
+        )
 
     @property
     def command(self) -> RegisterActor:
-        return RegisterActor(self.name, self.start_at == "oldest")
+        return RegisterActor(self.name, self.start_at == "oldest", keyed=bool(self.concurrency))
 
 
 def _call_options(message: RegisterHandler) -> CallOptions:
@@ -136,21 +140,26 @@ def _call_options(message: RegisterHandler) -> CallOptions:
     return CallOptions(message.retries, _seconds("backoff", message.backoff), timeout)
 
 
+def _concurrency(message: RegisterHandler) -> int:
+    given: object = message.concurrency
+    if message.each != "key":
+        if given is not None:
+            raise InvalidRequest('a named actor handles one message at a time; leave out `concurrency`, or pass each="key"')
+        return 0
+    if not issubclass(message.ref, StatefulActor):
+        raise InvalidRequest(f'each="key" needs a stored state; derive {message.ref.__name__} from ClusterActor or AsyncClusterActor')
+    if message.topics is not None:
+        raise InvalidRequest("keys get no topics; let a named actor take the records, and tell each one to its key")
+    if given is not None and not (type(given) is int and 1 <= given <= MAX_CONCURRENCY):
+        raise InvalidRequest(f"concurrency={given!r:.80}: give a whole number from 1 to {MAX_CONCURRENCY}")
+    return message.concurrency or (COROUTINES if issubclass(message.ref, AsyncClusterActor) else THREADS)
+
+
 def _seconds(option: str, value: float | None) -> float | None:
     try:
         return None if value is None else min(seconds(value), LONGEST)
     except ValueError as error:
         raise InvalidRequest(f"{option}={value!r:.80}: {error}") from None
-
-
-def check_actor_name(given: object) -> str:
-    """Return the name of an actor as text. Raises InvalidRequest."""
-    name: object = as_actor_name(given)  # type: ignore[arg-type]
-    if not (isinstance(name, str) and 0 < len(encoded := name.encode(errors="replace")) <= MAX_CLUSTER_NAME and encoded.decode() == name):
-        raise InvalidRequest(
-            f"name={name!r:.80}: an actor needs a name of 1 to {MAX_CLUSTER_NAME} bytes of UTF-8, a whole number or a UUID"
-        )
-    return name
 
 
 def read_state(cls: type | None, stored: bytes | None) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar
+from uuid import UUID
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -19,6 +20,7 @@ T = TypeVar("T")
 M_contra = TypeVar("M_contra", contravariant=True)
 R_co = TypeVar("R_co", covariant=True)
 
+Key = str | int | UUID
 Awaited = Coroutine[Any, Any, T]  # what an `async def` returns
 
 

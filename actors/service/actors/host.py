@@ -21,14 +21,15 @@ from coterie.actors.messages import RegisterHandler, Request
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.service.actors.definition import ActorClass, Offer
 from coterie.actors.service.actors.engine import Engine
+from coterie.actors.service.actors.key_runner import KeyRunner
 from coterie.actors.service.actors.performer import LOG
 from coterie.actors.service.actors.runner import Grant, Runner
 from coterie.actors.service.actors.sending import expect
 from coterie.actors.service.shared.keeper import LeaveLock, Take, TaskLock
 from coterie.actors.service.topics.cluster_wide import POLL_PAUSE, RETRY_PAUSE, TTL
-from coterie.actors.state.actors.commands import ActorRecord, decode_actor
+from coterie.actors.state.actors.commands import KEYS, ActorRecord, decode_actor
 from coterie.actors.state.commands import Refused, decode_result
-from coterie.actors.state.messages import GetDeliveryRules, StateRead, request
+from coterie.actors.state.messages import GetDeliveryRules, StateRead, random_id, request
 from coterie.actors.state.positions import BEGUN, PREFIX
 from coterie.proto.packing import pack
 
@@ -84,7 +85,7 @@ class ClassHost(HandlerActor):
         self._definition = definition
         self._engine = engine
         self._left_at = math.inf
-        self._runner: Runner | None = None
+        self._runner: Runner | KeyRunner | None = None
         self._steps = self._live(expect(engine.link, offer.name))
 
     # -- any thread -------------------------------------------------------------------------------------------------------------
@@ -255,16 +256,17 @@ class ClassHost(HandlerActor):
             raise
 
     def _queue(self) -> tuple[TaskLock, LightFuture[None]]:
-        ask_for = partial(self._engine.locks.request, PREFIX + self.handler_name, None, TTL, object())
+        lock = KEYS + random_id() if self._offer.concurrency else PREFIX + self.handler_name  # no process waits for another's keys
+        ask_for = partial(self._engine.locks.request, lock, None, TTL, object())
         item = contextvars.Context().run(ask_for)  # this thread's context would list the locks of all hosts
         item.awaits_repair = False  # so that an unfit node's grant is released
         return item, item.keeper.ask(Take(item), block=False)
 
-    def _run(self, item: TaskLock) -> Steps[Runner | None]:
+    def _run(self, item: TaskLock) -> Steps[Runner | KeyRunner | None]:
         """Run an instance until the end of the turn. Returns None if none began."""
         rules = self._engine.link.ask(GetDeliveryRules(), block=False)
         record, state = yield from self._stored()
-        if record is None:  # it was deleted while this process was cut off, or a restored backup lacks it
+        if record is None or self._offer.concurrency:  # it may have been deleted while this process was cut off, or be missing in a backup
             yield from self._create()
         while record is not None and record.lost and item.valid:  # keep the turn, so that the wait writes nothing
             yield from self._pause(PAUSE)
@@ -272,8 +274,12 @@ class ClassHost(HandlerActor):
         yield from self._wait(self._engine.learn_format())
         if record is None or not item.valid:
             return None
-        grant = Grant(item, record, state, self._definition.options.applied_to((yield from self._wait(rules))))
-        runner = self._runner = Runner(self._offer, self._definition, self._engine, grant)
+        own_rules = self._definition.options.applied_to((yield from self._wait(rules)))
+        if self._offer.concurrency:
+            self._runner = KeyRunner(self._offer, self._definition, self._engine, item, own_rules)
+        else:
+            self._runner = Runner(self._offer, self._definition, self._engine, Grant(item, record, state, own_rules))
+        runner = self._runner
         self._check_staying()  # after the assignment, since `leave` reads it in another thread
         runner.start()
         yield from self._outlast(runner.over)

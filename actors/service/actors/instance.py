@@ -12,20 +12,21 @@ from typing import Any, Final, NamedTuple
 
 import pykka
 
-from coterie.actors.errors import InvalidRequest, PayloadTooLarge, RejectRecord, UndecodablePayload
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, RejectRecord, UndecodablePayload, describe
 from coterie.actors.handler import Record
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.actors.actor import StatefulActor
-from coterie.actors.service.actors.call import ActorCall, current_call
+from coterie.actors.service.actors.call import ActorCall, current_call, open_call
 from coterie.actors.service.actors.codec import Classes
 from coterie.actors.service.actors.definition import ActorClass
-from coterie.actors.service.actors.methods import method_named, never_awaited
+from coterie.actors.service.actors.methods import MethodCall, method_named, never_awaited
 from coterie.actors.service.actors.node import ActorNode, AsyncActorNode, Sent
 from coterie.actors.service.actors.state import StateCodec, StateMemory
+from coterie.actors.service.actors.timers import Timers
 from coterie.actors.service.actors.turn import Effects
 from coterie.actors.service.calls.actor_call import CURRENT_CALL
 from coterie.actors.service.link import Link
-from coterie.actors.state.actors.commands import Output, method_in, size_of
+from coterie.actors.state.actors.commands import OVERHEAD, Output, TimerChange, method_in, size_of
 
 MAX_SENT: Final = 12 << 20  # bytes that one call may send. With the rest of its checkpoint, they must fit into one request
 
@@ -42,6 +43,10 @@ class Work(NamedTuple):
     replies: Classes | None = None
 
 
+class UnreadableState(UndecodablePayload):
+    """This version of a class can't load the stored state of a key."""
+
+
 class Instance:
     """Creates the actor, and gives it its state. Raises the errors of both steps.
 
@@ -49,6 +54,7 @@ class Instance:
         stored: The stored state, if there is one.
         link, send: For `self.node`.
         memory: A new one, for this instance alone. None: no node of 0.6.0 remains.
+        key: "" for a named actor.
     """
 
     def __init__(
@@ -59,8 +65,10 @@ class Instance:
         link: Callable[[], Link],
         send: Callable[[Sent], object],
         memory: StateMemory | None = None,
+        key: str = "",
     ) -> None:
         self._definition = definition
+        self._key = key
         self._codec = definition.state
         self._state = b""  # as of the last call that succeeded
         self._stored = stored  # it may lack what loading has generated
@@ -75,10 +83,31 @@ class Instance:
             self._equip(self.actor, self._codec, stored)
             self.actor.node = (AsyncActorNode if definition.is_async else ActorNode)(link, send)
             self.actor.token = token
+            self.actor.actor_inbox.refuses = bool(key)
+            self._default("timers", Timers(definition.cls, partial(self.decode, from_topic=False), self._change_timer))
+            if key:
+                self._default("key", key)
+
+    def _default(self, name: str, value: object) -> None:
+        """Set an attribute, unless an older class has one of that name for itself."""
+        if not hasattr(self._definition.cls, name):
+            vars(self.actor).setdefault(name, value)
+
+    def _change_timer(self, change: TimerChange) -> None:
+        open_call(self.actor.actor_inbox, "self.timers").change_timer(change)
+
+    @property
+    def start(self) -> Work:
+        return Work(self.actor.on_start)
 
     def _equip(self, actor: StatefulActor[object], codec: StateCodec, stored: bytes | None) -> None:
         if stored is not None:
-            actor.state = codec.load(stored, actor.migrate_state)
+            try:
+                actor.state = codec.load(stored, actor.migrate_state)
+            except Exception as error:
+                if self._key:
+                    raise UnreadableState(describe(error)) from error
+                raise
         elif not hasattr(actor, "state"):
             actor.state = codec.first()
         self._state, actor.state = codec.encode(actor.state, self._memory)
@@ -90,21 +119,27 @@ class Instance:
         call = current_call(self.actor.actor_inbox)
         return call is not None and call.add(outputs)
 
-    def work_for(self, data: bytes, headers: dict[str, str] | None, from_topic: bool, record: Record, asks: bool) -> Work:
-        """Decode a message as the class or the call that was sent. Raises RejectRecord."""
+    def decode(self, data: bytes, headers: dict[str, str] | None, from_topic: bool) -> object:
+        """Return a message as the class that was sent, or a `MethodCall`. Raises RejectRecord."""
         definition = self._definition
         name = definition.cls.__name__
         try:
             if not from_topic and (called := method_in(headers)):
                 method = method_named(definition.cls, called)
-                args, kwargs = method.arguments.decode(data)
-                return Work(partial(method.function, self.actor, *args, **kwargs), record, method.replies if asks else None)
+                return MethodCall(method.function, *method.arguments.decode(data))
             if not definition.receives:
                 raise RejectRecord(f"{name} takes no messages; define on_receive, or call one of its methods")
-            message = definition.messages.decode(data, headers, from_topic)
+            return definition.messages.decode(data, headers, from_topic)
         except (UndecodablePayload, InvalidRequest) as error:
             raise RejectRecord(f"the message doesn't fit {name}: {error}") from None
-        return Work(partial(self.actor.on_receive, message), record, definition.replies if asks else None)
+
+    def work_for(self, data: bytes, headers: dict[str, str] | None, from_topic: bool, record: Record, asks: bool) -> Work:
+        """Return the call that handles a message. Raises RejectRecord."""
+        content = self.decode(data, headers, from_topic)
+        if not isinstance(content, MethodCall):
+            return Work(partial(self.actor.on_receive, content), record, self._definition.replies if asks else None)
+        replies = method_named(self._definition.cls, method_in(headers)).replies if asks else None
+        return Work(partial(content.method, self.actor, *content.args, **content.kwargs), record, replies)
 
     # -- calls. Each returns its result and its effects. If it raises, it has none -----------------------------------------------
 
@@ -152,24 +187,28 @@ class Instance:
 
     def _begin(self, work: Work) -> ActorCall:
         self.actor.record = work.record
-        return ActorCall(self._definition.cls, self.actor.actor_inbox)
+        return ActorCall(self._definition.cls, self.actor.actor_inbox, self._key, work.record is not None)
 
     def _commit(self, call: ActorCall, work: Work, result: object) -> Effects:
         assert self._codec is not None
         call.close()
         reply = _reply(work, result)
         state, self.actor.state = self._codec.encode(self.actor.state, self._memory)
-        if (size := sum(map(size_of, call.outputs))) > MAX_SENT:
+        if (size := sum(map(size_of, call.outputs)) + sum(len(each.data or b"") + OVERHEAD for each in call.timers)) > MAX_SENT:
             raise PayloadTooLarge(f"one call has sent {size:,} bytes, and the limit is {MAX_SENT:,}; divide the work among messages")
         self.actor.record = None
         call.release(None)
         # Without an `on_start` of its own, a start shows nothing. The earlier code can then still load the state.
         shows = getattr(work.function, "__func__", None) is not pykka.Actor.on_start
         changed = self._stored is None or (shows and state != self._stored)
+        if self._key and self._stored is None:  # a question to an unknown key leaves nothing
+            changed = state != self._state or any(each.data is not None for each in call.timers)
         self._state = state
         if changed:
             self._stored = state
-        return Effects(state if changed else None, call.outputs, reply)
+        if call.deletes:
+            return Effects(None, call.outputs, reply, deletes=True)
+        return Effects(state if changed else None, call.outputs, reply, call.timers)
 
     def _roll_back(self, call: ActorCall, error: BaseException) -> None:
         assert self._codec is not None

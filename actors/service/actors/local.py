@@ -8,25 +8,41 @@ import inspect
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Concatenate, Generic, Never, cast, overload
+from typing import Any, Concatenate, Generic, NamedTuple, Never, cast, overload
 
 import pykka
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.handler import Record
 from coterie.actors.messages import PublishMany
+from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.actors.actor import S, StatefulActor
 from coterie.actors.service.actors.definition import ActorClass
-from coterie.actors.service.actors.hints import Awaited, P, T
+from coterie.actors.service.actors.hints import Awaited, Key, P, T
 from coterie.actors.service.actors.instance import Instance, Work
 from coterie.actors.service.actors.methods import encode_content, read_call
+from coterie.actors.service.actors.names import check_key
 from coterie.actors.service.actors.node import Enqueued, Sent, Tell
 from coterie.actors.service.actors.outputs import outputs_of
 from coterie.actors.service.actors.state import encode_given
 from coterie.actors.service.actors.turn import Effects
 from coterie.actors.service.calls.loop import EventLoop
-from coterie.actors.state.actors.commands import MAILBOX
+from coterie.actors.state.actors.commands import MAILBOX, TimerChange
 from coterie.actors.state.messages import DeliveryRules
+
+
+class LocalTimer(NamedTuple):
+    """A timer of a `LocalActor`.
+
+    Attributes:
+        message: A value, or (method, args, kwargs).
+        due: Seconds from the actor's start, as `advance` counts them.
+        every: Seconds between its ticks, if it has several.
+    """
+
+    message: object
+    due: float
+    every: float | None
 
 
 class LocalActor(Generic[S]):
@@ -38,12 +54,16 @@ class LocalActor(Generic[S]):
 
     Args:
         state: The stored state, as a value or as the plain JSON of an earlier version. None: there is none.
+        key: The key of a class that is registered with `each="key"`.
         args, kwargs, type: As in `RegisterHandler`.
 
     Attributes:
         published: (topic, value) of each record that the actor has published.
         told: (name, message) of each message that it has sent to an actor. The call of a method is (method, args, kwargs).
+            For a key, (name, key) stands in place of the name.
         enqueued: (task, args, kwargs) of each task that it has enqueued.
+        timers: Its timers by name. Only `advance` moves their clock.
+        deleted: Whether the latest call has deleted its key.
     """
 
     def __init__(
@@ -51,20 +71,30 @@ class LocalActor(Generic[S]):
         cls: type[StatefulActor[S]],
         state: object = None,
         *,
+        key: Key | None = None,
         args: Sequence[object] = (),
         kwargs: Mapping[str, object] | None = None,
         type: object = None,  # noqa: A002 - as in `RegisterHandler`
     ) -> None:
         self.published: list[tuple[str, Any]] = []
-        self.told: list[tuple[str, Any]] = []
+        self.told: list[tuple[str | tuple[str, str], Any]] = []
         self.enqueued: list[tuple[Callable[..., object], tuple[object, ...], dict[str, object]]] = []
         self._sent: list[Sent] = []  # by the current call
         self._seq = 0
         self._loop = EventLoop()
         self._definition = ActorClass(cast("builtins.type[pykka.Actor]", cls), args, kwargs, type)
         stored = None if state is None else encode_given(self._definition.state, state)
-        self._instance: Instance = self._where_it_runs(partial(Instance, self._definition, stored, 1, _no_node, self._send))
-        self._run(Work(self._instance.actor.on_start))
+        self._key = check_key(key)
+        self.timers: dict[str, LocalTimer] = {}
+        self.deleted = False
+        self._began = time.time()
+        self._passed = 0.0  # seconds, by `advance`
+        self._start(stored)
+
+    def _start(self, stored: bytes | None) -> None:
+        create = partial(Instance, self._definition, stored, 1, _no_node, self._send, key=self._key)
+        self._instance: Instance = self._where_it_runs(create)
+        self._run(self._instance.start)
 
     @property
     def state(self) -> S:
@@ -97,6 +127,19 @@ class LocalActor(Generic[S]):
         content, options = read_call(args, kwargs, ("topic",))
         self._run(self._work(content, str(options.get("topic") or ""), asks=False))
 
+    def advance(self, duration: Duration) -> None:
+        """Let time pass for the timers, and handle the messages of those that become due."""
+        end = self._passed + seconds(duration)
+        while self.timers and (first := min(self.timers.items(), key=lambda each: each[1].due))[1].due <= end + 1e-9:
+            name, timer = first
+            self._passed = max(self._passed, timer.due)
+            if timer.every:
+                self.timers[name] = timer._replace(due=timer.due + timer.every)
+            else:
+                del self.timers[name]
+            self._run(self._work(timer.message, None, asks=False))
+        self._passed = end
+
     def run_inbox(self) -> None:
         """Handle the messages that have been sent to `actor_ref` so far."""
         actor = self._instance.actor
@@ -125,7 +168,7 @@ class LocalActor(Generic[S]):
     def _work(self, content: object, topic: str | None, asks: bool) -> Work:
         data, headers = (content, None) if topic and isinstance(content, bytes) else encode_content(self._definition.cls, content)
         self._seq += 1
-        record = Record(topic or MAILBOX + self._definition.cls.__name__, self._seq, self._seq, time.time())
+        record = Record(topic or MAILBOX + self._definition.cls.__name__, self._seq, self._seq, time.time() + self._passed)
         return self._instance.work_for(data, headers, bool(topic), record, asks)
 
     def _send(self, sent: Sent) -> None:
@@ -142,7 +185,24 @@ class LocalActor(Generic[S]):
         ending: tuple[object, Effects] = self._where_it_runs(partial(instance.acall if self._definition.is_async else instance.call, work))
         for sent in self._sent:
             self._show(sent)
+        for change in ending[1].timers:
+            self._change_timer(change)
+        if ending[1].deletes:
+            self.timers.clear()
+            self._where_it_runs(instance.actor.on_stop)
+            self._start(None)
+        self.deleted = ending[1].deletes
         return ending
+
+    def _change_timer(self, change: TimerChange) -> None:
+        before = self.timers.pop(change.name, None)
+        if change.data is None:
+            return
+        every = change.every / 1000 or None
+        due = change.at / 1000 - self._began if change.at else self._passed + (change.after or change.every) / 1000
+        if before is not None and every and every == before.every:
+            due = before.due
+        self.timers[change.name] = LocalTimer(self._instance.decode(change.data, change.headers, False), due, every)
 
     def _where_it_runs(self, function: Callable[[], object]) -> Any:
         if not self._definition.is_async:
@@ -151,7 +211,7 @@ class LocalActor(Generic[S]):
 
     def _show(self, sent: Sent) -> None:
         if isinstance(sent, Tell):
-            self.told.append((sent.name, sent.message))
+            self.told.append(((sent.name, sent.key) if sent.key else sent.name, sent.message))
         elif isinstance(sent, Enqueued):
             self.enqueued.append(sent[1:])
         else:

@@ -1,6 +1,6 @@
 """Takes the messages of one process into mailboxes, and finds their replies.
 
-Pure code. Each actor has one request under way, so messages keep their order, and concurrent callers share a command. Each message has a
+Pure code. Each actor, with all its keys, has one request under way, so messages keep their order, and concurrent callers share a command. Each message has a
 ticket, so it is sent again if its outcome is unknown.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import attrs
 
@@ -40,9 +40,12 @@ from coterie.actors.state.actors.commands import (
     decode_actor,
     decode_outcomes,
     is_of_format_10,
+    key_in,
     lost_to_damage,
     size_of,
+    unknown_actor,
 )
+from coterie.actors.state.actors.key_queries import decode_key
 from coterie.actors.state.commands import Declined, Refused, decode_result
 from coterie.actors.state.messages import StateRead, outcomes_of, request
 from coterie.proto.packing import pack
@@ -51,6 +54,7 @@ ATTEMPT: Final = 5.0  # seconds for one request
 LAST_ATTEMPT: Final = 0.5  # seconds before its deadline at which a refused call gives up, so that its caller learns the cause
 INQUIRY: Final = 0.3  # seconds before the deadline of a stored call at which the mailer looks for the cause
 CAUSE_TIME: Final = 1.0  # seconds for which it relies on the answer
+MAX_CAUSES: Final = 256  # that it looks for at a time
 RETRY_PAUSE: Final = 0.1  # seconds
 TICK: Final = 0.02  # least seconds between two searches for late calls
 MAX_CALLS: Final = 65_536  # without an answer
@@ -69,6 +73,17 @@ class Call:
     sent_at: float = math.inf  # when the earliest attempt began that may have stored it
     stored: bool = False
     refusal: BaseException | None = None  # of the latest attempt
+
+    @property
+    def key(self) -> str:
+        return key_in(self.mail.headers)
+
+
+class _Lane(NamedTuple):
+    """Messages that share commands. The cluster refuses a whole one for a wrong address."""
+
+    actor: str
+    has_keys: bool
 
 
 @attrs.define
@@ -91,11 +106,11 @@ class Mailer:
         self._ports = ports
         self.expected: list[str] = []
         self.declared: dict[str, RegisterActor] = {}
-        self._causes: dict[str, _Cause] = {}  # by actor
+        self._causes: dict[tuple[str, str], _Cause] = {}  # by actor and key
         self._calls: dict[Call, None] = {}
         self._size = 0
-        self._queues: dict[str, deque[Call]] = {}  # by actor
-        self._send_at: dict[str, float] = {}  # for each queue. Infinity while a request is under way
+        self._queues: dict[_Lane, deque[Call]] = {}
+        self._send_at: dict[_Lane, float] = {}  # for each queue. Infinity while a request is under way
         self._polls: deque[tuple[float, list[Call]]] = deque()  # to repeat at these times
         self._expire_at = math.inf
 
@@ -110,28 +125,30 @@ class Mailer:
             return
         self._calls[call] = None
         self._size += size_of(call.mail)
-        self._queues.setdefault(call.actor, deque()).append(call)
-        self._send_at.setdefault(call.actor, -math.inf)
+        lane = _Lane(call.actor, bool(call.key))
+        self._queues.setdefault(lane, deque()).append(call)
+        self._send_at.setdefault(lane, -math.inf)
         self._expire_at = min(self._expire_at, call.deadline - INQUIRY)
 
     def flush(self) -> None:
         now = self._ports.now()
         if now >= self._expire_at:
             self._expire(now)
-        for actor in [actor for actor, when in self._send_at.items() if when <= now]:
-            self._send(actor, now)
+        for lane in [lane for lane, when in self._send_at.items() if when <= now]:
+            self._send(lane, now)
         while self._polls and self._polls[0][0] <= now:
             self._poll(self._polls.popleft()[1], "linearizable")
 
     def _expire(self, now: float) -> None:
-        self._causes = {actor: cause for actor, cause in self._causes.items() if now < cause.asked_at + CAUSE_TIME + INQUIRY}
+        self._causes = {place: cause for place, cause in self._causes.items() if now < cause.asked_at + CAUSE_TIME + INQUIRY}
         for call in [call for call in self._calls if call.deadline - INQUIRY <= now]:
-            cause = self._causes.get(call.actor)
+            cause = self._causes.get((call.actor, call.key))
             if call.deadline <= now:
                 self._end(call, _late(call, cause.text if cause is not None else ""))
-            elif call.stored and (cause is None or now >= cause.asked_at + CAUSE_TIME):
-                cause = self._causes[call.actor] = _Cause(now, cause.text if cause is not None else "")
-                self._ports.when_done(self._ports.ask(StateRead("actor", pack([call.actor]), ATTEMPT, "local")), partial(_explain, cause))
+            elif call.stored and (len(self._causes) < MAX_CAUSES if cause is None else now >= cause.asked_at + CAUSE_TIME):
+                cause = self._causes[call.actor, call.key] = _Cause(now, cause.text if cause is not None else "")
+                op, query, explain = ("key", [call.actor, call.key, False], _explain_key) if call.key else ("actor", [call.actor], _explain)
+                self._ports.when_done(self._ports.ask(StateRead(op, pack(query), ATTEMPT, "local")), partial(explain, cause))
         self._expire_at = max(now + TICK, min((call.deadline - INQUIRY for call in self._calls), default=math.inf))
 
     def stop(self) -> None:
@@ -151,8 +168,8 @@ class Mailer:
 
     # -- into the mailbox -------------------------------------------------------------------------------------------------------
 
-    def _send(self, actor: str, now: float) -> None:
-        queue = self._queues[actor]
+    def _send(self, lane: _Lane, now: float) -> None:
+        queue = self._queues[lane]
         calls: dict[Call, float] = {}  # with their earlier `sent_at`
         size = 0
         while queue and len(calls) < MAX_MAIL and size < MAX_DATA:
@@ -164,17 +181,20 @@ class Mailer:
                 call.sent_at = min(call.sent_at, now)
                 size += size_of(call.mail)
         if not calls:
-            del self._queues[actor], self._send_at[actor]
+            del self._queues[lane], self._send_at[lane]
             return
-        self._send_at[actor] = math.inf
+        self._send_at[lane] = math.inf
         left = max(call.deadline for call in calls) - now
-        message = request(SendMail(actor, [call.mail for call in calls]), min(ATTEMPT, max(left - LAST_ATTEMPT, left / 2)))
-        self._ports.when_done(self._ports.ask(message), partial(self._sent, actor, calls, actor in self.expected))
+        message = request(SendMail(lane.actor, [call.mail for call in calls]), min(ATTEMPT, max(left - LAST_ATTEMPT, left / 2)))
+        self._ports.when_done(self._ports.ask(message), partial(self._sent, lane, calls, lane.actor in self.expected))
 
-    def _sent(self, actor: str, calls: dict[Call, float], expected: bool, answer: LightFuture) -> None:
+    def _sent(self, lane: _Lane, calls: dict[Call, float], expected: bool, answer: LightFuture) -> None:
+        actor = lane.actor
         (outcome,) = outcomes_of(answer, 1)
         result = decode_result(outcome) if isinstance(outcome, bytes) else outcome
-        self._send_at[actor] = -math.inf
+        self._send_at[lane] = -math.inf
+        if isinstance(result, Refused) and result.text != unknown_actor(actor):
+            result = InvalidRequest(result.text)
         if isinstance(result, Refused) and actor in self.declared and not expected:
             self._ports.ask(request(self.declared[actor], ATTEMPT))
             expected = True
@@ -183,20 +203,25 @@ class Mailer:
         if isinstance(result, NotLeader):  # a caller of an address can't choose another node
             result = NoQuorum("no leader is known, so the latest attempt was not sent; retry when one is elected")
         if isinstance(result, BaseException):
-            self._not_stored(actor, calls, result)
+            self._not_stored(lane, calls, result)
             return
         declined = set(result.places) if isinstance(result, Declined) else ()
         for place, (call, before) in enumerate(calls.items()):
             call.stored = place not in declined
             if not call.stored:
                 call.sent_at = before
-                text = f"the mailbox of the actor {actor!r} is full, so the message was not sent; `coterie actors` shows why it is slow"
+                full = (
+                    f"the actor {actor!r} has reached a limit, for this key or for all"
+                    if call.key
+                    else f"the mailbox of the actor {actor!r} is full"
+                )
+                text = f"{full}, so the message was not sent; `coterie actors` shows why it is slow"
                 self._refuse(call, Overloaded(text, reason="mailbox_full"))
             elif not call.mail.asks:
                 self._end(call, None)
         self._poll(list(calls), "local")
 
-    def _not_stored(self, actor: str, calls: dict[Call, float], error: BaseException) -> None:
+    def _not_stored(self, lane: _Lane, calls: dict[Call, float], error: BaseException) -> None:
         now = self._ports.now()
         blames_some = isinstance(error, VersionMismatch) and any(is_of_format_10(call.mail) for call in calls)
         for call, before in reversed(calls.items()):
@@ -205,10 +230,10 @@ class Mailer:
                 call.sent_at = before
             if blames_some and not is_of_format_10(call.mail):
                 call.refusal = None
-                self._queues[actor].appendleft(call)
+                self._queues[lane].appendleft(call)
             elif isinstance(error, PASSING) and (call.sent_at < math.inf or now < call.deadline - LAST_ATTEMPT):
-                self._queues[actor].appendleft(call)
-                self._send_at[actor] = now + RETRY_PAUSE
+                self._queues[lane].appendleft(call)
+                self._send_at[lane] = now + RETRY_PAUSE
             else:
                 self._refuse(call, error)
 
@@ -243,6 +268,11 @@ def _explain(cause: _Cause, answer: LightFuture) -> None:
         cause.text = f": it keeps failing on an earlier message: {record.error}"
     else:
         cause.text = ""
+
+
+def _explain_key(cause: _Cause, answer: LightFuture) -> None:
+    head = decode_key(answer.get()).head if answer.error is None else None
+    cause.text = f": this key is stuck: {head.error}" if head is not None and head.error else ""
 
 
 def _late(call: Call, cause: str = "") -> BaseException:

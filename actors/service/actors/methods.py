@@ -11,16 +11,14 @@ from typing import Final, NamedTuple
 import pykka
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.service.actors.actor import AsyncClusterActor, StatefulActor
 from coterie.actors.service.actors.codec import Classes, Encoded, encode_message, limited
 from coterie.actors.service.calls.annotations import RESULT, Annotations
 from coterie.actors.service.tasks.task_codec import TaskCodec
 from coterie.actors.state.actors.commands import METHOD
 from coterie.proto.record_batch import CLASS_HEADER
 
-_OURS: Final = frozenset(
-    {*dir(pykka.ThreadingActor), *dir(StatefulActor), *StatefulActor.__annotations__, "node", "actor_urn", "actor_inbox", "actor_stopped"}
-)
+_OF_PYKKA: Final = frozenset({*dir(pykka.ThreadingActor), "actor_urn", "actor_inbox", "actor_stopped"})
+_OURS: Final = _OF_PYKKA | {"state", "node", "token", "record", "key", "timers", "delete_key", "migrate_state"}
 _OPTIONS: Final = ("timeout", "message_id")
 
 
@@ -73,7 +71,7 @@ def check_handler(cls: type, function: Callable[..., object]) -> None:
     name = function.__qualname__
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise InvalidRequest(f"{name} would never run; define it as a plain method, without `yield`")
-    if inspect.iscoroutinefunction(function) and not issubclass(cls, AsyncClusterActor):
+    if inspect.iscoroutinefunction(function) and not hasattr(cls, "_coterie_awaits"):
         raise InvalidRequest(never_awaited(cls, name))
 
 

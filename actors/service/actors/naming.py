@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Any, overload
 
 from coterie.actors.runtime.imports import IMPORTING
@@ -10,8 +10,8 @@ from coterie.actors.runtime.imports import IMPORTING
 if TYPE_CHECKING:
     from uuid import UUID
 
-    from coterie.actors.service.actors.address import ActorAddress, AsyncActorAddress
-    from coterie.actors.service.actors.hints import Awaited, Keeps, M, Receives, S, T
+    from coterie.actors.service.actors.address import ActorAddress, AsyncActorAddress, KeyPages
+    from coterie.actors.service.actors.hints import Awaited, Keeps, Key, M, Receives, S, T
     from coterie.actors.service.link import Link
 
 
@@ -21,48 +21,70 @@ class _Caller:
         def _route_to_actors(self) -> tuple[Callable[[], Link], float]:
             """Return what gives the link, and the default timeout."""
 
+    def _key_pages(self, name: str | int | UUID, prefix: str) -> KeyPages:
+        with IMPORTING:
+            from coterie.actors.service.actors.address import KeyPages
+        link, timeout = self._route_to_actors()
+        return KeyPages(link, name, prefix, timeout)
+
 
 class Naming(_Caller):
     """Gives addresses to threads."""
 
     @overload
-    def actor_named(self, name: str | int | UUID, cls: type[Keeps[M, Awaited[T], S]]) -> ActorAddress[M, T, S]: ...
+    def actor_named(
+        self, name: str | int | UUID, cls: type[Keeps[M, Awaited[T], S]], *, key: Key | None = None
+    ) -> ActorAddress[M, T, S]: ...
     @overload
-    def actor_named(self, name: str | int | UUID, cls: type[Keeps[M, T, S]]) -> ActorAddress[M, T, S]: ...
+    def actor_named(self, name: str | int | UUID, cls: type[Keeps[M, T, S]], *, key: Key | None = None) -> ActorAddress[M, T, S]: ...
     @overload
-    def actor_named(self, name: str | int | UUID, cls: type[Receives[M, T]]) -> ActorAddress[M, T]: ...
+    def actor_named(self, name: str | int | UUID, cls: type[Receives[M, T]], *, key: Key | None = None) -> ActorAddress[M, T]: ...
     @overload
-    def actor_named(self, name: str | int | UUID) -> ActorAddress[Any, Any]: ...
+    def actor_named(self, name: str | int | UUID, *, key: Key | None = None) -> ActorAddress[Any, Any]: ...
 
-    def actor_named(self, name: str | int | UUID, cls: type | None = None) -> ActorAddress[Any, Any]:
+    def actor_named(self, name: str | int | UUID, cls: type | None = None, *, key: Key | None = None) -> ActorAddress[Any, Any]:
         """Return the address of the actor that was registered as a class with this name.
 
         The call sends nothing, so an unknown name fails at the first message.
 
         Args:
             cls: Its class, or any class with the same annotations. Without it, the replies of `on_receive` are plain JSON.
+            key: For a class with `each="key"`: text of up to 1 KiB. A whole number or a UUID stands for its text.
         """
         with IMPORTING:
             from coterie.actors.service.actors.address import ActorAddress
         link, timeout = self._route_to_actors()
-        return ActorAddress(link, name, cls, timeout)
+        return ActorAddress(link, name, cls, timeout, key)
+
+    def actor_keys(self, name: str | int | UUID, prefix: str = "") -> Iterator[str]:
+        """Iterate over the stored keys of a class that begin with `prefix`.
+
+        It reads them in pages, in the order of their UTF-8. A key that is stored or deleted meanwhile may be missing.
+        """
+        return iter(self._key_pages(name, prefix))
 
 
 class AsyncNaming(_Caller):
     """Gives addresses to coroutines."""
 
     @overload
-    def actor_named(self, name: str | int | UUID, cls: type[Keeps[M, Awaited[T], S]]) -> AsyncActorAddress[M, T, S]: ...
+    def actor_named(
+        self, name: str | int | UUID, cls: type[Keeps[M, Awaited[T], S]], *, key: Key | None = None
+    ) -> AsyncActorAddress[M, T, S]: ...
     @overload
-    def actor_named(self, name: str | int | UUID, cls: type[Keeps[M, T, S]]) -> AsyncActorAddress[M, T, S]: ...
+    def actor_named(self, name: str | int | UUID, cls: type[Keeps[M, T, S]], *, key: Key | None = None) -> AsyncActorAddress[M, T, S]: ...
     @overload
-    def actor_named(self, name: str | int | UUID, cls: type[Receives[M, T]]) -> AsyncActorAddress[M, T]: ...
+    def actor_named(self, name: str | int | UUID, cls: type[Receives[M, T]], *, key: Key | None = None) -> AsyncActorAddress[M, T]: ...
     @overload
-    def actor_named(self, name: str | int | UUID) -> AsyncActorAddress[Any, Any]: ...
+    def actor_named(self, name: str | int | UUID, *, key: Key | None = None) -> AsyncActorAddress[Any, Any]: ...
 
-    def actor_named(self, name: str | int | UUID, cls: type | None = None) -> AsyncActorAddress[Any, Any]:
+    def actor_named(self, name: str | int | UUID, cls: type | None = None, *, key: Key | None = None) -> AsyncActorAddress[Any, Any]:
         """Return the address of an actor. See `SupervisorRef.actor_named`."""
         with IMPORTING:
             from coterie.actors.service.actors.address import AsyncActorAddress
         link, timeout = self._route_to_actors()
-        return AsyncActorAddress(link, name, cls, timeout)
+        return AsyncActorAddress(link, name, cls, timeout, key)
+
+    def actor_keys(self, name: str | int | UUID, prefix: str = "") -> AsyncIterator[str]:
+        """Iterate over the stored keys of a class. See `SupervisorRef.actor_keys`."""
+        return aiter(self._key_pages(name, prefix))

@@ -12,8 +12,9 @@ from coterie.actors.messages.fields import as_actor_name
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.actors.hints import M, M_contra, P, Receives, T
+from coterie.actors.service.actors.hints import Key, M, M_contra, P, Receives, T
 from coterie.actors.service.actors.methods import read_call
+from coterie.actors.service.actors.names import check_key
 from coterie.actors.service.link import Link, R
 from coterie.actors.state.tasks.commands import Enqueue
 
@@ -31,6 +32,7 @@ class Tell(NamedTuple):
     message: object
     message_id: str | UUID | None = None
     cls: type | None = None
+    key: str = ""
 
 
 class Enqueued(NamedTuple):
@@ -78,13 +80,13 @@ class _Node:
         return task.get_result(command.id)
 
     @overload
-    def actor_named(self, name: str | int | UUID, cls: type[Receives[M, object]]) -> InnerAddress[M]: ...
+    def actor_named(self, name: str | int | UUID, cls: type[Receives[M, object]], *, key: Key | None = None) -> InnerAddress[M]: ...
     @overload
-    def actor_named(self, name: str | int | UUID) -> InnerAddress[Any]: ...
+    def actor_named(self, name: str | int | UUID, *, key: Key | None = None) -> InnerAddress[Any]: ...
 
-    def actor_named(self, name: str | int | UUID, cls: type | None = None) -> InnerAddress[Any]:
+    def actor_named(self, name: str | int | UUID, cls: type | None = None, *, key: Key | None = None) -> InnerAddress[Any]:
         """Return the address of an actor, which only takes `tell`."""
-        return InnerAddress(as_actor_name(name), cls, self._send)
+        return InnerAddress(as_actor_name(name), cls, check_key(key), self._send)
 
 
 class ActorNode(_Node):
@@ -113,8 +115,9 @@ class AsyncActorNode(_Node):
 class InnerAddress(Generic[M_contra]):
     """The address of an actor, as another actor has it."""
 
-    def __init__(self, name: str, cls: type | None, send: Callable[[Sent], object]) -> None:
+    def __init__(self, name: str, cls: type | None, key: str, send: Callable[[Sent], object]) -> None:
         self.name = name
+        self.key = key
         self._cls = cls
         self._send = send
         self._message_id: str | UUID | None = None
@@ -133,7 +136,7 @@ class InnerAddress(Generic[M_contra]):
     def tell(self, /, *args: Any, **kwargs: Any) -> None:
         """Send a message with the current one. Nothing waits, so `timeout` is unused."""
         content, options = read_call(args, kwargs, ("timeout", "message_id"))
-        self._send(Tell(self.name, content, self.using(**options)._message_id, self._cls))  # type: ignore[arg-type]
+        self._send(Tell(self.name, content, self.using(**options)._message_id, self._cls, self.key))  # type: ignore[arg-type]
 
     def ask(self, message: Never, /, *args: object, **options: object) -> Never:
         """Raise InvalidRequest, because two actors could wait for each other."""

@@ -11,29 +11,31 @@ from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.messages.fields import as_id, is_one_record
 from coterie.actors.replication.publish_checks import check_name, check_topic, enriched, too_large
 from coterie.actors.service import payloads
-from coterie.actors.service.actors.definition import check_actor_name
 from coterie.actors.service.actors.methods import encode_content
+from coterie.actors.service.actors.names import check_actor_name
 from coterie.actors.service.actors.node import Enqueued, Sent, Tell
 from coterie.actors.state import commands
 from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, MAILBOX, MAX_DATA, Mail, Output, ticket_of
 from coterie.actors.state.messages import DeliveryRules
 from coterie.actors.tracing import current_context, headers_of
 from coterie.proto.dead_letter import PARTIAL, letter_headers
-from coterie.proto.record_batch import CLASS_HEADER, MAX_NAME
+from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER, MAX_NAME
 
 
-def mail_of(name: str, content: object, message_id: object, cls: type | None = None) -> Mail:
+def mail_of(name: str, content: object, message_id: object, cls: type | None = None, key: str = "") -> Mail:
     """Encode a message or a call for an actor. Raises InvalidRequest or PayloadTooLarge."""
     data, headers = encode_content(cls, content)
+    if key:
+        headers = (headers or {}) | {KEY_HEADER: key}
     if message_id is None:
         return Mail(data, _traced(headers))
-    return Mail(data, _traced(headers), ticket_of(name, check_name("message_id", as_id(message_id))), ID_TIME + ID_MARGIN)
+    return Mail(data, _traced(headers), ticket_of(name, check_name("message_id", as_id(message_id)), key), ID_TIME + ID_MARGIN)
 
 
 def outputs_of(sent: Sent, rules: DeliveryRules) -> list[Output]:
     """Encode what an actor sends. Raises InvalidRequest or PayloadTooLarge."""
     if isinstance(sent, Tell):
-        mail = mail_of(check_actor_name(sent.name), sent.message, sent.message_id, sent.cls)
+        mail = mail_of(check_actor_name(sent.name), sent.message, sent.message_id, sent.cls, sent.key)
         return [Output("tell", sent.name, mail.data, mail.headers, None, mail.ticket, mail.keep)]
     if isinstance(sent, Enqueued):
         return [Output("enqueue", sent.command.task, commands.encode(sent.command)[1])]
@@ -74,6 +76,7 @@ def letters_of(
         content, whole = _content(value, min(rules.max_payload, MAX_DATA))
         reason = f"the actor {actor!r} could not send this: {describe(error)}{'' if whole else '. The letter has only a part of the value'}"
         headers = letter_headers(topic, 0, 0, time.time(), node, 1, reason) | (_class_of(value) if whole else {PARTIAL: "1"})
+        headers |= {KEY_HEADER: sent.key} if isinstance(sent, Tell) and sent.key else {}
         letters.append(Output("publish", rules.letters, content, headers))
     return letters
 

@@ -26,7 +26,7 @@ from coterie.actors.service.actors.instance import Instance, Work
 from coterie.actors.service.actors.methods import MethodCall
 from coterie.actors.service.actors.node import Enqueued, Sent, Tell
 from coterie.actors.service.actors.outputs import letters_of, outputs_of
-from coterie.actors.service.actors.turn import RETRY_PAUSE, Effects, Turn
+from coterie.actors.service.actors.turn import RETRY_PAUSE, Effects, Turn, seq_of
 from coterie.actors.service.topics.function import SCOPES
 from coterie.actors.state.actors.commands import MAILBOX, Message, Output
 from coterie.actors.state.messages import DeliveryRules
@@ -54,11 +54,14 @@ class Performer:
 
     Args:
         repeats: Limits the warnings of the class.
+        lock: Guards the turn.
     """
 
     _turn: Turn
 
-    def __init__(self, name: str, definition: ActorClass, engine: Engine, rules: DeliveryRules, repeats: Repeats) -> None:
+    def __init__(
+        self, name: str, definition: ActorClass, engine: Engine, rules: DeliveryRules, repeats: Repeats, lock: threading.RLock
+    ) -> None:
         self._name = name
         self._definition = definition
         self._engine = engine
@@ -66,7 +69,7 @@ class Performer:
         self._repeats = repeats
         self._instance: Instance | None = None
         self._told = TellCollector()  # what the instance publishes through the supervisor itself
-        self._lock = threading.RLock()  # guards the turn
+        self._lock = lock
         self._calling: asyncio.Task[object] | None = None  # during the call of a coroutine, until its cancellation is on its way
         self._cancellable = False  # during such a call. Only the event loop uses this
 
@@ -75,6 +78,10 @@ class Performer:
     def _flush(self) -> None:
         """Follow a change of the turn, under the lock."""
         self._turn.flush()
+        self.interrupt()
+
+    def interrupt(self) -> None:
+        """Cancel a coroutine that has lost its turn."""
         if self._turn.lost and (task := self._calling) is not None:
             self._calling = None
             with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -143,7 +150,7 @@ class Performer:
         with self._failing(message), contextlib.ExitStack() as stack:
             stack.callback(self._await_told)
             record = self._enter(stack, message)
-            stack.enter_context(FreshConnections())
+            stack.enter_context(FreshConnections(shared=bool(self._turn.key)))
             self._enter_scopes(stack, record)
             _, effects = instance.call(self._work(instance, message, record))
             stack.close()
@@ -174,10 +181,19 @@ class Performer:
                 self._warn(type(error), f"failed on {message.topic or MAILBOX + self._name!r} seq {message.seq}: {describe(error)}", error)
             self._change(self._turn.failed, error)
 
+    @contextlib.contextmanager
+    def _stopping(self) -> Iterator[None]:
+        try:
+            yield
+        except GeneratorExit:
+            raise
+        except BaseException as error:  # noqa: BLE001 - application code
+            self._warn("hook", f"failed while it stopped: {describe(error)}", error)
+
     def _enter(self, stack: contextlib.ExitStack, message: Message) -> Record:
         stack.enter_context(self._told)
         topic = message.topic or MAILBOX + self._name
-        return Record(topic, message.seq, message.entry, message.time, self._turn.attempt, visible(message.headers))
+        return Record(topic, seq_of(message), message.entry, message.time, self._turn.attempt, visible(message.headers))
 
     def _enter_scopes(self, stack: contextlib.ExitStack, record: Record) -> None:
         if TRACING.on:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import math
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -23,10 +24,11 @@ from coterie.actors.service.actors.call import Envelope, fail
 from coterie.actors.service.actors.definition import ActorClass, Offer
 from coterie.actors.service.actors.engine import Engine
 from coterie.actors.service.actors.instance import Instance, Work
+from coterie.actors.service.actors.named_turn import NamedTurn
 from coterie.actors.service.actors.node import Sent
 from coterie.actors.service.actors.performer import LOG, Aborted, Performer
 from coterie.actors.service.actors.state import StateMemory
-from coterie.actors.service.actors.turn import Effects, Turn
+from coterie.actors.service.actors.turn import Effects
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.shared.keeper import Confirm, TaskLock
 from coterie.actors.state.actors.commands import ActorRecord, Condition, Message
@@ -56,7 +58,7 @@ class Runner(Performer):
     """
 
     def __init__(self, offer: Offer, definition: ActorClass, engine: Engine, grant: Grant) -> None:
-        super().__init__(offer.name, definition, engine, grant.rules, Repeats(FAILURES_EVERY))
+        super().__init__(offer.name, definition, engine, grant.rules, Repeats(FAILURES_EVERY), threading.RLock())
         self._grant = grant
         self._grace = offer.grace
         self._local: deque[Envelope] = deque()  # from the inbox
@@ -68,7 +70,7 @@ class Runner(Performer):
         # The lock guards the fields below.
         link = engine.link
         ports = HolderPorts(clock.now, lambda message: link.ask(message, block=False), self._when_done)
-        self._turn = Turn(grant.record, grant.item.token, offer.topics, link.node, grant.rules, ports, engine.admit)
+        self._turn: NamedTurn = NamedTurn(grant.record, grant.item.token, offer.topics, link.node, grant.rules, ports, engine.admit)
         self._idle = False  # whether the instance waits for its inbox
         self._wake_at = math.inf  # when the engine calls `_tick`
         self._deadline = math.inf  # the end of the grace period
@@ -132,7 +134,7 @@ class Runner(Performer):
             with self._starting():
                 with FreshConnections():
                     instance = self._create()
-                    _, effects = instance.call(Work(instance.actor.on_start))
+                    _, effects = instance.call(instance.start)
                 self._change(self._turn.succeeded, effects)
             while not self.gave_up and self._step(instance):
                 pass
@@ -176,7 +178,7 @@ class Runner(Performer):
         try:
             with self._starting():
                 instance = self._create()
-                _, effects = await self._acall(instance, Work(instance.actor.on_start))
+                _, effects = await self._acall(instance, instance.start)
                 self._change(self._turn.succeeded, effects)
             while not self.gave_up and await self._astep(instance):
                 pass
@@ -323,15 +325,6 @@ class Runner(Performer):
         self._instance.actor.actor_stopped.set()
         hook: Callable[[], object] = self._instance.actor.on_stop
         return hook
-
-    @contextlib.contextmanager
-    def _stopping(self) -> Iterator[None]:
-        try:
-            yield
-        except GeneratorExit:
-            raise
-        except BaseException as error:  # noqa: BLE001 - application code
-            self._warn("hook", f"failed while it stopped: {describe(error)}", error)
 
     def _end(self) -> None:
         while self._instance is not None and not self._instance.actor.actor_inbox.empty():

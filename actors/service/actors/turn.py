@@ -1,43 +1,48 @@
-"""One turn of an actor: which message is next, and what is stored when.
+"""One turn of an actor: which message is next, and which effects wait to be stored.
 
-Pure code. Effects leave it only in a `Checkpoint`, which the cluster accepts only with the token of the turn. One checkpoint is under way
-at a time, and the actor continues meanwhile. If one is refused, the turn is over, and the next holder continues from the last stored one.
+Pure code. The cluster stores effects only with the token of the turn. One batch is under way at a time, and the actor continues meanwhile.
+If one is refused, the turn is over, and the next holder continues from the last stored one. `named_turn` and `key_turn` say how.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
 import attrs
 
-from coterie.actors.errors import DiskFull, RejectRecord, describe, meaning
+from coterie.actors.errors import RejectRecord, describe, meaning
 from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
-from coterie.actors.messages import Request
 from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.changed_timers import ChangedTimers, Revision
 from coterie.actors.service.actors.failures import is_answer, reply_for
-from coterie.actors.service.actors.suspects import Admission, at_once
+from coterie.actors.service.actors.suspects import Admission
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import MAILBOX, ActorRecord, Attempt, Checkpoint, Condition, Message, Output, decode_page, size_of
-from coterie.actors.state.commands import Done, Refused, decode_result
-from coterie.actors.state.messages import DeliveryRules, FetchMessages, StateRead, outcomes_of, request
+from coterie.actors.state.actors.commands import (
+    MAILBOX,
+    SUSPICIOUS,
+    Attempt,
+    Condition,
+    Message,
+    Output,
+    TimerChange,
+    size_of,
+)
+from coterie.actors.state.messages import DeliveryRules
 from coterie.proto.dead_letter import PREFIX, letter_headers
-from coterie.proto.packing import pack
-from coterie.proto.record_batch import ORDER_HEADER
+from coterie.proto.record_batch import KEY_HEADER, NUMBER_HEADER, ORDER_HEADER, TIMER_HEADER
 
 BATCH_TIME: Final = 0.05  # seconds for which effects wait for those of further messages
 BATCH_BYTES: Final = 1 << 20  # of outputs and replies. With so many unsent, the actor pauses
 RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster could not answer
-MAIL_WAIT: Final = 5.0  # seconds that a fetch waits in the node
 TIMEOUT: Final = 10.0  # seconds for one request
-SUSPICIOUS: Final = 2  # turns without progress, after which a message may be what ends them
 DEATHS: Final = 5  # turns that must end at one message before it fails. Fewer could be bad luck
 LONGEST_RETRY: Final = 600.0  # seconds up to which the pause between attempts doubles
-HUNG: Final = 10.0  # seconds after which the status reports a call
 OVERDRAFT: Final = 64 << 10  # bytes that a turn may add to a full disk beyond those that it frees, so that it can begin
+_NOT_IN_LETTERS: Final = (PREFIX, ORDER_HEADER, TIMER_HEADER, NUMBER_HEADER)
 
 
 class Effects(NamedTuple):
@@ -46,14 +51,30 @@ class Effects(NamedTuple):
     state: bytes | None = None  # None: unchanged
     outputs: Sequence[Output] = ()
     reply: Output | None = None
+    timers: Sequence[TimerChange] = ()
+    deletes: bool = False  # its key
+
+
+class Start(NamedTuple):
+    """What the cluster had when a turn began. See `ActorRecord`."""
+
+    name: str
+    key: str
+    state_bytes: int
+    fruitless: int
+    attempt: Attempt | None
+    since: int = 0
 
 
 @attrs.define
-class _Batch:
+class Batch:
     """The effects for one checkpoint."""
 
     since: float
     state: bytes | None = None
+    handled: int = 0  # messages of the mailbox
+    timers: dict[str, TimerChange] = attrs.field(factory=dict)
+    revision: Revision = attrs.field(factory=Revision)
     positions: dict[str, int] = attrs.field(factory=dict)
     replies: dict[int, Output] = attrs.field(factory=dict)
     outputs: list[Output] = attrs.field(factory=list)
@@ -67,69 +88,48 @@ class _Batch:
 
 
 class Turn:
-    """Call `flush` after other calls, after each callback, and at `wake_at`.
+    """Call `flush` after other calls, and after each callback.
 
     Each call of the actor begins with `take` or `begin`, and ends with `succeeded` or `failed`. The first one is `on_start`.
 
     Args:
-        record: The actor, as read after this process got the token.
-        topics: The pattern of its topics, or "".
         node: The name of this host, for dead letters.
         admit: Lets a message run that may have ended so many turns. See `suspects`.
 
     Attributes:
         lost: Why the cluster stores nothing further of this turn, or "".
         attempt: The number of the attempt at the next message, from 1.
-        obstacle: Why the latest checkpoint has failed, until one succeeds.
     """
 
-    def __init__(
-        self,
-        record: ActorRecord,
-        token: int,
-        topics: str,
-        node: str,
-        rules: DeliveryRules,
-        ports: HolderPorts,
-        admit: Callable[[int], Admission] = at_once,
-    ) -> None:
-        self._name = record.name
-        self._since = record.since
-        self._token = token
-        self._topics = topics
+    def __init__(self, start: Start, node: str, rules: DeliveryRules, ports: HolderPorts, admit: Callable[[int], Admission]) -> None:
+        self._name = start.name
+        self.key = start.key
+        self._since = start.since
         self._node = node
         self._rules = rules
         self._ports = ports
         self._admit = admit
         self.lost = ""
         self.attempt = 1
-        self.obstacle = ""
         self._closing = False
-        self._condition: Condition | None = None  # None until the first call has ended or hangs
 
         self._messages: deque[Message] = deque()  # the first one stays until it is handled
-        self._handled = record.handled
-        self._fetching = False
-        self._fetch_at = -math.inf
         self._retry_at = -math.inf  # of the first message
         self._called_at: float | None = None  # None between calls
         self._current: Message | None = None  # None also during a call without a stored message
         self._alone: list[Output] = []  # sent outside the current call, and after it
 
         # For the first page after such turns, each attempt is stored before it begins. So it counts even if the process dies.
-        self._careful = record.fruitless >= SUSPICIOUS or record.attempt is not None
-        self._announced = record.attempt  # what the checkpoints say
+        self._careful = start.fruitless >= SUSPICIOUS or start.attempt is not None
+        self._announced = start.attempt  # what the checkpoints say
         self._deaths = 0  # of the first message
         self._admission: Admission | None = None  # for the next attempt at it
         self._allowed = False  # whether that attempt is stored
 
-        self._revision = record.revision  # of the last stored checkpoint
-        self._moved = 0  # the revision of the last one that changed the map of positions. The first one does, with its token
-        self._batch: _Batch | None = None
-        self._storing: tuple[Checkpoint, _Batch] | None = None
-        self._resend_at = math.inf
-        self._state_bytes = record.state_bytes or 0
-        self._overdraft = 0  # bytes that checkpoints have added since the disks began to refuse them
+        self._batch: Batch | None = None
+        self._storing: Batch | None = None
+        self._state_bytes = start.state_bytes
+        self._timers = ChangedTimers()
 
     # -- calls of the actor -----------------------------------------------------------------------------------------------------
 
@@ -155,12 +155,7 @@ class Turn:
 
     def succeeded(self, effects: Effects, stored: Callable[[bool], object] | None = None) -> None:
         """End a call. `stored` gets True after the commit, or False if that is unknown."""
-        if effects.state is not None:
-            self._open().state = effects.state
-            self._open().growth += len(effects.state) - self._state_bytes
-            self._state_bytes = len(effects.state)
-        if effects.outputs:
-            self._send(effects.outputs)
+        self.add(effects)
         if stored is not None and self.lost:
             stored(False)
         elif stored is not None:
@@ -168,6 +163,21 @@ class Turn:
         if self._current is not None:
             self._pass(effects.reply)
         self._end_call()
+
+    def add(self, effects: Effects) -> None:
+        """Take the effects of a call, apart from its reply."""
+        if effects.state is not None:
+            self._open().state = effects.state
+            self._open().growth += len(effects.state) - self._state_bytes
+            self._state_bytes = len(effects.state)
+        if effects.outputs:
+            self._send(effects.outputs)
+        for change in effects.timers:
+            batch = self._open()
+            before = batch.timers.get(change.name)
+            batch.timers[change.name] = change._replace(anew=True) if before and (before.anew or before.every != change.every) else change
+            batch.size += len(change.data or b"") - (len(before.data or b"") if before else -len(change.name))
+            self._timers.note(change, batch.revision)
 
     def failed(self, error: BaseException) -> None:
         """End a call that has had no effect."""
@@ -198,8 +208,11 @@ class Turn:
         rules = self._rules
         pause = min(rules.retry * 2 ** min(self.attempt - 1, 64), max(rules.retry, LONGEST_RETRY)) if rules.doubles else rules.retry
         self.attempt += 1
-        self._retry_at = self._ports.now() + pause
         self._withdraw()
+        self._pause(pause)
+
+    def _pause(self, seconds: float) -> None:
+        self._retry_at = self._ports.now() + seconds
 
     def _give_up(self, message: Message, reason: str) -> None:
         if message.asks:
@@ -273,15 +286,31 @@ class Turn:
         if message.topic:
             batch.positions[message.topic] = message.seq + 1
         else:
-            self._handled = message.seq
+            batch.handled += 1
+            self._handled(message)
             batch.growth -= size_of(message)
         if reply is not None:
             batch.replies[message.seq] = reply
             batch.size += size_of(reply)
 
+    def _handled(self, message: Message) -> None:
+        """Note that a message of the mailbox has ended."""
+
+    def _take_page(self, messages: Iterable[Message]) -> None:
+        self._messages.extend(messages)
+        if self._messages and self._announced is not None and self._admission is None:
+            self._blame(self._messages[0], self._announced)
+        self._skip()
+
     def _skip(self) -> None:
-        """Move past gaps, lost messages, and records that are not for this actor."""
-        while self._messages and ((message := self._messages[0]).topic or message.data is None):
+        """Move past gaps, lost messages, replaced timers, and records for other actors."""
+        while self._messages:
+            message = self._messages[0]
+            if not message.topic and message.data is not None:
+                if not self._timers.has_replaced(message):
+                    return
+                self._pass()
+                continue
             headers = message.headers or {}
             for_another = REQUEUED in headers and headers.get(FOR_HANDLER) != self._name
             is_old = 0 < message.entry < self._since
@@ -294,18 +323,17 @@ class Turn:
 
     def _letter(self, message: Message, reason: str) -> Output:
         topic = message.topic or MAILBOX + self._name
-        own = {name: value for name, value in (message.headers or {}).items() if not name.startswith((PREFIX, ORDER_HEADER))}
-        failure = letter_headers(topic, message.seq, message.entry, message.time, self._node, self.attempt, reason)
+        own = {name: value for name, value in (message.headers or {}).items() if not name.startswith(_NOT_IN_LETTERS)}
+        own |= {KEY_HEADER: self.key} if self.key else {}
+        failure = letter_headers(topic, seq_of(message), message.entry, message.time, self._node, self.attempt, reason)
         return Output("publish", self._rules.letters, message.data or b"", own | failure | {FOR_HANDLER: self._name})
 
     def _report(self, condition: Condition) -> None:
-        if condition != self._condition:
-            self._condition = condition
-            self._open()
+        """Let the status show the condition of the actor."""
 
-    def _open(self) -> _Batch:
+    def _open(self) -> Batch:
         if self._batch is None:
-            self._batch = _Batch(self._ports.now())
+            self._batch = Batch(self._ports.now())
         return self._batch
 
     # -- the end ----------------------------------------------------------------------------------------------------------------
@@ -322,7 +350,7 @@ class Turn:
         """Store nothing further."""
         if not self.lost:
             self.lost = why
-            for batch in (self._storing and self._storing[1], self._batch):
+            for batch in (self._storing, self._batch):
                 for waiter in batch.waiters if batch else ():
                     waiter(False)
             self._withdraw()
@@ -336,112 +364,33 @@ class Turn:
         """Whether nothing is left to store."""
         return bool(self.lost) or (self._batch is None and self._storing is None)
 
-    # -- requests ---------------------------------------------------------------------------------------------------------------
+    # -- storing ----------------------------------------------------------------------------------------------------------------
+
+    def flush(self) -> None:
+        """Do what has become possible."""
+        if not self.lost:
+            self._ask_admission()
 
     @property
-    def wake_at(self) -> float:
-        if self.lost:
-            return math.inf
-        retry_at = math.inf if self._retry_at == -math.inf else self._retry_at
-        return min(retry_at, self._hung_at, self._resend_at, self._store_at, self._fetch_at if self._needs_messages else math.inf)
-
-    @property
-    def _hung_at(self) -> float:
-        return math.inf if self._called_at is None or self._condition == "hung" else self._called_at + HUNG
-
-    @property
-    def _store_at(self) -> float:
-        if self._batch is None or self._storing is not None:
+    def store_at(self) -> float:
+        """When the next batch must leave."""
+        if self._batch is None or self._storing is not None or self.lost:
             return math.inf
         more_follow = self._called_at is not None or (self.accepts and self.has_message)
         return self._batch.since + BATCH_TIME if more_follow else -math.inf
 
-    @property
-    def _needs_messages(self) -> bool:
-        if self._messages or self._fetching or self._closing or not self._moved:
-            return False
-        # The node continues after the stored positions.
-        return not any(batch and batch.positions for batch in (self._batch, self._storing and self._storing[1]))
+    def _begin_storing(self) -> Batch:
+        batch = self._storing = self._open()
+        self._batch = None
+        return batch
 
-    def flush(self) -> None:
-        if self.lost:
-            return
-        now = self._ports.now()
-        if now >= self._retry_at:
-            self._retry_at = -math.inf
-        self._ask_admission()
-        if now >= self._hung_at:
-            self._report("hung")
-        if self._batch is not None and now >= self._store_at:
-            self._storing = self._checkpoint(self._batch), self._batch
-            self._batch = None
-            self._resend_at = now
-        if self._storing is not None and now >= self._resend_at:
-            self._resend_at = math.inf
-            message = request(self._storing[0], TIMEOUT)
-            message.continues = True
-            message.frees = self._storing[1].frees
-            self._ports.when_done(self._ports.ask(message), self._stored)
-        if self._needs_messages and now >= self._fetch_at:
-            self._fetching = True
-            self._ports.when_done(self._ports.ask(self._fetch()), self._fetched)
-
-    def _checkpoint(self, batch: _Batch) -> Checkpoint:
-        return Checkpoint(
-            actor=self._name,
-            token=self._token,
-            follows=self._revision,
-            state=batch.state,
-            handled=self._handled,
-            positions=batch.positions,
-            replies=batch.replies,
-            outputs=batch.outputs,
-            letters=self._rules.letters,
-            topics=self._topics,
-            condition=self._condition or "running",
-            error=batch.error,
-            missed=batch.missed,
-            gap=batch.gap,
-            attempt=self._announced,
-        )
-
-    def _stored(self, answer: LightFuture) -> None:
-        if self.lost or self._storing is None:
-            return
-        (outcome,) = outcomes_of(answer, 1)
-        batch = self._storing[1]
-        overdraft = self._overdraft + batch.size + batch.growth
-        if isinstance(outcome, DiskFull) and not batch.frees and overdraft <= OVERDRAFT:
-            batch.frees = True
-            self._resend_at = self._ports.now()
-            return
-        if not isinstance(outcome, bytes):
-            self.obstacle = describe(outcome)
-            self._resend_at = self._ports.now() + RETRY_PAUSE  # the cluster recognizes a repeat for as long as the turn lasts
-            return
-        if not isinstance(result := decode_result(outcome), Done):
-            self.lose(result.text if isinstance(result, Refused) else "another process has the turn, or an operator has replaced the state")
-            return
-        self._overdraft = overdraft if batch.frees else 0
-        self._storing = None
-        self.obstacle = ""
-        self._revision = result.revision
-        if batch.positions or not self._moved:
-            self._moved = result.revision
-        for waiter in batch.waiters:
+    def _end_storing(self) -> None:
+        batch, self._storing = self._storing, None
+        for waiter in batch.waiters if batch else ():
             waiter(True)
 
-    def _fetch(self) -> Request[bytes]:
-        if self._topics:
-            return FetchMessages(self._name, self._topics, self._handled, self._moved, TIMEOUT)
-        return StateRead("mail", pack((self._name, self._handled, MAIL_WAIT)), TIMEOUT, "local")
 
-    def _fetched(self, answer: LightFuture) -> None:
-        self._fetching = False
-        if answer.error is not None:
-            self._fetch_at = self._ports.now() + RETRY_PAUSE
-        elif not self.ending:
-            self._messages.extend(decode_page(answer.get()).messages)
-            if self._messages and self._announced is not None and self._admission is None:
-                self._blame(self._messages[0], self._announced)
-            self._skip()
+def seq_of(message: Message) -> int:
+    """Return the number by which the application knows a message."""
+    number = message.headers.get(NUMBER_HEADER, "") if message.headers and not message.topic else ""
+    return int(number) if number.isdecimal() else message.seq

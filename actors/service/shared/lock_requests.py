@@ -26,6 +26,7 @@ from coterie.actors.errors import (
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.holder import Holder, HolderLease, HolderPorts, Item
 from coterie.actors.service.link.batching import Outbox, Outcome, Then
+from coterie.actors.state.actors.commands import KEYS
 from coterie.actors.state.commands import NOTHING, Acquire, AcquireTimed, Granted, Queued, Release, Taken, decode_result
 from coterie.actors.state.messages import OwnedChanges, StateRead
 from coterie.actors.state.ownership import Owned, node_of
@@ -161,7 +162,7 @@ class LockRequests:
         command = Acquire(item.name, self._node, self._process, item.number, item.ttl, item.wait != 0, int(self._wall() * 1000))
         if item.timeout:
             self._timed_acquires.add(AcquireTimed(*command, item.timeout), partial(self._asked, item))
-        elif item.name.startswith(PREFIX):
+        elif item.name.startswith((PREFIX, KEYS)):
             self._turns.add(command, partial(self._asked, item))
         else:
             self._acquires.add(command, partial(self._asked, item))

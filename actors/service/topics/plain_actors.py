@@ -64,6 +64,7 @@ class ActorFunction(TopicFunction):
             raise InvalidRequest(f"name={name!r:.80}: use a string")
         if start_at not in (None, "now", "oldest"):
             raise InvalidRequest(f"start_at={start_at!r:.80}: use 'now' or 'oldest'")
+        assert each != "key"  # `Registration` has refused that
         _check_receiver(cls)
         super().__init__(
             self._ask, topics, name or f"{cls.__name__} on {topics}", each or "node", start_at or "now", loop, kind=message.type

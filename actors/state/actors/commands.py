@@ -13,23 +13,28 @@ from msgspec import Meta
 
 from coterie.actors.errors import InvalidRequest
 from coterie.proto.command import UnknownCommand
-from coterie.proto.record_batch import ACTORS, CALLS, CLASS_HEADER, MAX_NAME
+from coterie.proto.record_batch import ACTORS, CALLS, CLASS_HEADER, KEY_HEADER, MAX_NAME, TIMER_HEADER
 from coterie.transport.escaping import as_argument
 
 VERSIONS: Final = {9: 5, 10: 6}  # {the format of the log that a command needs: its version}
 METHOD: Final = "()"  # follows the name of a called method, in place of a message's class
 MAILBOX: Final = "coterie.actor/"  # before an actor's name, where a record or a dead letter needs a topic
+KEYS: Final = "coterie.keys/"  # begins the lock with which a process offers slots for keys
 
 # These limits are part of the protocol, since nodes with other limits would give other results.
 MAX_DATA: Final = 1 << 20  # bytes of a state, a message or a reply
 MAX_MAIL: Final = 256  # messages in one command
 MAX_OUTPUTS: Final = 1 << 17  # in one command
+MAX_KEY: Final = 1024  # bytes of a key in UTF-8
+MAX_STEPS: Final = 4096  # in one command
+SUSPICIOUS: Final = 2  # turns without progress, after which a message may be what ends them
 OVERHEAD: Final = 128  # bytes that a message or an output counts besides its data and headers
 
 ID_TIME: Final = 600  # seconds for which a repeat with the same id is safe
 ID_MARGIN: Final = 60  # further seconds, for a repeat that is under way and for clocks that step
 
 Name = Annotated[str, Meta(min_length=1, max_length=MAX_NAME)]
+Key = Annotated[str, Meta(min_length=1, max_length=MAX_KEY)]
 Text = Annotated[str, Meta(max_length=4096)]
 Data = Annotated[bytes, Meta(max_length=MAX_DATA)]
 Number = Annotated[int, Meta(ge=0, le=1 << 62)]
@@ -38,6 +43,8 @@ Ticket = Annotated[bytes, Meta(max_length=16)]  # identifies a message for repea
 Headers = Annotated[dict[str, str], Meta(max_length=128)] | None
 # "retrying": a message fails. "hung": a call doesn't return. "failed": the instance could not start. "stopped": it has stopped itself.
 Condition = Literal["running", "retrying", "hung", "failed", "stopped"]
+# How a step ends its grant. "": it doesn't. "retry": after a pause. "decline": another worker must try. "park": none can read the state.
+Ending = Literal["", "done", "delete", "retry", "decline", "park"]
 
 
 class Mail(NamedTuple):
@@ -62,6 +69,46 @@ class Message(NamedTuple):
     headers: dict[str, str] | None = None
     asks: bool = False
     missed: int = 0  # how many of those missing records the actor should have got
+
+
+class Waiting(NamedTuple):
+    """A row of a mailbox."""
+
+    message: Message
+    ticket: bytes
+    keep: int
+
+
+class Tick(NamedTuple):
+    """The timer of a message, as its header names it. See `TimerChange`."""
+
+    generation: int
+    digest: str
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.generation} {self.digest} {self.name}"
+
+    @classmethod
+    def of(cls, headers: dict[str, str] | None) -> Tick | None:
+        parts = headers[TIMER_HEADER].split(" ", 2) if headers and TIMER_HEADER in headers else ()
+        return cls(int(parts[0]), *parts[1:]) if len(parts) == 3 and parts[0].isdecimal() and len(parts[0]) < 20 else None
+
+
+class TimerChange(NamedTuple):
+    """Set or cancel a timer. Times are milliseconds, and one of the three is set.
+
+    A timer with the same `every` as before keeps its next time. With the same `digest` too, its waiting message still arrives.
+    """
+
+    name: Name
+    data: Data | None = None  # None: cancel it
+    headers: Annotated[dict[str, str], Meta(max_length=8)] | None = None
+    after: Number = 0
+    at: Number = 0  # since the epoch
+    every: Number = 0
+    digest: Annotated[str, Meta(pattern="^[0-9a-f]{0,32}$")] = ""  # of `every` and the message
+    anew: bool = False  # an earlier change in the same checkpoint has ended its period
 
 
 class Page(NamedTuple):
@@ -89,6 +136,30 @@ class Attempt(NamedTuple):
     topic: Text
     seq: Number
     number: Number  # of turns in a row that have reached this message
+
+
+class Delivery(NamedTuple):
+    """A grant of a key on its way to a worker. See `key_rows.Head` and `grants.Grant`."""
+
+    key: str
+    grant: int
+    token: int
+    version: int
+    state_bytes: int
+    state: bytes | None  # None also if it is large
+    messages: list[Message]
+    failures: int = 0
+    fruitless: int = 0
+    attempt: Attempt | None = None
+    last: bool = True
+
+
+class Deliveries(NamedTuple):
+    """The next grants of a worker."""
+
+    grants: list[Delivery]
+    slots: int  # as the cluster knows them
+    rests: bool = False  # its node is slow, and other workers should get the keys
 
 
 class GaveUp(NamedTuple):
@@ -137,15 +208,21 @@ class RegisterActor(NamedTuple):
     actor: Name
     oldest: bool = False  # `start_at`. It matters here only if an actor of this name was deleted
     most: Number = 1000  # actors
+    keyed: bool = False  # it has an actor for each key
 
 
 class SendMail(NamedTuple):
-    """Add messages to a mailbox. Returns Done, Declined, or Refused without one."""
+    """Add messages to a mailbox, or to those of their keys. Returns Done, Declined or Refused."""
 
     actor: Name
     mail: Annotated[list[Mail], Meta(max_length=MAX_MAIL)]
     most: Number = 100_000  # messages in the mailbox
     most_bytes: Number = 256 << 20
+    # Of all keys of the class together:
+    class_most: Number = 1_000_000_000
+    class_bytes: Number = 1 << 40
+    most_keys: Number = 10_000_000_000
+    most_timers: Number = 10_000_000_000
 
 
 class Checkpoint(NamedTuple):
@@ -170,6 +247,64 @@ class Checkpoint(NamedTuple):
     gap: Text = ""
     reply_bytes: Number = 256 << 20  # of all actors. Beyond it, the oldest replies are dropped
     attempt: Attempt | None = None
+    timers: tuple[TimerChange, ...] = ()
+    most_timers: Number = 100_000
+
+
+class KeyStep(NamedTuple):
+    """The effects of some messages of a key. See `Checkpoint`."""
+
+    key: Key
+    grant: Number
+    number: Number  # among the steps of that grant, from 1. It makes a repeat harmless
+    handled: Number  # how many messages
+    state: Data | None
+    replies: dict[Number, Output]
+    outputs: Annotated[list[Output], Meta(max_length=MAX_OUTPUTS)]
+    timers: tuple[TimerChange, ...] = ()
+    ending: Ending = "done"
+    error: Text = ""
+    failures: Number = 0  # of the next message
+    pause: Number = 0  # milliseconds before its retry
+    attempt: Attempt | None = None
+
+
+class KeySteps(NamedTuple):
+    """Offer slots for the keys of a class, and store steps of their grants.
+
+    Returns Done, Declined with the steps whose grant has ended, or Taken if the sender has lost its lock.
+    """
+
+    actor: Name
+    lock: Name
+    token: Number  # of that lock
+    slots: Annotated[int, Meta(ge=0, le=1 << 20)]
+    steps: Annotated[list[KeyStep], Meta(max_length=MAX_STEPS)]
+    letters: Name
+    reply_bytes: Number = 256 << 20
+    most_timers: Number = 100_000  # of one key
+
+
+class RecallKeys(NamedTuple):
+    """Take the slots of a silent worker, and its grants above `after`. Its node proposes this."""
+
+    actor: Name
+    lock: Name
+    after: Number
+
+
+class FireTimers(NamedTuple):
+    """Move the timers that are due into their mailboxes. The leader proposes this."""
+
+    most: Annotated[int, Meta(ge=1, le=1 << 16)] = 512
+
+
+class ChangeKey(NamedTuple):
+    """Replace the state of a key, or delete the key. Returns Done or Refused."""
+
+    actor: Name
+    key: Key
+    state: Data | None = None
 
 
 class SentTell(NamedTuple):
@@ -214,7 +349,9 @@ class BeginFormat10(NamedTuple):
     """Begin format 10. The leader proposes this once all members can read it."""
 
 
-ActorCommand = BeginFormat10 | RegisterActor | SendMail | Checkpoint | SentOutbox | ReplaceState | DeleteActor
+_OF_FORMAT_10 = BeginFormat10 | KeySteps | RecallKeys | FireTimers | ChangeKey
+_FIELDS_IN_9: Final[dict[type, int]] = {RegisterActor: 3, SendMail: 4, Checkpoint: 16}
+ActorCommand = _OF_FORMAT_10 | RegisterActor | SendMail | Checkpoint | SentOutbox | ReplaceState | DeleteActor
 ACTOR_OPS: Final[dict[str, type[Any]]] = {
     "begin_format_10": BeginFormat10,
     "register_actor": RegisterActor,
@@ -223,11 +360,16 @@ ACTOR_OPS: Final[dict[str, type[Any]]] = {
     "sent_outbox": SentOutbox,
     "replace_state": ReplaceState,
     "delete_actor": DeleteActor,
+    "key_steps": KeySteps,
+    "recall_keys": RecallKeys,
+    "fire_timers": FireTimers,
+    "change_key": ChangeKey,
 }
 _DECODERS: Final = {op: msgspec.msgpack.Decoder(kind) for op, kind in ACTOR_OPS.items()}
 _VERSIONED: Final = msgspec.msgpack.Decoder(tuple[int, bytes])
 decode_page: Final = msgspec.msgpack.Decoder(Page).decode
 decode_actor: Final = msgspec.msgpack.Decoder(tuple[ActorRecord | None, bytes | None]).decode
+decode_deliveries: Final = msgspec.msgpack.Decoder(Deliveries).decode
 decode_outcomes: Final = msgspec.msgpack.Decoder(dict[bytes, Output | None]).decode
 
 
@@ -237,11 +379,16 @@ def method_in(headers: dict[str, str] | None) -> str:
     return name.removesuffix(METHOD) if name.endswith(METHOD) else ""
 
 
+def key_in(headers: dict[str, str] | None) -> str:
+    """Return the key for which a message is meant, or ""."""
+    return headers.get(KEY_HEADER, "") if headers else ""
+
+
 def is_of_format_10(item: Mail | Output) -> bool:
     """Return whether a node or a process of version 0.6.0 would mishandle this."""
     if isinstance(item, Output) and item.kind != "tell":
         return item.kind == "enqueue"
-    return bool(method_in(item.headers))
+    return bool(key_in(item.headers) or method_in(item.headers))
 
 
 def format_for_actor(command: tuple[object, ...]) -> int:
@@ -249,12 +396,14 @@ def format_for_actor(command: tuple[object, ...]) -> int:
     if isinstance(command, SendMail):
         return CALLS if any(map(is_of_format_10, command.mail)) else ACTORS
     if isinstance(command, Checkpoint):
-        return CALLS if any(map(is_of_format_10, command.outputs)) else ACTORS
-    return CALLS if isinstance(command, BeginFormat10) else ACTORS
+        return CALLS if command.timers or any(map(is_of_format_10, command.outputs)) else ACTORS
+    return CALLS if isinstance(command, _OF_FORMAT_10) or (isinstance(command, RegisterActor) and command.keyed) else ACTORS
 
 
 def encode_for_actor(command: tuple[object, ...]) -> bytes:
-    return msgspec.msgpack.encode((VERSIONS[format_for_actor(command)], msgspec.msgpack.encode(command)))
+    form = format_for_actor(command)
+    fields = command if form == CALLS else command[: _FIELDS_IN_9.get(type(command))]
+    return msgspec.msgpack.encode((VERSIONS[form], msgspec.msgpack.encode(fields)))
 
 
 def decode_for_actor(op: str, data: bytes) -> ActorCommand:
@@ -275,12 +424,12 @@ def decode_for_actor(op: str, data: bytes) -> ActorCommand:
 def _is_known_in_9(command: ActorCommand) -> bool:
     """Return whether a node of version 0.6.0 decodes a command too."""
     if isinstance(command, Checkpoint):
-        return all(output.kind != "enqueue" for output in command.outputs)
-    return not isinstance(command, BeginFormat10)
+        return not command.timers and all(output.kind != "enqueue" for output in command.outputs)
+    return isinstance(command, SendMail) or format_for_actor(command) == ACTORS
 
 
-def ticket_of(actor: str, message_id: str) -> bytes:
-    return blake2b(msgspec.msgpack.encode((actor, message_id)), digest_size=16).digest()
+def ticket_of(actor: str, message_id: str, key: str = "") -> bytes:
+    return blake2b(msgspec.msgpack.encode((actor, message_id, key) if key else (actor, message_id)), digest_size=16).digest()
 
 
 def size_of(item: Mail | Message | Output) -> int:
@@ -300,3 +449,12 @@ def lost_to_damage(actor: ActorRecord) -> str:
 
 def unknown_actor(name: str) -> str:
     return f"nobody has registered an actor with the name {name!r}; check the name, or register its class first"
+
+
+def wrong_address(name: str, keyed: bool, key: str) -> str:
+    """Return why an actor can't have this key, or ""."""
+    if keyed and not key:
+        return f"the actor {name!r} has an instance for each key; pass key=… to actor_named"
+    if key and not keyed:
+        return f'the actor {name!r} has no keys; leave out key=…, or register a class with each="key" under another name'
+    return f"a key has up to {MAX_KEY} bytes in UTF-8; use a shorter one" if len(key.encode()) > MAX_KEY else ""

@@ -1,11 +1,14 @@
-"""A node's own work for actors: it answers reads, and sends the outbox.
+"""A node's own work for actors: it answers reads, sends the outbox, and fires timers.
 
-    op        data                   answer
-    actor     [name]                 [`ActorRecord` or nil, state or nil]
-    mail      [name, after, wait]    a `Page` of the mailbox, with all commands that the node had when it got the read
-    outcomes  [[ticket, …], wait]    {ticket: its reply, or nil if the node has none}, without the tickets that still wait
+    op        data                                        answer
+    actor     [name]                                      [`ActorRecord` or nil, state or nil]
+    key       [name, key, with timers]                    a `KeyReport`
+    key_page  [name, prefix, after, most, which, states]  a `KeyPage`
+    mail      [name, after, wait]                         a `Page`, with all commands that the node had when it got the read
+    grants    [name, lock, after, wait]                   the `Deliveries` of a worker
+    outcomes  [[ticket, …], wait]                         {ticket: its reply or nil}, without the tickets that still wait
 
-The last two wait up to `wait` seconds for an answer that is not empty.
+Those with `wait` wait up to so many seconds for an answer that is not empty.
 """
 
 from __future__ import annotations
@@ -20,20 +23,26 @@ import msgspec
 
 from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded
+from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.actors.commands import MAX_MAIL, Number, Output, SentOutbox, Ticket, size_of
+from coterie.actors.state.actors import key_queries
+from coterie.actors.state.actors.commands import MAX_MAIL, Deliveries, Delivery, Number, Output, SentOutbox, Ticket, size_of
+from coterie.actors.state.actors.grants import KeysGranted
 from coterie.actors.state.actors.outbox import OutboxSender
 from coterie.actors.state.actors.table import PAGE_BYTES, MailArrived, Settled
+from coterie.actors.state.actors.upkeep import SilentWorkers, TimerFiring
 from coterie.actors.state.ports import Ports
+from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.tables import pack
 
-QUERIES: Final = ("actor", "mail", "outcomes")
+QUERIES: Final = ("actor", "mail", "outcomes", "grants", *key_queries.QUERIES)
 MAX_WAITERS: Final = 65_536
 TICK: Final = 0.25  # least seconds between two searches for callers whose time has passed
 
 _Wait = Annotated[float, msgspec.Meta(ge=0, le=60)]
 _MAIL: Final = msgspec.msgpack.Decoder(tuple[str, Number, _Wait])
+_GRANTS: Final = msgspec.msgpack.Decoder(tuple[str, str, Number, _Wait])
 _OUTCOMES: Final = msgspec.msgpack.Decoder(tuple[Annotated[list[Ticket], msgspec.Meta(max_length=MAX_MAIL)], _Wait])
 
 
@@ -44,16 +53,21 @@ class _Waiter:
     needs: int  # the command that must be applied first
     deadline: float
     reply: LightFuture
+    answered: Callable[[float], object] = lambda now: None
 
 
 class ActorReads:
     """Call `applied` after commands, and `check` at `wake_at`."""
 
-    def __init__(self, state: SharedState, ports: Ports, progress: CommandProgress) -> None:
+    def __init__(self, node: str, state: SharedState, ports: Ports, progress: CommandProgress, propose: Propose) -> None:
+        self._node = node
         self._state = state
         self._ports = ports
         self._progress = progress
+        self._topology = Topology()
         self.sender = OutboxSender(ports)
+        self._firing = TimerFiring(ports, propose)
+        self._silent = SilentWorkers(propose)
         self._waiters: dict[_Waiter, None] = {}
         self._by_subject: dict[str | bytes, dict[_Waiter, None]] = {}
         self._due: dict[_Waiter, None] = {}  # they may have an answer
@@ -63,7 +77,13 @@ class ActorReads:
     def wake_at(self) -> float:
         if self._due and any(waiter.needs <= self._progress.applied for waiter in self._due):
             return -math.inf
-        return min(self._expire_at, self.sender.due_at(self._state.actors))
+        actors = self._state.actors
+        return min(self._expire_at, self.sender.due_at(actors), self._firing.wake_at(actors), self._silent.wake_at)
+
+    def set_topology(self, topology: Topology) -> None:
+        self._topology = topology
+        self.sender.set_topology(topology)
+        self._firing.set_topology(topology)
 
     def restored(self, state: SharedState) -> None:
         self._state = state
@@ -71,7 +91,7 @@ class ActorReads:
 
     def applied(self, changes: Iterable[Change]) -> None:
         for change in changes:
-            if isinstance(change, (MailArrived, Settled)):
+            if isinstance(change, (MailArrived, Settled, KeysGranted)):
                 self._due.update(self._by_subject.get(change[0], {}))
             elif isinstance(change, SentOutbox):
                 self.sender.applied(change)
@@ -79,6 +99,9 @@ class ActorReads:
     def check(self, now: float) -> None:
         if now >= self.sender.due_at(self._state.actors):
             self.sender.send(self._state.actors, now)
+        self._firing.check(self._state.actors, now)
+        if now >= self._silent.wake_at:
+            self._silent.check(self._state.actors, now)
         if now >= self._expire_at:
             self._due.update((waiter, None) for waiter in self._waiters if waiter.deadline <= now)
             self._expire_at = max(now + TICK, min((waiter.deadline for waiter in self._waiters), default=math.inf))
@@ -93,7 +116,15 @@ class ActorReads:
                 (name,) = msgspec.msgpack.decode(data, type=tuple[str])
                 reply.set(pack((self._state.actors.get(name), self._state.actors.state_of(name))))
                 return
-            if op == "mail":
+            if op in key_queries.QUERIES:
+                reply.set(pack(key_queries.answer(self._state.actors, op, data)))
+                return
+            if op == "grants":
+                name, lock, after, wait = _GRANTS.decode(data)
+                waiter = _Waiter([lock], partial(self._grants, name, lock, after), 0, now + wait, reply)
+                waiter.answered = partial(self._silent.answered, name, lock, after)
+                self._silent.asked(lock)
+            elif op == "mail":
                 name, after, wait = _MAIL.decode(data)
                 waiter = _Waiter([name], partial(self._mail, name, after), self._progress.stored, now + wait, reply)
             else:
@@ -116,6 +147,23 @@ class ActorReads:
         page = self._state.actors.mail(name, after)
         return page, bool(page.messages)
 
+    def _grants(self, name: str, lock: str, after: int) -> tuple[object, bool]:
+        keys = self._state.actors.keyed.get(name)
+        if keys is None or (worker := keys.grants.workers.get(lock)) is None:
+            return Deliveries([], 0), False
+        grants: list[Delivery] = []
+        size = 0
+        for delivery in keys.deliveries(lock, after):
+            grants.append(delivery)
+            size += len(delivery.state or b"") + sum(map(size_of, delivery.messages))
+            if size >= PAGE_BYTES:
+                break
+        topology = self._topology
+        rests = self._node in topology.slow and bool(topology.fast_quorum)
+        if rests:
+            rests = any(each is not worker and each.node not in topology.live - topology.fast for each in keys.grants.active)
+        return Deliveries(grants, worker.slots, rests), bool(grants)
+
     def _outcomes(self, tickets: list[bytes]) -> tuple[object, bool]:
         receipts = self._state.actors.receipts
         found: dict[bytes, Output | None] = {}
@@ -136,6 +184,7 @@ class ActorReads:
         answer, found = waiter.query()
         if found or now >= waiter.deadline:
             self._remove(waiter)
+            waiter.answered(now)
             waiter.reply.set(pack(answer))
 
     def _remove(self, waiter: _Waiter) -> None:

@@ -38,6 +38,7 @@ class ActorFacts(NamedTuple):
     holder: LockRequest | None
     processes: int
     positions: Mapping[str, StoredValue]
+    key_mail: int | None = None  # the messages that wait for its keys. None: it has no keys
 
     def stored(self, key: str) -> int:
         return number(self.positions[key].value) if key in self.positions else 0
@@ -86,13 +87,20 @@ class ActorReport(NamedTuple):
 
 def facts_of(state: SharedState) -> list[ActorFacts]:
     names = {*state.actors, *(lock.removeprefix(PREFIX) for lock in state.locks if lock.startswith(PREFIX))}
+    keyed = state.actors.keyed
     return [
         ActorFacts(
             name,
             copy.copy(state.actors.get(name)),
             state.actors.holder(name),
-            len({(each.node, each.process) for each in state.locks.get(PREFIX + name, {}).values()}),
+            len(
+                {
+                    (each.node, each.process)
+                    for each in (keyed[name].grants.workers if name in keyed else state.locks.get(PREFIX + name, {})).values()
+                }
+            ),
             dict(state.maps.get(PREFIX + name, {})) if name in state.actors else {},
+            len(keyed[name].rows.mail) if name in keyed else None,
         )
         for name in sorted(names)
     ]
@@ -141,6 +149,12 @@ class ActorMonitor:
             host = facts.holder.node if facts.holder is not None else ""
             if (record := facts.record) is None:
                 rows.append(ActorStatus(facts.name, "function", host, "running", facts.processes))
+                continue
+            if facts.key_mail is not None:
+                condition = "running" if facts.processes else "absent"
+                rows.append(
+                    ActorStatus(facts.name, "keys", "", condition, facts.processes, waiting=facts.key_mail, last_error=_short(record.error))
+                )
                 continue
             waiting = record.received - record.handled + backlog.waiting[facts.name]
             key = facts.name, facts.holder.token if facts.holder is not None else 0, record.handled + backlog.passed[facts.name]

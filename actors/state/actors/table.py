@@ -2,6 +2,7 @@
 
 An actor's turn is the lock of a function with `each="cluster"`, and its positions are in that function's map. A checkpoint of the lock's
 holder stores everything else with them. Only records must leave the shared state, so they wait in the outbox for the leader.
+A class with keys has its own rules in `keys`, and shares the outbox, the receipts and the timers.
 """
 
 from __future__ import annotations
@@ -11,45 +12,54 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from coterie.actors.handler_messages import REQUEUED
 from coterie.actors.state import positions
+from coterie.actors.state.actors import key_rows
 from coterie.actors.state.actors.commands import (
+    KEYS,
     MAILBOX,
     ActorRecord,
+    ChangeKey,
     Checkpoint,
     DeleteActor,
+    FireTimers,
     GaveUp,
+    KeyStep,
+    KeySteps,
     Mail,
     Message,
     Output,
     Page,
+    RecallKeys,
     RegisterActor,
     ReplaceState,
     SendMail,
     SentOutbox,
+    TimerChange,
+    Waiting,
+    key_in,
     size_of,
     unknown_actor,
+    wrong_address,
 )
+from coterie.actors.state.actors.grants import Clock, KeysGranted
+from coterie.actors.state.actors.keys import Keys, decode_row
 from coterie.actors.state.actors.receipts import Counters, Receipts
+from coterie.actors.state.actors.timers import NEVER, Timers
 from coterie.actors.state.commands import NOTHING, Counted, Declined, Delete, Done, MovePositions, PutKey, Refused, Result, Taken
 from coterie.actors.state.locks import LockRequest, LockTable
 from coterie.actors.state.maps import MapTable
 from coterie.actors.state.positions import NEXT, PREFIX
 from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
 from coterie.proto.dead_letter import PARTIAL, letter_headers
-from coterie.proto.record_batch import CALLS, RESERVED_TOPICS, is_name
+from coterie.proto.record_batch import CALLS, KEY_HEADER, NUMBER_HEADER, RESERVED_TOPICS, TIMER_HEADER, is_name
 
-ACTOR_ROWS: Final = frozenset({"actors", "actors_10", "actor", "actor_row"})
+ACTOR_ROWS: Final = frozenset({"actors", "actors_10", "actor", "actor_keys", "actor_row"})
 PAGE_MESSAGES: Final = 1024
 PAGE_BYTES: Final = 1 << 20  # a page ends with the message that exceeds this
 DELETED: Final = "deleted"  # a key in the map of positions
 TASK: Final = "coterie.task/"  # before the name of a task, as the topic of its dead letter
 TELL_HEADERS: Final = 64  # so that an `Output` has room for those of a dead letter
-
-
-class _Waiting(NamedTuple):
-    message: Message
-    ticket: bytes
-    keep: int
 
 
 class Outgoing(NamedTuple):
@@ -59,6 +69,13 @@ class Outgoing(NamedTuple):
     actor: str
     node: str
     letters: str
+
+
+class Letters(NamedTuple):
+    """The dead letters of an actor that nobody has requeued."""
+
+    number: int
+    time: float  # of the latest one
 
 
 class MailArrived(NamedTuple):
@@ -71,11 +88,11 @@ class Settled(NamedTuple):
     ticket: bytes
 
 
-ActorChange = MailArrived | Settled | SentOutbox
+ActorChange = MailArrived | Settled | SentOutbox | KeysGranted
 
 _MARK: Final = Kind[int](b"A")  # one row, by which the storage knows format 10
 _STATES: Final = Kind[bytes](b"S")  # {actor: its state, or b""}
-_MAIL: Final = Kind[_Waiting](b"M", pack, msgspec.msgpack.Decoder(_Waiting).decode)  # by number, for each actor
+_MAIL: Final = Kind[Waiting](b"M", pack, msgspec.msgpack.Decoder(Waiting).decode)  # by number, for each actor
 _OUTBOX: Final = Kind[Outgoing](b"O", pack, msgspec.msgpack.Decoder(Outgoing).decode)  # by number
 
 
@@ -98,13 +115,26 @@ class ActorTable(dict[str, ActorRecord]):
         self.has_format_10 = False
         self._mark = tables.open(_MARK)
         self._states = tables.open(_STATES)
-        self._mailboxes: dict[str, Table[_Waiting]] = {}
+        self._mailboxes: dict[str, Table[Waiting]] = {}
         self.receipts = Receipts(tables)
         self.outbox = tables.open(_OUTBOX)
         self.sent = 0  # the outbox has the rows after this one, without holes
-        # The Raft index and the time of the entry with the current command. The caller sets them.
-        self.entry = 0
-        self.time = 0.0
+        self.clock = Clock()  # the caller sets it
+        self.keyed: dict[str, Keys] = {}  # the classes with keys. Their own mailbox and state stay empty
+        self.timers: dict[str, Timers] = {}
+        self.letters: dict[str, Letters] = {}  # from format 10 on
+        self.stirred: dict[str, None] = {}  # the classes for which the caller must call `assign`
+        self.numbered = 0  # the highest number of a key's message, or of one in a deleted mailbox
+        self.timers_from = 0  # no timer is due earlier. Only a hint for the leader, which no rule reads
+        self._loading: dict[bytes, Table[Any]] = {}  # by prefix
+
+    @property
+    def entry(self) -> int:
+        return self.clock.entry
+
+    @property
+    def time(self) -> float:
+        return self.clock.time
 
     # -- reads ------------------------------------------------------------------------------------------------------------------
 
@@ -129,7 +159,7 @@ class ActorTable(dict[str, ActorRecord]):
         for seq in range(max(after, actor.handled) + 1, actor.received + 1):
             if size >= PAGE_BYTES or len(messages) == PAGE_MESSAGES:
                 return Page(messages, more=True)
-            messages.append(self._mailboxes[name][number_key(seq)].message)
+            messages.append(self.timers[name].checked("", self._mailboxes[name][number_key(seq)].message))
             size += size_of(messages[-1])
         return Page(messages)
 
@@ -138,16 +168,24 @@ class ActorTable(dict[str, ActorRecord]):
     def begin_format_10(self) -> None:
         self.has_format_10 = True
         self._mark.add(b"", CALLS)
+        if any(name.startswith(PREFIX) and DELETED in entries for name, entries in self._maps.items()):
+            self.numbered = 1 << 32  # format 9 has not counted the messages of deleted actors
 
     def register(self, command: RegisterActor, index: int) -> Result:
         name = command.actor
+        if name in self and command.keyed != (name in self.keyed):
+            kind = "has an instance for each key" if name in self.keyed else "has no keys"
+            return Refused(f"the stored actor {name!r} {kind}; use another name, or delete it with `coterie actors delete`")
         if name in self:
             return NOTHING
         if len(self) >= command.most:
             return Refused(f"the cluster has {len(self)} actors, which is the limit; delete unused ones with `coterie actors delete`")
         self._add(ActorRecord(name, index))
         self._states.add(text_key(name), b"")
+        if command.keyed:
+            self._add_keys(name, key_rows.Counters())
         if self._maps.delete(Delete(PREFIX + name, DELETED), index) != NOTHING:  # the positions are those of a deleted actor
+            self[name].received = self[name].handled = self.numbered
             if command.oldest:
                 for key in [key for key in self._maps.get(PREFIX + name, ()) if key.startswith(NEXT)]:
                     self._maps.delete(Delete(PREFIX + name, key), index)
@@ -158,31 +196,61 @@ class ActorTable(dict[str, ActorRecord]):
     def _add(self, actor: ActorRecord) -> None:
         self[actor.name] = actor
         self._mailboxes[actor.name] = self._tables.open(_MAIL, text_key(actor.name))
+        self.timers[actor.name] = Timers(self._tables, actor.name)
+
+    def _add_keys(self, name: str, counters: key_rows.Counters) -> Keys:
+        keys = self.keyed[name] = Keys(self[name], counters, self.timers[name], self._tables, self, self._changed)
+        return keys
 
     def send(self, command: SendMail, index: int) -> Result:
         if (actor := self.get(command.actor)) is None:
             return Refused(unknown_actor(command.actor))
+        if refusal := next(filter(None, (self._misaddressed(actor.name, mail.headers) for mail in command.mail)), ""):
+            return Refused(refusal)
         declined = []
         for place, mail in enumerate(command.mail):
             if self.receipts.knows(mail.ticket):
                 continue
-            if actor.received - actor.handled >= command.most or actor.mail_bytes >= command.most_bytes:
+            if not self._append(actor, key_in(mail.headers), mail, limits=command):
                 declined.append(place)
-            else:
-                self._append(actor, mail)
+            elif mail.headers and REQUEUED in mail.headers:
+                self._count_letter(actor.name, -1)
         return Declined(declined) if declined else Done(index)
 
-    def _append(self, actor: ActorRecord, mail: Mail, order: int = 0) -> None:
+    def _misaddressed(self, name: str, headers: dict[str, str] | None) -> str:
+        return wrong_address(name, name in self.keyed, key_in(headers)) if self.has_format_10 else ""
+
+    def _next_seq(self, actor: ActorRecord) -> int:
+        """Return the number of an actor's next message. A restore makes those of keys jump."""
+        return self.numbered + self.clock.skipped + 1 if actor.name in self.keyed else actor.received + 1
+
+    def _append(self, actor: ActorRecord, key: str, mail: Mail, order: int = 0, limits: SendMail | None = None) -> bool:
+        """Add a message, unless that exceeds the limits of an outside sender."""
+        if (keys := self.keyed.get(actor.name)) is not None:
+            if not keys.append(key, mail, self._next_seq(actor), order, limits):
+                return False
+            self.numbered += 1
+            self.stirred[actor.name] = None
+        elif limits is not None and (actor.received - actor.handled >= limits.most or actor.mail_bytes >= limits.most_bytes):
+            return False
+        else:
+            self._append_named(actor, mail, order)
+        self.receipts.add(mail.ticket)
+        return True
+
+    def _append_named(self, actor: ActorRecord, mail: Mail, order: int) -> None:
         if actor.received == actor.handled:
             actor.waiting_since = self.time
         actor.received += 1
-        actor.mail_bytes += size_of(mail)
-        message = Message(self.entry, order, "", actor.received, self.time, mail.data, mail.headers, mail.asks)
-        self._mailboxes[actor.name].add(number_key(message.seq), _Waiting(message, mail.ticket, mail.keep))
-        self.receipts.add(mail.ticket)
+        headers = mail.headers
+        if self.clock.skipped and self.has_format_10:  # the cluster before the restore has used this number
+            headers = (headers or {}) | {NUMBER_HEADER: str(actor.received + self.clock.skipped)}
+        message = Message(self.entry, order, "", actor.received, self.time, mail.data, headers, mail.asks)
+        actor.mail_bytes += size_of(message)
+        self._mailboxes[actor.name].add(number_key(message.seq), Waiting(message, mail.ticket, mail.keep))
         self._changed(MailArrived(actor.name))
 
-    def _pop(self, actor: ActorRecord) -> _Waiting:
+    def _pop(self, actor: ActorRecord) -> Waiting:
         mailbox = self._mailboxes[actor.name]
         key = number_key(actor.handled + 1)
         first = mailbox[key]
@@ -190,16 +258,17 @@ class ActorTable(dict[str, ActorRecord]):
         actor.handled += 1
         actor.mail_bytes -= size_of(first.message)
         actor.waiting_since = self.time
+        self.timers[actor.name].handled("", first.message, self.clock.milliseconds)
         return first
 
     def checkpoint(self, command: Checkpoint, index: int) -> Result:
-        if (actor := self.get(command.actor)) is None:
+        if (actor := self.get(command.actor)) is None or actor.name in self.keyed:
             return Taken()
         if actor.token and (command.token, command.follows) == (actor.token, actor.follows):  # a repeat
             return Done(actor.revision)
         if not self._may_store(actor, command):
             return Taken()
-        if command.handled > actor.received or not _is_valid(command):
+        if command.handled > actor.received or not _is_valid(command, command.letters):
             return Refused("the checkpoint has an unknown message or an invalid output")
         positions.move(self._maps, self._locks, MovePositions(PREFIX + actor.name, command.token, command.positions), index)
         self._note(actor, command, index)
@@ -208,13 +277,12 @@ class ActorTable(dict[str, ActorRecord]):
         self.receipts.counters.budget = command.reply_bytes
         self.receipts.advance(self.time, 16 + 2 * max(0, command.handled - actor.handled))  # so tickets go faster than they come
         for output in command.outputs:
-            self._emit(actor, output, command.letters)
+            self.emit(actor, output, command.letters)
         while actor.handled < command.handled:
-            message, ticket, keep = self._pop(actor)
-            if ticket and (reply := command.replies.get(message.seq)) is not None:
-                self._emit(actor, reply._replace(ticket=ticket, keep=keep), command.letters)
-            else:
-                self._settle(ticket, keep, None)
+            waiting = self._pop(actor)
+            self.answer(actor, waiting, command.replies.get(waiting.message.seq), command.letters)
+        for change in command.timers:
+            self.change_timer(actor, "", change, len(self.timers[actor.name].rows) < command.most_timers, command.letters)
         return Done(index)
 
     def _may_store(self, actor: ActorRecord, command: Checkpoint) -> bool:
@@ -259,9 +327,107 @@ class ActorTable(dict[str, ActorRecord]):
             return Taken()  # the state would lack these records
         return positions.move(self._maps, self._locks, command, index)
 
+    # -- keys -------------------------------------------------------------------------------------------------------------------
+
+    def key_steps(self, command: KeySteps, index: int) -> Result:
+        keys = self.keyed.get(command.actor)
+        holder = self._locks.holder(command.lock)
+        if keys is None or holder is None or holder.token != command.token or not command.lock.startswith(KEYS):
+            return Taken()
+        if not all(_is_valid(step, command.letters) for step in command.steps):
+            return Refused("a step has an invalid output")
+        self.receipts.counters.budget = command.reply_bytes
+        self.receipts.advance(self.time, 16 + 2 * sum(min(step.handled, PAGE_MESSAGES) for step in command.steps))
+        self.stirred[command.actor] = None
+        refused = keys.work(command, holder)
+        return Declined(refused) if refused else Done(index)
+
+    def recall_keys(self, command: RecallKeys, index: int) -> Result:
+        keys = self.keyed.get(command.actor)
+        if keys is None or command.lock not in keys.grants.workers:
+            return NOTHING
+        keys.recall(command.lock, command.after)
+        self.stirred[command.actor] = None
+        return Done(index)
+
+    def lock_left(self, lock: str) -> None:
+        """End the offer of a worker that has lost or released its lock."""
+        for name, keys in self.keyed.items() if lock.startswith(KEYS) else ():
+            if lock in keys.grants.workers:
+                keys.dismiss(lock)
+                self.stirred[name] = None
+
+    def assign(self) -> None:
+        """Give waiting keys to free slots."""
+        stirred, self.stirred = self.stirred, {}
+        for name in stirred:
+            self.keyed[name].grants.assign()
+
+    # -- timers -----------------------------------------------------------------------------------------------------------------
+
+    def change_timer(self, actor: ActorRecord, key: str, change: TimerChange, may_add: bool, letters: str) -> int:
+        """Set or cancel a timer. Returns by how much their count has changed."""
+        now = self.clock.milliseconds
+        added = self.timers[actor.name].change(key, change, now, self.clock.revision, may_add)
+        if added is None:
+            output = Output("tell", actor.name, change.data or b"", (change.headers or {}) | ({KEY_HEADER: key} if key else {}))
+            reason = "its timer was not set, because the actor has as many as the limit allows; cancel some, or use more keys"
+            self._send_letter(Outgoing(output, actor.name, actor.node, letters), MAILBOX + actor.name, reason)
+        elif change.data is not None:
+            self.expect_timer(change.at or now + change.after)
+        return added or 0
+
+    def expect_timer(self, due: int) -> None:
+        self.timers_from = min(self.timers_from, due)
+
+    def find_next_timer(self) -> int:
+        """Return the earliest time under which a timer is filed. It may read the disk."""
+        self.timers_from = min((timers.next_due for timers in self.timers.values()), default=NEVER)
+        return self.timers_from
+
+    def fire_timers(self, command: FireTimers, index: int) -> Result:
+        now = self.clock.milliseconds
+        names = sorted(name for name, timers in self.timers.items() if timers.next_due <= now)
+        for name in names:
+            timers = self.timers[name]
+            for _ in range(max(1, command.most // len(names))):  # so that no actor's timers wait for another's
+                if (due := timers.take(now)) is None:
+                    break
+                if not due.name:
+                    self.keyed[name].resume(due.key)
+                    self.stirred[name] = None
+                elif (mail := timers.fire(due, now, self._next_seq(self[name]))) is not None:
+                    self._append(self[name], due.key, mail)
+        return Done(index)
+
     # -- outputs ----------------------------------------------------------------------------------------------------------------
 
-    def _emit(self, actor: ActorRecord, output: Output, letters: str) -> None:
+    def answer(self, actor: ActorRecord, waiting: Waiting, reply: Output | None, letters: str) -> None:
+        """Settle a message that an actor has handled."""
+        if waiting.message.headers and TIMER_HEADER in waiting.message.headers:  # a periodic one is filed again
+            self.expect_timer(self.clock.milliseconds)
+        if waiting.ticket and reply is not None:
+            self.emit(actor, reply._replace(ticket=waiting.ticket, keep=waiting.keep), letters)
+        else:
+            self._settle(waiting.ticket, waiting.keep, None)
+
+    def discard(self, waiting: Waiting) -> None:
+        """Settle a message of an actor that is being deleted."""
+        if waiting.ticket and not waiting.message.asks:  # a repeat must reach the next actor of this name
+            self.receipts.tickets.remove(waiting.ticket)
+        else:
+            self._settle(
+                waiting.ticket, waiting.keep, Output("error", "", b"an operator has deleted the actor before it handled the message")
+            )
+
+    def _count_letter(self, name: str, step: int) -> None:
+        before = self.letters.pop(name, Letters(0, 0.0))
+        if self.has_format_10 and name in self and before.number + step > 0:
+            self.letters[name] = Letters(before.number + step, self.time if step > 0 else before.time)
+
+    def emit(self, actor: ActorRecord, output: Output, letters: str) -> None:
+        if output.kind == "publish" and output.target == letters:
+            self._count_letter(actor.name, 1)
         outgoing = Outgoing(output, actor.name, actor.node, letters)
         if output.kind == "publish" or actor.last_output > self.sent:  # nothing overtakes an earlier output of the same actor
             actor.last_output = self._queue(outgoing)
@@ -281,14 +447,14 @@ class ActorTable(dict[str, ActorRecord]):
                 self._send_letter(outgoing._replace(output=output._replace(headers={PARTIAL: "1"})), TASK + output.target, reason)
         elif output.kind != "tell":
             self._settle(output.ticket, output.keep, output)
-        elif output.target not in self:
-            reason = f"the actor {outgoing.actor!r} has sent a message, but {unknown_actor(output.target)}"
-            self._send_letter(outgoing, MAILBOX + output.target, reason)
+        elif refusal := self._misaddressed(output.target, output.headers) if output.target in self else unknown_actor(output.target):
+            self._send_letter(outgoing, MAILBOX + output.target, f"the actor {outgoing.actor!r} has sent a message, but {refusal}")
         elif not self.receipts.knows(output.ticket):  # no limit applies, since a circle of full mailboxes would stop
-            self._append(self[output.target], Mail(output.data, output.headers, output.ticket, output.keep), order)
+            self._append(self[output.target], key_in(output.headers), Mail(output.data, output.headers, output.ticket, output.keep), order)
 
     def _send_letter(self, outgoing: Outgoing, topic: str, reason: str) -> None:
         output = outgoing.output
+        self._count_letter(outgoing.actor, 1)
         failure = letter_headers(topic, 0, self.entry, self.time, outgoing.node, 1, reason)
         self._queue(outgoing._replace(output=Output("publish", outgoing.letters, output.data, (output.headers or {}) | failure)))
 
@@ -313,6 +479,8 @@ class ActorTable(dict[str, ActorRecord]):
     def replace_state(self, command: ReplaceState, index: int) -> Result:
         if (actor := self.get(command.actor)) is None:
             return Refused(unknown_actor(command.actor))
+        if actor.name in self.keyed:
+            return Refused(f"the actor {actor.name!r} has an instance for each key; name the key whose state to replace")
         if self.runs(actor):
             return Refused(f"the actor {actor.name!r} runs on {actor.node!r}; stop the processes that have it, and then replace its state")
         if self.has_format_10 and actor.state_bytes is None:  # a class that is no ClusterActor could never start again
@@ -324,6 +492,20 @@ class ActorTable(dict[str, ActorRecord]):
         actor.lost = ""
         return Done(index)
 
+    def change_key(self, command: ChangeKey, index: int) -> Result:
+        name = command.actor
+        if refusal := wrong_address(name, name in self.keyed, command.key) if name in self else unknown_actor(name):
+            return Refused(refusal)
+        keys = self.keyed[name]
+        head = keys.rows.find(command.key)
+        if command.state is not None and (head is None or not head.version):
+            return Refused(f"this key of the actor {name!r} has no state; check the key, or send it a message")
+        if head is None:
+            return NOTHING
+        keys.replace(head, command.state)
+        self.stirred[name] = None
+        return Done(index)
+
     def lose_state(self, name: str) -> None:
         """Stop an actor for lack of its state. Only `coterie recover` calls this."""
         self._store(self[name], b"")  # unlike no state, this keeps a function of that name from moving its positions
@@ -333,7 +515,7 @@ class ActorTable(dict[str, ActorRecord]):
         """Empty the messages with this data. Only `coterie recover` calls this."""
         mailbox = self._mailboxes[name]
         for key, waiting in [row for row in mailbox.items() if row[1].message.data == data]:
-            mailbox.replace(key, _Waiting(waiting.message._replace(data=None), b"", 0))
+            mailbox.replace(key, Waiting(waiting.message._replace(data=None), b"", 0))
             self[name].mail_bytes -= len(data)
             if waiting.ticket:  # a repeat must arrive
                 self.receipts.tickets.remove(waiting.ticket)
@@ -342,18 +524,22 @@ class ActorTable(dict[str, ActorRecord]):
         name = command.actor
         if (actor := self.get(name)) is None:
             return Refused(unknown_actor(name))
-        if (holder := self.holder(name)) is not None:
+        keys = self.keyed.get(name)
+        if (holder := self.holder(name) or (next(iter(keys.grants.workers.values()), None) if keys is not None else None)) is not None:
             return Refused(f"a process on {holder.node!r} has the actor {name!r}; stop the processes that have it, and then delete it")
+        if keys is not None and (left := keys.drop_some()):
+            return Counted(left)
         after_step = actor.mail_bytes - command.step_bytes
         while actor.handled < actor.received:
             if actor.mail_bytes < after_step:
                 return Counted(actor.received - actor.handled)
-            message, ticket, keep = self._pop(actor)
-            if ticket and not message.asks:  # a repeat must reach the next actor of this name
-                self.receipts.tickets.remove(ticket)
-                continue
-            self._settle(ticket, keep, Output("error", "", b"an operator has deleted the actor before it handled the message"))
+            self.discard(self._pop(actor))
         self._states.remove(text_key(name))
+        self.timers.pop(name).clear("")
+        self.keyed.pop(name, None)
+        self.letters.pop(name, None)
+        if self.has_format_10:
+            self.numbered = max(self.numbered, actor.received)
         del self[name], self._mailboxes[name]
         # The positions stay, because a node that follows them would store them again.
         self._maps.put(PutKey(PREFIX + name, DELETED, b"1"), index, limited=False)
@@ -362,19 +548,31 @@ class ActorTable(dict[str, ActorRecord]):
     # -- snapshots --------------------------------------------------------------------------------------------------------------
 
     def rows_beside_tables(self) -> list[tuple[Any, ...]]:
-        newer = [("actors_10",)] if self.has_format_10 else []  # earlier versions refuse it
-        return [("actors", self.sent, pack(self.receipts.counters)), *newer, *(("actor", pack(actor)) for actor in self.values())]
+        newer = (
+            [("actors_10", self.numbered, pack(sorted(self.letters.items())))] if self.has_format_10 else []
+        )  # earlier versions refuse it
+        return [
+            ("actors", self.sent, pack(self.receipts.counters)),
+            *newer,
+            *(("actor", pack(actor)) for actor in self.values()),
+            *(("actor_keys", name, keys.row()) for name, keys in self.keyed.items()),
+        ]
 
     def rows(self) -> Iterator[tuple[Any, ...]]:
         """Return all rows, on the terms of `Table.items_for_snapshot`."""
         tables = [(table.prefix, table.items_for_snapshot()) for table in self._all_tables()]
         head = self.rows_beside_tables()
-        rows = (("actor_row", prefix, key, value) for prefix, items in tables for key, value in items)
+        rows = (("actor_row", prefix, key, _plain(value)) for prefix, items in tables for key, value in items)
         return (row for part in (head, rows) for row in part)
 
     def _all_tables(self) -> list[Table[Any]]:
         receipts = self.receipts
-        return [self._mark, self._states, self.outbox, receipts.tickets, receipts.expiring, receipts.replies, *self._mailboxes.values()]
+        return [
+            *(self._mark, self._states, self.outbox, receipts.tickets, receipts.expiring, receipts.replies),
+            *self._mailboxes.values(),
+            *(table for timers in self.timers.values() for table in (timers.rows, timers.due)),
+            *(table for keys in self.keyed.values() for table in keys.rows.all_tables()),
+        ]
 
     def load(self, kind: str, row: list[Any]) -> None:
         if kind == "actors":
@@ -382,20 +580,32 @@ class ActorTable(dict[str, ActorRecord]):
             self.receipts.counters = msgspec.msgpack.decode(row[1], type=Counters)
         elif kind == "actors_10":
             self.has_format_10 = True
+            self.numbered = row[0]
+            self.letters = dict(msgspec.msgpack.decode(row[1], type=list[tuple[str, Letters]]))
         elif kind == "actor":
             self._add(msgspec.msgpack.decode(row[0], type=ActorRecord))
+        elif kind == "actor_keys":
+            counters, *rest = decode_row(row[1])
+            self._add_keys(row[0], counters).load(*rest)
         else:
             prefix, key, value = row
-            next(table for table in self._all_tables() if table.prefix == prefix).add(key, value)
+            self._loading = self._loading or {table.prefix: table for table in self._all_tables()}
+            self._loading[prefix].add(key, value)
 
 
-def _is_valid(command: Checkpoint) -> bool:
+def _plain(value: object) -> object:
+    """Return a row in a form that msgpack takes, and that its table encodes alike."""
+    return msgspec.structs.astuple(value) if isinstance(value, msgspec.Struct) else value
+
+
+def _is_valid(effects: Checkpoint | KeyStep, letters: str) -> bool:
     """Return whether the outputs fit into a log entry, which the leader can't refuse."""
-    topics = {command.letters, *(output.target for output in command.outputs if output.kind == "publish")}
+    outputs = effects.outputs
+    topics = {letters, *(output.target for output in outputs if output.kind == "publish")}
     return (
         all(is_name(topic) and topic not in RESERVED_TOPICS for topic in topics)
-        and all(output.kind in ("publish", "tell", "enqueue") for output in command.outputs)
-        and all(len(output.headers or ()) <= TELL_HEADERS for output in command.outputs if output.kind == "tell")
-        and all(output.message_id is None or is_name(output.message_id) for output in command.outputs)
-        and all(reply.kind in ("reply", "error") for reply in command.replies.values())
+        and all(output.kind in ("publish", "tell", "enqueue") for output in outputs)
+        and all(len(output.headers or ()) <= TELL_HEADERS for output in outputs if output.kind == "tell")
+        and all(output.message_id is None or is_name(output.message_id) for output in outputs)
+        and all(reply.kind in ("reply", "error") for reply in effects.replies.values())
     )

@@ -15,8 +15,8 @@ from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.service.actors.actor import ClusterActor
 from coterie.actors.service.actors.instance import Instance, Work
 from coterie.actors.service.actors.mailer import Call, Mailer
+from coterie.actors.service.actors.named_turn import NamedTurn
 from coterie.actors.service.actors.outputs import mail_of, outputs_of
-from coterie.actors.service.actors.turn import Turn
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.shared.lock_requests import LockItem
 from coterie.actors.state.actors.commands import RegisterActor, decode_actor
@@ -85,7 +85,7 @@ class Host:
         self._kernel = process.kernel
         self._name = name
         self._item: LockItem | None = None
-        self._turn: Turn | None = None
+        self._turn: NamedTurn | None = None
         self._instance: Instance
         self._busy = False  # with a call, or with a question about the lease
         self._timer_due = False
@@ -128,7 +128,7 @@ class Host:
         process.working[item] = None
         record, state = decode_actor(answer.get())
         ports = HolderPorts(clock.now, process.ask, self.thread.when_done)
-        turn = self._turn = Turn(record, item.token, self._world.patterns[self._name], process.node.id, RULES, ports)
+        turn = self._turn = NamedTurn(record, item.token, self._world.patterns[self._name], process.node.id, RULES, ports)
         self.thread.when_done(item.gone, lambda _: turn.lose(item.why))
         definition = self._world.classes[self._name]
         self._instance = Instance(definition, state, item.token, lambda: process, lambda sent: self._instance.send(outputs_of(sent, RULES)))

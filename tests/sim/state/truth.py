@@ -90,7 +90,7 @@ class Truth:
             return
         holders = {name: state.locks.holder(name) for name in state.locks} if command.op == "break_lock" else {}
         decoded = decode(command.op, command.data, state.format)
-        state.actors.entry, state.actors.time = self.stamps[-1]
+        state.actors.clock.entry, state.actors.clock.time = self.stamps[-1]
         result = decode_result(state.apply(self.commands, command.op, command.data))
         kernel.note("log", command.op, (state.revision, decoded, tuple(state.changes)))
         for change in state.changes:
@@ -147,7 +147,7 @@ class Truth:
         sessions = StateSessions()
         for index, command in enumerate(map(decode_command, records), 1):
             if command.session is None or not sessions.decide(index, command.session, command.number).again:
-                state.actors.entry, state.actors.time = self.stamps[index - 1]
+                state.actors.clock.entry, state.actors.clock.time = self.stamps[index - 1]
                 state.apply(index, command.op, command.data)
         problem = f"stored state: that of {node.id} doesn't match its index {len(records)}"
         try:

@@ -74,8 +74,8 @@ class History:
         for command in commands:
             index = self.state.index + 1
             self._add(STATE_TOPIC, index, encode_command(*encode(command), bytes(8), 0))
-            self.state.actors.entry = self.batches[-1].index
-            self.state.actors.time = NOW / 1000
+            self.state.actors.clock.entry = self.batches[-1].index
+            self.state.actors.clock.time = NOW / 1000
             assert not isinstance(result := decode_result(self.state.apply(index, *encode(command))), Refused), result
 
     def end(self, task: str, ending: str, **more: Any) -> None:

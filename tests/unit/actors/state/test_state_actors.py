@@ -65,8 +65,8 @@ class Replica:
         return self.apply(*encode(command))
 
     def apply(self, op, data):
-        self.actors.entry = self.state.index + 1
-        self.actors.time = self.time
+        self.actors.clock.entry = self.state.index + 1
+        self.actors.clock.time = self.time
         return decode_result(self.state.apply(self.state.index + 1, op, data))
 
     def take_turn(self):

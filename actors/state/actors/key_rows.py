@@ -1,0 +1,195 @@
+"""The tables of one class with keys. An idle key is only rows in these.
+
+The state of a key lies apart from its head, so that only the node of its holder reads it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from coterie.actors.state.actors.commands import Attempt, Waiting, size_of
+from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
+
+LONGEST_ROW_KEY: Final = 400  # bytes of a key that stand in the key of its rows. A digest stands for the rest
+COMMON: Final = 0  # the line in which keys wait for any worker
+
+
+class Head(msgspec.Struct, array_like=True):
+    """A key that has a state, timers or mail.
+
+    While it has mail, it is in exactly one place: in a line, granted, or paused until `retry_at`.
+    """
+
+    key: str
+    version: int = 0  # identifies its state. 0: it has none
+    state_bytes: int = 0
+    timers: int = 0
+    received: int = 0  # its mailbox has the rows after `handled`, up to this one
+    handled: int = 0
+    mail_bytes: int = 0
+    since: float = 0.0  # when its mailbox last moved on, or got its first message
+    line: int = COMMON
+    place: int = 0  # in that line. 0: it is in none
+    retry_at: int = 0  # milliseconds
+    # The rest is about the first message.
+    failures: int = 0
+    fruitless: int = 0  # grants that have ended without a word from their worker
+    attempt: Attempt | None = None
+    declined: list[int] = []  # the lines of the workers that can't handle it
+    error: str = ""  # why it is stuck. It may quote the application's data
+
+    @property
+    def waiting(self) -> int:
+        return self.received - self.handled
+
+
+class InLine(NamedTuple):
+    key: str
+    since: float
+
+
+class Counters(msgspec.Struct, array_like=True):
+    parked: int = 2  # the line of the keys whose state no present worker can read
+    numbered: int = 2  # the latest number of a line, or of a place in one
+    mail_bytes: int = 0
+    state_bytes: int = 0
+
+
+HEADS: Final = Kind[Head](b"H", pack, msgspec.msgpack.Decoder(Head).decode)  # by `row_key`, like the next two
+STATES: Final = Kind[bytes](b"I")
+STUCK: Final = Kind[str](b"J")  # the keys whose head has an error
+MAIL: Final = Kind[Waiting](b"K", pack, msgspec.msgpack.Decoder(Waiting).decode)  # by `mail_key`
+LINES: Final = Kind[InLine](b"L", pack, msgspec.msgpack.Decoder(InLine).decode)  # by place, for each line
+
+
+def row_key(key: str) -> bytes:
+    """Return bytes that sort like the first `LONGEST_ROW_KEY` bytes of a key."""
+    encoded = key.encode()
+    return encoded if len(encoded) <= LONGEST_ROW_KEY else encoded[:LONGEST_ROW_KEY] + text_key(key)
+
+
+def mail_key(key: str, position: int) -> bytes:
+    return text_key(key) + number_key(position)
+
+
+class KeyRows:
+    """Methods that take a head change it. The caller saves it."""
+
+    def __init__(self, tables: Tables, actor: str, counters: Counters) -> None:
+        self.counters = counters
+        self._tables = tables
+        self._name = text_key(actor)
+        self.heads = tables.open(HEADS, self._name)
+        self.states = tables.open(STATES, self._name)
+        self.stuck = tables.open(STUCK, self._name)
+        self.mail = tables.open(MAIL, self._name)
+        self.lines: dict[int, Table[InLine]] = {}  # none is empty
+
+    def all_tables(self) -> list[Table[Any]]:
+        return [self.heads, self.states, self.stuck, self.mail, *(self.lines[line] for line in sorted(self.lines))]
+
+    def next_number(self) -> int:
+        self.counters.numbered += 1
+        return self.counters.numbered
+
+    # -- heads and states -------------------------------------------------------------------------------------------------------
+
+    def find(self, key: str) -> Head | None:
+        return self.heads.get(row_key(key))
+
+    def head(self, key: str) -> Head:
+        """Return the head of a key to which another row refers."""
+        return self.heads[row_key(key)]
+
+    def create(self, key: str) -> Head:
+        head = Head(key)
+        self.heads.add(row_key(key), head)
+        return head
+
+    def save(self, head: Head) -> None:
+        """Store a head, or remove it if nothing is left of its key."""
+        if head.version or head.timers or head.waiting:
+            self.heads.replace(row_key(head.key), head)
+        else:
+            self.heads.remove(row_key(head.key))
+
+    def state_of(self, head: Head) -> bytes | None:
+        return self.states[row_key(head.key)] if head.version else None
+
+    def set_state(self, head: Head, state: bytes | None, version: int) -> None:
+        if head.version:
+            self.states.remove(row_key(head.key))
+        if state is not None:
+            self.states.add(row_key(head.key), state)
+        self.counters.state_bytes += len(state or b"") - head.state_bytes
+        head.state_bytes = len(state or b"")
+        head.version = 0 if state is None else version
+
+    def set_error(self, head: Head, error: str) -> None:
+        if head.error and not error:
+            self.stuck.remove(row_key(head.key))
+        elif error and not head.error:
+            self.stuck.add(row_key(head.key), head.key)
+        head.error = error
+
+    def listed(self, prefix: str, after: str, only_stuck: bool) -> Iterator[Head]:
+        """Yield the heads in the order of their rows. A long prefix lets others through."""
+        start = prefix.encode()[:LONGEST_ROW_KEY]
+        low = max(start, row_key(after) + b"\0") if after else start
+        high = start + b"\xff" * 17
+        if only_stuck:
+            return (self.head(key) for _, key in self.stuck.items(low, high))
+        return (head for _, head in self.heads.items(low, high))
+
+    # -- mailboxes --------------------------------------------------------------------------------------------------------------
+
+    def messages(self, head: Head) -> Iterator[Waiting]:
+        return (self.mail[mail_key(head.key, position)] for position in range(head.handled + 1, head.received + 1))
+
+    def append(self, head: Head, waiting: Waiting) -> None:
+        if not head.waiting:
+            head.since = waiting.message.time
+        head.received += 1
+        self.mail.add(mail_key(head.key, head.received), waiting)
+        self._count(head, size_of(waiting.message))
+
+    def pop(self, head: Head) -> Waiting:
+        head.handled += 1
+        row = mail_key(head.key, head.handled)
+        first = self.mail[row]
+        self.mail.remove(row)
+        self._count(head, -size_of(first.message))
+        return first
+
+    def _count(self, head: Head, size: int) -> None:
+        head.mail_bytes += size
+        self.counters.mail_bytes += size
+
+    # -- lines ------------------------------------------------------------------------------------------------------------------
+
+    def open_line(self, line: int) -> Table[InLine]:
+        if line not in self.lines:
+            self.lines[line] = self._tables.open(LINES, self._name + number_key(line))
+        return self.lines[line]
+
+    def join(self, head: Head, line: int) -> None:
+        head.line = line
+        head.place = self.next_number()
+        self.open_line(line).add(number_key(head.place), InLine(head.key, head.since))
+
+    def leave(self, head: Head) -> None:
+        """Take a key out of its line, if it is in one."""
+        if head.place:
+            self.lines[head.line].remove(number_key(head.place))
+            if not self.lines[head.line]:
+                del self.lines[head.line]
+            head.line = COMMON
+            head.place = 0
+
+    def first_in(self, line: int) -> Head:
+        first = self.lines[line].first()
+        assert first is not None
+        return self.head(first.key)

@@ -1,0 +1,274 @@
+"""The rules for the keys of one class. Pure code.
+
+Each key is an actor with a mailbox, a state and timers. `grants` gives it to a worker while it has mail, and that worker stores its effects
+in steps. A step is fenced by its grant, as a checkpoint is by its turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from coterie.actors.state.actors.commands import (
+    SUSPICIOUS,
+    ActorRecord,
+    Delivery,
+    KeyStep,
+    KeySteps,
+    Mail,
+    Message,
+    Output,
+    SendMail,
+    TimerChange,
+    Waiting,
+    size_of,
+)
+from coterie.actors.state.actors.grants import Clock, Grant, Grants, KeysGranted, Worker
+from coterie.actors.state.actors.key_rows import COMMON, Counters, Head, KeyRows
+from coterie.actors.state.actors.timers import Due, Timers
+from coterie.actors.state.locks import LockRequest
+from coterie.actors.state.tables import Tables, pack
+from coterie.proto.record_batch import KEY_HEADER
+
+GRANT_MESSAGES: Final = 128  # that a worker gets with one grant
+GRANT_BYTES: Final = 256 << 10  # they end with the message that exceeds this
+SMALL_STATE: Final = 2048  # bytes of a state that comes with each grant. A worker asks for a larger one if it lacks it
+DELETE_STEP: Final = 1024  # rows that one command removes from a class that is being deleted
+
+
+class Post(Protocol):
+    """The part of the `ActorTable` through which effects leave a key."""
+
+    clock: Clock
+
+    def emit(self, actor: ActorRecord, output: Output, letters: str) -> None: ...
+    def answer(self, actor: ActorRecord, waiting: Waiting, reply: Output | None, letters: str) -> None: ...
+    def discard(self, waiting: Waiting) -> None: ...
+    def change_timer(self, actor: ActorRecord, key: str, change: TimerChange, may_add: bool, letters: str) -> int: ...
+    def expect_timer(self, due: int) -> None: ...
+
+
+class Keys:
+    """Call `grants.assign` after each command that has changed something here."""
+
+    def __init__(
+        self, record: ActorRecord, counters: Counters, timers: Timers, tables: Tables, post: Post, changed: Callable[[KeysGranted], object]
+    ) -> None:
+        self.record = record
+        self.rows = KeyRows(tables, record.name, counters)
+        self.timers = timers
+        self.grants = Grants(self.rows, post.clock, changed)
+        self._post = post
+        self._clock = post.clock
+
+    # -- reads ------------------------------------------------------------------------------------------------------------------
+
+    def deliveries(self, lock: str, after: int) -> Iterator[Delivery]:
+        """Yield a worker's grants whose numbers are above `after`."""
+        new = []
+        for grant in reversed(self.grants.held.get(lock, {}).values()):
+            if grant.number <= after:
+                break
+            new.append(grant)
+        return map(self._delivery, reversed(new))
+
+    def _delivery(self, grant: Grant) -> Delivery:
+        head = self.rows.head(grant.key)
+        messages: list[Message] = []
+        size = 0
+        for waiting in islice(self.rows.messages(head), GRANT_MESSAGES):
+            messages.append(self.timers.checked(head.key, waiting.message))
+            size += size_of(waiting.message)
+            if size > GRANT_BYTES:
+                break
+        state = self.rows.state_of(head) if head.state_bytes <= SMALL_STATE else None
+        about_first = head.failures, head.fruitless, head.attempt, grant.last
+        return Delivery(head.key, grant.number, grant.token, head.version, head.state_bytes, state, messages, *about_first)
+
+    # -- mail -------------------------------------------------------------------------------------------------------------------
+
+    def append(self, key: str, mail: Mail, seq: int, order: int = 0, limits: SendMail | None = None) -> bool:
+        """Add a message, unless that exceeds the limits of an outside sender."""
+        head = self.rows.find(key)
+        if limits is not None and not self._has_room(head, limits):
+            return False
+        head = head or self.rows.create(key)
+        headers = {name: value for name, value in (mail.headers or {}).items() if name != KEY_HEADER}
+        message = Message(self._clock.entry, order, "", seq, self._clock.time, mail.data, headers or None, mail.asks)
+        self.rows.append(head, Waiting(message, mail.ticket, mail.keep))
+        if head.waiting == 1 and key not in self.grants:
+            self.grants.place(head)
+        self.rows.save(head)
+        return True
+
+    def _has_room(self, head: Head | None, limits: SendMail) -> bool:
+        rows = self.rows
+        if len(rows.mail) >= limits.class_most or rows.counters.mail_bytes >= limits.class_bytes:
+            return False
+        if head is None:  # a stored key must get the message that deletes it
+            return len(rows.heads) < limits.most_keys and len(self.timers.rows) < limits.most_timers
+        return head.waiting < limits.most and head.mail_bytes < limits.most_bytes
+
+    def resume(self, key: str) -> None:
+        """End the pause before a retry."""
+        head = self.rows.head(key)
+        head.retry_at = 0
+        self._release(head)
+
+    def _release(self, head: Head) -> None:
+        """Save a key that is neither granted, nor paused, nor in a line."""
+        if head.waiting:
+            self.grants.place(head)
+        self.rows.save(head)
+
+    # -- workers ----------------------------------------------------------------------------------------------------------------
+
+    def work(self, command: KeySteps, holder: LockRequest) -> list[int]:
+        """Store the steps of a worker. Returns the places of those without a grant."""
+        grants = self.grants
+        worker = grants.workers.get(command.lock)
+        if worker is None:
+            worker = grants.add_worker(Worker(command.lock, holder.node, holder.process, self.rows.next_number()))
+        grants.offer(worker, command.slots)
+        self.record.node = holder.node
+        self.record.stored_at = self._clock.time
+        refused = []
+        for place, step in enumerate(command.steps):
+            grant = grants.held[command.lock].get(step.key)
+            if grant is None or grant.number != step.grant:
+                refused.append(place)
+            elif step.number > grant.step:  # otherwise it is a repeat
+                grant.step = step.number
+                self._step(worker, grant, step, command)
+        return refused
+
+    def _step(self, worker: Worker, grant: Grant, step: KeyStep, command: KeySteps) -> None:
+        rows = self.rows
+        head = rows.head(step.key)
+        handled = [rows.pop(head) for _ in range(min(step.handled, head.waiting))]
+        for waiting in handled:
+            head.timers += self.timers.handled(head.key, waiting.message, self._clock.milliseconds)
+        if handled:
+            head.since = self._clock.time
+            self._forget_troubles(head)
+        head.failures = step.failures
+        head.attempt = step.attempt
+        if step.error:
+            self.record.error = step.error
+            self.record.error_at = self._clock.time
+        if step.state is not None:
+            rows.set_state(head, step.state, grant.token)
+        for change in step.timers:
+            head.timers += self._post.change_timer(self.record, head.key, change, head.timers < command.most_timers, command.letters)
+        if step.ending:
+            self._end(worker, head, step)
+        else:
+            rows.save(head)
+        # Only now, because a key may send to itself.
+        for output in step.outputs:
+            self._post.emit(self.record, output, command.letters)
+        for waiting in handled:
+            self._post.answer(self.record, waiting, step.replies.get(waiting.message.seq), command.letters)
+
+    def _forget_troubles(self, head: Head) -> None:
+        head.failures = head.fruitless = 0
+        head.attempt = None
+        head.declined = []
+        self.rows.set_error(head, "")
+
+    def _end(self, worker: Worker, head: Head, step: KeyStep) -> None:
+        rows = self.rows
+        self.grants.end(head.key)
+        if step.ending == "delete":
+            self._erase(head)
+        if step.ending in ("decline", "park") and head.waiting:
+            present = {each.line for each in self.grants.workers.values()}
+            head.declined = sorted(present.intersection(head.declined) | {worker.line})
+        if step.ending not in ("retry", "park") or not head.waiting:
+            self._release(head)
+            return
+        rows.set_error(head, step.error or "unknown")
+        if step.ending == "park":
+            rows.join(head, rows.counters.parked)
+        else:
+            head.retry_at = max(1, self._clock.milliseconds + step.pause)
+            self.timers.file(Due(head.retry_at, head.key, ""))
+            self._post.expect_timer(head.retry_at)
+        rows.save(head)
+
+    def _erase(self, head: Head) -> None:
+        self.rows.set_state(head, None, 0)
+        if head.timers:
+            self.timers.clear(head.key)
+            head.timers = 0
+
+    def recall(self, lock: str, after: int) -> None:
+        """Give a worker no further keys, and take back its grants above `after`."""
+        self.grants.offer(self.grants.workers[lock], 0)
+        for grant in [grant for grant in self.grants.held[lock].values() if grant.number > after]:
+            self.grants.end(grant.key)
+            head = self.rows.head(grant.key)
+            if head.waiting:
+                head.fruitless += 1
+                if head.fruitless >= SUSPICIOUS and not head.error:
+                    self.rows.set_error(head, "its process has ended, or stopped responding, several times in a row")
+                self.rows.join(head, COMMON)  # `place` could choose a worker that this command ends too
+            self.rows.save(head)
+
+    def dismiss(self, lock: str) -> None:
+        self.recall(lock, 0)
+        self.grants.remove_worker(lock)
+
+    # -- operators --------------------------------------------------------------------------------------------------------------
+
+    def replace(self, head: Head, state: bytes | None) -> None:
+        """Replace a state, or delete a key. Its current call can store nothing."""
+        self._stop(head)
+        if state is None:
+            self._erase(head)
+        else:
+            self.rows.set_state(head, state, self._clock.revision)
+        self._release(head)
+
+    def _stop(self, head: Head) -> None:
+        self.grants.end(head.key)
+        self.rows.leave(head)
+        if head.retry_at:
+            self.timers.unfile(Due(head.retry_at, head.key, ""))
+            head.retry_at = 0
+        self._forget_troubles(head)
+
+    def drop_some(self) -> int:
+        """Remove some keys of a class without workers. Returns how many are left."""
+        budget = DELETE_STEP
+        while budget > 0 and (first := self.rows.heads.first()) is not None:
+            head = self.rows.head(first.key)
+            budget -= 1 + head.timers
+            self._stop(head)
+            self._erase(head)
+            while head.waiting and budget > 0:
+                self._post.discard(self.rows.pop(head))
+                budget -= 1
+            self._release(head)
+        return len(self.rows.heads)
+
+    # -- snapshots --------------------------------------------------------------------------------------------------------------
+
+    def row(self) -> bytes:
+        """Return all that is not in tables."""
+        grants = [grant for held in self.grants.held.values() for grant in held.values()]
+        return pack((self.rows.counters, sorted(self.rows.lines), list(self.grants.workers.values()), grants))
+
+    def load(self, lines: list[int], workers: list[Worker], grants: list[Grant]) -> None:
+        for line in lines:
+            self.rows.open_line(line)
+        for worker in workers:
+            self.grants.add_worker(worker)
+        for grant in grants:
+            self.grants.add(grant)
+
+
+decode_row: Final[Callable[[bytes], Any]] = msgspec.msgpack.Decoder(tuple[Counters, list[int], list[Worker], list[Grant]]).decode

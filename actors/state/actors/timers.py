@@ -1,0 +1,164 @@
+"""The rules for the timers of one actor, or of all keys of one class. Pure code.
+
+A timer is either filed under a time, or its message waits in the mailbox. So it has at most one message there. That message counts only
+while the timer names it, which makes replacing and cancelling cheap.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import msgspec
+
+from coterie.actors.state.actors.commands import Mail, Message, Tick, TimerChange
+from coterie.actors.state.tables import Kind, Tables, pack, text_key, time_key
+from coterie.proto.record_batch import TIMER_HEADER
+
+NEVER: Final = 1 << 62
+
+
+class Timer(msgspec.Struct, array_like=True):
+    """Times are milliseconds, since the epoch or between two ticks."""
+
+    key: str
+    name: str
+    data: bytes
+    headers: dict[str, str] | None
+    due: int
+    every: int
+    digest: str
+    generation: int  # the revision that has last set it
+    filed: int = 0  # the time of its `Due`, at most `due`. It is moved only then, so a heartbeat changes one row
+    seq: int = 0  # of its waiting message. Then it is not filed
+
+
+class Due(NamedTuple):
+    """A timer that is filed under a time. Without a name, it is the retry of a key."""
+
+    time: int
+    key: str
+    name: str
+
+
+TIMERS: Final = Kind[Timer](b"N", pack, msgspec.msgpack.Decoder(Timer).decode)  # by key and name, for each actor
+DUE: Final = Kind[Due](b"D", pack, msgspec.msgpack.Decoder(Due).decode)  # by time, key and name, for each actor
+
+
+def timer_key(key: str, name: str) -> bytes:
+    return text_key(key) + text_key(name)
+
+
+def due_key(due: Due) -> bytes:
+    return time_key(due.time) + text_key(due.key, due.name)
+
+
+class Timers:
+    """A named actor has the key ""."""
+
+    def __init__(self, tables: Tables, actor: str) -> None:
+        self.rows = tables.open(TIMERS, text_key(actor))
+        self.due = tables.open(DUE, text_key(actor))
+
+    @property
+    def next_due(self) -> int:
+        first = self.due.first()
+        return NEVER if first is None else first.time
+
+    def of(self, key: str) -> Iterator[Timer]:
+        prefix = text_key(key)
+        return (timer for _, timer in self.rows.items(prefix, prefix + b"\xff" * 17))
+
+    def checked(self, key: str, message: Message) -> Message:
+        """Return a message of the mailbox, without data if its timer was replaced."""
+        return message._replace(data=None) if Tick.of(message.headers) and self._sender(key, message) is None else message
+
+    def _sender(self, key: str, message: Message) -> Timer | None:
+        tick = Tick.of(message.headers)
+        timer = None if tick is None else self.rows.get(timer_key(key, tick.name))
+        return timer if timer is not None and timer.seq == message.seq else None
+
+    # -- changes. Those that return a number say by how much the count of timers has changed -------------------------------------
+
+    def file(self, due: Due) -> None:
+        self.due.add(due_key(due), due)
+
+    def unfile(self, due: Due) -> None:
+        self.due.remove(due_key(due))
+
+    def change(self, key: str, change: TimerChange, now: int, revision: int, may_add: bool) -> int | None:
+        """Set or cancel a timer. Returns None if a new one would exceed the limit."""
+        row = timer_key(key, change.name)
+        before = self.rows.get(row)
+        if change.data is None:
+            return 0 if before is None else self._remove(before)
+        if before is None and not may_add:
+            return None
+        due = change.at or min(now + (change.after or change.every), NEVER - 1)
+        timer = Timer(key, change.name, change.data, change.headers, due, change.every, change.digest, revision)
+        if before is None:
+            self.rows.add(row, self._filed(timer))
+            return 1
+        if change.every and change.every == before.every and not change.anew:
+            timer.due = before.due
+            timer.seq = before.seq if change.digest == before.digest else 0
+            if before.seq and not timer.seq:
+                timer.due = _next_tick(before, now)
+        if not before.seq and before.filed <= timer.due:
+            timer.filed = before.filed
+        elif not timer.seq:
+            if not before.seq:
+                self.unfile(Due(before.filed, key, before.name))
+            self._filed(timer)
+        self.rows.replace(row, timer)
+        return 0
+
+    def _filed(self, timer: Timer) -> Timer:
+        timer.filed = timer.due
+        timer.seq = 0
+        self.file(Due(timer.due, timer.key, timer.name))
+        return timer
+
+    def _remove(self, timer: Timer) -> int:
+        if not timer.seq:
+            self.unfile(Due(timer.filed, timer.key, timer.name))
+        self.rows.remove(timer_key(timer.key, timer.name))
+        return -1
+
+    def clear(self, key: str) -> None:
+        for timer in list(self.of(key)):
+            self._remove(timer)
+
+    def take(self, now: int) -> Due | None:
+        """Remove the first `Due`, if its time has come. For a timer, call `fire` next."""
+        first = self.due.first()
+        if first is None or first.time > now:
+            return None
+        self.unfile(first)
+        return first
+
+    def fire(self, due: Due, now: int, seq: int) -> Mail | None:
+        """Return the message that must get the number `seq`, unless the timer is postponed."""
+        row = timer_key(due.key, due.name)
+        timer = self.rows[row]
+        if timer.due > now:
+            self.rows.replace(row, self._filed(timer))
+            return None
+        timer.seq = seq
+        self.rows.replace(row, timer)
+        return Mail(timer.data, (timer.headers or {}) | {TIMER_HEADER: str(Tick(timer.generation, timer.digest, timer.name))})
+
+    def handled(self, key: str, message: Message, now: int) -> int:
+        """Note that a message has left the mailbox."""
+        if (timer := self._sender(key, message)) is None:
+            return 0
+        if not timer.every:
+            return self._remove(timer)
+        timer.due = _next_tick(timer, now)
+        self.rows.replace(timer_key(key, timer.name), self._filed(timer))
+        return 0
+
+
+def _next_tick(timer: Timer, now: int) -> int:
+    """Return the time of the next tick. Missed ones are not caught up."""
+    return min(timer.due + timer.every * (max(0, now - timer.due) // timer.every + 1), NEVER - 1)

@@ -1,0 +1,94 @@
+"""The commands that a node proposes for actors by itself: firing timers, and recalling keys."""
+
+from __future__ import annotations
+
+import math
+from typing import Final, NamedTuple
+
+from coterie.actors.replication.messages import Topology
+from coterie.actors.runtime import LightFuture
+from coterie.actors.state.actors.commands import FireTimers, RecallKeys
+from coterie.actors.state.actors.table import ActorTable
+from coterie.actors.state.actors.timers import NEVER
+from coterie.actors.state.ports import Ports
+from coterie.actors.state.processes import Propose
+
+FIRE_PAUSE: Final = 0.005  # seconds between two commands that fire timers, so that each has several
+RETRY_PAUSE: Final = 0.2  # seconds
+CLOCK_CHECK: Final = 1.0  # seconds between two looks at the wall clock, which may step
+SILENCE: Final = 2.5  # seconds after which a worker that hasn't asked for further grants loses those that it hasn't confirmed
+
+
+class TimerFiring:
+    """Fires timers on the leader, one command at a time. Call `check` at `wake_at`."""
+
+    def __init__(self, ports: Ports, propose: Propose) -> None:
+        self._ports = ports
+        self._propose = propose
+        self._leads = False
+        self._not_before = -math.inf  # infinity while a command is under way
+        self._planned = NEVER, math.inf  # a time of the log, and when to look at it
+
+    def set_topology(self, topology: Topology) -> None:
+        self._leads = topology.leads
+
+    def wake_at(self, table: ActorTable) -> float:
+        if not self._leads or not table.has_format_10:
+            return math.inf
+        if table.timers_from != self._planned[0]:
+            self._plan(table.timers_from, self._ports.now())
+        return max(self._planned[1], self._not_before)
+
+    def _plan(self, due: int, now: float) -> None:
+        self._planned = due, math.inf if due == NEVER else now + min(CLOCK_CHECK, max(due / 1000 - self._ports.wall(), 0.0) + 0.001)
+
+    def check(self, table: ActorTable, now: float) -> None:
+        if now < self.wake_at(table):
+            return
+        wall = self._ports.wall() * 1000
+        if table.timers_from <= wall and table.find_next_timer() <= wall:
+            self._not_before = math.inf
+            self._ports.when_done(self._propose(FireTimers(), None), self._fired)
+        self._plan(table.timers_from, now)
+
+    def _fired(self, answer: LightFuture) -> None:
+        self._not_before = self._ports.now() + (FIRE_PAUSE if answer.error is None else RETRY_PAUSE)
+
+
+class _Silence(NamedTuple):
+    actor: str
+    confirmed: int  # the number of a grant
+    until: float
+
+
+class SilentWorkers:
+    """Recalls keys from a process that has stopped responding, although its lease goes on.
+
+    A worker always has a read for its next grants under way, and each read confirms the earlier ones. Call `check` at `wake_at`.
+    """
+
+    def __init__(self, propose: Propose) -> None:
+        self._propose = propose
+        self._silent: dict[str, _Silence] = {}  # by lock, earliest first
+
+    @property
+    def wake_at(self) -> float:
+        return next(iter(self._silent.values())).until if self._silent else math.inf
+
+    def asked(self, lock: str) -> None:
+        self._silent.pop(lock, None)
+
+    def answered(self, actor: str, lock: str, confirmed: int, now: float) -> None:
+        self.asked(lock)
+        self._silent[lock] = _Silence(actor, confirmed, now + SILENCE)
+
+    def check(self, table: ActorTable, now: float) -> None:
+        for lock, silence in [each for each in self._silent.items() if each[1].until <= now]:
+            keys = table.keyed.get(silence.actor)
+            worker = None if keys is None else keys.grants.workers.get(lock)
+            del self._silent[lock]
+            if keys is None or worker is None or not worker.slots:
+                continue
+            if len(keys.grants.active) > 1:
+                self._propose(RecallKeys(silence.actor, lock, silence.confirmed), None)
+            self._silent[lock] = silence._replace(until=now + SILENCE)  # the command may be lost, or another worker may come
