@@ -35,7 +35,7 @@ FEATURES: Final = {
     7: "stores and messages of more than 1 MiB",
     8: "a store's touch and incr, and locks with a timeout",
     9: "actors that the cluster runs",
-    10: "the methods, keys and timers of actors, and tasks that commit with a message",
+    10: "the methods of actors, their keys, their timers and their tasks",
 }
 
 

@@ -1,4 +1,4 @@
-"""The instance of one key in this process, which serves one grant after the other."""
+"""The instance of one key in this process, for one grant after the other."""
 
 from __future__ import annotations
 

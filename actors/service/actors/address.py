@@ -116,7 +116,7 @@ class _Address(Generic[M_contra, R_co, S_co]):
 
 
 class ActorAddress(_Address[M_contra, R_co, S_co]):
-    """Sends messages to a named actor or to one key, wherever it runs. Any thread may use it."""
+    """Sends messages to a named actor or to one key. Any thread may use it."""
 
     @overload
     def tell(self, method: Callable[Concatenate[Any, P], object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...

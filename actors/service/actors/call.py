@@ -58,7 +58,7 @@ class ActorCall:
         return self._stage is _Stage.OPEN
 
     def add(self, outputs: list[Output]) -> bool:
-        """Add outputs. Returns False if the call has succeeded, and raises if it has failed."""
+        """Add outputs. After the call, return False, or raise if it has failed."""
         with self._lock:
             if self._stage is _Stage.FAILED:
                 raise InvalidRequest(

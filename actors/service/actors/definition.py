@@ -31,7 +31,7 @@ MAX_CONCURRENCY: Final = 100_000
 
 
 class CallOptions(NamedTuple):
-    """How the calls of a class are retried and timed. None: as the node's settings say."""
+    """How the calls of a class are retried and timed. None: as the node says."""
 
     retries: int | None = None
     backoff: float | None = None
@@ -163,7 +163,7 @@ def _seconds(option: str, value: float | None) -> float | None:
 
 
 def read_state(cls: type | None, stored: bytes | None) -> Any:
-    """Decode a stored state for a caller. Raises UndecodablePayload or InvalidRequest."""
+    """Decode a stored state. Raises UndecodablePayload or InvalidRequest."""
     if cls is None or not issubclass(cls, StatefulActor):
         return None if stored is None else ANY_JSON(stored)
     codec = _state_codec(cast(type, cls))

@@ -120,7 +120,7 @@ class Instance:
         return call is not None and call.add(outputs)
 
     def decode(self, data: bytes, headers: dict[str, str] | None, from_topic: bool) -> object:
-        """Return a message as the class that was sent, or a `MethodCall`. Raises RejectRecord."""
+        """Return the value or the `MethodCall` that was sent. Raises RejectRecord."""
         definition = self._definition
         name = definition.cls.__name__
         try:

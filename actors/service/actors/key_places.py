@@ -33,7 +33,7 @@ class Threads:
         self._closed = False
 
     def run(self, job: Job, then: Job) -> None:
-        """Run `job`, and `then`, which may start the next one. Raises RuntimeError without a thread."""
+        """Run `job`, and `then`, which may start the next one. Raises RuntimeError."""
         with self._lock:
             is_idle = self._idle > 0
             self._idle -= is_idle

@@ -13,7 +13,7 @@ from coterie.actors.state.messages import DeliveryRules
 
 
 class KeyTurn(Turn):
-    """It ends with its messages, or soon after the first one, so that other keys get its slot.
+    """It ends soon after its first message, so that other keys get its slot.
 
     Args:
         opened: Called when it has something to store.

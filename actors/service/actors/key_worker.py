@@ -1,4 +1,4 @@
-"""Gets the grants of one class for this process, and stores their effects. Pure code.
+"""Gets the grants of one class, and stores their effects. Pure code.
 
 One read for further grants is always under way, and at most one command. So under load, each has many keys.
 """
@@ -106,7 +106,7 @@ class KeyWorker:
         return bool(self._ready) and len(self._running) < self._terms.concurrency
 
     def take(self) -> KeyTurn:
-        """Return a turn that the caller must run, and pass to `done`. It needs `has_work`."""
+        """Return a turn to run and to pass to `done`. It needs `has_work`."""
         turn = self._ready.popleft()[1]
         self._running.add(turn)
         return turn

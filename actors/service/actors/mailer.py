@@ -80,7 +80,7 @@ class Call:
 
 
 class _Lane(NamedTuple):
-    """Messages that share commands. The cluster refuses a whole one for a wrong address."""
+    """Messages that share commands. A wrong address refuses a whole command."""
 
     actor: str
     has_keys: bool

@@ -1,4 +1,4 @@
-"""Calls of methods as messages: which methods qualify, and how their calls are encoded."""
+"""Calls of methods as messages: which methods qualify, and their encoding."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class MethodCall(NamedTuple):
 
 
 class Method:
-    """A public method of an actor. Its annotations are resolved when a call needs them.
+    """A public method of an actor. Its annotations are resolved on demand.
 
     Raises InvalidRequest.
     """
@@ -90,7 +90,7 @@ def method_named(cls: type, name: str) -> Method:
 
 @lru_cache(maxsize=4096)
 def method_of(cls: type | None, function: Callable[..., object]) -> Method:
-    """Return the method that a sender means, with or without a class. Raises InvalidRequest."""
+    """Return the method that a sender means. Raises InvalidRequest."""
     owner, _, name = function.__qualname__.rpartition(".")
     if not isinstance(function, FunctionType):
         raise InvalidRequest(
@@ -107,7 +107,7 @@ def method_of(cls: type | None, function: Callable[..., object]) -> Method:
 
 
 def read_call(args: tuple[object, ...], kwargs: dict[str, object], allowed: tuple[str, ...]) -> tuple[object, dict[str, object]]:
-    """Split the arguments of `tell` or `ask` into a message or `MethodCall`, and options.
+    """Split the arguments of `tell` or `ask` into the content and the options.
 
     All keywords of a method's call belong to the method. Raises TypeError.
     """

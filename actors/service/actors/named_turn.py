@@ -1,4 +1,4 @@
-"""The turn of a named actor: it fetches its own messages, and stores checkpoints. Pure code."""
+"""The turn of a named actor, with its fetches and checkpoints. Pure code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`actor_named`, for the supervisor and the cluster objects. It imports addresses on demand."""
+"""`actor_named` and `actor_keys`, for the supervisor and the cluster objects."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER, MAX_NAME
 
 
 def mail_of(name: str, content: object, message_id: object, cls: type | None = None, key: str = "") -> Mail:
-    """Encode a message or a call for an actor. Raises InvalidRequest or PayloadTooLarge."""
+    """Encode a message or a call. Raises InvalidRequest or PayloadTooLarge."""
     data, headers = encode_content(cls, content)
     if key:
         headers = (headers or {}) | {KEY_HEADER: key}

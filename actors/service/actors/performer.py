@@ -1,4 +1,4 @@
-"""Performs the calls of one instance in one turn, and reports each ending to the turn.
+"""Performs the calls of one instance, and reports each ending to its turn.
 
 Threads and coroutines share all of this but the waiting. The `Turn` is shared under a lock, which no call of the application holds. So
 earlier effects are stored while a call hangs.
@@ -100,7 +100,7 @@ class Performer:
             LOG.warning("the actor %r %s%s", self._name, text, not_logged(held), exc_info=error)
 
     def _outputs(self, sent: Sent) -> list[Output]:
-        """Encode what the actor sends. A record or a message that can't be becomes a letter."""
+        """Encode what the actor sends, or else the dead letter for it."""
         try:
             return outputs_of(sent, self._rules)
         except (InvalidRequest, PayloadTooLarge) as error:
@@ -117,7 +117,7 @@ class Performer:
             return instance.call(work)
 
     async def _acall(self, instance: Instance, work: Work) -> tuple[object, Effects]:
-        """Call a coroutine. Raises `Aborted` if the turn or the event loop ends meanwhile."""
+        """Call a coroutine. Raises `Aborted` if the turn or the event loop ends."""
         import asyncio
 
         task = asyncio.current_task()

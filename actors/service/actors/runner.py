@@ -248,7 +248,7 @@ class Runner(Performer):
             self._local.append(envelope)
 
     def _next(self, instance: Instance) -> Message | Envelope | None:
-        """Begin the next call. Stored messages and the inbox take turns, so neither starves.
+        """Begin the next call. The mailbox and the inbox alternate, so neither starves.
 
         Returns `_WAKE` if the instance must wait for its inbox, and None at the end.
         """

@@ -1,4 +1,4 @@
-"""Keeps apart the messages that may have killed a process, so that one is blamed alone.
+"""Keeps apart the messages that may have killed a process, to blame only one.
 
 Pure code. All actors of a process die together, so each message that was under way is a suspect. The more often one was, the fewer other
 suspects run beside it.

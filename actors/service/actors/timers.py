@@ -1,4 +1,4 @@
-"""`self.timers`, which checks and encodes the changes that a call makes to its timers."""
+"""`self.timers`, which checks and encodes a call's changes of timers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One turn of an actor: which message is next, and which effects wait to be stored.
+"""One turn of an actor: its next message, and the effects that wait.
 
 Pure code. The cluster stores effects only with the token of the turn. One batch is under way at a time, and the actor continues meanwhile.
 If one is refused, the turn is over, and the next holder continues from the last stored one. `named_turn` and `key_turn` say how.

@@ -1,4 +1,4 @@
-"""Knows whether the caller is part of an actor's call, and warns if it bypasses that.
+"""Warns if code in an actor's call sends past the commit of that call.
 
 Tasks and the supervisor use this module, so it imports nothing of actors.
 """

@@ -1,4 +1,4 @@
-"""The commands of actors, and the values in them. They need format 9 or 10 of the log.
+"""The commands of actors, and the values in them. They need format 9 or 10.
 
 The annotations are the checks: a command that doesn't fit them is refused on every node. `table` applies the commands.
 """
@@ -139,7 +139,7 @@ class Attempt(NamedTuple):
 
 
 class Delivery(NamedTuple):
-    """A grant of a key on its way to a worker. See `key_rows.Head` and `grants.Grant`."""
+    """A grant on its way to a worker. See `key_rows.Head` and `grants.Grant`."""
 
     key: str
     grant: int
@@ -212,7 +212,7 @@ class RegisterActor(NamedTuple):
 
 
 class SendMail(NamedTuple):
-    """Add messages to a mailbox, or to those of their keys. Returns Done, Declined or Refused."""
+    """Add messages to the mailboxes of an actor. Returns Done, Declined or Refused."""
 
     actor: Name
     mail: Annotated[list[Mail], Meta(max_length=MAX_MAIL)]
@@ -286,7 +286,7 @@ class KeySteps(NamedTuple):
 
 
 class RecallKeys(NamedTuple):
-    """Take the slots of a silent worker, and its grants above `after`. Its node proposes this."""
+    """Take the slots of a silent worker, and its grants above `after`."""
 
     actor: Name
     lock: Name

@@ -1,4 +1,4 @@
-"""Reads one key, or a page of keys. Keys are often personal data, so both need `operate`."""
+"""Reads one key, or a page of keys. They are often personal data."""
 
 from __future__ import annotations
 

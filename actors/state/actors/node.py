@@ -1,4 +1,4 @@
-"""A node's own work for actors: it answers reads, sends the outbox, and fires timers.
+"""A node's own work for actors: reads, the outbox, and timers.
 
     op        data                                        answer
     actor     [name]                                      [`ActorRecord` or nil, state or nil]

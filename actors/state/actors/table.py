@@ -221,7 +221,7 @@ class ActorTable(dict[str, ActorRecord]):
         return wrong_address(name, name in self.keyed, key_in(headers)) if self.has_format_10 else ""
 
     def _next_seq(self, actor: ActorRecord) -> int:
-        """Return the number of an actor's next message. A restore makes those of keys jump."""
+        """Return the number of an actor's next message."""
         return self.numbered + self.clock.skipped + 1 if actor.name in self.keyed else actor.received + 1
 
     def _append(self, actor: ActorRecord, key: str, mail: Mail, order: int = 0, limits: SendMail | None = None) -> bool:

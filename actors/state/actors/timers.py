@@ -138,7 +138,7 @@ class Timers:
         return first
 
     def fire(self, due: Due, now: int, seq: int) -> Mail | None:
-        """Return the message that must get the number `seq`, unless the timer is postponed."""
+        """Return the message for the number `seq`, unless the timer is postponed."""
         row = timer_key(due.key, due.name)
         timer = self.rows[row]
         if timer.due > now:

@@ -1,4 +1,4 @@
-"""The commands that a node proposes for actors by itself: firing timers, and recalling keys."""
+"""The commands that a node proposes by itself, to fire timers and recall keys."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class _Silence(NamedTuple):
 
 
 class SilentWorkers:
-    """Recalls keys from a process that has stopped responding, although its lease goes on.
+    """Recalls keys from a process that is frozen, although its lease goes on.
 
     A worker always has a read for its next grants under way, and each read confirms the earlier ones. Call `check` at `wake_at`.
     """
