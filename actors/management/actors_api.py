@@ -41,12 +41,15 @@ def state_document(name: str, answer: bytes) -> Document:
     return {"data": None if state is None else encode_base64(state)}
 
 
-@named("actor", "data", name="actor")
+@named("actor", "data", "bytes", name="actor")
 def _replace(document: Document) -> StateCommand:
     name = _name(document)
     data = optional(document, "data", decode_base64) or b""
+    raw = optional(document, "bytes", decode_base64)  # the state of a `ClusterActor[bytes]`
+    if raw is not None and data:
+        raise InvalidRequest("the request has both data and bytes; give one of them")
     try:
-        state = compact_json(data)
+        state = compact_json(data) if raw is None else raw
     except ValueError as error:
         raise InvalidRequest(f"data is not JSON: {error}; give the JSON of the new state in base64") from None
     if len(state) > MAX_DATA:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import base64
+import contextlib
+import json
+import re
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +24,9 @@ from coterie.transport.escaping import escaped_json
 MAX_STATE: Final = 1 << 20  # as in `actors.state.actors.commands`, whose import would slow down every command
 NAME: Final = click.argument("name")
 AVAILABLE: Final = "actors are available"
+BYTES: Final = "$bytes"  # the only key in the JSON of a state that is no JSON itself
+_WRAPPED: Final = re.compile(rb'\{"\$bytes":"([A-Za-z0-9+/=]*)"\}')
+_ESCAPE: Final = re.compile(r"\\\\|\\u([0-9a-f]{4})")
 
 
 @click.group("actors", invoke_without_command=True, epilog=examples("actors", "", "--output json", "state billing"))
@@ -49,8 +55,33 @@ def print_state(target: Target, name: str) -> None:
         raise refusal(f"actor {name}", answer)
     if answer["data"] is None:
         raise CommandError(f"actor {name}: it has stored no state; only a ClusterActor that has started has one", REFUSED)
-    text = base64.b64decode(answer["data"]).decode(errors="backslashreplace")
-    click.echo(escaped_json(text).encode())  # UTF-8 in any locale
+    click.echo(state_as_json(base64.b64decode(answer["data"])))
+
+
+def state_as_json(state: bytes) -> bytes:
+    """Return JSON in UTF-8 from which `state_from_json` makes the same bytes."""
+    with contextlib.suppress(ValueError):
+        text = escaped_json(state.decode()).encode()
+        if state_from_json(text) == ("data", state):
+            return text
+    return json.dumps({BYTES: base64.b64encode(state).decode()}).encode()
+
+
+def state_from_json(text: bytes) -> tuple[str, bytes]:
+    """Return the field of the request, and the state. Raises ValueError."""
+    from coterie.transport.json_text import compact_json
+
+    compact = compact_json(text)
+    if wrapped := _WRAPPED.fullmatch(compact):
+        return "bytes", base64.b64decode(wrapped[1], validate=True)
+    return "data", _ESCAPE.sub(_unescaped, compact.decode()).encode()
+
+
+def _unescaped(found: re.Match[str]) -> str:
+    """Undo the escapes that only the terminal needs."""
+    character = chr(int(found[1] or "0", 16))
+    is_ours = character >= "\x7f" and not "\ud800" <= character <= "\udfff" and escaped_json(character) == found[0]
+    return character if is_ours else found[0]
 
 
 @actors.command("replace", epilog=examples("actors replace", "billing state.json", "billing -"))
@@ -63,13 +94,12 @@ def replace_state(target: Target, name: str, file: str, output: str | None) -> N
 
     FILE has the JSON, and - is standard input. The JSON may have 1 MiB without the spaces between its parts.
     """
-    answer = _post(target, "replace", name, data=base64.b64encode(_read_state(file)).decode())
+    field, state = _read_state(file)
+    answer = _post(target, "replace", name, **{field: base64.b64encode(state).decode()})
     print_result(answer, f"{name}: state replaced", output)
 
 
-def _read_state(path: str) -> bytes:
-    from coterie.transport.json_text import compact_json
-
+def _read_state(path: str) -> tuple[str, bytes]:
     too_large = f"an actor takes up to {MAX_STATE} bytes; make the state smaller"
     try:
         with click.open_file(path, "rb") as file:
@@ -79,12 +109,12 @@ def _read_state(path: str) -> bytes:
     if len(raw) > MAX_INPUT:
         raise CommandError(f"the file has more than {MAX_INPUT} bytes, but {too_large}", REFUSED)
     try:
-        state = compact_json(raw)
+        field, state = state_from_json(raw)
     except ValueError as error:
         raise CommandError(f"the file is not valid JSON: {error}; correct it, and repeat the command") from None
     if len(state) > MAX_STATE:
         raise CommandError(f"the state has {len(state)} bytes, but {too_large}", REFUSED)
-    return state
+    return field, state
 
 
 @actors.command("delete", epilog=examples("actors delete", "old_billing"))

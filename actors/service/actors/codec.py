@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
 from coterie.actors.service import payloads
+from coterie.actors.service.payloads.exact import ExactCodec
+from coterie.actors.service.payloads.exact.tags import lost_paths
 from coterie.actors.service.payloads.reading import read_json
 from coterie.actors.service.payloads.shapes import Shape, has_fields
 from coterie.actors.service.payloads.writing import write
@@ -19,6 +20,8 @@ from coterie.proto.record_batch import CLASS_HEADER
 BYTES: Final = "bytes"  # the class of bytes in a mailbox. On a topic they have none, because Go and HTTP send JSON as bytes
 _BINARY: Final = (bytes, bytearray, memoryview)
 _SCALARS: Final = (bool, int, float, str)
+EXACT_HEADER: Final = "coterie-exact"  # of a reply: its JSON with tags, or "" if its data is that
+_ONLY_EXACT: Final = "a reply of coterie 0.7.0"  # in place of a class; a caller of 0.6.0 quotes it in its error
 ANY_JSON: Final = payloads.decoder()
 
 
@@ -40,7 +43,7 @@ def limited(what: str, data: bytes) -> bytes:
 
 
 @lru_cache(maxsize=4096)
-def _encoder(cls: Any) -> Callable[[Any], bytes]:
+def _encoder(cls: type) -> Callable[[object], bytes]:
     """Return an encoder for a reader of the same class, which `publish` can't assume."""
     return payloads.encoder(cls) if has_fields(cls) and not getattr(cls, "__parameters__", ()) else payloads.encode
 
@@ -48,11 +51,11 @@ def _encoder(cls: Any) -> Callable[[Any], bytes]:
 def encode_message(value: object) -> Encoded:
     """Encode a message for a mailbox. Raises InvalidRequest or PayloadTooLarge."""
     name = _name_of(value)
-    cls: Any = type(value)
+    cls: type = type(value)
     return Encoded(limited("message", _encoder(cls)(value)), {CLASS_HEADER: name} if name else None)
 
 
-def _names_of(cls: Any) -> set[str]:
+def _names_of(cls: object) -> set[str]:
     if not isinstance(cls, type):
         return set()
     former = vars(cls).get("__former_names__", ())  # a subclass doesn't inherit them
@@ -64,8 +67,8 @@ class _Member:
 
     def __init__(self, shape: Shape) -> None:
         self.shape = shape
-        self._decode: Callable[[bytes], Any] | None = None
-        self._encode: Callable[[Any], bytes] | None = None
+        self._decode: Callable[[bytes], object] | None = None
+        self._encode: Callable[[object], bytes] | None = None
 
     @property
     def names(self) -> set[str]:
@@ -79,7 +82,7 @@ class _Member:
         inside = {name for part in self.shape.args for each in part.members for name in _names_of(each.cls)}
         return inside.issuperset(names)
 
-    def decode(self, data: bytes) -> Any:
+    def decode(self, data: bytes) -> object:
         try:
             self._decode = self._decode or payloads.decoder(self.shape.hint or type(None))
         except InvalidRequest as error:
@@ -100,6 +103,8 @@ class Classes:
 
     def __init__(self, hint: object, method: str = "on_receive") -> None:
         self._method = method
+        self._hint = hint
+        self._exact_codec: ExactCodec | None = None
         shape = Shape(hint)
         self._members = [] if shape.cls is object else [_Member(each) for each in shape.members]
         self._by_name: dict[str, list[_Member]] = {}
@@ -135,7 +140,7 @@ class Classes:
             return [member for member in self._by_name.get("", ()) if member.holds(name[1:-1].split())]
         return self._by_name.get(name, [])
 
-    def _only_fitting(self, members: list[_Member], data: bytes) -> Any:
+    def _only_fitting(self, members: list[_Member], data: bytes) -> object:
         if len(members) == 1:
             return members[0].decode(data)
         values = []
@@ -150,11 +155,40 @@ class Classes:
             raise UndecodablePayload(f"it has no class, and fits {len(values) or 'none'} of the types {self}; send an instance of one")
         return values[0]
 
+    def _exact(self) -> ExactCodec:
+        """Raises InvalidRequest."""
+        self._exact_codec = self._exact_codec or ExactCodec(self._hint, "reply")
+        return self._exact_codec
+
     def encode_reply(self, value: object) -> Encoded:
-        """Encode a reply that `decode_reply` gives back equal.
+        """Encode a reply that `decode_reply` gives back as it was.
 
         Raises InvalidRequest or PayloadTooLarge.
         """
+        if not self._members or value is None or type(value) in (*_SCALARS, *_BINARY):
+            return self._released_reply(value)
+        try:
+            released = self._released_reply(value)
+        except PayloadTooLarge:
+            raise
+        except InvalidRequest:
+            try:
+                data = self._exact().write(value).data
+            except InvalidRequest as error:
+                raise self._misfit(value, str(error)) from None
+            return Encoded(limited("reply", data), {CLASS_HEADER: _ONLY_EXACT, EXACT_HEADER: ""})
+        with contextlib.suppress(InvalidRequest):  # the reply is then converted, with a warning
+            data = self._exact().write(value).data
+            if data != released.data or self._exact().uses_defaults:  # callers of 0.6.0 ignore the header
+                exact = "" if data == released.data else limited("reply", data).decode()
+                return Encoded(released.data, (released.headers or {}) | {EXACT_HEADER: exact})
+        return released
+
+    def _misfit(self, value: object, problem: str) -> InvalidRequest:
+        return InvalidRequest(f"{self._method} returned a {type(value).__name__}, but its result lists {self}: {problem}")
+
+    def _released_reply(self, value: object) -> Encoded:
+        """Encode a reply that a caller of 0.6.0 gets back equal."""
         name = _name_of(value).partition("[")[0]  # its own annotation checks the items of a container
         headers = {CLASS_HEADER: name} if name else None
         if not self._members and name in ("", BYTES):
@@ -170,26 +204,16 @@ class Classes:
                 return Encoded(data, headers)
             except (InvalidRequest, UndecodablePayload) as error:
                 problem = str(error)
-        raise InvalidRequest(f"{self._method} returned a {type(value).__name__}, but its result lists {self}: {problem}")
+        raise self._misfit(value, problem)
 
     def decode_reply(self, data: bytes, headers: dict[str, str] | None) -> Any:
         """Like `decode`. A caller that knows no types gets plain JSON."""
         if not self._members:
             return data if headers == {CLASS_HEADER: BYTES} else ANY_JSON(data)
+        if headers and (exact := headers.get(EXACT_HEADER)) is not None:
+            try:
+                return self._exact().decode(exact.encode() or data)
+            except (InvalidRequest, UndecodablePayload) as error:
+                if headers.get(CLASS_HEADER) == _ONLY_EXACT:
+                    raise UndecodablePayload(str(error)) from None
         return self.decode(data, headers)
-
-
-def lost_paths(before: bytes, after: bytes) -> list[str]:
-    """Return the places in JSON that decoding and encoding have dropped."""
-    return list(Counter(_paths(ANY_JSON(before))) - Counter(_paths(read_json(after))))
-
-
-def _paths(value: object, path: str = "") -> Iterator[str]:
-    """Yield the place of each part of plain JSON. A set may come in any order."""
-    yield path
-    if isinstance(value, dict):
-        for key, part in value.items():
-            yield from _paths(part, f"{path}.{key}")
-    elif isinstance(value, list):
-        for part in value:
-            yield from _paths(part, f"{path}[]")

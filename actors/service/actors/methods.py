@@ -13,7 +13,8 @@ import pykka
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.service.actors.codec import Classes, Encoded, encode_message, limited
 from coterie.actors.service.calls.annotations import RESULT, Annotations
-from coterie.actors.service.tasks.task_codec import TaskCodec
+from coterie.actors.service.payloads.exact import ExactCodec
+from coterie.actors.service.tasks.task_codec import TaskCodec, _Codec
 from coterie.actors.state.actors.commands import METHOD
 from coterie.proto.record_batch import CLASS_HEADER
 
@@ -28,6 +29,14 @@ class MethodCall(NamedTuple):
     method: Callable[..., object]
     args: tuple[object, ...] = ()
     kwargs: Mapping[str, object] = {}
+
+
+class _Arguments(TaskCodec):
+    """Encodes a call as that of a task, but takes all the types of a state."""
+
+    def _typed(self, annotation: object) -> _Codec:
+        exact = ExactCodec(annotation, "argument")
+        return _Codec(exact.encode, exact.decode)
 
 
 class Method:
@@ -47,7 +56,7 @@ class Method:
         if issubclass(owner, pykka.Actor):
             check_handler(owner, function)
         self._bound = MethodType(function, owner)  # only for its parameters
-        self.arguments = TaskCodec(self._label, self._bound, {}, noun="method")
+        self.arguments = _Arguments(self._label, self._bound, {}, noun="method")
 
     @cached_property
     def replies(self) -> Classes:

@@ -1,25 +1,21 @@
 """Encodes the state of an actor, so that a successor gets exactly the same.
 
 Other features convert a value with a warning, and leave out attributes that are no fields. An actor would notice that only after a
-takeover. So each state is read back, and any difference fails the message that made it.
+takeover. So each changed state is read back, and any loss fails the message that made it.
 """
 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 from collections.abc import Callable
-from functools import cached_property, lru_cache
-from typing import Any, Final, Protocol
-
-import attrs
+from typing import Any, Protocol
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.service import payloads
-from coterie.actors.service.actors.codec import ANY_JSON, limited, lost_paths
-from coterie.actors.service.payloads.shapes import Shape, has_fields, keys_of
-
-_LEAVES: Final = frozenset({type(None), bool, int, float, str, bytes})
+from coterie.actors.service.actors.codec import ANY_JSON, limited
+from coterie.actors.service.payloads.exact import ExactCodec
+from coterie.actors.service.payloads.exact.differences import Snapshot
+from coterie.actors.service.payloads.exact.tags import lost_paths
 
 
 class KnowsFormat(Protocol):
@@ -33,26 +29,33 @@ class StateMemory:
         cluster: The engine. None: no node of 0.6.0 remains.
     """
 
+    __slots__ = ("cluster", "data", "for_0_6", "snapshot")
+
     def __init__(self, cluster: KnowsFormat | None = None) -> None:
         self.cluster = cluster
+        # While the state matches the snapshot, `data` is its checked JSON.
+        self.snapshot: Snapshot | None = None
+        self.data = b""
+        self.for_0_6 = False
 
 
 def encode_given(codec: StateCodec | None, state: object) -> bytes:
     """Encode a state, or the plain JSON of one, for `StateCodec.load`."""
-    return payloads.encode(state)
+    return payloads.encode(state) if codec is None else codec.encode_unloaded(state)
 
 
 class StateCodec:
-    """The codec for one type of state. Raises InvalidRequest."""
+    """The codec for one type of state. Any thread may use it. Raises InvalidRequest."""
 
     def __init__(self, hint: object) -> None:
-        self._shape = Shape(hint)
-        self._encode = payloads.encoder(hint)
-        self.decode = payloads.decoder(hint)
+        self._exact = ExactCodec(hint, "state")
+        self._shape = self._exact.shape
+        self._may_be_none = hint is None or any(member.cls is type(None) for member in self._shape.members)
+        self.decode = self._exact.decode
 
     def first(self) -> Any:
         """Return the state of a new actor. Raises InvalidRequest."""
-        if any(member.cls is type(None) for member in self._shape.members):
+        if self._may_be_none:
             return None
         try:
             return self._shape.cls()
@@ -61,85 +64,49 @@ class StateCodec:
                 f"{self._shape}() gives no first state: {error}; give each field a default, or set self.state in the constructor"
             ) from None
 
-    def encode(self, state: object, memory: StateMemory | None = None) -> tuple[bytes, Any]:
+    def encode(self, state: object, memory: StateMemory | None = None) -> tuple[bytes, object]:
         """Return the JSON, and the state with which the actor continues.
 
         That is a copy if the state has one object in two places, since a successor has two. Raises InvalidRequest or PayloadTooLarge.
         """
-        data = limited("state", self._encode(state))
-        copy = self.decode(data)
-        seen: list[int] = []
-        if difference := _difference(state, copy, seen):
-            raise InvalidRequest(f"state{difference}")
-        return data, state if len(set(seen)) == len(seen) else copy
+        memory = memory or StateMemory()
+        for_0_6 = memory.cluster is not None and not memory.cluster.has_format_10
+        if memory.snapshot is not None and memory.for_0_6 == for_0_6 and memory.snapshot.matches(state):
+            return memory.data, state
+        memory.snapshot = None
+        data, copy, differences = self._exact.write(state, for_0_6)
+        limited("state", data)
+        if differences.has_shared_parts:
+            return data, copy
+        memory.snapshot = differences.snapshot()
+        memory.data = data
+        memory.for_0_6 = for_0_6
+        return data, state
 
-    def load(self, data: bytes, migrate: Callable[[Any], Any]) -> Any:
+    def encode_unloaded(self, state: object) -> bytes:
+        """Encode a state that may have plain JSON in place of instances."""
+        if type(state) not in (dict, list):
+            with contextlib.suppress(InvalidRequest):
+                return self._exact.write(state).data
+            return payloads.encode(state)  # it may be an instance of an earlier class
+        return self._exact.unchecked(state, keeps_tags=True)
+
+    def load(self, data: bytes, migrate: Callable[[Any], object]) -> Any:
         """Read a stored state. Raises UndecodablePayload, and the errors of `migrate`."""
         with contextlib.suppress(UndecodablePayload):
             return self._whole(data)
-        migrated = payloads.encode(migrate(ANY_JSON(data)))
+        migrated = migrate(ANY_JSON(data))
         try:
-            return self._whole(migrated)
+            return self._whole(self.encode_unloaded(migrated))
         except UndecodablePayload as error:
             raise UndecodablePayload(
                 f"the stored state doesn't fit {self._shape}: {error}; deploy the code that wrote it, or convert it in migrate_state"
             ) from None
 
-    def _whole(self, data: bytes) -> Any:
+    def _whole(self, data: bytes) -> object:
         state = self.decode(data)
-        if (again := self._encode(state)) != data and (lost := lost_paths(data, again)):
+        if (again := self._exact.untagged(state)) == data or (again and not lost_paths(data, again)):
+            return state
+        if (again := self._exact.unchecked(state)) != data and (lost := lost_paths(data, again)):
             raise UndecodablePayload(f"it would lose the field {lost[0].removeprefix('.')!r:.200}")
         return state
-
-
-def _difference(value: Any, copy: Any, seen: list[int]) -> str:
-    """Return the place and the kind of a difference, or "". Notes objects in `seen`."""
-    cls: Any = type(value)
-    fields = _fields_of(cls)
-    if fields is None and not isinstance(value, (dict, list, tuple, set)):
-        return "" if value == copy else _changed(value, copy)
-    if cls is not type(copy):
-        return _changed(value, copy)
-    if not isinstance(value, tuple):
-        seen.append(id(value))
-    if fields is not None:
-        return _in_object(value, copy, *fields, seen)
-    if isinstance(value, set):
-        return "" if value == copy else _changed(value, copy)
-    if isinstance(value, dict):
-        if getattr(value, "default_factory", None) is not getattr(copy, "default_factory", None):
-            return " would come back with another default_factory; use a dict, with get or setdefault"
-        if value.keys() != copy.keys():
-            return " would come back with other keys; declare their type, as in dict[int, str]"
-        value, copy = list(value.values()), list(map(copy.get, value))
-    if _LEAVES.issuperset(map(type, value)) and value == copy:
-        return ""
-    return next((f"[…]{found}" for pair in zip(value, copy, strict=True) if (found := _difference(*pair, seen))), "")
-
-
-def _in_object(value: object, copy: object, compared: tuple[str, ...], known: frozenset[str], seen: list[int]) -> str:
-    for name in compared:
-        if found := _difference(getattr(value, name), getattr(copy, name), seen):
-            return f".{name}{found}"
-    for name in getattr(value, "__dict__", {}).keys() - known:
-        if not hasattr(copy, name) or getattr(value, name) != getattr(copy, name):
-            return f".{name} is no field of {type(value).__name__}, so it would be lost; declare it with a type"
-    return ""
-
-
-def _changed(value: object, copy: object) -> str:
-    return f" is a {type(value).__name__}, and would come back as a different {type(copy).__name__}; declare the types that it holds"
-
-
-@lru_cache(maxsize=4096)
-def _fields_of(cls: Any) -> tuple[tuple[str, ...], frozenset[str]] | None:
-    """Return the fields that must come back, and those together with the caches."""
-    if not has_fields(cls):
-        return None
-    caches = {name for base in cls.__mro__ for name, each in vars(base).items() if isinstance(each, cached_property)}
-    if dataclasses.is_dataclass(cls):
-        caches |= {field.name for field in dataclasses.fields(cls) if not (field.init or field.compare)}
-    elif attrs.has(cls):
-        caches |= {field.name for field in attrs.fields(cls) if not (field.init or field.eq)}
-    names = keys_of(cls)
-    return tuple(name for name in names if name not in caches), frozenset({*names, *caches, "__orig_class__", "_sa_instance_state"})

@@ -55,14 +55,18 @@ class _Value(NamedTuple):
     data: bytes
 
 
-def _codec(annotation: object, strict: bool = False) -> _Codec:
+def _released(annotation: object) -> _Codec:
+    return _Codec(payloads.encoder(annotation), payloads.decoder(annotation))
+
+
+def _codec(annotation: object, strict: bool = False, typed: Callable[[object], _Codec] = _released) -> _Codec:
     """Return the codec of a type.
 
     Without a type, `strict` also refuses subclasses of plain JSON.
     """
     annotation = _readable(annotation)
     if annotation is bytes or (annotation is not Parameter.empty and Shape(annotation).cls is not object):
-        return _Codec(payloads.encoder(annotation), payloads.decoder(annotation))
+        return typed(annotation)
     encode, decode = payloads.encoder(), payloads.decoder()
 
     def unchanged(value: object) -> bytes:
@@ -106,6 +110,10 @@ class TaskCodec:
         self._trusted = functools.cache(lambda: wrappers.passing(function) == "same")  # whether the parameters say what a caller passes
         self._codecs = {PLAIN: _codec(Parameter.empty), RAW: _codec(bytes)}
 
+    def _typed(self, annotation: object) -> _Codec:
+        """Return the codec of a declared type. Raises InvalidRequest."""
+        return _released(annotation)
+
     def _codec(self, parameter: str) -> _Codec:
         """Return the codec of a parameter, `RESULT`, `kwargs.key` or `parameter|Class`.
 
@@ -116,7 +124,7 @@ class TaskCodec:
             hint, strict = self._hint(whole)
             if member and (hint := _members(hint).get(member)) is None:
                 raise InvalidRequest(f"its annotation has no member {member}")
-            codec = _codec(hint, strict)
+            codec = _codec(hint, strict, self._typed)
             if _is_loose(hint):
                 codec = _warning_once(codec, self._where("result" if whole == RESULT else f"argument {whole!r}"))
             self._codecs[parameter] = codec

@@ -1,0 +1,167 @@
+"""Encodes the states, replies and arguments of actors, so that they come back as they were.
+
+A value gets the JSON of `payloads` if that is enough. Otherwise the parts that need more carry tags. A value is read back and compared,
+unless its type and classes show that it is safe.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from coterie.actors.errors import InvalidRequest, UndecodablePayload
+from coterie.actors.service import payloads
+from coterie.actors.service.payloads.exact.containers import has_defaults
+from coterie.actors.service.payloads.exact.differences import Differences
+from coterie.actors.service.payloads.exact.tag_reader import TagReader, check_readable
+from coterie.actors.service.payloads.exact.tag_writer import TagWriter
+from coterie.actors.service.payloads.exact.tags import is_tagged
+from coterie.actors.service.payloads.exact.untagged import shortcut, untagged_reader, untagged_writer
+from coterie.actors.service.payloads.reading import explain
+from coterie.actors.service.payloads.shapes import ANY, Shape
+from coterie.transport.interruptions import ignoring_errors, raise_if_interrupted
+from coterie.transport.logs import Log
+
+_log: Final = Log("coterie.payloads")
+_MAX_WARNINGS: Final = 100  # a recursive type has endless paths
+
+
+class Written(NamedTuple):
+    """The JSON of a value, what a reader gets for it, and how the two differ."""
+
+    data: bytes
+    copy: object
+    differences: Differences
+
+
+class ExactCodec:
+    """The codec of one type. Any thread may use it. Raises InvalidRequest.
+
+    Args:
+        noun: What errors call a value.
+    """
+
+    def __init__(self, hint: object, noun: str) -> None:
+        self.shape = ANY if hint is None else Shape(hint)
+        self._noun = noun
+        self._is_raw = hint is bytes
+        self._warned: set[str] = set()
+        self._released: Callable[[object], bytes] | None = None
+        try:
+            self._released = payloads.encoder(hint)
+        except InvalidRequest as error:
+            if isinstance(error, NameError):
+                raise
+        check_readable(self.shape, noun)
+
+    @property
+    def uses_defaults(self) -> bool:
+        """Whether `decode` may give more than `payloads.decoder`, even without tags."""
+        return has_defaults(self.shape)
+
+    def decode(self, data: bytes) -> Any:
+        """Raises UndecodablePayload."""
+        try:
+            return bytes(data) if self._is_raw else TagReader().read(self.shape, None, data)
+        except Exception as error:  # noqa: BLE001 - the application's type can raise anything
+            raise_if_interrupted(error)
+            raise UndecodablePayload(explain(error)) from None
+
+    def encode(self, value: object) -> bytes:
+        """Like `write`, but also makes the conversions of `payloads`."""
+        try:
+            return self.write(value).data
+        except InvalidRequest:
+            with contextlib.suppress(InvalidRequest):
+                if self._released is not None:
+                    return self._released(value)
+            raise
+
+    def unchecked(self, value: object, keeps_tags: bool = False) -> bytes:
+        """Encode a value that may have plain JSON in place of its parts.
+
+        Raises InvalidRequest.
+        """
+        if not self._is_raw:
+            with ignoring_errors():  # `payloads` names the cause
+                return TagWriter(keeps_tags).write(value, self.shape)
+        return payloads.encode(value)
+
+    def untagged(self, value: object) -> bytes:
+        """Encode a value without tags or checks. Returns b"" if that fails."""
+        data = b""
+        with ignoring_errors():  # the application's serializers can raise anything
+            data = self._released(value) if self._is_raw and self._released else untagged_writer(self.shape)(value)
+        return data  # noqa: RET504 - the block may end early
+
+    def write(self, value: object, for_0_6: bool = False) -> Written:
+        """Encode a value, and warn once of each conversion. Raises InvalidRequest.
+
+        Args:
+            for_0_6: Use no tags if version 0.6.0 accepts the value.
+        """
+        written = self._best(value, for_0_6)
+        for path, text in written.differences.conversions.items():
+            if path not in self._warned and len(self._warned) < _MAX_WARNINGS:
+                self._warned.add(path)
+                _log.warning("in %s, %s %s", self.shape, path, text)
+        return written
+
+    def _best(self, value: object, for_0_6: bool) -> Written:
+        data = self.untagged(value)
+        if (simple := self._if_simple(value, data)) is not None:
+            return simple
+        plain = self._if_whole(value, data, self.decode)
+        if plain is not None and not plain.differences.mendable:
+            return plain
+        if for_0_6 and (old := self._if_whole(value, data, untagged_reader(self.shape))) is not None:
+            if plain is None:
+                old.differences.conversions[self._noun] = "has a container that comes back like its field's default; use that class"
+            return plain or old
+        try:
+            tagged = self._tagged(value)
+        except InvalidRequest:
+            if plain is None:
+                raise
+            return plain
+        return plain if plain is not None and plain.differences.mendable <= tagged.differences.mendable else tagged
+
+    def _if_simple(self, value: object, data: bytes) -> Written | None:
+        """Skip the reading if each part has its declared class, and no code of the application runs."""
+        with ignoring_errors():  # the full check names the cause
+            if data and self._released and not self.uses_defaults and shortcut(self.shape)(value) and not is_tagged(data):
+                written = self._compared(value, data, value)  # this finds attributes that are no fields
+                if not (written.differences.loss or written.differences.has_shared_parts):
+                    return written
+        return None
+
+    def _if_whole(self, value: object, data: bytes, read: Callable[[bytes], object] | None) -> Written | None:
+        with ignoring_errors():  # the attempt with tags names the cause
+            if read is not None and not (written := self._compared(value, data, read(data))).differences.loss:
+                return written
+        return None
+
+    def _compared(self, value: object, data: bytes, copy: object) -> Written:
+        return Written(data, copy, Differences(value, copy, self._noun))
+
+    def _tagged(self, value: object) -> Written:
+        data = b""
+        try:
+            data = TagWriter().write(value, self.shape)
+            written = self._compared(value, data, self.decode(data))
+        except RecursionError:
+            raise InvalidRequest(f"the {self._noun} contains itself, or is nested too deeply; refer to its parts by ids") from None
+        except Exception as error:  # noqa: BLE001 - the application's type can raise anything
+            raise_if_interrupted(error)
+            if self._is_raw and self._released is not None:
+                self._released(value)
+            if not is_tagged(data) and self._released is not None and self.untagged(value):
+                self._released(value)  # it knows more causes, such as a secret
+            problem = str(error) if isinstance(error, UndecodablePayload) else explain(error)
+            raise InvalidRequest(
+                f"the {self._noun} doesn't fit the type {self.shape}: {problem}; correct the value or its annotation"
+            ) from None
+        if written.differences.loss:
+            raise InvalidRequest(written.differences.loss)
+        return written

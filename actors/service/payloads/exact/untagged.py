@@ -1,0 +1,76 @@
+"""Reads and writes the JSON of `payloads`, and tells when that needs no check."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime as dt
+from collections.abc import Callable
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING
+
+from coterie.actors.service.payloads.reading import Reader, _by_name, _validating, reader
+from coterie.actors.service.payloads.shapes import Shape, is_model, is_table
+from coterie.actors.service.payloads.shortcuts import _Source
+from coterie.actors.service.payloads.writing import fixed_fields, set_fixed_fields, write
+
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
+
+
+@lru_cache(maxsize=4096)
+def untagged_reader(shape: Shape) -> Reader | None:
+    """Return None if `payloads` can't read the type. Raises NameError."""
+    if (adapter := _list_adapter(shape)) is not None:
+        return _validating(shape, partial(adapter.validate_json, **_by_name()))
+    try:
+        return reader(shape)
+    except (TypeError, RuntimeError):
+        return None
+
+
+@lru_cache(maxsize=4096)
+def untagged_writer(shape: Shape) -> Callable[[object], bytes]:
+    adapter = _list_adapter(shape)
+    has_fixed = any(fixed_fields(each.cls) for each in shape.walk())
+
+    def written(value: object) -> bytes:
+        if has_fixed:
+            set_fixed_fields(value)
+        if adapter is not None and type(value) is list and set(map(type, value)) == {shape.args[0].cls}:
+            with contextlib.suppress(ValueError):  # `write` knows more types
+                return adapter.dump_json(value, by_alias=True, round_trip=True)
+        return write(value)
+
+    return written
+
+
+class _ExactSource(_Source):
+    """Accepts none of the conversions that `payloads` makes without a warning."""
+
+    def _test(self, shape: Shape, value: str) -> str:
+        if shape.cls is float:
+            return f"type({value}) is float and {value} - {value} == 0"
+        if shape.cls is dt.datetime:
+            return f"type({value}) is {self._name(dt.datetime)} and not {value}.fold and ({value}.tzinfo is None or {value}.tzinfo is UTC)"
+        return super()._test(shape, value)
+
+
+@lru_cache(maxsize=4096)
+def shortcut(shape: Shape) -> Callable[[object], bool]:
+    """Return a test that is true only if all fields of a value come back as they are."""
+    source = _ExactSource()
+    test: Callable[[object], bool] = eval(f"lambda value: {source.test(shape, 'value')}", source.names)
+    return test
+
+
+@lru_cache(maxsize=4096)
+def _list_adapter(shape: Shape) -> TypeAdapter[object] | None:
+    """Return an adapter for a list of models, which saves a call for each item."""
+    if shape.cls is not list or shape.notes or not is_model(cls := shape.arg(0).hint):
+        return None
+    is_overridden = {cls.model_dump_json.__module__, cls.model_validate_json.__module__} != {"pydantic.main"}
+    if is_overridden or is_table(cls) or not cls.__pydantic_complete__:
+        return None
+    from pydantic import TypeAdapter
+
+    return TypeAdapter(shape.hint)

@@ -1,0 +1,396 @@
+"""An actor's state holds ordinary Python, and comes back as it was."""
+
+import copy
+import enum
+import json
+import logging
+import random
+import uuid
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from decimal import Decimal
+from ipaddress import IPv4Address
+from pathlib import Path
+from threading import Event
+from types import SimpleNamespace
+from typing import Any, Literal, NamedTuple, TypedDict
+from zoneinfo import ZoneInfo
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+
+from coterie import ClusterActor, InvalidRequest, UndecodablePayload
+from coterie.actors.service import payloads
+from coterie.actors.service.actors.codec import Classes
+from coterie.actors.service.actors.definition import ActorClass
+from coterie.actors.service.actors.instance import Instance, Work
+from coterie.actors.service.actors.state import StateCodec, StateMemory
+from coterie.cli.actors import state_as_json, state_from_json
+from coterie.testing import LocalActor
+
+LISBON = ZoneInfo("Europe/Lisbon")
+REPEATED = datetime(2027, 10, 31, 1, 30, tzinfo=LISBON, fold=1)
+
+
+class Color(enum.Enum):
+    RED = "red"
+    BLUE = "blue"
+
+
+@dataclass
+class Shipment:
+    grams: int = 0
+
+
+@dataclass(slots=True)
+class Parcel(Shipment):
+    __former_names__ = ("Packet",)
+    due: datetime | None = None
+
+
+@dataclass
+class Letter:
+    grams: int = 0
+
+
+@attrs.define
+class Crate:
+    item: Shipment
+
+
+class Box(msgspec.Struct, rename="camel", tag=True):
+    sent_at: datetime
+
+
+class Place(NamedTuple):
+    name: str
+    since: datetime
+
+
+class Entry(TypedDict):
+    at: datetime
+
+
+class Part(pydantic.BaseModel):
+    text: str = pydantic.Field("", alias="Text")
+
+
+class Picture(Part):
+    data: bytes = b"abc"
+    taken: datetime | None = None
+
+
+class Parts(pydantic.RootModel[list[Part]]):
+    pass
+
+
+def moment(rng):
+    zone = rng.choice([None, LISBON, ZoneInfo("Asia/Kolkata"), timezone(timedelta(hours=2), "CEST")])
+    return rng.choice([datetime(2027, 3, 27, 9), datetime(2027, 10, 31, 1, 30), datetime(2027, 3, 28, 1, 30)]).replace(
+        tzinfo=zone, fold=rng.randrange(2)
+    )
+
+
+def shipment(rng):
+    return rng.choice([Shipment(1), Parcel(2), Parcel(3, moment(rng))])
+
+
+def part(rng):
+    return rng.choice([Part(Text="a"), Picture(Text="b"), Picture(taken=moment(rng))])
+
+
+def one_of(*values):
+    return lambda rng: copy.deepcopy(rng.choice(values))
+
+
+KEYS = [
+    (str, one_of("a", "b", "$class", "$value", "é")),
+    (int, one_of(0, 1, -7)),
+    (bool, one_of(True, False)),
+    (tuple[int, str], one_of((1, "a"), (2, "b"))),
+    (int | str | None, one_of(1, "1", None)),
+    (Color, one_of(*Color)),
+    (date, one_of(date(2027, 1, 2), date(2027, 1, 3))),
+    (uuid.UUID, one_of(uuid.UUID(int=1), uuid.UUID(int=2))),
+    (datetime, moment),
+]
+LEAVES = [
+    *KEYS,
+    (float, one_of(0.5, -0.0, 3.0)),
+    (bytes, one_of(b"", b"abc")),
+    (Decimal, one_of(Decimal("1.50"), Decimal(2))),
+    (time, one_of(time(9), time(1, 30, fold=1), time(9, tzinfo=LISBON))),
+    (timedelta, one_of(timedelta(days=1, microseconds=5))),
+    (IPv4Address, one_of(IPv4Address("10.0.0.1"))),
+    (Literal["x", "y"], one_of("x", "y")),
+    (str | Path, one_of("a", Path("a"))),
+    (frozenset[int], one_of(frozenset(), frozenset({1}))),
+    (set[tuple[int, int]], one_of(set(), {(1, 2)})),
+    (Sequence[int], one_of([1], (1,))),
+    (Shipment, shipment),
+    (Shipment | Letter | None, lambda rng: rng.choice([None, Letter(1), shipment(rng)])),
+    (Crate, lambda rng: Crate(shipment(rng))),
+    (Box, lambda rng: Box(moment(rng))),
+    (Place, lambda rng: Place("a", moment(rng))),
+    (Entry, lambda rng: {"at": moment(rng)}),
+    (Part, part),
+    (Parts, lambda rng: Parts([part(rng)])),
+]
+
+
+def container(rng, depth):
+    """Return an annotation, the factory of an empty container, and a change of one."""
+    if depth and rng.random() < 0.4:
+        item, empty, inner = container(rng, depth - 1)
+
+        def make(rng):
+            inner(value := empty(), rng)
+            return value
+    else:
+        item, make = rng.choice(LEAVES)
+    key, make_key = rng.choice(KEYS)
+
+    def put(box, rng):
+        box[name := make_key(rng)] = make(rng)
+        if isinstance(box, OrderedDict):
+            box.move_to_end(name, last=False)
+
+    kinds = [
+        (list[item], list, lambda box, rng: box.append(make(rng))),
+        (deque[item], lambda: deque(maxlen=2), lambda box, rng: box.appendleft(make(rng))),
+        (dict[key, item], dict, put),
+        (OrderedDict[key, item], OrderedDict, put),
+        (Counter[key], Counter, lambda box, rng: box.update([make_key(rng)])),
+        (defaultdict[key, list[item]], lambda: defaultdict(list), lambda box, rng: box[make_key(rng)].append(make(rng))),
+    ]
+    if depth == 2:  # only a field's default says enough for these
+        kinds += [
+            (dict[key, int], lambda: defaultdict(hundred), lambda box, rng: box[make_key(rng)]),
+            (dict[key, deque[item]], lambda: defaultdict(short), lambda box, rng: box[make_key(rng)].append(make(rng))),
+        ]
+    return rng.choice(kinds)
+
+
+def hundred():
+    return 100
+
+
+def short():
+    return deque(maxlen=1)
+
+
+def holder(library, hint, factory):
+    if library == "dataclass":
+        return make_dataclass("Holder", [("box", hint, field(default_factory=factory))])
+    if library == "attrs":
+        return attrs.make_class("Holder", {"box": attrs.field(type=hint, factory=factory)}, slots=True)
+    if library == "msgspec":
+        return msgspec.defstruct("Holder", [("box", hint, msgspec.field(default_factory=factory))])
+    config = pydantic.ConfigDict(arbitrary_types_allowed=True)
+    return pydantic.create_model("Holder", __config__=config, box=(hint, pydantic.Field(default_factory=factory)))
+
+
+@pytest.mark.parametrize("library", ["dataclass", "attrs", "msgspec", "pydantic"])
+def test_a_stored_value_changes_like_one_that_was_never_stored(library, caplog):
+    for seed in range(80):
+        hint, factory, change = container(random.Random(seed), 2)
+        if library == "pydantic" and any(name in str(hint) for name in ("Entry", "Box", "Crate")):  # it takes none of them
+            continue
+        codec = StateCodec(holder(library, hint, factory))
+        memory = StateMemory()
+        kept = codec.first()
+        stored = codec.first()
+        for step in range(5):
+            codec.encode(stored, memory)
+            change(kept.box, random.Random(f"{seed} {step}"))
+            change(stored.box, random.Random(f"{seed} {step}"))
+            data, _ = codec.encode(stored, memory)
+            stored = codec.load(state_from_json(state_as_json(data))[1], pytest.fail)
+            assert repr(stored) == repr(kept), (seed, hint)
+    assert not caplog.records
+
+
+@dataclass
+class Plan:
+    due: datetime | None = None
+    items: list[Shipment] = field(default_factory=list)
+    notes: dict[str, Any] = field(default_factory=dict)
+    rows: list[list[int]] = field(default_factory=list)
+
+
+class Planner(ClusterActor[Plan]):
+    def on_receive(self, message: None) -> Plan:
+        return self.state
+
+    def add(self, item: Shipment, due: datetime, last: deque[int]) -> tuple[Shipment, datetime, deque[int]]:
+        return item, due, last
+
+
+def test_arguments_and_replies_keep_their_classes_and_zones():
+    given = (Parcel(1, REPEATED), REPEATED, deque([1], maxlen=3))
+    assert repr(LocalActor(Planner).ask(Planner.add, *given)) == repr(given)
+    assert repr(LocalActor(Planner, Plan(REPEATED, [Parcel()])).ask(None)) == repr(Plan(REPEATED, [Parcel()]))
+
+
+def test_a_reply_that_0_6_could_read_keeps_its_data():
+    plan = Plan(datetime(2027, 3, 27, 9, tzinfo=LISBON))
+    reply = Classes(Plan).encode_reply(plan)
+    assert reply.data == payloads.encode(plan)
+    assert Classes(Plan).decode(*reply) == plan
+    assert Classes(Plan).decode_reply(*reply).due.tzinfo is LISBON
+    with pytest.raises(UndecodablePayload, match=r"0\.7\.0"):
+        Classes(Plan).decode(*Classes(Plan).encode_reply(Plan(items=[Parcel()])))
+
+
+def test_a_state_is_stored_as_in_0_6_until_its_nodes_are_gone(caplog):
+    cluster = SimpleNamespace(has_format_10=False)
+    codec = StateCodec(Plan)
+    memory = StateMemory(cluster)
+    plan = Plan(datetime(2027, 3, 27, 9, tzinfo=LISBON))
+    assert codec.encode(plan, memory)[0] == payloads.encode(plan)
+    assert "state.due comes back with a fixed offset" in caplog.text
+    cluster.has_format_10 = True
+    assert codec.decode(codec.encode(plan, memory)[0]).due.tzinfo is LISBON
+
+
+def test_a_custom_zone_is_converted_with_one_warning(caplog):
+    class Custom(tzinfo):
+        def utcoffset(self, moment):
+            return timedelta(hours=1)
+
+    codec = StateCodec(Plan)
+    with caplog.at_level(logging.WARNING):
+        for hour in (9, 10):
+            data, _ = codec.encode(Plan(datetime(2027, 1, 1, hour, tzinfo=Custom())))
+    assert codec.decode(data).due == datetime(2027, 1, 1, 9, tzinfo=UTC)
+    assert len(caplog.records) == 1
+
+
+@pytest.mark.parametrize(
+    ("place", "change"),
+    [
+        ("rows", lambda plan: plan.rows.__setitem__(0, (1, 2))),
+        ("extra", lambda plan: setattr(plan.items[0], "extra", 1)),
+        ("notes", lambda plan: plan.notes.update(a=(1,))),
+        ("notes", lambda plan: setattr(plan, "notes", defaultdict(list, plan.notes))),
+    ],
+)
+def test_a_change_that_leaves_the_json_alone_is_still_checked(place, change):
+    codec = StateCodec(Plan)
+    memory = StateMemory()
+    plan = Plan(items=[Shipment()], notes={"a": [1]}, rows=[[1, 2]])
+    codec.encode(plan, memory)
+    change(plan)
+    with pytest.raises(InvalidRequest, match=place):
+        codec.encode(plan, memory)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda plan: plan.notes.update(b=plan.notes.pop("a")),
+        lambda plan: plan.notes.update(a=True),
+        lambda plan: plan.rows[1].append(plan.rows[0].pop(0)),
+        lambda plan: setattr(plan, "due", plan.due.astimezone(LISBON)),
+    ],
+)
+def test_a_slight_change_is_stored(change):
+    codec = StateCodec(Plan)
+    memory = StateMemory()
+    plan = Plan(datetime(2027, 1, 1, tzinfo=UTC), notes={"a": 1}, rows=[[1, 1], [1]])
+    codec.encode(plan, memory)
+    change(plan)
+    assert repr(codec.decode(codec.encode(plan, memory)[0])) == repr(plan)
+
+
+def test_a_simple_state_gets_the_same_checks(caplog):
+    line = make_dataclass("Line", [("price", float), ("at", datetime)])
+    codec = StateCodec(list[line])
+    first = line(1.0, REPEATED)
+    assert repr(codec.decode(codec.encode([first])[0])) == repr([first])
+    first.at = datetime(2027, 1, 1, tzinfo=UTC)
+    one, other = codec.encode([first, first])[1]
+    assert one is not other
+    first.price = 1
+    codec.encode([first])
+    assert "price is a int, but comes back as the declared type float" in caplog.text
+    one.extra = 1
+    with pytest.raises(InvalidRequest, match="extra is no field"):
+        codec.encode([one])
+
+
+def test_a_class_is_found_by_a_former_name_and_an_unknown_one_is_refused():
+    assert LocalActor(Planner, {"items": [{"$class": "Packet", "grams": 5}]}).state.items == [Parcel(5)]
+    with pytest.raises(UndecodablePayload, match=r"no class named 'Van'.*__former_names__"):
+        LocalActor(Planner, {"items": [{"$class": "Van"}]})
+
+
+def test_an_ambiguous_name_is_refused():
+    base = make_dataclass("Base", [])
+    twins = [make_dataclass("Twin", [(name, int, 0)], bases=(base,)) for name in "ab"]
+    with pytest.raises(InvalidRequest, match="'Twin' is ambiguous"):
+        StateCodec(list[base]).encode([twins[0]()])
+
+
+def test_a_field_that_becomes_a_union_keeps_its_value():
+    assert StateCodec(Parcel | Letter).decode(b'{"grams":1,"due":null}') == Parcel(1)
+    with pytest.raises(UndecodablePayload, match="fits 2"):
+        StateCodec(Parcel | Letter).decode(b'{"grams":1}')
+
+
+def test_a_migration_keeps_zones_and_subclasses():
+    class Migrating(Planner):
+        @classmethod
+        def migrate_state(cls, stored):
+            return {"due": REPEATED, "items": [Parcel(stored["old"])]}
+
+    assert repr(LocalActor(Migrating, {"old": 4}).state) == repr(Plan(REPEATED, [Parcel(4)]))
+
+
+def test_a_migration_may_pass_tags_on_and_give_a_list_for_a_deque():
+    codec = StateCodec(make_dataclass("Log", [("seen", dict[tuple[int, int], Shipment]), ("times", deque[datetime])]))
+    stored = b'{"seen":{"$class":"dict","$value":[[[1,2],{"$class":"Parcel","grams":3}]]}}'
+    state = codec.load(stored, lambda stored: stored | {"times": [REPEATED]})
+    assert repr((state.seen, state.times)) == repr(({(1, 2): Parcel(3)}, deque([REPEATED])))
+
+
+def test_only_a_class_that_cannot_set_a_first_state_lacks_one():
+    class Lacking(ClusterActor[Crate]):
+        pass
+
+    class Setting(Lacking):
+        def __init__(self):
+            super().__init__()
+            self.state = Crate(Parcel())
+
+    assert "'item'" in str(ActorClass(Lacking).without_first_state())
+    assert ActorClass(Setting).without_first_state() is None
+
+
+def test_a_generated_default_commits_with_the_first_call_that_could_show_it():
+    class Keyed(ClusterActor[make_dataclass("Key", [("key", uuid.UUID, field(default_factory=uuid.uuid4))])]):
+        pass
+
+    instance = Instance(ActorClass(Keyed), b"{}", 1, pytest.fail, pytest.fail)
+    assert instance.call(Work(instance.actor.on_start))[1].state is None
+    key, effects = instance.call(Work(lambda: instance.actor.state.key))
+    assert json.loads(effects.state) == {"key": str(key)}
+    assert instance.call(Work(lambda: None))[1].state is None
+
+
+def test_a_field_without_json_is_refused_before_any_start():
+    with pytest.raises(InvalidRequest, match=r"state\.box has the type Event"):
+        StateCodec(holder("dataclass", Event, Event))
+
+
+@pytest.mark.parametrize(
+    "state", [b"", b"\x00\xff", b'{"a": 1}', b'{"$bytes":"YQ=="}', '"\x7f\u2028"'.encode(), b'"\\u2028"', b'"\\\\u2028"']
+)
+def test_the_printed_state_is_json_that_gives_the_same_bytes(state):
+    printed = state_as_json(state)
+    json.loads(printed)
+    assert state_from_json(printed)[1] == state
