@@ -40,6 +40,7 @@ nav:
   - Guide:
       - Actors and messages:
           - Actors: guide/actors.md
+          - Keys and timers: guide/keys.md
           - The supervisor: guide/supervisor.md
           - Topics: guide/topics.md
           - Dead letters: guide/dead-letters.md
@@ -94,6 +95,7 @@ nav:
           - When you outgrow coterie: reference/outgrow.md
       - Features in detail:
           - Actors in detail: reference/actor-details.md
+          - Keys and timers in detail: reference/key-details.md
           - The supervisor in detail: reference/supervisor-details.md
           - Topics in detail: reference/topic-details.md
           - Handlers: reference/handlers.md
