@@ -9,7 +9,7 @@ import pykka
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.handler import Record
-from coterie.actors.service.actors.call import Inbox, open_call
+from coterie.actors.service.actors.call import GuardedState, Inbox, open_call
 
 if TYPE_CHECKING:
     from coterie.actors.service.actors.node import ActorNode, AsyncActorNode
@@ -99,4 +99,6 @@ class AsyncClusterActor(StatefulActor[S], _ActorWithCoroutines):
     """
 
     node: AsyncActorNode
+    if not TYPE_CHECKING:
+        state = GuardedState()
     _coterie_awaits = True

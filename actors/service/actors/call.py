@@ -57,14 +57,23 @@ class ActorCall:
     def is_open(self) -> bool:
         return self._stage is _Stage.OPEN
 
+    def _refuse_if_failed(self, consequence: str) -> None:
+        if self._stage is _Stage.FAILED:
+            raise InvalidRequest(
+                f"the call of {self.actor_class.__name__} that started this task has failed, so {consequence}; "
+                "await a task inside its call, or start it in on_start"
+            )
+
+    def use_state(self, use: Callable[..., object], *args: object) -> object:
+        """Get or set the state, but never the one that this call's rollback has restored."""
+        with self._lock:
+            self._refuse_if_failed("its changes of the state are undone")
+            return use(*args)
+
     def add(self, outputs: list[Output]) -> bool:
         """Add outputs. After the call, return False, or raise if it has failed."""
         with self._lock:
-            if self._stage is _Stage.FAILED:
-                raise InvalidRequest(
-                    f"the call of {self.actor_class.__name__} that started this task has failed, so nothing is sent; "
-                    "await a task inside its call, or start it in on_start"
-                )
+            self._refuse_if_failed("nothing is sent")
             if self._stage is _Stage.OPEN:
                 self.outputs += outputs
             return self._stage is _Stage.OPEN
@@ -131,6 +140,26 @@ class Inbox(queue.Queue[Envelope]):
         if (call := current_call(self)) is None or not call.hold(item):
             super().put(item)
             self.arrived()
+
+
+class GuardedState:
+    """`self.state`, which raises in the tasks and threads that outlive a failed call.
+
+    `gather` and a timeout leave such tasks behind. The next message would commit their changes.
+    """
+
+    def __get__(self, actor: object, owner: type) -> object:
+        if actor is None or "state" not in vars(actor):
+            raise AttributeError(f"{owner.__name__} has no state yet")
+        return self._use(actor, vars(actor).get, "state")
+
+    def __set__(self, actor: object, state: object) -> None:
+        self._use(actor, vars(actor).__setitem__, "state", state)
+
+    @staticmethod
+    def _use(actor: object, use: Callable[..., object], *args: object) -> object:
+        call = current_call(vars(actor).get("actor_inbox"))
+        return use(*args) if call is None else call.use_state(use, *args)
 
 
 def current_call(inbox: object) -> ActorCall | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from contextvars import Context
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -215,7 +216,7 @@ class Instance:
         self.actor.record = None
         call.release(error)
         vars(self.actor).pop("state", None)  # if it can't be decoded, later calls must fail rather than store the half-changed one
-        self.actor.state = self._codec.decode(self._state)
+        Context().run(setattr, self.actor, "state", self._codec.decode(self._state))  # outside the failed call, which may not
 
 
 def _reply(work: Work, result: object) -> Output | None:

@@ -9,6 +9,7 @@ import threading
 import pytest
 
 from coterie import AsyncCluster, AsyncClusterActor, ClusterActor, HandlerFailed, InvalidRequest
+from coterie.testing import LocalActor
 from tests.support.waiting import TIMEOUT, eventually
 
 
@@ -197,3 +198,36 @@ def test_a_coroutine_on_a_plain_class_names_the_right_one(cluster):
 
     with pytest.raises(InvalidRequest, match="AsyncClusterActor"):
         cluster.register(Plain, name="plain")
+
+
+@pytest.mark.parametrize("how", ["item", "whole", "thread"])
+def test_a_task_that_outlives_its_failed_call_cannot_change_the_state(how):
+    class Bank(AsyncClusterActor[dict[str, int]]):
+        def _credit(self):
+            if how == "whole":
+                self.state = {"ann": 10}
+            else:
+                self.state["ann"] = 10
+
+        async def _credit_later(self):
+            await self.go.wait()
+            await asyncio.to_thread(self._credit) if how == "thread" else self._credit()
+
+        async def _debit(self):
+            raise ConnectionError
+
+        async def transfer(self) -> None:
+            self.go = asyncio.Event()
+            self.credit = asyncio.create_task(self._credit_later())
+            await asyncio.gather(self.credit, self._debit())
+
+        async def audit(self) -> str:
+            self.go.set()
+            return repr(await asyncio.gather(self.credit, return_exceptions=True))
+
+    with LocalActor(Bank) as bank:
+        with pytest.raises(ConnectionError):
+            bank.ask(Bank.transfer)
+        outcome = bank.ask(Bank.audit)
+        assert bank.state == {}
+        assert "has failed, so its changes of the state are undone" in outcome
