@@ -10,6 +10,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from datetime import date, datetime, timedelta
 from decimal import Decimal
+from types import MemberDescriptorType
 from typing import Any, Final
 from uuid import UUID
 
@@ -64,7 +65,7 @@ def reply_for(error: BaseException) -> Output:
         details.classes = [(each.__module__, each.__qualname__) for each in below]
         details.text = describe(error).removeprefix(f"{type(error).__name__}: ")
         details.args = dict(_plain([("args", error.args)])).get("args")
-        details.attributes = dict(_plain(list(vars(error).items())[:MAX_ATTRIBUTES]))
+        details.attributes = dict(_plain(list(_attributes_of(error).items())[:MAX_ATTRIBUTES]))
     return Output("error", "", describe(error).encode(), {DETAILS: msgspec.json.encode(details).decode()})
 
 
@@ -76,7 +77,7 @@ def error_of(actor: str, reply: Output) -> HandlerFailed:
         details = msgspec.json.decode((reply.headers or {}).get(DETAILS, "{}"), type=_Details)
         error = _rebuilt(details) or error
     if details.traceback:
-        error.__cause__ = ActorTraceback(f"in the actor {actor!r}:\n{details.traceback.rstrip()}")
+        BaseException.__setattr__(error, "__cause__", ActorTraceback(f"in the actor {actor!r}:\n{details.traceback.rstrip()}"))
     return error
 
 
@@ -86,13 +87,34 @@ def _shortened(text: str) -> str:
     return (text if len(text) <= MAX_TRACEBACK else f"{text[:half]}\n…\n{text[-half:]}").encode(errors="replace").decode()
 
 
+def _slots_of(cls: type) -> dict[str, MemberDescriptorType]:
+    """Return the slots, in which attrs and some dataclasses keep their fields."""
+    bases = [base for base in reversed(cls.__mro__) if "__slots__" in vars(base)]
+    return {name: each for base in bases for name, each in vars(base).items() if isinstance(each, MemberDescriptorType)}
+
+
+def _attributes_of(error: BaseException) -> dict[str, object]:
+    attributes = dict(vars(error))
+    for name, slot in _slots_of(type(error)).items():
+        with contextlib.suppress(AttributeError):  # it is empty
+            attributes[name] = slot.__get__(error)
+    return attributes
+
+
 def _rebuilt(details: _Details) -> HandlerFailed | None:
     cls = next(filter(None, (_imported(*each) for each in details.classes)), None)
     if cls is None:
         return None
     error = cls.__new__(cls)  # its constructor may take other arguments than it passes on
-    error.args = (details.text,) if details.args is None else _read(details.args)
-    vars(error).update({"reason": ""} | {name: _read(value) for name, value in details.attributes.items()})
+    args = (details.text,) if details.args is None else _read(details.args)
+    attributes = {"reason": ""} | {name: _read(value) for name, value in details.attributes.items()}
+    BaseException.__setattr__(error, "args", args)  # its class may be frozen
+    slots = _slots_of(cls)
+    for name, value in attributes.items():
+        if name in slots:
+            slots[name].__set__(error, value)
+        else:
+            vars(error)[name] = value
     str(error)  # raises if it needs an attribute that was not plain
     return error
 

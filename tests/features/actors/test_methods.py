@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from decimal import Decimal
 from uuid import uuid4
 
+import attrs
 import pytest
 
 from coterie import Cluster, ClusterActor, DeadlineExceeded, HandlerFailed, InvalidRequest, Publish
@@ -22,6 +23,26 @@ class SoldOut(HandlerFailed):
         super().__init__(f"{sku} is sold out")
         self.details = {"sku": sku, "price": price, "shelves": (1, 2)}
         self.lock = threading.Lock()
+
+
+@attrs.define
+class Recalled(HandlerFailed):
+    sku: str
+
+
+@attrs.frozen
+class Banned(Recalled):
+    since: int = 1990
+
+
+@dataclass(frozen=True)
+class Unknown(HandlerFailed):
+    sku: str
+
+
+@dataclass(slots=True)
+class Reserved(HandlerFailed):
+    sku: str
 
 
 @dataclass
@@ -266,3 +287,16 @@ def test_a_standby_needs_no_thread_for_each_name(cluster, run):
     assert len(set(threading.enumerate()) - before) < 5
     first.stop()
     assert [cluster.actor_named(f"many-{number}").ask("book") for number in range(20)] == [0] * 20
+
+
+@pytest.mark.parametrize("error", [Recalled, Banned, Unknown, Reserved])
+def test_an_error_of_any_kind_of_class_keeps_its_fields(cluster, run, error):
+    class Refusing(ClusterActor[None]):
+        def order(self, sku: str) -> None:
+            raise error(sku)
+
+    run(Refusing, error.__name__)
+    with pytest.raises(error) as raised:
+        cluster.actor_named(error.__name__, Refusing).ask(Refusing.order, "pen")
+    assert raised.value.sku == "pen"
+    assert "in order" in str(raised.value.__cause__)
