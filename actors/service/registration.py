@@ -124,19 +124,26 @@ class Registration:
 
         check_arguments(message)
         if is_actor_class(message.ref):
-            return self._add_class(message, ref)
+            return self._add_class(message, ref, succeeded()).registered
         return self._add_instance(ActorFunction(message, self._loop, _grace_of(message)), ref)
 
     def start_classes(self, messages: Iterable[RegisterHandler]) -> None:
         """Register decorated classes, and wait only for those with topics."""
         if (ref := self._ref) is None:
             return
-        for message in messages:
-            registered = self._add_class(message, ref)
-            registered.on_done(partial(_log_refusal, message, registered))
-            if message.topics:
-                self.registering.append(registered)
-                registered.on_done(partial(self.registering.remove, registered))
+        peers: LightFuture[None] = LightFuture()
+        created = []
+        try:
+            for message in messages:
+                host = self._add_class(message, ref, peers)
+                created.append(host.created)
+                registered = host.registered
+                registered.on_done(partial(_log_refusal, message, registered))
+                if message.topics:
+                    self.registering.append(registered)
+                    registered.on_done(partial(self.registering.remove, registered))
+        finally:
+            gather(created).pass_to(peers)
         self._await_registrations()
 
     def add_handler(self, message: RegisterHandler, handler: Ref[HandlerMessage]) -> None:
@@ -151,7 +158,7 @@ class Registration:
         if not getattr(handler.actor, "takes_turns", False) and handler not in self._handlers:  # it is the application's own
             self._stop_class(name)
 
-    def _add_class(self, message: RegisterHandler, ref: Link) -> LightFuture[bool]:
+    def _add_class(self, message: RegisterHandler, ref: Link, peers: LightFuture[None]) -> ClassHost:
         with IMPORTING:
             from coterie.actors.service.actors.definition import ActorClass, Offer
             from coterie.actors.service.actors.engine import Engine
@@ -167,9 +174,9 @@ class Registration:
             if (before := self._retire(offer.name)) is not None:
                 before.handler.stop(block=False)
             shutdown.watch_main_thread()
-            host: ClassHost = ClassHost.start(offer, definition, self._engine).actor
+            host: ClassHost = ClassHost.start(offer, definition, self._engine, peers).actor
             self._hosts[offer.name] = [*(each for each in self._hosts.get(offer.name, ()) if not each.ended.done), host]
-        return host.registered
+        return host
 
     def _all_hosts(self) -> list[ClassHost]:
         return [host for same in tuple(self._hosts.values()) for host in same]

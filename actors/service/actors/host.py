@@ -64,14 +64,18 @@ class ClassHost(HandlerActor):
 
     To the node, it is a handler with `each="cluster"` that never has the turn. So the node keeps the records, and the `Turn` fetches them.
 
+    Args:
+        peers: Resolved when the classes that are registered with this one have mailboxes. Its instance may tell them at once.
+
     Attributes:
+        created: Resolved when it has a mailbox, or won't get one soon.
         registered: The answer to the `RegisterHandler`.
         ended: Resolved when the turn has passed on for good.
     """
 
     takes_turns = True
 
-    def __init__(self, offer: Offer, definition: ActorClass, engine: Engine) -> None:
+    def __init__(self, offer: Offer, definition: ActorClass, engine: Engine, peers: LightFuture[None]) -> None:
         self.handler_name = offer.name
         self.handler_topics = offer.topics
         self.handler_function = definition.cls.__qualname__
@@ -79,9 +83,11 @@ class ClassHost(HandlerActor):
         self.start_at = offer.start_at
         super().__init__()
         self.actor_inbox.answer = self._answer_message  # type: ignore[attr-defined]
+        self.created: LightFuture[None] = LightFuture()
         self.registered: LightFuture[bool] = LightFuture()
         self.ended: LightFuture[None] = LightFuture()
         self._offer = offer
+        self._peers = peers
         self._definition = definition
         self._engine = engine
         self._left_at = math.inf
@@ -181,12 +187,17 @@ class ClassHost(HandlerActor):
             self._answer(error)
         finally:
             self._unregister()
+            self._release_peers()
             self._runner = None
             self.ended.set(None)
 
     def _answer(self, error: BaseException | None = None) -> None:
         if not self.registered.done:
             self.registered.set(True) if error is None else self.registered.fail(error)
+
+    def _release_peers(self) -> None:
+        if not self.created.done:
+            self.created.set(None)
 
     def _register(self) -> Steps[None]:
         if (refusal := self._definition.without_first_state()) is not None:
@@ -198,6 +209,7 @@ class ClassHost(HandlerActor):
         if self.handler_topics:
             yield from self._ask(RegisterHandler(self.actor_ref))
         yield from self._create()
+        self._release_peers()
         until = clock.now() + PATIENCE
         while self.handler_topics and not self.registered.done and (left := until - clock.now()) > 0:
             with contextlib.suppress(CoterieError):  # once it has positions, any host can continue there
@@ -218,6 +230,8 @@ class ClassHost(HandlerActor):
                     why = "all nodes are upgraded" if isinstance(error, VersionMismatch) else "the cluster answers"
                     LOG.warning("the actor %r waits until %s: %s", self.handler_name, why, describe(error))
                 warned = True
+                if isinstance(error, VersionMismatch):  # the actors of an earlier version must continue
+                    self._release_peers()
                 self._answer()  # a rolling upgrade may wait for this process to be ready
                 yield from self._pause(PAUSE)
                 continue
@@ -235,6 +249,7 @@ class ClassHost(HandlerActor):
                 runner = None
                 with contextlib.suppress(CoterieError):  # the node logs and shows why the cluster refuses
                     yield from self._wait(granted)
+                    yield from self._wait(self._peers)
                     yield from self._pause(start_at - clock.now())
                     began = clock.now()
                     runner = yield from self._run(item)

@@ -300,3 +300,20 @@ def test_an_error_of_any_kind_of_class_keeps_its_fields(cluster, run, error):
         cluster.actor_named(error.__name__, Refusing).ask(Refusing.order, "pen")
     assert raised.value.sku == "pen"
     assert "in order" in str(raised.value.__cause__)
+
+
+def test_decorated_classes_can_tell_each_other_at_their_first_start(config):
+    class Early(ClusterActor[None]):
+        def on_start(self) -> None:
+            self.node.actor_named("defined-last", Stock).tell(Stock.restock, "book")
+
+        def ping(self) -> None: ...
+
+    app = Cluster(config)
+    app.actor(name="defined-first")(Early)
+    for number in range(50):
+        app.actor(name=f"defined-between-{number}")(Other)
+    app.actor(name="defined-last", topics="deliveries")(Stock)
+    with app:
+        app.actor_named("defined-first", Early).ask(Early.ping)
+        assert app.actor_named("defined-last", Stock).ask("book") == 1
