@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import copy
 import math
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, cast, overload
 
 import pykka
 
-from coterie.actors.errors import InvalidRequest, UndecodablePayload
+from coterie.actors.errors import DeadlineExceeded, InvalidRequest, UndecodablePayload
 from coterie.actors.messages.fields import to_seconds
 from coterie.actors.replication.publish_checks import check_timeout
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.futures import gather, then
+from coterie.actors.service.actors.actor import AsyncClusterActor
 from coterie.actors.service.actors.codec import Classes
 from coterie.actors.service.actors.definition import read_state, replies_of
 from coterie.actors.service.actors.hints import Awaited, Key, M_contra, P, R_co, S_co, T
@@ -35,6 +37,11 @@ from coterie.proto.packing import pack
 
 if TYPE_CHECKING:
     from uuid import UUID
+
+
+def _in_event_loop() -> bool:
+    asyncio = sys.modules.get("asyncio")
+    return asyncio is not None and asyncio._get_running_loop() is not None
 
 
 class _Address(Generic[M_contra, R_co, S_co]):
@@ -163,7 +170,16 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         blocks = options.pop("block", True)
         decode = self._decoder(content)
         reply = self._begin(content, True, **options)
-        return decode(reply.get()) if blocks else then(reply, decode)
+        return decode(self._wait(reply)) if blocks else then(reply, decode)
+
+    def _wait(self, reply: LightFuture[Output]) -> Output:
+        try:
+            return reply.get()
+        except DeadlineExceeded as error:
+            if self._cls is not None and issubclass(self._cls, AsyncClusterActor) and _in_event_loop():
+                cause = "This call has blocked an event loop, which the actor may need; await submit(…), or use an AsyncCluster"
+                raise DeadlineExceeded(f"{error}. {cause}") from None
+            raise
 
     @overload
     def submit(self, method: Callable[Concatenate[Any, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> LightFuture[T]: ...

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from coterie import AsyncCluster, AsyncClusterActor, ClusterActor, HandlerFailed, InvalidRequest
+from coterie import AsyncCluster, AsyncClusterActor, Cluster, ClusterActor, DeadlineExceeded, HandlerFailed, InvalidRequest
 from coterie.testing import LocalActor
 from tests.support.waiting import TIMEOUT, eventually
 
@@ -231,3 +231,16 @@ def test_a_task_that_outlives_its_failed_call_cannot_change_the_state(how):
         outcome = bank.ask(Bank.audit)
         assert bank.state == {}
         assert "has failed, so its changes of the state are undone" in outcome
+
+
+def test_an_ask_that_blocks_the_actors_loop_names_its_remedy(config, cluster):
+    async def main():
+        with Cluster(config) as app:
+            app.register(Sender, name="blocked", grace="50ms")
+            actor = app.actor_named("blocked", Sender)
+            assert await actor.submit(Sender.count) == 1
+            with pytest.raises(DeadlineExceeded, match=r"blocked an event loop.*await submit"):
+                actor.using(timeout=1).ask(Sender.count)
+            assert await actor.submit(Sender.count) == 3
+
+    asyncio.run(main())
