@@ -98,7 +98,9 @@ class NamedTurn(Turn):
         if now >= self._hung_at:
             self._report("hung")
         if now >= self.store_at:
-            self._sent = self._checkpoint(self._begin_storing())
+            batch = self._begin_storing()
+            batch.revision.number = self._revision + 1  # its timers may arrive before its answer does
+            self._sent = self._checkpoint(batch)
             self._resend_at = now
         if self._storing is not None and self._sent is not None and now >= self._resend_at:
             self._resend_at = math.inf

@@ -1,0 +1,37 @@
+"""The turn of a named actor, while the answers of its node arrive in any order."""
+
+import pytest
+
+from coterie.actors.messages import Applied
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.named_turn import NamedTurn
+from coterie.actors.service.actors.turn import Effects
+from coterie.actors.service.holder import HolderPorts
+from coterie.actors.state.actors.commands import ActorRecord, Message, Page, Tick, TimerChange
+from coterie.actors.state.commands import Done, encode_result
+from coterie.actors.state.messages import DeliveryRules, StateRead
+from coterie.actors.state.tables import pack
+from coterie.proto.record_batch import TIMER_HEADER
+
+
+@pytest.mark.parametrize(("generation", "arrives"), [(7, False), (8, True)], ids=["replaced", "new"])
+def test_a_timer_may_arrive_before_the_answer_to_the_checkpoint_that_has_set_it(generation, arrives):
+    answers = {}
+    ports = HolderPorts(
+        lambda: 0.0,
+        lambda request: answers.setdefault("mail" if isinstance(request, StateRead) else "checkpoint", LightFuture()),
+        lambda future, then: future.on_done(lambda: then(future)),
+    )
+    turn = NamedTurn(ActorRecord("a", 5), 6, "", "n1", DeliveryRules(), ports)
+    turn.begin()
+    turn.succeeded(Effects())
+    turn.flush()
+    answers.pop("checkpoint").set(Applied(7, encode_result(Done(7))))
+    turn.begin()
+    turn.succeeded(Effects(timers=[TimerChange("soon", b"1")]))
+    turn.flush()
+
+    tick = Message(9, 0, "", 1, 0.0, b"1", {TIMER_HEADER: str(Tick(generation, "", "soon"))})
+    answers["mail"].set(pack(Page([tick])))
+    assert not answers["checkpoint"].done
+    assert turn.has_message == arrives
