@@ -187,11 +187,13 @@ class Keys:
         if step.ending in ("decline", "park") and head.waiting:
             present = {each.line for each in self.grants.workers.values()}
             head.declined = sorted(present.intersection(head.declined) | {worker.line})
-        if step.ending not in ("retry", "park") or not head.waiting:
+        # A worker may have come since the grant, and only a later one would end the parking.
+        parks = step.ending == "park" and all(each.line in head.declined for each in self.grants.active)
+        if not (head.waiting and (parks or step.ending == "retry")):
             self._release(head)
             return
         rows.set_error(head, step.error or "unknown")
-        if step.ending == "park":
+        if parks:
             rows.join(head, rows.counters.parked)
         else:
             head.retry_at = max(1, self._clock.milliseconds + step.pause)

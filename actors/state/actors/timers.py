@@ -141,7 +141,7 @@ class Timers:
         """Return the message for the number `seq`, unless the timer is postponed."""
         row = timer_key(due.key, due.name)
         timer = self.rows[row]
-        if timer.due > now:
+        if timer.due > min(now, self.next_due):  # so that late timers keep their order
             self.rows.replace(row, self._filed(timer))
             return None
         timer.seq = seq
