@@ -163,7 +163,7 @@ class Keys:
             rows.set_state(head, step.state, grant.token)
         for change in step.timers:
             head.timers += self._post.change_timer(self.record, head.key, change, head.timers < command.most_timers, command.letters)
-        if step.ending:
+        if step.ending or not head.waiting:  # a grant must not outlast its key's head
             self._end(worker, head, step)
         else:
             rows.save(head)

@@ -1,0 +1,87 @@
+"""Drives the rules for a class with keys, in the role of its callers and workers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from coterie.actors.state.actors.commands import (
+    KEYS,
+    Delivery,
+    KeyStep,
+    KeySteps,
+    Mail,
+    RegisterActor,
+    SendMail,
+    TimerChange,
+)
+from coterie.actors.state.actors.key_rows import Head
+from coterie.actors.state.actors.keys import Keys
+from coterie.actors.state.commands import Acquire, BreakLock, Command
+from coterie.actors.state.state import SharedState
+from coterie.proto.record_batch import KEY_HEADER
+
+
+def timer(name: str, data: bytes = b"ring", **when: Any) -> TimerChange:
+    return TimerChange(name, data, digest=data.hex() if "every" in when else "", **when)
+
+
+class Carts:
+    """The class "cart". A worker has the name of its process."""
+
+    def __init__(self, state: Callable[[], SharedState], do: Callable[[Command], Any]) -> None:
+        self._state = state
+        self.do = do
+        do(RegisterActor("cart", keyed=True))
+
+    @property
+    def keys(self) -> Keys:
+        return self._state().actors.keyed["cart"]
+
+    def head(self, key: str) -> Head | None:
+        return self.keys.rows.find(key)
+
+    def state_of(self, key: str) -> bytes | None:
+        return None if (head := self.head(key)) is None else self.keys.rows.state_of(head)
+
+    def waiting(self, key: str) -> list[bytes | None]:
+        """Return the data of a key's messages, with None for one that won't arrive."""
+        head = self.head(key)
+        return [self.keys.timers.checked(key, each.message).data for each in (self.keys.rows.messages(head) if head else ())]
+
+    def send(self, *keys: str, data: bytes = b"m", ticket: bytes = b"", **limits: int) -> Any:
+        return self.do(SendMail("cart", [Mail(data, {KEY_HEADER: key}, ticket, 600, bool(ticket)) for key in keys], **limits))
+
+    def join(self, worker: str, slots: int = 8) -> None:
+        self.do(Acquire(KEYS + worker, "n1", worker, 1, 10))
+        self.work(worker, slots=slots)
+
+    def leave(self, worker: str) -> None:
+        self.do(BreakLock(KEYS + worker))
+
+    def held(self, worker: str) -> dict[str, Delivery]:
+        return {each.key: each for each in self.keys.deliveries(KEYS + worker, 0)}
+
+    def holder(self, key: str) -> str | None:
+        grant = self.keys.grants.get(key)
+        return None if grant is None else grant.lock.removeprefix(KEYS)
+
+    def steps(self, worker: str, *steps: KeyStep, slots: int | None = None, **limits: int) -> KeySteps:
+        slots = self.keys.grants.workers[KEYS + worker].slots if slots is None else slots
+        return KeySteps("cart", KEYS + worker, self._state().locks.holder(KEYS + worker).token, slots, list(steps), "letters", **limits)
+
+    def work(self, worker: str, *steps: KeyStep, **options: Any) -> Any:
+        return self.do(self.steps(worker, *steps, **options))
+
+    def step(self, key: str, *timers: TimerChange, **fields: Any) -> KeyStep:
+        """Return the next step of a key's grant. By default it handles one message."""
+        grant = self.keys.grants[key]
+        return KeyStep(key, grant.number, grant.step + 1, 1, None, {}, [], timers)._replace(**fields)
+
+    def handle(self, key: str, *timers: TimerChange, **fields: Any) -> Any:
+        return self.work(self.holder(key), self.step(key, *timers, **fields))
+
+    def store(self, key: str, state: bytes = b"1", *timers: TimerChange) -> None:
+        """Let an idle key handle a new message."""
+        self.send(key)
+        self.handle(key, *timers, state=state)
