@@ -126,6 +126,20 @@ def test_strict_mypy_accepts_the_first_program_and_rejects_a_message_of_another_
     assert {int(line) - program.count("\n") for line in re.findall(r"program\.py:(\d+): error", report)} == {1, 2, 3, 4}, report
 
 
+@pytest.mark.long
+def test_strict_mypy_accepts_the_cart_and_rejects_wrong_keys_and_timers(tmp_path: Path) -> None:
+    program = re.findall(r"```python\n(.*?)```", (public_surface.ROOT / "docs/guide/keys.md").read_text(), re.S)[0]
+    wrong = [
+        'cluster.actor_named("cart", Cart, key=1.5)',
+        'cluster.actor_named("cart", Cart, key="ada").ask(Cart.add, 7)',
+        'Cart().timers.set("idle", Cart.abandon, at="noon")',
+        "Cart().key + 1",
+        'sum(cluster.actor_keys("cart"))',
+    ]
+    report = check("mypy", tmp_path, "--strict", "--follow-imports=silent", text=program + "\n".join(wrong))
+    assert {int(line) - program.count("\n") for line in re.findall(r"program\.py:(\d+): error", report)} == {1, 2, 3, 4, 5}, report
+
+
 METHODS = """
 from collections import Counter
 from typing import assert_type
