@@ -17,6 +17,7 @@ from coterie.actors.maintenance.stopped import StoppedNode, stopped_node
 from coterie.actors.maintenance.stores import read_entries
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.state.actors.commands import DeleteActor, unknown_actor
+from coterie.actors.state.actors.keys import DELETE_STEP
 from coterie.actors.state.commands import BreakLock, Command, encode
 from coterie.actors.state.positions import PREFIX
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC, encode_command
@@ -54,4 +55,9 @@ def _commands(node: StoppedNode, name: str, now: int) -> list[Command]:
             raise InvalidRequest(unknown_actor(name))
         # Processes that were killed still hold the turn or wait for it. Each break passes it to the next one.
         breaks = [BreakLock(PREFIX + name, time=now) for _ in state.locks.get(PREFIX + name, ())]
-        return [*breaks, DeleteActor(name, step_bytes=actor.mail_bytes)]
+        steps = 1
+        if (keys := state.actors.keyed.get(name)) is not None:
+            breaks += [BreakLock(lock, time=now) for lock in keys.grants.workers]
+            # A step may count one head a second time. Spare steps have no effect.
+            steps += (len(keys.rows.heads) + len(keys.rows.mail) + len(keys.timers.rows)) // (DELETE_STEP - 1)
+        return [*breaks, *[DeleteActor(name, step_bytes=actor.mail_bytes)] * steps]

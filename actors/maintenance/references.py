@@ -1,6 +1,6 @@
 """Checks the rows of the shared state against their indexes and stored counts.
 
-See docs/internals/formats.md, "Tables" and "Actors". A reference costs one look-up, so memory doesn't grow with the rows.
+See docs/internals/formats.md, from "Tables" on. A reference costs one look-up, so memory doesn't grow with the rows.
 """
 
 from __future__ import annotations
@@ -16,13 +16,16 @@ from coterie.actors.buffer.format import KEY_SHARED, block_key, unpack_document,
 from coterie.actors.disk.lmdb_env import META, unpack_sealed, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.maintenance.findings import Reporter
+from coterie.actors.state.actors.key_rows import HEADS, LINES, mail_key, row_key
+from coterie.actors.state.actors.timers import DUE, TIMERS, Due, due_key, timer_key
 from coterie.actors.state.stores.entries import ttl_class
 from coterie.actors.state.tables import number_key, pack, text_key, unpack
 from coterie.actors.state.tasks.commands import TaskRecord
 from coterie.proto.command_state import CHUNKS, decode_block
 from coterie.proto.errors import WireError
 
-_PREFIX_BYTES: Final = {b"t": 18, b"r": 18, b"d": 17, b"v": 17, b"g": 17, b"M": 17, b"x": 3}  # 1 for all other letters
+_WITH_NAME: Final = (b"d", b"v", b"g", b"M", b"H", b"I", b"J", b"K", b"N", b"D")  # a digest follows these letters
+_PREFIX_BYTES: Final = {b"t": 18, b"r": 18, b"L": 25, b"x": 3} | dict.fromkeys(_WITH_NAME, 17)  # 1 for all other letters
 _MAPS: Final = b"z"  # the stored state doesn't count these rows
 _DELAYED: Final = b"\xf1"
 _ID: Final = TaskRecord.__struct_fields__.index("id")
@@ -100,6 +103,7 @@ class References:
         """Yield each key that a row needs, with its value if the row determines it."""
         yield from self._targets_of_tasks(key, body)
         yield from self._targets_of_others(key, body)
+        yield from _targets_of_keys(key, body)
 
     def _targets_of_tasks(self, key: bytes, body: bytes) -> Iterator[tuple[bytes, bytes | None]]:
         match key[:1]:
@@ -135,7 +139,7 @@ class References:
             case b"x":
                 store = unpack(body)[0]
                 yield store[0].encode() + text_key(store[1:]) + key.removeprefix(prefix_of(key)), None
-            case b"M":
+            case b"M" | b"K":
                 yield b"S" + prefix_of(key)[1:], None
                 if ticket := unpack(body)[1]:
                     yield b"T" + ticket, None
@@ -160,6 +164,44 @@ class References:
         for index, tables in _INDEXED.items():
             if letters[index] != (rows := sum(letters[letter] for letter in tables)):
                 self._report.damage("count", f"{_name(index)} has {letters[index]} rows, but is the index of {rows}")
+
+
+def _targets_of_keys(key: bytes, body: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield the targets of the rows of keys and timers."""
+    actor = key[1:17]
+    match key[:1]:
+        case b"H":
+            yield from _targets_of_head(actor, body)
+        case b"I" | b"J":
+            yield b"H" + key[1:], None
+        case b"L":
+            yield b"H" + actor + row_key(LINES.decode(body).key), None
+        case b"N":
+            timer = TIMERS.decode(body)
+            yield (b"H" + actor + row_key(timer.key) if timer.key else b"S" + actor), None
+            if not timer.seq:
+                due = Due(timer.filed, timer.key, timer.name)
+                yield b"D" + actor + due_key(due), pack(due)
+            elif not timer.key:
+                yield b"M" + actor + number_key(timer.seq), None
+        case b"D":
+            due = DUE.decode(body)
+            yield (b"N" + actor + timer_key(due.key, due.name) if due.name else b"H" + actor + row_key(due.key)), None
+
+
+def _targets_of_head(actor: bytes, body: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+    head = HEADS.decode(body)
+    yield b"S" + actor, None
+    if head.version:
+        yield b"I" + actor + row_key(head.key), None
+    if head.error:
+        yield b"J" + actor + row_key(head.key), pack(head.key)
+    if head.waiting:
+        yield from ((b"K" + actor + mail_key(head.key, position), None) for position in {head.handled + 1, head.received})
+    if head.place:
+        yield b"L" + actor + number_key(head.line) + number_key(head.place), None
+    if head.retry_at:
+        yield b"D" + actor + due_key(Due(head.retry_at, head.key, "")), None
 
 
 def _name(key: bytes) -> str:

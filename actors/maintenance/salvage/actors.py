@@ -1,6 +1,7 @@
 """Salvages the states, mailboxes, outbox and tickets of actors.
 
-Commands name messages and outputs by their numbers. So an empty one, which has no effect, takes the place of each lost one.
+Commands name messages and outputs by their numbers. So an empty one, which has no effect, takes the place of each lost one. If the
+number of messages is unknown, later effects could land on the wrong ones, so the salvage refuses.
 """
 
 from __future__ import annotations
@@ -11,19 +12,33 @@ from typing import Final
 
 import msgspec
 
-from coterie.actors.maintenance.salvage.losses import Loss
+from coterie.actors.maintenance.salvage.keys import NO_STATE, OldKeys
+from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.salvage.part import Part, Remains
-from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, ActorRecord, Message, Output, SentOutbox, size_of
+from coterie.actors.maintenance.salvage.timers import OldTimers, message_of
+from coterie.actors.state.actors.commands import (
+    ID_MARGIN,
+    ID_TIME,
+    ActorRecord,
+    Checkpoint,
+    FireTimers,
+    KeySteps,
+    Message,
+    Output,
+    SentOutbox,
+    size_of,
+)
 from coterie.actors.state.actors.receipts import NO_REPLY, WAITS
 from coterie.actors.state.actors.table import Outgoing
 from coterie.actors.state.commands import Command
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import number_key, text_key, unpack
+from coterie.proto.record_batch import NUMBER_HEADER
 
-NO_STATE: Final = b"\0lost"  # a state is JSON
 NO_OUTPUT: Final = Outgoing(Output("reply", "", b""), "", "", "")
 NO_ANSWER: Final = Output("error", "", b"damage on a disk has destroyed the message or its reply")
 KEEP: Final = ID_TIME + ID_MARGIN
+SKIPPED_NUMBERS: Final = 1 << 20  # lost messages of keys may have had the next ones
 
 
 class Actors(Part):
@@ -36,6 +51,9 @@ class Actors(Part):
         self._orphans: list[bytes] = []  # the tickets of both
         self._filler = os.urandom(16)  # the data of a lost `tell`, until `finish` empties that message
         self._receivers: set[str] = set()  # of those
+        self._timers = {name: OldTimers(old, state.actors, name) for name in state.actors}
+        self._keys = {name: OldKeys(old, state, name, self._timers[name]) for name in state.actors.keyed}
+        self._miscounted: set[str] = set()  # the actors whose mailboxes may have had other messages
 
     def load(self) -> Iterator[None]:
         old = self._old
@@ -46,10 +64,23 @@ class Actors(Part):
             body = old.get(b"S" + digest)
             self._actors.load("actor_row", [b"S", digest, unpack(body) if body else NO_STATE if actor.state_bytes else b""])
             yield
+            if (keys := self._keys.get(actor.name)) is not None:
+                yield from keys.load()
+                if not keys.mail_is_exact:
+                    self._miscounted.add(actor.name)
+                continue
+            fired = {}
+            for timer in self._timers[actor.name].intact():
+                self._timers[actor.name].add(timer)
+                if timer.seq:
+                    fired[timer.seq] = message_of(timer, actor.waiting_since)
+                yield
             actor.mail_bytes = 0
             for seq in range(actor.handled + 1, actor.received + 1):
                 if (body := old.get(b"M" + digest + number_key(seq))) is not None:
                     self._add_mail(actor, *msgspec.msgpack.decode(body, type=tuple[Message, bytes, int]))
+                elif seq in fired:
+                    self._add_tick(actor, fired[seq])
                 else:
                     self._add_empty(actor, seq)
                 yield
@@ -70,6 +101,11 @@ class Actors(Part):
         self._actors.load("actor_row", [b"M" + text_key(actor.name), number_key(message.seq), (message, ticket, keep)])
         self._receipts.add(ticket)
         actor.mail_bytes += size_of(message)
+
+    def _add_tick(self, actor: ActorRecord, message: Message) -> None:
+        if skipped := self._state.skipped:  # see `ActorTable._append_named`
+            message = message._replace(headers=(message.headers or {}) | {NUMBER_HEADER: str(message.seq + skipped)})
+        self._add_mail(actor, message, b"", 0)
 
     def _add_empty(self, actor: ActorRecord, seq: int) -> None:
         # With a ticket, a later reply takes its number in the outbox, as it did the first time.
@@ -106,12 +142,36 @@ class Actors(Part):
             yield
 
     def screen(self, command: Command) -> Command:
-        for tell in command.tells if isinstance(command, SentOutbox) else ():
-            if tell.row in self._outputs and tell.row > self._actors.sent:
+        if isinstance(command, SentOutbox):
+            self._fill_tells(command)
+        elif isinstance(command, FireTimers):
+            self._miscounted.update(name for name, timers in self._timers.items() if timers.lost_from <= self._actors.clock.milliseconds)
+        elif isinstance(command, Checkpoint) and command.actor in self._miscounted:
+            if (actor := self._actors.get(command.actor)) is not None and command.handled > actor.handled:
+                raise _built_on_loss(command.actor)
+        elif isinstance(command, KeySteps) and command.steps:
+            return self._screen_steps(command)
+        return command
+
+    def _fill_tells(self, command: SentOutbox) -> None:
+        for tell in command.tells:
+            if tell.row not in self._outputs or tell.row <= self._actors.sent:
+                continue
+            if tell.actor in self._actors.keyed:  # only the lost row had the key
+                self._miscounted.add(tell.actor)
+            else:
                 output = Output("tell", tell.actor, self._filler, ticket=tell.ticket, keep=tell.keep)
                 self._actors.outbox.replace(number_key(tell.row), NO_OUTPUT._replace(output=output))
                 self._receivers.add(tell.actor)
-        return command
+
+    def _screen_steps(self, command: KeySteps) -> KeySteps:
+        if miscounted := self._miscounted.intersection(self._actors.keyed):  # the messages of all classes share one counter
+            raise _built_on_loss(min(miscounted))
+        if (keys := self._keys.get(command.actor)) is None:
+            return command
+        if not (keys.grants_are_exact or keys.has_grants_of(command)):
+            raise _built_on_loss(command.actor)
+        return keys.screen(command)
 
     def _remove_fillers(self) -> None:
         for name in self._receivers.intersection(self._actors):
@@ -132,8 +192,16 @@ class Actors(Part):
         for actor, seq in self._mail:
             if seq <= actor.handled:
                 yield Loss("replies", actor.name, str(seq), "the actor has handled this message, but any reply to it is lost")
+        all_wait = len(waiting) == len(self._mail)
+        for keys in self._keys.values():
+            all_wait &= len(keys.waiting_tickets()) >= len(keys.lost_mail)
+            yield from keys.finish()
+        for timers in self._timers.values():
+            yield from timers.losses()
+        if self._miscounted:
+            self._actors.numbered += SKIPPED_NUMBERS
         for ticket in self._orphans:
-            if len(waiting) == len(self._mail) and not self._outputs:  # its message has had no effect, so a repeat must arrive
+            if all_wait and not self._outputs:  # its message has had no effect, so a repeat must arrive
                 self._receipts.tickets.remove(ticket)
             else:
                 self._receipts.settle(ticket, KEEP, NO_ANSWER)
@@ -144,3 +212,7 @@ class Actors(Part):
             yield Loss("replies", "", "", f"stored replies of actors are lost: {count}")
         if self._old.missing(b"T") and self._old.missing(b"X"):
             yield Loss("tickets", "", "", "some may be lost, so an actor may handle a repeat of a recent message again")
+
+
+def _built_on_loss(actor: str) -> Unsalvageable:
+    return Unsalvageable(f"a timer or a mailbox of the actor {actor!r} is damaged, and later commands may depend on it")

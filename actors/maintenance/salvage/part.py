@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import abc
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, NamedTuple
+
+import msgpack
 
 from coterie.actors.buffer.storage import Row, Storage, rows_between
 from coterie.actors.maintenance.salvage.losses import Loss
@@ -30,6 +33,15 @@ class Remains(NamedTuple):
 
     def missing(self, table: bytes) -> int:
         return self.counts.get(table, 0) - sum(1 for _ in self.rows(table))
+
+
+def first_texts(row: Row, count: int) -> tuple[str, ...]:
+    """Return the texts that seem to begin a damaged value. They may be wrong."""
+    unpacker = msgpack.Unpacker()
+    unpacker.feed(row[1][5:])  # after the checksum and the head of the list
+    with suppress(ValueError, TypeError, msgpack.UnpackException):
+        return tuple(str(unpacker.unpack()) for _ in range(count))
+    return ()
 
 
 class Part(abc.ABC):

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
-
-import msgpack
 
 from coterie.actors.buffer.storage import Row
 from coterie.actors.maintenance.salvage.losses import Loss
-from coterie.actors.maintenance.salvage.part import Part, Remains
+from coterie.actors.maintenance.salvage.part import Part, Remains, first_texts
 from coterie.actors.state.commands import Command, Delete, PutKey, of_row
 from coterie.actors.state.map_rows import LETTER, SORTING_BYTES
 from coterie.actors.state.maps import StoredValue
@@ -22,19 +19,10 @@ from coterie.actors.state.stores.parts import CONTENT, ID_BYTES, REASON
 from coterie.actors.state.tables import number_key, text_key, unpack
 
 
-def _first_texts(row: Row, count: int) -> tuple[str, ...]:
-    """Return the texts that seem to begin a damaged value. They may be wrong."""
-    unpacker = msgpack.Unpacker()
-    unpacker.feed(row[1][5:])  # after the checksum and the head of the list
-    with suppress(ValueError, TypeError, msgpack.UnpackException):
-        return tuple(str(unpacker.unpack()) for _ in range(count))
-    return ()
-
-
 def _map_key(row: Row) -> tuple[str, ...]:
     """Return the map and the key of a damaged row, if two of its three copies agree."""
     readable = row[0][1:-ID_BYTES]
-    in_value = _first_texts(row, 2)
+    in_value = first_texts(row, 2)
     for texts in (in_value, tuple(readable.decode(errors="replace").split("\0")[:2])):
         if len(texts) == 2 and text_key(*texts) == row[0][-ID_BYTES:]:
             return texts
@@ -152,7 +140,7 @@ class Stores(Part):
             self._recognize(name[1:], key)
         for name in +self._unnamed:
             for row in old.damaged:
-                for key in _first_texts(row, 1):
+                for key in first_texts(row, 1):
                     self._recognize(name, key)
 
     def _recognize(self, name: str, key: str) -> None:

@@ -32,6 +32,9 @@ class Timer(msgspec.Struct, array_like=True):
     filed: int = 0  # the time of its `Due`, at most `due`. It is moved only then, so a heartbeat changes one row
     seq: int = 0  # of its waiting message. Then it is not filed
 
+    def mail(self) -> Mail:
+        return Mail(self.data, (self.headers or {}) | {TIMER_HEADER: str(Tick(self.generation, self.digest, self.name))})
+
 
 class Due(NamedTuple):
     """A timer that is filed under a time. Without a name, it is the retry of a key."""
@@ -146,7 +149,7 @@ class Timers:
             return None
         timer.seq = seq
         self.rows.replace(row, timer)
-        return Mail(timer.data, (timer.headers or {}) | {TIMER_HEADER: str(Tick(timer.generation, timer.digest, timer.name))})
+        return timer.mail()
 
     def handled(self, key: str, message: Message, now: int) -> int:
         """Note that a message has left the mailbox."""

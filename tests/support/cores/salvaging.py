@@ -41,6 +41,7 @@ class History:
     """The commands of a used cluster. Further ones follow its stored state."""
 
     def __init__(self, receiver: str = "billing", ticket: bytes = b"", last: Sequence[Output] = ()) -> None:
+        self.now = NOW
         self.state = SharedState()
         self.batches: list[StoredBatch] = []
         self.do(SetLimits())
@@ -61,21 +62,25 @@ class History:
         self.do(SendMail("billing", mail))
         self.checkpoint(b'{"total":1}', 1)
         self.checkpoint(b'{"total":11}', 2, Output("publish", "totals", b"11"), Output("tell", receiver, b"50000", ticket=ticket), *last)
+        self.before_commit()
         chunks, changes = self.state.begin_commit()
         self._blocks = [*StateSessions().blocks(), *chunk_blocks(chunks)]
         self._changes = list(changes)
         self._head = StateHead(self.state.index, len(self.batches) + 1, len(self._blocks), sum(map(len, self._blocks)))
         self.state.end_commit(None)
 
+    def before_commit(self) -> None:
+        """Add further commands to the stored state."""
+
     def _add(self, topic: str, seq: int, record: bytes) -> None:
-        self.batches.append(StoredBatch(topic, seq, 1, len(self.batches) + 2, encode_batch(topic, NOW, [record]).data))
+        self.batches.append(StoredBatch(topic, seq, 1, len(self.batches) + 2, encode_batch(topic, self.now, [record]).data))
 
     def do(self, *commands: Command) -> None:
         for command in commands:
             index = self.state.index + 1
             self._add(STATE_TOPIC, index, encode_command(*encode(command), bytes(8), 0))
             self.state.actors.clock.entry = self.batches[-1].index
-            self.state.actors.clock.time = NOW / 1000
+            self.state.actors.clock.time = self.now / 1000
             assert not isinstance(result := decode_result(self.state.apply(index, *encode(command))), Refused), result
 
     def end(self, task: str, ending: str, **more: Any) -> None:
