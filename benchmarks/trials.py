@@ -44,6 +44,8 @@ TRIALS: Final = (
     System("cache", ("benchmarks.cache",)),
     System("channels", ("benchmarks.channel_layers",)),
     System("actors", ("benchmarks.durable_actors",), seconds=600.0, long=True),
+    System("keys", ("benchmarks.keys",), seconds=600.0, long=True),
+    System("many-keys", ("benchmarks.many_keys",), seconds=1800.0, long=True),
     System("celery", ("benchmarks.celery_host",), long=True),
     System("state", ("benchmarks.state",), long=True),
     System("backlog", ("benchmarks.backlog",), seconds=600.0, long=True),

@@ -64,6 +64,8 @@ def test_benchmark_measures_the_requested_levels(command: tuple[str, ...]) -> No
         "tasks",
         "backlog",
         "actors",
+        "keys",
+        "many-keys",
     ],
 )
 def test_each_trial_reports_its_rows(name: str, tmp_path: Path) -> None:

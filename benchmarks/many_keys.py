@@ -1,0 +1,141 @@
+"""Measures one node with a million keys, beside one with a tenth of them. `python -m benchmarks.many_keys`.
+
+Each key has a state and a timer. Both nodes are filled first, and then take turns.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import random
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from statistics import median
+
+from benchmarks.common import drive
+from benchmarks.full_node import restart
+from benchmarks.key_app import Device
+from benchmarks.keys import MESSAGES, ROUNDS, THREADS, start_worker
+from benchmarks.rows import Row, absolute, info, ratio, report
+from coterie import Cluster
+from tests.chaos.filling import DAY, Server, anonymous_mebibytes
+from tests.chaos.full import addresses, repeating
+
+KEYS = 1_000_000
+IN_FLIGHT = 1024
+
+
+def key_of(number: int) -> str:
+    return f"device-{number * 2654435761 % (1 << 32):08x}"  # not in the order of their rows
+
+
+class Fleet:
+    """A node whose keys are numbered below `count`."""
+
+    def __init__(self, directory: Path, count: int) -> None:
+        self.server = Server(directory, "--id", "n1", "--bootstrap", *addresses())
+        self.count = count
+        self.memory = 0.0
+        self.figures: dict[str, list[float]] = {"warm": [], "cold": [], "restart": []}
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        self.server.start()
+        try:
+            self.server.connect().stop()
+            with repeating(self._watch):
+                yield
+        finally:
+            self.server.stop(signal.SIGTERM)
+
+    def _watch(self) -> None:
+        self.memory = max(self.memory, anonymous_mebibytes(self.server.process.pid))
+
+    @contextlib.contextmanager
+    def _served(self) -> Iterator[Cluster]:
+        with contextlib.ExitStack() as stack:
+            worker = start_worker({"data_dir": str(self.server.directory), "node_id": "n1"}, stack)
+            stack.callback(worker.end)
+            yield stack.enter_context(self.server.connect())
+
+    def fill(self) -> None:
+        numbers = iter(range(self.count))
+        with self.running(), self._served() as cluster:
+
+            def send() -> object:
+                number = next(numbers)
+                alarm = time.time() + DAY + number % 5000, os.devnull
+                return cluster.actor_named("device", Device, key=key_of(number)).submit(Device.schedule, alarm)
+
+            print(f"{self.count} keys, {drive(send, IN_FLIGHT, self.count)['rate']:.0f} a second", file=sys.stderr)
+
+    def rate(self, messages: int) -> float:
+        """Return the answers per second of random keys."""
+        keys = [key_of(number) for number in random.choices(range(self.count), k=messages)]
+        with self._served() as cluster, ThreadPoolExecutor(THREADS) as pool:
+            cluster.actor_named("device", Device, key=keys[0]).ask(Device.count, 0)
+            began = time.perf_counter()
+            counts = list(pool.map(lambda key: cluster.actor_named("device", Device, key=key).ask(Device.count, 1), keys))
+            seconds = time.perf_counter() - began
+        if min(counts) < 2:
+            raise RuntimeError("a key has lost its state")
+        return messages / seconds
+
+    def measure(self, messages: int) -> None:
+        with self.running():
+            self.figures["warm"].append(self.rate(messages))
+            self.figures["restart"].append(restart(self.server, signal.SIGTERM))
+
+    def measure_cold(self, messages: int) -> None:
+        for path in self._files():
+            with path.open("rb") as file:
+                os.fsync(file.fileno())
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        with self.running():
+            self.figures["cold"].append(self.rate(messages))
+
+    def _files(self) -> list[Path]:
+        return [path for path in self.server.directory.rglob("*") if path.is_file()]
+
+    @property
+    def disk(self) -> float:
+        return sum(path.stat().st_blocks for path in self._files()) / 2048
+
+
+def rows(few: Fleet, many: Fleet) -> Iterator[Row]:
+    ours, theirs = ({name: median(values) for name, values in fleet.figures.items()} for fleet in (many, few))
+    beside = f"{few.count:,} keys"
+    yield absolute("many keys: peak memory", many.memory, "MiB", 250.0, at_least=False)._replace(beside=beside, baseline=few.memory)
+    yield ratio(f"many keys: asks of {THREADS} threads", ours["warm"], "/s", beside, theirs["warm"], 0.75)
+    yield ratio("many keys: restart", ours["restart"], "s", beside, theirs["restart"], 1.25, at_least=False)
+    yield info("many keys: asks with a cold page cache", ours["cold"], "/s")._replace(beside=beside, baseline=theirs["cold"])
+    yield info("many keys: disk", many.disk, "MiB")._replace(beside=beside, baseline=few.disk)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--scale", type=float, default=1.0)
+    scale = parser.parse_args().scale
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no node is left
+    count = int(KEYS * scale)
+    messages = max(THREADS, int(MESSAGES * scale))
+    with tempfile.TemporaryDirectory(prefix="keys-") as name:
+        fleets = Fleet(Path(name, "few"), count // 10), Fleet(Path(name, "many"), count)
+        for fleet in fleets:
+            fleet.fill()
+        for _ in range(ROUNDS if scale >= 1 else 1):
+            for fleet in fleets:
+                fleet.measure(messages)
+        for fleet in fleets:
+            fleet.measure_cold(messages)
+        report(list(rows(*fleets)))
+
+
+if __name__ == "__main__":
+    main()
