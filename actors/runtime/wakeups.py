@@ -9,11 +9,10 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final, TypeVar
-
-from coterie.actors.runtime import LightFuture
+from typing import Final, Protocol, TypeVar
 
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 
 
 class _Wakeups:
@@ -86,7 +85,14 @@ def waker() -> tuple[asyncio.Future[None], Callable[[], None]]:
     return waiter, partial(wakeups.wake, waiter)
 
 
-async def resolved(future: LightFuture[T]) -> T:
+class _Resolvable(Protocol[T_co]):
+    """A `LightFuture`, whose module imports this one."""
+
+    def on_done(self, callback: Callable[[], object]) -> None: ...
+    def get(self, *, timeout: float | None = None) -> T_co: ...
+
+
+async def resolved(future: _Resolvable[T]) -> T:
     """Await a `LightFuture`, and return its result.
 
     If the caller is cancelled, the request may still take effect.
