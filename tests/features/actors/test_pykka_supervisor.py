@@ -238,7 +238,7 @@ def test_mistakes_get_a_remedy(node: SupervisorRef) -> None:
         (RegisterHandler(actor, type=Order), "topics=None"),
         (RegisterHandler(actor, topics="t", each="host"), "each='host': use"),
         (RegisterHandler(actor, topics="t", start_at="then"), "start_at='then': use"),
-        (RegisterHandler(actor, topics="t", name=5), "name=5: use"),
+        (RegisterHandler(actor, topics="t", name=5.5), "name=5.5: use"),
         (RegisterHandler(actor, topics="t", type=Order(1)), "pass a type"),
         (RegisterHandler(actor, topics="t", type="Order"), "pass a type"),
         (RegisterHandler(HandlerActor, topics="t", type=Order), "not a running actor"),
