@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from hashlib import blake2b
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from coterie.actors.errors import InvalidRequest, RejectRecord
 from coterie.actors.messages.fields import as_actor_name
@@ -15,6 +17,7 @@ from coterie.actors.replication.publish_checks import check_name
 from coterie.actors.runtime import frozen_time
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
 from coterie.actors.service.actors.methods import MethodCall, encode_content
+from coterie.actors.service.payloads.shapes import is_model
 from coterie.actors.state.actors.commands import TimerChange
 from coterie.proto.packing import pack
 
@@ -65,7 +68,7 @@ class Timers:
             raise InvalidRequest(f"the timer {text!r} needs exactly one of after=…, at=… and every=…")
         data, headers = encode_content(self._cls, _content(text, message, args, kwargs))
         try:
-            self._decode(data, headers)
+            content = self._decode(data, headers)
         except RejectRecord as error:
             raise InvalidRequest(f"the timer {text!r} could never be handled: {error}") from None
         change = TimerChange(text, data, headers)
@@ -73,7 +76,9 @@ class Timers:
             change = change._replace(at=_moment(text, at))
         elif every is not None:
             period = _milliseconds(text, "every", every, SHORTEST_PERIOD)
-            change = change._replace(every=period, digest=blake2b(pack((period, data, headers)), digest_size=8).hexdigest())
+            change = change._replace(
+                every=period, digest=blake2b(pack((period, _comparable(content, data), headers)), digest_size=8).hexdigest()
+            )
         elif after is not None:
             change = change._replace(after=_milliseconds(text, "after", after, 0.0))
         self._change(change)
@@ -97,6 +102,22 @@ def _content(name: str, message: object, args: Sequence[object], kwargs: Mapping
     if args or kwargs:
         raise InvalidRequest(f"the timer {name!r} has arguments, but its message is no method; put them into the message")
     return message
+
+
+def _comparable(content: object, data: bytes) -> bytes:
+    """Return bytes that stand for a message in each process, although its sets have another order there."""
+    value = (content.args, content.kwargs) if isinstance(content, MethodCall) else content
+    try:
+        in_order = msgspec.msgpack.encode(value, enc_hook=_fields, order="deterministic")
+    except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError):
+        return data
+    return in_order + bytes(sorted(data))  # only `data` has all details, such as the name of a time zone
+
+
+def _fields(value: object) -> dict[str, object]:
+    if not (is_model(type(value)) and isinstance(value, Iterable)):
+        raise TypeError
+    return dict(value)
 
 
 def _milliseconds(name: str, option: str, value: Duration, least: float) -> int:
