@@ -27,7 +27,7 @@ from coterie.actors.service.actors.timers import Timers
 from coterie.actors.service.actors.turn import Effects
 from coterie.actors.service.calls.actor_call import CURRENT_CALL
 from coterie.actors.service.link import Link
-from coterie.actors.state.actors.commands import OVERHEAD, Output, TimerChange, method_in, size_of
+from coterie.actors.state.actors.commands import Output, TimerChange, method_in, size_of
 
 MAX_SENT: Final = 12 << 20  # bytes that one call may send. With the rest of its checkpoint, they must fit into one request
 
@@ -195,7 +195,7 @@ class Instance:
         call.close()
         reply = _reply(work, result)
         state, self.actor.state = self._codec.encode(self.actor.state, self._memory)
-        if (size := sum(map(size_of, call.outputs)) + sum(len(each.data or b"") + OVERHEAD for each in call.timers)) > MAX_SENT:
+        if (size := sum(map(size_of, call.outputs)) + sum(map(size_of, call.timers))) > MAX_SENT:
             raise PayloadTooLarge(f"one call has sent {size:,} bytes, and the limit is {MAX_SENT:,}; divide the work among messages")
         self.actor.record = None
         call.release(None)

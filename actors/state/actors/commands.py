@@ -432,11 +432,13 @@ def ticket_of(actor: str, message_id: str, key: str = "") -> bytes:
     return blake2b(msgspec.msgpack.encode((actor, message_id, key) if key else (actor, message_id)), digest_size=16).digest()
 
 
-def size_of(item: Mail | Message | Output) -> int:
+def size_of(item: Mail | Message | Output | TimerChange) -> int:
     """Return the bytes that an item counts towards limits."""
     size = OVERHEAD + len(item.data or b"")
     if isinstance(item, Output):
         size += len(item.target.encode()) + len((item.message_id or "").encode())
+    elif isinstance(item, TimerChange):
+        size += len(item.name.encode())
     return size + len(msgspec.msgpack.encode(item.headers)) if item.headers else size
 
 

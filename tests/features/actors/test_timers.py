@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from coterie import ClusterActor, HandlerFailed, InvalidRequest
+from coterie import ClusterActor, HandlerFailed, InvalidRequest, PayloadTooLarge
 from coterie.testing import LocalActor
 from tests.support.waiting import TIMEOUT, eventually
 
@@ -149,6 +149,16 @@ def test_a_wrong_timer_is_refused_when_it_is_set(message, options, text):
 
     with pytest.raises(InvalidRequest, match=text):
         LocalActor(Wrong)
+
+
+def test_the_names_of_timers_count_towards_what_a_call_sends():
+    class Many(Clock):
+        def on_start(self):
+            for number in range(35_000):
+                self.timers.cancel(f"{number:0255}")
+
+    with pytest.raises(PayloadTooLarge, match="divide the work"):
+        LocalActor(Many)
 
 
 def test_an_older_class_keeps_its_own_key_and_timers():
