@@ -24,7 +24,7 @@ from coterie.actors.service.actors.engine import Engine
 from coterie.actors.service.actors.key_runner import KeyRunner
 from coterie.actors.service.actors.performer import LOG
 from coterie.actors.service.actors.runner import Grant, Runner
-from coterie.actors.service.actors.sending import expect
+from coterie.actors.service.actors.sending import expect, hold_back
 from coterie.actors.service.shared.keeper import LeaveLock, Take, TaskLock
 from coterie.actors.service.topics.cluster_wide import POLL_PAUSE, RETRY_PAUSE, TTL
 from coterie.actors.state.actors.commands import KEYS, ActorRecord, decode_actor
@@ -37,6 +37,7 @@ PATIENCE: Final = 5.0  # seconds that the caller waits for the cluster. The regi
 PAUSE: Final = 1.0  # seconds before an instance follows one that has given up. They double, up to `LONGEST_PAUSE`
 LONGEST_PAUSE: Final = 8.0
 STEADY: Final = 60.0  # seconds after which an instance's end counts as its first
+OFFER_PATIENCE: Final = 2.0  # seconds for which a registration, and this process's messages, wait for its offer of slots
 RELEASE_PATIENCE: Final = 2.0  # seconds
 
 T = TypeVar("T")
@@ -92,6 +93,10 @@ class ClassHost(HandlerActor):
         self._engine = engine
         self._left_at = math.inf
         self._runner: Runner | KeyRunner | None = None
+        self._offered: LightFuture[None] = LightFuture()
+        if offer.concurrency:  # otherwise only the processes of an earlier version could get its first messages, and would fail them
+            hold_back(engine.link, offer.name, self._offered)
+            engine.at(clock.now() + OFFER_PATIENCE, self._note_offer)
         self._steps = self._live(expect(engine.link, offer.name))
 
     # -- any thread -------------------------------------------------------------------------------------------------------------
@@ -188,12 +193,17 @@ class ClassHost(HandlerActor):
         finally:
             self._unregister()
             self._release_peers()
+            self._note_offer()
             self._runner = None
             self.ended.set(None)
 
     def _answer(self, error: BaseException | None = None) -> None:
         if not self.registered.done:
             self.registered.set(True) if error is None else self.registered.fail(error)
+
+    def _note_offer(self) -> None:
+        if not self._offered.done:
+            self._offered.set(None)
 
     def _release_peers(self) -> None:
         if not self.created.done:
@@ -241,7 +251,7 @@ class ClassHost(HandlerActor):
 
     def _take_turns(self) -> Steps[None]:
         item, granted = self._queue()
-        self._answer()
+        self._offered.on_done(self._answer) if self._offer.concurrency else self._answer()
         pause = 0.0
         start_at = 0.0
         try:
@@ -292,6 +302,7 @@ class ClassHost(HandlerActor):
         own_rules = self._definition.options.applied_to((yield from self._wait(rules)))
         if self._offer.concurrency:
             self._runner = KeyRunner(self._offer, self._definition, self._engine, item, own_rules)
+            self._runner.offered.on_done(partial(self._engine.soon, self._note_offer))
         else:
             self._runner = Runner(self._offer, self._definition, self._engine, Grant(item, record, state, own_rules))
         runner = self._runner

@@ -36,7 +36,7 @@ STATE_PER_INSTANCE: Final = 8192  # bytes
 class _Kept(NamedTuple):
     activation: Activation
     used_at: float
-    weight: int
+    weight: int  # 0 while it runs
 
 
 class KeyRunner:
@@ -44,6 +44,7 @@ class KeyRunner:
 
     Attributes:
         over, ended: Resolved when the lock can be released. A call that hangs holds up only its own thread.
+        offered: Resolved when the cluster counts this process among those that have the class.
         gave_up: Whether the system has refused a thread.
     """
 
@@ -53,6 +54,7 @@ class KeyRunner:
         self._item = item
         self.over: LightFuture[None] = LightFuture()
         self.ended = self.over
+        self.offered: LightFuture[None] = LightFuture()
         self.gave_up = False
         name = f"actor-{offer.name}"
         self._place = Tasks(name, engine.loop, self._loop_ended) if definition.is_async else Threads(name)
@@ -139,6 +141,8 @@ class KeyRunner:
             LOG.warning("the actor %r can't store its work, and keeps trying: %s%s", self._offer.name, worker.obstacle, not_logged(held))
         ends = bool(worker.lost) or worker.settled
         evict_at = self._evict(math.inf if ends else clock.now())
+        if worker.is_known and not self.offered.done:
+            self.offered.set(None)
         if self.over.done:
             return
         if worker.lost:
@@ -154,11 +158,11 @@ class KeyRunner:
     # -- calls ------------------------------------------------------------------------------------------------------------------
 
     def _dispatch(self) -> None:
-        while self._worker.has_work and self._holds():
+        while self._worker.has_work and not self._is_crowded and self._holds():
             turn = self._worker.take()
             before = self._kept.pop(turn.key, None) or _Kept(Activation(self._shared), 0.0, 0)
-            kept = self._kept[turn.key] = _Kept(before.activation, clock.now(), 1 + turn.delivery.state_bytes // STATE_PER_INSTANCE)
-            self._weight += kept.weight - before.weight
+            kept = self._kept[turn.key] = _Kept(before.activation, clock.now(), 0)
+            self._weight -= before.weight
             kept.activation.begin(turn)
             if isinstance(self._place, Tasks):
                 self._place.run(partial(self._arun, kept.activation, turn))
@@ -196,12 +200,21 @@ class KeyRunner:
         if turn.lost and turn.lost != TAKEN:  # the cluster still counts this grant
             self._worker.lose(turn.lost)
         self._worker.interrupted[:] = [each for each in self._worker.interrupted if each is not turn]
+        kept = self._kept[turn.key] = self._kept[turn.key]._replace(weight=1 + turn.shed() // STATE_PER_INSTANCE)
+        self._weight += kept.weight
         self._worker.done(turn)
 
     # -- idle instances ---------------------------------------------------------------------------------------------------------
 
+    @property
+    def _is_crowded(self) -> bool:
+        """Whether calls must wait, because `on_stop` can't keep up with them."""
+        return self._stopping >= self._offer.concurrency and self._weight > 2 * MAX_IDLE + len(self._worker.turns)
+
     def _evict(self, now: float) -> float:
         """Stop the instances that are idle or too many. Returns when to look again."""
+        if self._stopping >= self._offer.concurrency and now < math.inf:
+            return math.inf
         kept = self._kept
         stopped = []
         for _ in range(len(kept)):

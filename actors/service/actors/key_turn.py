@@ -36,7 +36,7 @@ class KeyTurn(Turn):
         opened: Callable[[KeyTurn], object],
     ) -> None:
         super().__init__(Start(name, delivery.key, delivery.state_bytes, delivery.fruitless, delivery.attempt), node, rules, ports, admit)
-        self.delivery = delivery
+        self.delivery = delivery._replace(state=None, messages=[])  # see `shed`
         self.state = delivery.state
         self.version = delivery.version
         self.outcome: Ending = ""
@@ -76,6 +76,13 @@ class KeyTurn(Turn):
         self.close()
         batch = self._open()
         batch.error = error or batch.error
+
+    def shed(self) -> int:
+        """Drop the data of a turn whose calls have ended, since its idle instance keeps it. Returns the bytes of the state."""
+        self.state = None
+        self._messages.clear()
+        self._timers.clear()
+        return self._state_bytes
 
     def _handled(self, message: Message) -> None:
         self._moved_on = True

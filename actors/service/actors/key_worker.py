@@ -140,6 +140,11 @@ class KeyWorker:
         """Whether the cluster knows that this worker has left."""
         return self._closing and not self.turns and not self._sending and self._offered == 0
 
+    @property
+    def is_known(self) -> bool:
+        """Whether the cluster has stored an offer of slots."""
+        return bool(self._offered)
+
     def _opened(self, turn: KeyTurn) -> None:
         self._open[turn] = None
 
@@ -332,4 +337,4 @@ def _size_of(step: KeyStep) -> int:
         + sum(map(size_of, step.outputs))
         + sum(map(size_of, step.replies.values()))
     )
-    return size + sum(len(change.name) + len(change.data or b"") for change in step.timers)
+    return size + sum(map(size_of, step.timers))

@@ -100,12 +100,14 @@ class Mailer:
     Attributes:
         expected: The actors that this process is still registering. Their messages wait for that.
         declared: The actors whose class this process knows. Their first message may precede the first worker.
+        offers: By class with keys, resolved once this process has offered to run it. Messages wait for that.
     """
 
     def __init__(self, ports: HolderPorts) -> None:
         self._ports = ports
         self.expected: list[str] = []
         self.declared: dict[str, RegisterActor] = {}
+        self.offers: dict[str, LightFuture[None]] = {}
         self._causes: dict[tuple[str, str], _Cause] = {}  # by actor and key
         self._calls: dict[Call, None] = {}
         self._size = 0
@@ -169,6 +171,10 @@ class Mailer:
     # -- into the mailbox -------------------------------------------------------------------------------------------------------
 
     def _send(self, lane: _Lane, now: float) -> None:
+        if lane.has_keys and (offered := self.offers.get(lane.actor)) is not None and not offered.done:
+            self._send_at[lane] = math.inf
+            self._ports.when_done(offered, lambda _: self._send_at.update({lane: -math.inf}))
+            return
         queue = self._queues[lane]
         calls: dict[Call, float] = {}  # with their earlier `sent_at`
         size = 0

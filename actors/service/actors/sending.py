@@ -11,7 +11,7 @@ from typing import Final
 
 import pykka
 
-from coterie.actors.runtime import LATER, Actor, Ref, clock, forks
+from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock, forks
 from coterie.actors.service.actors.mailer import Call, Mailer
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.link import Link
@@ -20,8 +20,10 @@ from coterie.actors.state.actors.commands import RegisterActor
 _actors: Final[weakref.WeakKeyDictionary[Link, Ref[Call]]] = weakref.WeakKeyDictionary()
 _expected: Final[weakref.WeakKeyDictionary[Link, list[str]]] = weakref.WeakKeyDictionary()
 _declared: Final[weakref.WeakKeyDictionary[Link, dict[str, RegisterActor]]] = weakref.WeakKeyDictionary()
+_offers: Final[weakref.WeakKeyDictionary[Link, dict[str, LightFuture[None]]]] = weakref.WeakKeyDictionary()
 _starting: Final = forks.ProcessLock()
 forks.reset_after_fork(_expected.clear)
+forks.reset_after_fork(_offers.clear)
 
 
 class Calls(Actor[Call]):
@@ -32,6 +34,7 @@ class Calls(Actor[Call]):
         self._mailer = Mailer(HolderPorts(clock.now, lambda message: link.ask(message, block=False), self.when_done))
         self._mailer.expected = _expected.setdefault(link, [])
         self._mailer.declared = _declared.setdefault(link, {})
+        self._mailer.offers = _offers.setdefault(link, {})
         self._origin = os.urandom(10)  # with a counter, so that the tickets of a process share pages on disk
         self._numbers = itertools.count()
 
@@ -73,6 +76,11 @@ def expect(link: Link, name: str) -> contextlib.ExitStack:
     expecting = contextlib.ExitStack()
     expecting.callback(names.remove, name)
     return expecting
+
+
+def hold_back(link: Link, name: str, offered: LightFuture[None]) -> None:
+    """Let this process's messages to keys wait until it has offered to run them."""
+    _offers.setdefault(link, {})[name] = offered
 
 
 def declare(link: Link, command: RegisterActor) -> None:

@@ -1,14 +1,17 @@
 """An actor for each key."""
 
 import asyncio
+import gc
 import queue
 import threading
+import tracemalloc
 from dataclasses import dataclass, field
 from uuid import uuid4
 
 import pytest
 
-from coterie import AsyncCluster, AsyncClusterActor, ClusterActor, DeadlineExceeded, HandlerFailed, InvalidRequest
+from coterie import AsyncCluster, AsyncClusterActor, Cluster, ClusterActor, DeadlineExceeded, HandlerFailed, InvalidRequest
+from coterie.actors.service.actors import key_runner
 from tests.support.actors import letters
 from tests.support.waiting import TIMEOUT, eventually
 
@@ -155,7 +158,6 @@ def test_a_process_passes_on_what_it_cannot_handle(cluster, run):
     run(Cart, "deploy", each="key")
     new = run(New, "deploy", each="key")
     carts = [cluster.actor_named("deploy", key=key) for key in range(12)]
-    eventually(lambda: [each.processes for each in cluster.status().actors if each.name == "deploy"] == [2])
     assert [cart.ask(New.date) for cart in carts] == [1] * 12
     assert [cart.ask(New.add, "book") for cart in carts] == [1] * 12
 
@@ -167,6 +169,83 @@ def test_a_process_passes_on_what_it_cannot_handle(cluster, run):
         carts[0].using(timeout=1).ask(New.add, "book")
     run(New, "deploy", each="key")
     assert waiting.get() == 1
+
+
+def test_a_process_may_call_its_new_method_as_soon_as_it_has_registered(cluster, run):
+    class New(Cart):
+        def count(self) -> int:
+            return len(self.state.skus)
+
+    run(Cart, "newcomer", each="key").actor_named("newcomer", Cart, key="ada").ask(Cart.add, "book")
+    assert run(New, "newcomer", each="key").actor_named("newcomer", New, key="ada").ask(New.count) == 1
+
+
+def test_a_process_may_call_a_new_method_of_a_decorated_class_as_soon_as_it_has_started(config, run):
+    run(Cart, "decorated", each="key").actor_named("decorated", Cart, key="ada").ask(Cart.add, "book")
+    app = Cluster(config)
+
+    @app.actor(name="decorated", each="key")
+    class New(Cart):
+        def count(self) -> int:
+            return len(self.state.skus)
+
+    with app:
+        assert app.actor_named("decorated", New, key="ada").ask(New.count) == 1
+
+
+def test_an_idle_instance_counts_the_state_that_its_first_message_has_stored(cluster, run, monkeypatch):
+    stopped = []
+
+    class Hooked(Cart):
+        def on_stop(self):
+            stopped.append(self.key)
+
+    monkeypatch.setattr(key_runner, "MAX_IDLE", 20)
+    monkeypatch.setattr(key_runner, "IDLE_TIME", 3600)
+    run(Hooked, "large", each="key")
+    for key in "abc":
+        cluster.actor_named("large", Hooked, key=key).ask(Hooked.add, "x" * 100_000)
+    eventually(lambda: stopped == ["a", "b"])
+
+
+def test_an_idle_instance_keeps_no_messages(cluster, run):
+    class Sink(Cart):
+        def take(self, text: str) -> None: ...
+
+    run(Sink, "sinks", each="key")
+    cluster.actor_named("sinks", Sink, key="first").ask(Sink.take, "")
+    tracemalloc.start()
+    try:
+        for key in range(20):
+            cluster.actor_named("sinks", Sink, key=key).ask(Sink.take, "x" * 500_000)
+        gc.collect()
+        assert tracemalloc.get_traced_memory()[0] < 5_000_000
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_slow_on_stop_takes_no_more_threads_than_the_calls(cluster, run, monkeypatch):
+    gate = threading.Event()
+    stopped = []
+
+    class Hooked(Cart):
+        def on_stop(self):
+            stopped.append(self.key)
+            gate.wait(TIMEOUT)
+
+    monkeypatch.setattr(key_runner, "MAX_IDLE", 10)
+    host = run(Hooked, "slow-stops", each="key", concurrency=2)
+    carts = [cluster.actor_named("slow-stops", Hooked, key=key) for key in range(40)]
+    try:
+        assert [cart.ask(Hooked.add, "book") for cart in carts[:20]] == [1] * 20
+        eventually(lambda: len(stopped) >= 2)
+        assert len(stopped) == 2
+        later = [cart.submit(Hooked.add, "book") for cart in carts[20:]]
+    finally:
+        gate.set()
+    assert [future.get() for future in later] == [1] * 20
+    host.stop()
+    assert sorted(map(int, stopped)) == list(range(40))
 
 
 def test_hooks_run_for_each_instance_and_a_failed_start_fails_its_message(cluster, run):
