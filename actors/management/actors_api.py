@@ -11,11 +11,27 @@ from coterie.actors.errors import InvalidRequest, PayloadTooLarge
 from coterie.actors.management.field_names import named
 from coterie.actors.management.requests import Document, Operation, optional, refusal_document
 from coterie.actors.management.state_api import revision_of
+from coterie.actors.management.tasks_api import arguments_document
 from coterie.actors.messages import Applied
-from coterie.actors.state.actors.commands import MAX_DATA, DeleteActor, ReplaceState, decode_actor, lost_to_damage, unknown_actor
+from coterie.actors.runtime.arguments import switch
+from coterie.actors.state.actors.commands import (
+    MAX_DATA,
+    MAX_KEY,
+    ChangeKey,
+    DeleteActor,
+    DismissLetters,
+    ReplaceState,
+    decode_actor,
+    lost_to_damage,
+    method_in,
+    unknown_actor,
+)
+from coterie.actors.state.actors.key_queries import MAX_PAGE, KeyReport, decode_key, decode_key_page
+from coterie.actors.state.actors.timers import Timer
 from coterie.actors.state.commands import Counted, decode_result
-from coterie.actors.state.messages import StateCommand, request
-from coterie.proto.record_batch import is_name
+from coterie.actors.state.messages import StateCommand, StateRead, request
+from coterie.proto.packing import pack
+from coterie.proto.record_batch import CLASS_HEADER, is_name
 from coterie.proto.untrusted import decode_base64, encode_base64, shown
 from coterie.transport.json_text import compact_json
 from coterie.transport.tokens import Role
@@ -28,7 +44,24 @@ def _name(document: Document) -> str:
     return name
 
 
-actor_name: Final = named("actor", name="actor")(_name)
+def _whole_actor(document: Document) -> str:
+    """Return the name. Ignoring a key would act on far more than the caller means."""
+    if document.get("key") is not None:
+        raise InvalidRequest("key: this route is about a whole actor; use /actor-key, /replace-key or /delete-key for one key")
+    return _name(document)
+
+
+actor_name: Final = named("actor", "key", name="actor")(_whole_actor)
+
+
+def _text(document: Document, field: str, required: bool = False) -> str:
+    """Return a key, or a part of one. The error doesn't quote it."""
+    text = document.get(field)
+    if text is None and not required:
+        return ""
+    if not (isinstance(text, str) and required <= len(encoded := text.encode(errors="replace")) <= MAX_KEY and encoded.decode() == text):
+        raise InvalidRequest(f"{field}: give text of {int(required)} to {MAX_KEY} bytes of UTF-8")
+    return text
 
 
 def state_document(name: str, answer: bytes) -> Document:
@@ -41,9 +74,94 @@ def state_document(name: str, answer: bytes) -> Document:
     return {"data": None if state is None else encode_base64(state)}
 
 
-@named("actor", "data", "bytes", name="actor")
+@named("actor", "key", "after", name="actor")
+def read_key(query: Document) -> StateRead:
+    """Convert the query of GET /actor-key."""
+    key = _text(query, "key", required="key" in query)
+    return StateRead("key", pack((_name(query), key, True, _text(query, "after"))))
+
+
+def key_document(answer: bytes) -> Document:
+    report = decode_key(answer)
+    if report.refusal:
+        raise InvalidRequest(report.refusal.replace("pass key=… to actor_named", "name the key (coterie actors … --key)"))
+    return (_summary(report) if report.head is not None else {"key": None}) | _contents(report)
+
+
+@named("actor", "prefix", "after", "limit", "stuck", "whole", name="actor")
+def read_keys(query: Document) -> tuple[StateRead, bool]:
+    """Convert the query of GET /actor-keys. Also returns its field `whole`."""
+    limit = query.get("limit") or "100"
+    if not (limit.isascii() and limit.isdigit() and len(limit) < 20 and 1 <= int(limit) <= MAX_PAGE):
+        raise InvalidRequest(f"limit={shown(limit)}: give a whole number from 1 to {MAX_PAGE}")
+    which = "stuck" if optional(query, "stuck", switch) else "all"
+    whole = bool(optional(query, "whole", switch))
+    return StateRead("key_page", pack((_name(query), _text(query, "prefix"), _text(query, "after"), int(limit), which, whole))), whole
+
+
+def keys_document(answer: bytes, whole: bool) -> Document:
+    page = decode_key_page(answer)
+    if page.refusal:
+        raise InvalidRequest(page.refusal)
+    return {"keys": [_summary(each) | (_contents(each) if whole else {}) for each in page.keys], "next": page.next or None}
+
+
+def _summary(report: KeyReport) -> Document:
+    """Describe a key that has rows. Times are Unix seconds."""
+    head = report.head
+    assert head is not None
+    return {
+        "key": head.key,
+        "stateBytes": head.state_bytes if head.version else None,
+        "timerCount": head.timers,
+        "waiting": head.waiting,
+        "node": report.node or None,
+        "activeSince": report.granted_at or None,
+        "failures": head.failures,
+        "retryAt": head.retry_at / 1000 or None,
+        "reason": head.error or None,  # `error` marks a refusal
+    }
+
+
+def _contents(report: KeyReport) -> Document:
+    data = None if report.state is None else encode_base64(report.state)
+    return {"data": data, "timers": [_timer(each) for each in report.timers], "nextTimer": report.next_timer or None}
+
+
+def _timer(timer: Timer) -> Document:
+    method = method_in(timer.headers)
+    return {
+        "name": timer.name,
+        "due": timer.due / 1000,
+        "every": timer.every / 1000 or None,
+        "inMailbox": bool(timer.seq),
+        "method": method or None,
+        "class": None if method else (timer.headers or {}).get(CLASS_HEADER),
+        "arguments": arguments_document(timer.data) if method else None,
+        "data": encode_base64(timer.data),
+    }
+
+
+@named("actor", "key", "data", "bytes", name="actor")
 def _replace(document: Document) -> StateCommand:
-    name = _name(document)
+    return request(ReplaceState(_whole_actor(document), _state(document)))
+
+
+@named("actor", "key", "data", "bytes", name="actor")
+def _replace_key(document: Document) -> StateCommand:
+    return request(ChangeKey(_name(document), _text(document, "key", required=True), _state(document)))
+
+
+@named("actor", "key", name="actor")
+def _delete_key(document: Document) -> StateCommand:
+    return request(ChangeKey(_name(document), _text(document, "key", required=True)))
+
+
+def _dismiss(document: Document) -> StateCommand:
+    return request(DismissLetters(actor_name(document)))
+
+
+def _state(document: Document) -> bytes:
     data = optional(document, "data", decode_base64) or b""
     raw = optional(document, "bytes", decode_base64)  # the state of a `ClusterActor[bytes]`
     if raw is not None and data:
@@ -54,7 +172,7 @@ def _replace(document: Document) -> StateCommand:
         raise InvalidRequest(f"data is not JSON: {error}; give the JSON of the new state in base64") from None
     if len(state) > MAX_DATA:
         raise PayloadTooLarge(f"the state has {len(state)} bytes, but an actor takes up to {MAX_DATA}; make it smaller")
-    return request(ReplaceState(name, state))
+    return state
 
 
 def _deleted(applied: Applied) -> Document:
@@ -66,4 +184,7 @@ def _deleted(applied: Applied) -> Document:
 ACTOR_OPERATIONS: Final[dict[str, Operation]] = {
     "replace-actor": Operation(Role.OPERATE, _replace, lambda applied: {"replaced": revision_of(applied) > 0}, refusal_document),
     "delete-actor": Operation(Role.OPERATE, lambda document: request(DeleteActor(actor_name(document))), _deleted, refusal_document),
+    "replace-key": Operation(Role.OPERATE, _replace_key, lambda applied: {"replaced": revision_of(applied) > 0}, refusal_document),
+    "delete-key": Operation(Role.OPERATE, _delete_key, lambda applied: {"deleted": revision_of(applied) > 0}, refusal_document),
+    "dismiss-letters": Operation(Role.OPERATE, _dismiss, lambda applied: {"dismissed": revision_of(applied) > 0}, refusal_document),
 }

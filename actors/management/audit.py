@@ -21,6 +21,8 @@ def log_act(node: str, route: str, message: Any, caller: str, answer: Mapping[st
         return
     encoded = msgpack.unpackb(message.data) if isinstance(message, StateBatch) else [(message.op, message.data)]
     fields = [(name, value) for op, data in encoded for name, value in decode(op, data)._asdict().items()]
+    if any(op == "change_key" for op, _ in encoded):  # a key is often personal data, which must not outlast its deletion
+        fields = [(name, value.encode() if name == "key" else value) for name, value in fields]
     target = " ".join(f"{name}={_shown(value)}" for name, value in fields if value and name not in _LEFT_OUT)
     outcome = " ".join(f"{name}={value!r}" for name, value in answer.items())
     # A warning, because a service that has not configured logging keeps no lower level.

@@ -21,7 +21,15 @@ from starlette.routing import Route
 
 from coterie.actors.errors import InvalidRequest, NotLeader, Overloaded, PayloadTooLarge
 from coterie.actors.management.access import Access, NoToken, describe_caller, role_of, shown_error, shown_status
-from coterie.actors.management.actors_api import ACTOR_OPERATIONS, actor_name, state_document
+from coterie.actors.management.actors_api import (
+    ACTOR_OPERATIONS,
+    actor_name,
+    key_document,
+    keys_document,
+    read_key,
+    read_keys,
+    state_document,
+)
 from coterie.actors.management.audit import log_act
 from coterie.actors.management.cache_api import CACHE_OPERATIONS, CacheRemoval, remove
 from coterie.actors.management.failures import http_status, to_coterie_error
@@ -113,6 +121,8 @@ def http_app(
         route("/tasks", Role.READ, endpoints.tasks),
         route("/task", Role.READ, endpoints.task),
         route("/actor-state", Role.OPERATE, endpoints.actor_state),
+        route("/actor-keys", Role.OPERATE, endpoints.actor_keys),
+        route("/actor-key", Role.OPERATE, endpoints.actor_key),
         route("/backup", Role.ADMIN, endpoints.backup),
         *(
             route(f"/{name}", operation.role, traced_endpoint(service.node_id, f"/{name}", endpoints.post(name, operation)), "POST")
@@ -220,6 +230,13 @@ class Endpoints:
         name = actor_name(request.query_params)
         return _json(state_document(name, await self._service.answer(StateRead("actor", pack([name])))))
 
+    async def actor_keys(self, request: Request) -> Response:
+        read, whole = read_keys(request.query_params)
+        return _json(await asyncio.to_thread(keys_document, await self._service.answer(read), whole))
+
+    async def actor_key(self, request: Request) -> Response:
+        return _json(await asyncio.to_thread(key_document, await self._service.answer(read_key(request.query_params))))
+
     async def backup(self, request: Request) -> Response:
         if request.method == "HEAD":  # the caller gets no content, so it must not count as a backup
             return StreamingResponse(iter(()), media_type="application/octet-stream")
@@ -231,7 +248,7 @@ class Endpoints:
     def post(self, name: str, operation: Operation) -> Endpoint:
         if name == "map-put":
             bodies, limit = self._map_bodies, f"a map takes up to {MAX_VALUE} bytes per key"
-        elif name == "replace-actor":
+        elif name in ("replace-actor", "replace-key"):
             bodies, limit = self._map_bodies, "the state of an actor may have 1 MiB"
         else:
             bodies, limit = self._bodies, f"data may have max_payload={self._service.max_payload} bytes"

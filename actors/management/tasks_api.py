@@ -93,7 +93,7 @@ def task_document(answer: bytes, role: Role) -> Document:
     if role < Role.OPERATE:
         return _summary(task, role) | dict.fromkeys(("arguments", "result", "headers", "traceback")) | {"hidden": True}
     result = _value(task.result) if task.result else None
-    arguments = _of_celery if task.name.startswith(CELERY) else _arguments
+    arguments = _of_celery if task.name.startswith(CELERY) else arguments_document
     is_report = task.name.startswith(DJANGO)
     traceback = _traceback(result) if is_report or task.state != "succeeded" else None
     return _summary(task, role) | {
@@ -148,7 +148,7 @@ def _run(run: Assignment) -> Document:
     }
 
 
-def _arguments(data: bytes) -> list[Document]:
+def arguments_document(data: bytes) -> list[Document]:
     """Return each value with its name. Bytes of another format count as one."""
     try:
         return list(_named_values(msgpack.unpackb(data)))
@@ -162,7 +162,7 @@ def _of_celery(data: bytes) -> list[Document]:
         headers = json.loads(data[: data.index(b"\n")])[4]
         return [{"name": name, **_value(json.dumps(headers[f"{name}repr"]).encode())} for name in ("args", "kwargs")]
     except (ValueError, TypeError, LookupError, RecursionError):
-        return _arguments(data)
+        return arguments_document(data)
 
 
 def _named_values(arguments: dict[str, Any]) -> Iterator[Document]:

@@ -309,8 +309,9 @@ class ActorStatus:
     """An actor in the status.
 
     Attributes:
-        kind: "class", or "function" for a function or a running instance with `each="cluster"`. That has only a host and processes.
-        host: The node or client whose process has the turn, or "".
+        kind: "class", "keys" for a class with `each="key"`, or "function" for a function or a running instance with `each="cluster"`.
+            A function has only a host and processes. The numbers of a class with keys are about all of its keys together.
+        host: The node or client whose process has the turn, or "". A class with keys has none.
         condition: starting, running, retrying (a message fails), hung, failed (it can't start), stopped (it has stopped itself),
             absent (no process has it), or blocked (only a function or a running instance has its name, and gets no records).
         processes: Number of processes that have the turn or wait for it.
@@ -321,7 +322,16 @@ class ActorStatus:
         last_error_at: Its time, in seconds since the epoch.
         missed: Records that retention has removed before the actor got them.
         gap: Describes the latest of those.
-        problems: The kinds of its present warnings: failed, stopped, retrying, hung, absent, blocked, full, gap.
+        problems: The kinds of its present warnings: failed, stopped, retrying, hung, absent, blocked, full, gap, stuck_keys, hung_keys,
+            behind, late, letters.
+        keys: Keys that have a state, timers or waiting messages. None unless it is a class with keys, like the next two.
+        active_keys: Keys that a process is handling now.
+        stuck_keys: Keys whose next message keeps failing, or whose state no process can read.
+        oldest_wait: Seconds since the oldest message in its mailbox has arrived. None if there is none. With many busy keys, it is
+            the oldest in a sample.
+        timers: Number of its timers.
+        timer_delay: Seconds for which a timer has been due, without having reached its mailbox.
+        dead_letters: Its dead letters that nobody has requeued or dismissed.
     """
 
     name: str
@@ -337,6 +347,13 @@ class ActorStatus:
     missed: int = 0
     gap: str = ""
     problems: tuple[str, ...] = ()
+    keys: int | None = None
+    active_keys: int | None = None
+    stuck_keys: int | None = None
+    oldest_wait: float | None = None
+    timers: int = 0
+    timer_delay: float = 0.0
+    dead_letters: int = 0
 
 
 @attrs.define(frozen=True)

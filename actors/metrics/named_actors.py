@@ -35,6 +35,17 @@ class NamedActorMetrics(Collector):
         yield gauge("waiting", "Messages in the mailbox, and unhandled records of its topics", lambda actor: actor.waiting)
         yield gauge("state_bytes", "Size of the stored state", lambda actor: actor.state_bytes)
         yield gauge("last_error_timestamp_seconds", "Time of the last error; 0 if none", lambda actor: actor.last_error_at)
+        yield gauge("oldest_wait_seconds", "Age of the oldest message in a mailbox; 0 if none", lambda actor: actor.oldest_wait)
+        yield gauge("timers", "Timers that are set", lambda actor: actor.timers)
+        yield gauge("timer_delay_seconds", "How long a timer has been due without reaching its mailbox", lambda actor: actor.timer_delay)
+        yield gauge("dead_letters", "Dead letters that nobody has requeued or dismissed", lambda actor: actor.dead_letters)
+        keys = {
+            (actor.name, state): count
+            for actor in classes
+            for state, count in (("stored", actor.keys), ("active", actor.active_keys), ("stuck", actor.stuck_keys))
+            if count is not None
+        }
+        yield gauge_family(PREFIX + "keys", "Keys of a class. The stored ones include the others", ["name", "state"], keys)
         missed = {actor.name: actor.missed for actor in classes}
         yield counter_family(PREFIX + "missed_records", "Records that retention removed before the actor got them", ["name"], missed)
         problems = {(actor.name, problem): 1 for actor in actors for problem in actor.problems}

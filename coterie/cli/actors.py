@@ -6,6 +6,7 @@ import base64
 import contextlib
 import json
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -16,13 +17,16 @@ from coterie.cli.choice import Choice, NoNode
 from coterie.cli.client import Target
 from coterie.cli.cluster import fetch_status, refusal
 from coterie.cli.data import MAX_INPUT
-from coterie.cli.flags import OUTPUT, examples, target_options
+from coterie.cli.flags import OUTPUT, examples, flag, target_options
 from coterie.cli.maintenance import BUFFER_DIR
 from coterie.cli.output import REFUSED, CommandError, Document, NoAnswer, print_note, print_result
 from coterie.transport.escaping import escaped_json
 
 MAX_STATE: Final = 1 << 20  # as in `actors.state.actors.commands`, whose import would slow down every command
 NAME: Final = click.argument("name")
+KEY: Final = flag("key", "One key of a class with keys.", variable=False, metavar="KEY")
+PREFIX: Final = flag("prefix", "Only the keys that begin with this text.", variable=False, default="", metavar="TEXT")
+PAGE: Final = 1000  # keys in one request
 AVAILABLE: Final = "actors are available"
 BYTES: Final = "$bytes"  # the only key in the JSON of a state that is no JSON itself
 _WRAPPED: Final = re.compile(rb'\{"\$bytes":"([A-Za-z0-9+/=]*)"\}')
@@ -35,7 +39,7 @@ _ESCAPE: Final = re.compile(r"\\\\|\\u([0-9a-f]{4})")
 def actors(target: Target, output: str | None) -> None:
     """Show the actors of a cluster, and act on them.
 
-    For each actor, shows its host, its waiting messages, the size of its state, and its last error.
+    For each actor, shows its host, its waiting messages, the size of its state, and its last error. A class with keys has one row.
     """
     found = fetch_status(target.require_http(AVAILABLE)).get("Actors")
     if found is None:
@@ -43,18 +47,102 @@ def actors(target: Target, output: str | None) -> None:
     print_answer({"Actors": found}, "actors_view", output)
 
 
-@actors.command("state", epilog=examples("actors state", "billing"))
+@actors.command("keys", epilog=examples("actors keys", "cart", "cart --stuck", "cart --prefix eu/ --limit 1000"))
 @NAME
+@PREFIX
+@flag("stuck", "Only the keys that keep failing, hang, or have a state that no process can read.", variable=False, is_flag=True)
+@flag("after", "Continue after this key.", variable=False, default="", metavar="KEY")
+@flag("limit", "Maximum number of keys to show.", variable=False, type=click.IntRange(min=1), default=100, show_default=True, metavar="N")
 @target_options("15s")
-def print_state(target: Target, name: str) -> None:
-    """Print the stored state of an actor, as JSON. Exit code 1: it has none."""
-    from urllib.parse import quote
+@OUTPUT
+def list_keys(target: Target, name: str, prefix: str, stuck: bool, after: str, limit: int, output: str | None) -> None:
+    """List the keys of a class that have a state, timers or waiting messages."""
+    keys: list[Document] = []
+    while True:
+        page = _get(target, "actor-keys", name, prefix=prefix, stuck=str(stuck), after=after, limit=str(min(PAGE, limit - len(keys))))
+        keys += page["keys"]
+        if (after := page["next"]) is None or len(keys) >= limit:
+            break
+    print_answer({"keys": keys, "next": after}, "keys_view", output)
 
-    answer = target.require_http(AVAILABLE).get(f"/actor-state?actor={quote(name, errors='replace')}")
-    if "error" in answer:
-        raise refusal(f"actor {name}", answer)
+
+@actors.command("show", epilog=examples("actors show", "cart --key ada", "billing"))
+@NAME
+@KEY
+@target_options("15s")
+@OUTPUT
+def show(target: Target, name: str, key: str | None, output: str | None) -> None:
+    """Show one key with its timers, or the timers of a named actor.
+
+    Exit code 1: the key has no state, timers or waiting messages.
+    """
+    answer = _get(target, "actor-key", name, key=key)
+    if key is not None and answer["key"] is None:
+        raise CommandError(f"actor {name}: this key has no state, timers or waiting messages; see `coterie actors keys`", REFUSED)
+    answer["timers"] = sorted(_timers(target, name, answer), key=lambda timer: (timer["due"], timer["name"]))
+    del answer["nextTimer"]
+    print_answer(answer if key is not None else {"timers": answer["timers"]}, "key_view", output)
+
+
+def _timers(target: Target, name: str, answer: Document) -> Iterator[Document]:
+    """Yield all timers, given the answer that has the first ones."""
+    key = answer["key"]
+    yield from answer["timers"]
+    while answer["nextTimer"] is not None:
+        answer = _get(target, "actor-key", name, key=key, after=answer["nextTimer"])
+        yield from answer["timers"]
+
+
+@actors.command("export", epilog=examples("actors export", "cart > carts.jsonl", "cart --prefix eu/"))
+@NAME
+@PREFIX
+@target_options("15s")
+def export(target: Target, name: str, prefix: str) -> None:
+    """Print the keys of a class as JSON Lines, with their states and timers.
+
+    The application may run meanwhile, but then the lines are from different moments. They don't have the waiting messages.
+    """
+    after: str | None = ""
+    waiting = 0
+    while after is not None:
+        page = _get(target, "actor-keys", name, prefix=prefix, after=after, limit=str(PAGE), whole="true")
+        waiting += sum(key["waiting"] for key in page["keys"])
+        stored = (key for key in page["keys"] if key["data"] is not None or key["timers"])
+        click.echo(b"".join(_line(key, _timers(target, name, key)) for key in stored), nl=False)
+        after = page["next"]
+    if waiting:
+        print_note(f"the export lacks the effects of the waiting messages ({waiting:,}); let the actor handle them, and export again")
+
+
+def _line(key: Document, timers: Iterator[Document]) -> bytes:
+    """Join the parts as text, since decoding a state could round its numbers."""
+    state = b"" if key["data"] is None else b',"state":' + state_as_json(base64.b64decode(key["data"]))
+    return b'{"key":%b%b,"timers":[%b]}\n' % (_compact(key["key"]), state, b",".join(map(_exported_timer, timers)))
+
+
+def _exported_timer(timer: Document) -> bytes:
+    fields = {field: timer[field] for field in ("name", "due", "every")}
+    if timer["method"]:
+        return _compact(fields | {"method": timer["method"], "arguments": timer["arguments"]})
+    return b'%b,"message":%b}' % (_compact(fields | {"class": timer["class"]})[:-1], state_as_json(base64.b64decode(timer["data"])))
+
+
+def _compact(value: object) -> bytes:
+    return escaped_json(json.dumps(value, ensure_ascii=False, separators=(",", ":"))).encode()
+
+
+@actors.command("state", epilog=examples("actors state", "billing", "cart --key ada"))
+@NAME
+@KEY
+@target_options("15s")
+def print_state(target: Target, name: str, key: str | None) -> None:
+    """Print the stored state of an actor or a key, as JSON. Exit code 1: it has none."""
+    answer = _get(target, "actor-state" if key is None else "actor-key", name, key=key)
+    if answer["data"] is None and key is not None:
+        raise CommandError(f"actor {name}: this key has stored no state; see `coterie actors keys`", REFUSED)
     if answer["data"] is None:
-        raise CommandError(f"actor {name}: it has stored no state; only a ClusterActor that has started has one", REFUSED)
+        remedy = "only a ClusterActor that has started has one, and a class with keys needs --key"
+        raise CommandError(f"actor {name}: it has stored no state; {remedy}", REFUSED)
     click.echo(state_as_json(base64.b64decode(answer["data"])))
 
 
@@ -84,18 +172,20 @@ def _unescaped(found: re.Match[str]) -> str:
     return character if is_ours else found[0]
 
 
-@actors.command("replace", epilog=examples("actors replace", "billing state.json", "billing -"))
+@actors.command("replace", epilog=examples("actors replace", "billing state.json", "billing -", "cart state.json --key ada"))
 @NAME
 @click.argument("file", type=click.Path(allow_dash=True))
+@KEY
 @target_options("15s")
 @OUTPUT
-def replace_state(target: Target, name: str, file: str, output: str | None) -> None:
-    """Replace the state of an actor that doesn't run.
+def replace_state(target: Target, name: str, file: str, key: str | None, output: str | None) -> None:
+    """Replace the state of a key, or of an actor that doesn't run.
 
     FILE has the JSON, and - is standard input. The JSON may have 1 MiB without the spaces between its parts.
     """
     field, state = _read_state(file)
-    answer = _post(target, "replace", name, **{field: base64.b64encode(state).decode()})
+    fields = {field: base64.b64encode(state).decode()}
+    answer = _post(target, "replace-actor", name, **fields) if key is None else _post(target, "replace-key", name, key=key, **fields)
     print_result(answer, f"{name}: state replaced", output)
 
 
@@ -117,16 +207,23 @@ def _read_state(path: str) -> tuple[str, bytes]:
     return field, state
 
 
-@actors.command("delete", epilog=examples("actors delete", "old_billing"))
+@actors.command("delete", epilog=examples("actors delete", "old_billing", "cart --key ada"))
 @NAME
+@KEY
 @target_options("15s", late=True)
 @BUFFER_DIR
 @OUTPUT
-def delete_actor(choice: Choice, name: str, repl_buffer_dir: Path | None, output: str | None) -> None:
-    """Delete an actor that no process has, with its state and its messages.
+def delete_actor(choice: Choice, name: str, key: str | None, repl_buffer_dir: Path | None, output: str | None) -> None:
+    """Delete an actor that no process has, with its states, timers and messages.
 
     On a single host, this also works while no node runs. The node's next start then begins with an empty cache.
+
+    With --key, it deletes only the state and the timers of that key, while the application runs. Its waiting messages stay.
     """
+    if key is not None:
+        answer = _post(choice.target(), "delete-key", name, key=key)
+        print_result(answer, f"{name}: key deleted" if answer["deleted"] else f"{name}: it has no such key", output)
+        return
     try:
         answer = _delete_in_steps(choice.target(), name)
     except (NoNode, NoAnswer) as error:
@@ -137,9 +234,9 @@ def delete_actor(choice: Choice, name: str, repl_buffer_dir: Path | None, output
 
 
 def _delete_in_steps(target: Target, name: str) -> Document:
-    answer = _post(target, "delete", name)
-    while answer["left"]:  # a large mailbox takes several requests
-        answer = _post(target, "delete", name)
+    answer = _post(target, "delete-actor", name)
+    while answer["left"]:  # a large mailbox, or many keys, take several requests
+        answer = _post(target, "delete-actor", name)
     return answer
 
 
@@ -156,8 +253,35 @@ def _delete_in_files(directory: Path, buffer_path: Path | None, name: str, no_no
     return {"deleted": True, "left": 0}
 
 
-def _post(target: Target, action: str, name: str, **fields: str) -> Document:
-    answer = target.require_http(AVAILABLE).post(f"{action}-actor", {"actor": name, **fields})
+@actors.command("dismiss", epilog=examples("actors dismiss", "billing"))
+@NAME
+@target_options("15s")
+@OUTPUT
+def dismiss(target: Target, name: str, output: str | None) -> None:
+    """End the warning about the dead letters of an actor.
+
+    The letters stay in `coterie dead-letters`, and a new one warns again.
+    """
+    answer = _post(target, "dismiss-letters", name)
+    print_result(answer, f"{name}: dead letters dismissed" if answer["dismissed"] else f"{name}: no dead letters to dismiss", output)
+
+
+def _get(target: Target, route: str, name: str, **fields: str | None) -> Document:
+    from urllib.parse import urlencode
+
+    query = {field: value for field, value in {"actor": name, **fields}.items() if value is not None}
+    try:
+        encoded = urlencode(query)
+    except UnicodeEncodeError:
+        raise CommandError("a name or a key is not valid UTF-8; check the encoding of the terminal", REFUSED) from None
+    answer = target.require_http(AVAILABLE).get(f"/{route}?{encoded}")
     if "error" in answer:
-        raise refusal(f"{action} {name}", answer)
+        raise refusal(f"actor {name}", answer)
+    return answer
+
+
+def _post(target: Target, route: str, name: str, **fields: str) -> Document:
+    answer = target.require_http(AVAILABLE).post(route, {"actor": name, **fields})
+    if "error" in answer:
+        raise refusal(f"{route.partition('-')[0]} {name}", answer)
     return answer

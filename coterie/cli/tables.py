@@ -24,6 +24,7 @@ _VERDICTS = {OK: ("healthy", "green"), REFUSED: ("degraded", "bold yellow"), FAI
 _COLOURS = {"alive": "green", "suspect": "yellow", "failed": "red", "unknown": "red", "left": "dim"}
 _RUN_COLOURS = {"succeeded": "green", "running": "cyan", "requested": "cyan", "skipped": "yellow", "cancelled": "yellow", "none": "dim"}
 _ADDRESSES = ("raft", "gossip", "mgmt")
+_LAST_DATE = 1 << 38  # Unix seconds
 _UNLIMITED = 100_000  # columns
 _SEED_STATES_OK = ("reached", "this node", "not dialled yet")
 _SHOWN_JOBS = _SHOWN_QUEUES = 10  # in a status
@@ -74,7 +75,7 @@ def status_view(document: Document) -> RenderableType:
     parts: list[RenderableType] = [_heading(document), _members(document)]
     if topics := [topic for topic in document.get("Topics") or () if not topic["Topic"].startswith(_INTERNAL)]:
         parts.append(_delivered(topics, _answered_by(document)))
-    if actors := [actor for actor in document.get("Actors") or () if actor["Kind"] == "class"]:
+    if actors := [actor for actor in document.get("Actors") or () if actor["Kind"] != "function"]:
         running = sum(actor["Condition"] == "running" for actor in actors)
         parts.append(Text(f"actors: {running} of {len(actors)} running; see {program()} actors"))
     if jobs := document.get("Jobs"):
@@ -162,11 +163,75 @@ def actors_view(document: Document) -> RenderableType:
         size = "-" if actor["StateBytes"] is None else _size(actor["StateBytes"])
         table.add_row(name, actor["Kind"], Text(host), condition, waiting, size)
         lines.append(Text.assemble(name, "  ", condition, f", host {host}, waiting {waiting}, state {size}"))
+        if totals := _actor_totals(actor):
+            notes.append(Text.assemble(name, f"  {totals}"))
         if actor["LastError"]:
             notes.append(Text.assemble(name, f"  last error, {_moment(actor['LastErrorAt'])}: {actor['LastError']}"))
         if actor["Missed"]:
             notes.append(Text.assemble(name, f"  missed {actor['Missed']} in all, most recently {actor['Gap']}"))
     return Group(FirstFit(table, Group(*lines)), *([Text(), *notes] if notes else []))
+
+
+def _actor_totals(actor: Document) -> str:
+    """Describe an actor's keys, timers and delays. Nodes before 0.7.0 report none."""
+    parts = []
+    if actor.get("Keys") is not None:
+        parts.append(f"keys: {actor['Keys']:,} stored, {actor['ActiveKeys']:,} active, {actor['StuckKeys']:,} stuck")
+    if actor.get("Timers"):
+        parts.append(f"timers: {actor['Timers']:,}" + (f", {_span(actor['TimerDelay'])} late" if actor["TimerDelay"] >= 1 else ""))
+    if (actor.get("OldestWait") or 0) >= 1:
+        parts.append(f"oldest wait: {_span(actor['OldestWait'])}")
+    if actor.get("DeadLetters"):
+        parts.append(f"dead letters: {actor['DeadLetters']:,}")
+    return "; ".join(parts)
+
+
+def _span(seconds: float) -> str:
+    return str(timedelta(seconds=round(seconds)))
+
+
+def keys_view(document: Document) -> RenderableType:
+    """Format the answer of GET /actor-keys."""
+    if not document["keys"]:
+        return Text("no keys")
+    table = _table("key", "state", "timers", "waiting", "condition")
+    lines: list[RenderableType] = []
+    for key in document["keys"]:
+        size = "-" if key["stateBytes"] is None else _size(key["stateBytes"])
+        condition = _key_condition(key)
+        table.add_row(*map(Text, (key["key"], size, str(key["timerCount"]), str(key["waiting"]), condition)))
+        facts = f"state {size}, timers {key['timerCount']}, waiting {key['waiting']}\n{condition}"
+        lines += [Text(key["key"], "bold"), Padding(Text(facts), (0, 0, 0, 2))]
+    keys = FirstFit(table, Group(*lines))
+    return Group(keys, Text("there may be more keys: give a higher --limit, or --after", "dim")) if document["next"] else keys
+
+
+def _key_condition(key: Document) -> str:
+    if key["node"]:
+        condition = f"active on {key['node']} since {_moment(key['activeSince'])}"
+    elif key["retryAt"]:
+        condition = f"attempt {key['failures'] + 1} at {_moment(key['retryAt'])}"
+    else:
+        condition = "waiting" if key["waiting"] else "idle"
+    return f"{condition}: {key['reason']}" if key["reason"] else condition
+
+
+def key_view(document: Document) -> RenderableType:
+    """Format the document of `coterie actors show`."""
+    table = _table("timer", "due", "every", "calls", "data")
+    for timer in document["timers"]:
+        # `at` may be later than any date that the platform can format.
+        due = "in the mailbox" if timer["inMailbox"] else _moment(timer["due"]) if timer["due"] < _LAST_DATE else "never"
+        arguments = ", ".join(f"{each['name']}={format_value(each)}" for each in timer["arguments"] or ())
+        data = arguments.encode() if timer["method"] else base64.b64decode(timer["data"])
+        every = f"{timer['every']:.10g} s" if timer["every"] else ""
+        table.add_row(*map(Text, (timer["name"], due, every, timer["method"] or "on_receive", _preview(data))))
+    timers = table if document["timers"] else Text("no timers")
+    if "key" not in document:
+        return timers
+    state = "-" if document["data"] is None else f"{_preview(base64.b64decode(document['data']))} ({_size(document['stateBytes'])})"
+    facts = ("key", document["key"]), ("condition", _key_condition(document)), ("waiting", document["waiting"]), ("state", state)
+    return Group(_facts(facts), Text(), timers)
 
 
 def jobs_view(document: Document) -> RenderableType:
@@ -350,6 +415,8 @@ def letters_view(document: Document) -> RenderableType:
         number, topic, seq, node, attempts = (str(letter[field]) for field in ("letter", "topic", "seq", "node", "attempts"))
         if letter.get("handler"):
             node = f"{node}/{letter['handler']}"
+        if letter.get("key"):
+            topic = f"{topic} key {letter['key']}"
         reason, data = letter["reason"], _preview(base64.b64decode(letter["data"]))
         table.add_row(*map(Text, (number, at, topic, seq, node, attempts, reason, data)))
         head = Text.assemble((f"letter {number}", "bold"), f"  {topic} seq {seq}  on {node}, {attempts} attempts, {at}")

@@ -573,7 +573,7 @@ groups:
 
       - alert: CoterieNamedActorProblem
         expr: >-
-          group by (job, name, problem) (coterie_named_actor_problem
+          group by (job, name, problem) (coterie_named_actor_problem{problem!~"behind|late"}
           and on (job, instance) go_cluster_is_leader == 1)
         for: 2m
         labels:
@@ -582,6 +582,18 @@ groups:
           summary: "The actor {{ $labels.name }} has a problem: {{ $labels.problem }}"
           description: "The warning in `coterie status` has the cause and the remedy."
           runbook: docs/reference/monitoring.md#coterienamedactorproblem
+
+      - alert: CoterieNamedActorFallsBehind
+        expr: >-
+          group by (job, name) ((coterie_named_actor_oldest_wait_seconds > 30 or coterie_named_actor_timer_delay_seconds > 30)
+          and on (job, instance) go_cluster_is_leader == 1)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Messages or timers of the actor {{ $labels.name }} are late"
+          description: "For five minutes, messages or timers have been more than 30 seconds late. `coterie actors` shows which."
+          runbook: docs/reference/monitoring.md#coterienamedactorfallsbehind
 
   - name: coterie-jobs
     rules:

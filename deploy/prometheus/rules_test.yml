@@ -1519,3 +1519,28 @@ tests:
       - expr: count by (alertname, name) (ALERTS{alertstate="firing", alertname=~"CoterieNamedActor.*"})
         eval_time: 19m
         exp_samples: []
+
+  - name: the messages of one actor wait, the timers of another are late, and a third one catches up
+    interval: 15s
+    input_series:
+      - series: 'go_cluster_is_leader{job="orders", instance="n1:17946"}'
+        values: "1x99"
+      - series: 'coterie_named_actor_oldest_wait_seconds{job="orders", instance="n1:17946", name="cart"}'
+        values: "0+15x99"
+      - series: 'coterie_named_actor_timer_delay_seconds{job="orders", instance="n1:17946", name="device"}'
+        values: "0+15x99"
+      - series: 'coterie_named_actor_problem{job="orders", instance="n1:17946", name="device", problem="late"}'
+        values: "1x99"
+      - series: 'coterie_named_actor_timer_delay_seconds{job="orders", instance="n1:17946", name="mailer"}'
+        values: "600x3 0x95"
+    promql_expr_test:
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing", alertname=~"CoterieNamedActor.*"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing", alertname=~"CoterieNamedActor.*"})
+        eval_time: 9m
+        exp_samples:
+          - labels: '{alertname="CoterieNamedActorFallsBehind", name="cart"}'
+            value: 1
+          - labels: '{alertname="CoterieNamedActorFallsBehind", name="device"}'
+            value: 1

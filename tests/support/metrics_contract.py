@@ -133,6 +133,11 @@ OURS: dict[str, Shape] = {
     "coterie_named_actor_state_bytes": ("gauge", ("name",)),
     "coterie_named_actor_last_error_timestamp_seconds": ("gauge", ("name",)),
     "coterie_named_actor_missed_records_total": ("counter", ("name",)),
+    "coterie_named_actor_oldest_wait_seconds": ("gauge", ("name",)),
+    "coterie_named_actor_timers": ("gauge", ("name",)),
+    "coterie_named_actor_timer_delay_seconds": ("gauge", ("name",)),
+    "coterie_named_actor_dead_letters": ("gauge", ("name",)),
+    "coterie_named_actor_keys": ("gauge", ("name", "state")),
     "coterie_named_actor_problem": ("gauge", ("name", "problem")),
     "coterie_lock_oldest_seconds": ("gauge", ()),
     "coterie_unfit": ("gauge", ("cause",)),
@@ -231,7 +236,7 @@ def full() -> Metrics:
     metrics.certificates.labels("node").set(1.0)
     metrics.certificate_starts.labels("node").set(0.0)
     metrics.tasks.show(TaskReport((TaskQueueStatus("mail", workers=1, progress=0.5),), {"mail": {"started": 1}}, processes={"default": 1}))
-    metrics.named_actors.show((ActorStatus("billing", host="n1", condition="hung", waiting=1, problems=("hung",)),))
+    metrics.named_actors.show((ActorStatus("billing", host="n1", condition="hung", waiting=1, problems=("hung",), keys=1),))
     metrics.jobs.show((JobStatus("report"),))
     metrics.inboxes.sample([("events", FakeActor())])
     return metrics

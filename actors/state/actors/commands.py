@@ -345,11 +345,17 @@ class DeleteActor(NamedTuple):
     step_bytes: Number = 1 << 20
 
 
+class DismissLetters(NamedTuple):
+    """End the warning about an actor's dead letters. Returns Done or Refused."""
+
+    actor: Name
+
+
 class BeginFormat10(NamedTuple):
     """Begin format 10. The leader proposes this once all members can read it."""
 
 
-_OF_FORMAT_10 = BeginFormat10 | KeySteps | RecallKeys | FireTimers | ChangeKey
+_OF_FORMAT_10 = BeginFormat10 | KeySteps | RecallKeys | FireTimers | ChangeKey | DismissLetters
 _FIELDS_IN_9: Final[dict[type, int]] = {RegisterActor: 3, SendMail: 4, Checkpoint: 16}
 ActorCommand = _OF_FORMAT_10 | RegisterActor | SendMail | Checkpoint | SentOutbox | ReplaceState | DeleteActor
 ACTOR_OPS: Final[dict[str, type[Any]]] = {
@@ -364,6 +370,7 @@ ACTOR_OPS: Final[dict[str, type[Any]]] = {
     "recall_keys": RecallKeys,
     "fire_timers": FireTimers,
     "change_key": ChangeKey,
+    "dismiss_letters": DismissLetters,
 }
 _DECODERS: Final = {op: msgspec.msgpack.Decoder(kind) for op, kind in ACTOR_OPS.items()}
 _VERSIONED: Final = msgspec.msgpack.Decoder(tuple[int, bytes])

@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
-from itertools import islice
+import heapq
+from collections.abc import Iterator
+from itertools import groupby
 from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
 
-from coterie.actors.state.actors.commands import unknown_actor, wrong_address
+from coterie.actors.state.actors.commands import OVERHEAD, unknown_actor, wrong_address
 from coterie.actors.state.actors.grants import Grant
-from coterie.actors.state.actors.key_rows import Head
+from coterie.actors.state.actors.key_rows import Head, row_key
 from coterie.actors.state.actors.keys import Keys
 from coterie.actors.state.actors.table import PAGE_BYTES, ActorTable
-from coterie.actors.state.actors.timers import Timer
+from coterie.actors.state.actors.timers import Timer, Timers, timer_key
+from coterie.actors.state.tables import text_key
 
 QUERIES: Final = ("key", "key_page")
 MAX_PAGE: Final = 1000  # keys that one read looks at
-MAX_TIMERS: Final = 1000  # that a report shows
+MAX_TIMERS: Final = 1000  # in one report
+HUNG: Final = 30.0  # seconds after which a key that has kept its grant counts as hanging
 
-Which = Literal["stored", "stuck", "all"]  # "all" includes the keys that have only mail so far
+Which = Literal["stored", "stuck", "all"]  # "all" includes the keys that have only mail so far, and "stuck" those that hang
 
 
 class KeyReport(NamedTuple):
@@ -31,6 +35,7 @@ class KeyReport(NamedTuple):
     granted_at: float = 0.0
     refusal: str = ""
     unknown: bool = False  # nobody has registered the actor
+    next_timer: str = ""  # the `after` for its further timers. "": there are none
 
 
 class KeyPage(NamedTuple):
@@ -39,26 +44,32 @@ class KeyPage(NamedTuple):
     refusal: str = ""
 
 
-_KEY: Final = msgspec.msgpack.Decoder(tuple[str, str, bool])
+class _KeyQuery(NamedTuple):
+    name: str
+    key: str
+    with_timers: bool
+    after: str = ""  # the name of a timer
+
+
+_KEY: Final = msgspec.msgpack.Decoder(_KeyQuery)
 _PAGE: Final = msgspec.msgpack.Decoder(tuple[str, str, str, Annotated[int, msgspec.Meta(ge=1, le=MAX_PAGE)], Which, bool])
 decode_key: Final = msgspec.msgpack.Decoder(KeyReport).decode
 decode_key_page: Final = msgspec.msgpack.Decoder(KeyPage).decode
 
 
-def answer(table: ActorTable, op: str, data: bytes) -> KeyReport | KeyPage:
+def answer(table: ActorTable, op: str, data: bytes, wall: float = 0.0) -> KeyReport | KeyPage:
     """Raises msgspec.DecodeError."""
-    return _key(table, *_KEY.decode(data)) if op == "key" else _page(table, *_PAGE.decode(data))
+    return _key(table, *_KEY.decode(data)) if op == "key" else _page(table, wall, *_PAGE.decode(data))
 
 
-def _key(table: ActorTable, name: str, key: str, with_timers: bool) -> KeyReport:
+def _key(table: ActorTable, name: str, key: str, with_timers: bool, after: str) -> KeyReport:
     if name not in table:
         return KeyReport(refusal=unknown_actor(name), unknown=True)
     if refusal := wrong_address(name, name in table.keyed, key):
         return KeyReport(refusal=refusal)
-    timers = tuple(islice(table.timers[name].of(key), MAX_TIMERS)) if with_timers else ()
-    if not key or (head := table.keyed[name].rows.find(key)) is None:
-        return KeyReport(timers=timers)
-    return _report(table.keyed[name], head, True)._replace(timers=timers)
+    head = table.keyed[name].rows.find(key) if key else None
+    report = KeyReport() if head is None else _report(table.keyed[name], head, True)
+    return _with_timers(report, table.timers[name], key, after) if with_timers else report
 
 
 def _report(keys: Keys, head: Head, with_state: bool) -> KeyReport:
@@ -67,17 +78,44 @@ def _report(keys: Keys, head: Head, with_state: bool) -> KeyReport:
     return report if grant is None else report._replace(node=keys.grants.workers[grant.lock].node, granted_at=grant.since)
 
 
-def _page(table: ActorTable, name: str, prefix: str, after: str, most: int, which: Which, with_states: bool) -> KeyPage:
+def _with_timers(report: KeyReport, timers: Timers, key: str, after: str = "") -> KeyReport:
+    prefix = text_key(key)
+    found: list[Timer] = []
+    size = 0
+    for _, timer in timers.rows.items(timer_key(key, after) + b"\0" if after else prefix, prefix + b"\xff" * 17):
+        if len(found) == MAX_TIMERS or size >= PAGE_BYTES:
+            return report._replace(timers=tuple(found), next_timer=found[-1].name)
+        found.append(timer)
+        size += _size_of(timer)
+    return report._replace(timers=tuple(found))
+
+
+def _size_of(timer: Timer) -> int:
+    return OVERHEAD + len(timer.key) + len(timer.name) + len(timer.data)
+
+
+def _page(table: ActorTable, wall: float, name: str, prefix: str, after: str, most: int, which: Which, whole: bool) -> KeyPage:
+    """Return a page of keys. If `whole` is true, they have their states and timers."""
     if (keys := table.keyed.get(name)) is None:
         return KeyPage(
             [], refusal=f'the actor {name!r} has no keys; it was not registered with each="key"' if name in table else unknown_actor(name)
         )
     found = []
     size = 0
-    for seen, head in enumerate(keys.rows.listed(prefix, after, which == "stuck"), 1):
+    heads = _stuck(keys, prefix, after, wall) if which == "stuck" else keys.rows.listed(prefix, after, False)
+    for seen, head in enumerate(heads, 1):
         if head.key.startswith(prefix) and (which != "stored" or head.version or head.timers):
-            found.append(_report(keys, head, with_states))
-            size += head.state_bytes if with_states else 0
+            report = _report(keys, head, whole)
+            found.append(_with_timers(report, keys.timers, head.key) if whole and head.timers else report)
+            size += len(head.error) + len(report.state or b"") + sum(map(_size_of, found[-1].timers))
         if seen == most or size >= PAGE_BYTES:
             return KeyPage(found, head.key)
     return KeyPage(found)
+
+
+def _stuck(keys: Keys, prefix: str, after: str, wall: float) -> Iterator[Head]:
+    """Yield the keys that have an error or that hang, in the order of their rows."""
+    old = (key for key, grant in keys.grants.items() if grant.since + HUNG <= wall and key.startswith(prefix))
+    hung = map(keys.rows.head, sorted((key for key in old if row_key(key) > row_key(after)), key=row_key))
+    merged = heapq.merge(keys.rows.listed(prefix, after, True), hung, key=lambda head: row_key(head.key))
+    return (next(same) for _, same in groupby(merged, lambda head: head.key))

@@ -2,7 +2,7 @@
 
     op        data                                        answer
     actor     [name]                                      [`ActorRecord` or nil, state or nil]
-    key       [name, key, with timers]                    a `KeyReport`
+    key       [name, key, with timers, after which]       a `KeyReport`
     key_page  [name, prefix, after, most, which, states]  a `KeyPage`
     mail      [name, after, wait]                         a `Page`, with all commands that the node had when it got the read
     grants    [name, lock, after, wait]                   the `Deliveries` of a worker
@@ -117,7 +117,7 @@ class ActorReads:
                 reply.set(pack((self._state.actors.get(name), self._state.actors.state_of(name))))
                 return
             if op in key_queries.QUERIES:
-                reply.set(pack(key_queries.answer(self._state.actors, op, data)))
+                reply.set(pack(key_queries.answer(self._state.actors, op, data, self._ports.wall())))
                 return
             if op == "grants":
                 name, lock, after, wait = _GRANTS.decode(data)

@@ -1,10 +1,14 @@
-"""Reports the status of each actor, and the warnings. Pure code."""
+"""Reports the status of each actor, and the warnings. Pure code.
+
+A class with keys has one row. It names no key, and its cost doesn't grow with their number.
+"""
 
 from __future__ import annotations
 
 import copy
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Final, NamedTuple
 
 import attrs
@@ -12,8 +16,12 @@ import attrs
 from coterie.actors.buffer.patterns import PatternIndex
 from coterie.actors.messages import ActorStatus
 from coterie.actors.messages.status import ACTOR_ERROR
-from coterie.actors.state.actors.commands import ActorRecord, SendMail, lost_to_damage
+from coterie.actors.runtime.durations import brief_duration
+from coterie.actors.state.actors.commands import KEYS, ActorRecord, SendMail, lost_to_damage
+from coterie.actors.state.actors.key_queries import HUNG
+from coterie.actors.state.actors.keys import Keys
 from coterie.actors.state.actors.table import DELETED
+from coterie.actors.state.actors.timers import NEVER
 from coterie.actors.state.locks import LockRequest
 from coterie.actors.state.maps import StoredValue
 from coterie.actors.state.positions import BEGUN, NEXT, PREFIX, TOKEN, number
@@ -25,9 +33,33 @@ PATIENCE: Final = 30.0  # seconds for which messages may wait without progress. 
 GAVE_UP_FOR: Final = 60.0  # seconds of the warning, since the next instance may start at once
 REFUSED_FOR: Final = 10.0  # seconds. A refused function tries again several times a second
 GAP_FOR: Final = 900.0  # seconds of the warning
+LONG_WAIT: Final = 300.0  # seconds for which a message may wait although its actor works, as for tasks
+ON_TIME: Final = 1.0  # seconds by which timers may be late on a busy cluster
+SAMPLE: Final = 8  # keys of each line, of each worker and of the stuck ones, among which we look for the oldest message
 MOST_WARNINGS: Final = 20
 MAX_ERROR: Final = 500  # characters, so that the status of many actors stays small
 _LIMITS: Final = SendMail("", [])
+
+
+class OldestGrant(NamedTuple):
+    """The grant that a worker has held longest."""
+
+    node: str
+    lock: str
+    number: int
+
+
+class KeyFacts(NamedTuple):
+    """The totals of a class with keys."""
+
+    stored: int = 0
+    active: int = 0
+    stuck: int = 0
+    waiting: int = 0
+    state_bytes: int = 0
+    is_full: bool = False
+    error: str = ""  # of one stuck key
+    grants: tuple[OldestGrant, ...] = ()
 
 
 class ActorFacts(NamedTuple):
@@ -38,7 +70,11 @@ class ActorFacts(NamedTuple):
     holder: LockRequest | None
     processes: int
     positions: Mapping[str, StoredValue]
-    key_mail: int | None = None  # the messages that wait for its keys. None: it has no keys
+    keys: KeyFacts | None = None
+    oldest_mail: float | None = None  # when its oldest waiting message has arrived
+    timers: int = 0
+    next_due: int = NEVER  # milliseconds
+    letters: int = 0
 
     def stored(self, key: str) -> int:
         return number(self.positions[key].value) if key in self.positions else 0
@@ -87,29 +123,66 @@ class ActorReport(NamedTuple):
 
 def facts_of(state: SharedState) -> list[ActorFacts]:
     names = {*state.actors, *(lock.removeprefix(PREFIX) for lock in state.locks if lock.startswith(PREFIX))}
-    keyed = state.actors.keyed
-    return [
-        ActorFacts(
-            name,
-            copy.copy(state.actors.get(name)),
-            state.actors.holder(name),
-            len(
-                {
-                    (each.node, each.process)
-                    for each in (keyed[name].grants.workers if name in keyed else state.locks.get(PREFIX + name, {})).values()
-                }
-            ),
-            dict(state.maps.get(PREFIX + name, {})) if name in state.actors else {},
-            len(keyed[name].rows.mail) if name in keyed else None,
-        )
-        for name in sorted(names)
+    return [_facts(state, name) for name in sorted(names)]
+
+
+def _facts(state: SharedState, name: str) -> ActorFacts:
+    table = state.actors
+    keys = table.keyed.get(name)
+    offers = state.locks.get(PREFIX + name, {}).values() if keys is None else keys.grants.workers.values()
+    processes = len({(each.node, each.process) for each in offers})
+    if name not in table:
+        return ActorFacts(name, None, table.holder(name), processes, {})
+    return ActorFacts(
+        name=name,
+        record=copy.copy(table[name]),
+        holder=table.holder(name),
+        processes=processes,
+        positions=dict(state.maps.get(PREFIX + name, {})),
+        keys=None if keys is None else _key_facts(keys),
+        oldest_mail=table.oldest_mail(name) if keys is None else _oldest_key_mail(keys),
+        timers=len(table.timers[name].rows),
+        next_due=table.timers[name].next_due,
+        letters=table.letters[name].number if name in table.letters else 0,
+    )
+
+
+def _key_facts(keys: Keys) -> KeyFacts:
+    rows = keys.rows
+    stuck = rows.stuck.first()
+    oldest = (grant for held in keys.grants.held.values() for grant in islice(held.values(), 1))
+    has_no_mail_room = len(rows.mail) >= _LIMITS.class_most or rows.counters.mail_bytes >= _LIMITS.class_bytes
+    return KeyFacts(
+        stored=len(rows.heads),
+        active=len(keys.grants),
+        stuck=len(rows.stuck),
+        waiting=len(rows.mail),
+        state_bytes=rows.counters.state_bytes,
+        is_full=has_no_mail_room or len(rows.heads) >= _LIMITS.most_keys or len(keys.timers.rows) >= _LIMITS.most_timers,
+        error="" if stuck is None else rows.head(stuck).error,
+        grants=tuple(OldestGrant(keys.grants.workers[each.lock].node, each.lock, each.number) for each in oldest),
+    )
+
+
+def _oldest_key_mail(keys: Keys) -> float | None:
+    """Return when the oldest message has arrived. No index has that, so use a sample."""
+    rows = keys.rows
+    sample = [
+        *(each.key for line in rows.lines.values() for each in islice(line, SAMPLE)),
+        *(key for held in keys.grants.held.values() for key in islice(held, SAMPLE)),
+        *islice(rows.stuck, SAMPLE),
     ]
+    if not (heads := [head for head in map(rows.head, sample) if head.waiting]):
+        return None
+    # Messages may be large, so read only those of the two likeliest keys.
+    likeliest = min(heads, key=lambda head: head.since), max(heads, key=lambda head: head.waiting)
+    return min(next(rows.messages(head)).message.time for head in likeliest)
 
 
 def belongs_to_class(state: SharedState, name: str) -> bool:
     """Return whether a lock or a map is that of a registered or deleted class."""
     if not name.startswith(PREFIX):
-        return False
+        return name.startswith(KEYS) and name in state.locks
     return name.removeprefix(PREFIX) in state.actors or (name not in state.locks and DELETED in state.maps.get(name, ()))
 
 
@@ -133,7 +206,8 @@ class ActorMonitor:
     """Compares successive facts, because a frozen process can't report itself."""
 
     def __init__(self) -> None:
-        self._since: dict[tuple[str, int, int], float] = {}  # {(name, token, progress): since when messages have waited so}
+        self._since: dict[tuple[object, ...], float] = {}  # when we first saw each situation that still lasts
+        self._before: dict[tuple[object, ...], float] = {}  # the same, as of the previous report
 
     def forget(self) -> None:
         """Don't count the time so far against any actor."""
@@ -141,46 +215,85 @@ class ActorMonitor:
 
     def report(self, actors: Sequence[ActorFacts], backlog: Backlog, now: float, wall: float, hosts: Hosts = HEALTHY) -> ActorReport:
         """Return the report. `now` is monotonic, and `wall` is in Unix seconds."""
-        before = self._since
+        self._before = self._since
         self._since = {}
         rows = []
         warnings: list[str] = []
         for facts in actors:
-            host = facts.holder.node if facts.holder is not None else ""
             if (record := facts.record) is None:
-                rows.append(ActorStatus(facts.name, "function", host, "running", facts.processes))
+                rows.append(ActorStatus(facts.name, "function", _host(facts), "running", facts.processes))
                 continue
-            if facts.key_mail is not None:
-                condition = "running" if facts.processes else "absent"
-                rows.append(
-                    ActorStatus(facts.name, "keys", "", condition, facts.processes, waiting=facts.key_mail, last_error=_short(record.error))
-                )
-                continue
-            waiting = record.received - record.handled + backlog.waiting[facts.name]
-            key = facts.name, facts.holder.token if facts.holder is not None else 0, record.handled + backlog.passed[facts.name]
-            if waiting:
-                self._since[key] = before.get(key, now)
-            stalled = now - self._since.get(key, now) >= PATIENCE
-            row = ActorStatus(
-                name=facts.name,
-                kind="function" if facts.is_function else "class",
-                host=host,
-                condition=_condition(facts, record, stalled, wall),
-                processes=facts.processes,
-                topics=record.topics,
-                waiting=waiting,
-                state_bytes=record.state_bytes,
-                last_error=_short(record.error),
-                last_error_at=record.error_at or None,
-                missed=record.missed,
-                gap=record.gap,
-            )
-            problems = dict(_problems(row, record, stalled, wall, hosts))
+            row = _row(facts, record, wall)
+            if facts.keys is None:
+                row, problems = self._of_named(row, facts, record, backlog, now, wall, hosts)
+            else:
+                row, problems = self._of_keys(row, facts.keys, now, hosts)
+            # After an outage, timers are late for a moment.
+            is_late = row.timer_delay > ON_TIME and self._lasted(now, "late", row.name) >= PATIENCE and row.timer_delay >= PATIENCE
+            problems |= _shared_problems(row, is_late, is_explained=not problems.keys() <= {"gap"})
             rows.append(attrs.evolve(row, problems=tuple(problems)))
             warnings += (f"the actor {facts.name!r} {text}" for text in problems.values())
         if len(warnings) > MOST_WARNINGS:
             warnings[MOST_WARNINGS:] = [f"actors: {len(warnings) - MOST_WARNINGS:,} more warnings; see `coterie actors`"]
         return ActorReport(tuple(rows), tuple(warnings))
+
+    def _lasted(self, now: float, *situation: object) -> float:
+        """Note a situation. Returns the seconds for which all reports have had it."""
+        self._since[situation] = self._before.get(situation, now)
+        return now - self._since[situation]
+
+    def _of_named(
+        self, row: ActorStatus, facts: ActorFacts, record: ActorRecord, backlog: Backlog, now: float, wall: float, hosts: Hosts
+    ) -> tuple[ActorStatus, dict[str, str]]:
+        waiting = record.received - record.handled + backlog.waiting[facts.name]
+        token = facts.holder.token if facts.holder is not None else 0
+        progress = record.handled + backlog.passed[facts.name]
+        stalled = (self._lasted(now, "waiting", facts.name, token, progress) if waiting else 0.0) >= PATIENCE
+        row = attrs.evolve(
+            row,
+            kind="function" if facts.is_function else "class",
+            host=_host(facts),
+            condition=_condition(facts, record, stalled, wall),
+            topics=record.topics,
+            waiting=waiting,
+            state_bytes=record.state_bytes,
+            missed=record.missed,
+            gap=record.gap,
+        )
+        return row, dict(_problems(row, record, stalled, wall, hosts))
+
+    def _of_keys(self, row: ActorStatus, keys: KeyFacts, now: float, hosts: Hosts) -> tuple[ActorStatus, dict[str, str]]:
+        row = attrs.evolve(
+            row,
+            kind="keys",
+            condition="running" if row.processes else "absent",
+            waiting=keys.waiting,
+            state_bytes=keys.state_bytes,
+            keys=keys.stored,
+            active_keys=keys.active,
+            stuck_keys=keys.stuck,
+        )
+        hung = [grant for grant in keys.grants if self._lasted(now, "granted", grant.lock, grant.number) >= HUNG]
+        is_absent = bool(keys.waiting) and not row.processes and self._lasted(now, "absent", row.name) >= PATIENCE
+        return row, dict(_key_problems(row, keys, hung, is_absent, hosts))
+
+
+def _host(facts: ActorFacts) -> str:
+    return facts.holder.node if facts.holder is not None else ""
+
+
+def _row(facts: ActorFacts, record: ActorRecord, wall: float) -> ActorStatus:
+    """Return the fields that named actors and classes with keys have in common."""
+    return ActorStatus(
+        name=facts.name,
+        processes=facts.processes,
+        last_error=_short(record.error),
+        last_error_at=record.error_at or None,
+        oldest_wait=None if facts.oldest_mail is None else max(0.0, wall - facts.oldest_mail),
+        timers=facts.timers,
+        timer_delay=max(0.0, wall - facts.next_due / 1000),
+        dead_letters=facts.letters,
+    )
 
 
 def _condition(facts: ActorFacts, record: ActorRecord, stalled: bool, wall: float) -> str:
@@ -228,6 +341,37 @@ def _problems(actor: ActorStatus, record: ActorRecord, stalled: bool, wall: floa
         yield "full", f"has a full mailbox ({size}), which refuses senders; check that it runs, make it faster, or send less"
     if record.gap and wall < record.gap_at + GAP_FOR:
         yield "gap", f"has missed {record.gap}, which retention had removed; check its state, and keep more with `coterie topics retain`"
+
+
+def _key_problems(actor: ActorStatus, keys: KeyFacts, hung: list[OldestGrant], is_absent: bool, hosts: Hosts) -> Iterator[tuple[str, str]]:
+    """Like `_problems`. Only an error may quote a key."""
+    name = as_argument(actor.name)
+    see = f"see `coterie actors keys --stuck {name}`"
+    if is_absent:
+        yield "absent", f"has waiting messages ({keys.waiting:,}), but {_why_absent(name, hosts)}"
+    if keys.stuck:
+        text = f"has stuck keys ({keys.stuck:,}), whose message keeps failing or whose state no process can read; {see}"
+        yield "stuck_keys", text + ACTOR_ERROR + _short(keys.error)
+    if hung:
+        remedy = f"{see}, then end that process, or run `coterie locks break {as_argument(hung[0].lock)}`"
+        if hosts.short_of_room:
+            remedy = "the disks are nearly full, so only work that frees space is stored; free space on them"
+        yield "hung_keys", f"has a key whose call has not ended for {HUNG:g} s on {hung[0].node}; {remedy}"
+    if keys.is_full:
+        yield "full", "has reached a limit for its keys, timers or waiting messages, and refuses senders; delete keys, or send less"
+
+
+def _shared_problems(actor: ActorStatus, is_late: bool, is_explained: bool) -> Iterator[tuple[str, str]]:
+    """Like `_problems`. If another warning explains a long wait, that needs none."""
+    if actor.oldest_wait is not None and actor.oldest_wait >= LONG_WAIT and not is_explained:
+        remedy = "start more processes, or raise its concurrency" if actor.kind == "keys" else "make it faster, or send less"
+        yield "behind", f"is behind: a message has waited for {brief_duration(actor.oldest_wait)}; {remedy}"
+    if is_late:
+        remedy = "check the leader's load, clock and disk, or let fewer timers fall due at once"
+        yield "late", f"has timers that are {brief_duration(actor.timer_delay)} late; {remedy}"
+    if actor.dead_letters:
+        remedy = f"see `coterie dead-letters`, then requeue them, or run `coterie actors dismiss {as_argument(actor.name)}`"
+        yield "letters", f"has dead letters ({actor.dead_letters:,}); {remedy}"
 
 
 def _why_hung(actor: ActorStatus, record: ActorRecord, hosts: Hosts) -> str:

@@ -22,6 +22,7 @@ from coterie.actors.state.actors.commands import (
     ChangeKey,
     Checkpoint,
     DeleteActor,
+    DismissLetters,
     FireTimers,
     GaveUp,
     KeyStep,
@@ -72,7 +73,7 @@ class Outgoing(NamedTuple):
 
 
 class Letters(NamedTuple):
-    """The dead letters of an actor that nobody has requeued."""
+    """The dead letters of an actor that nobody has requeued or dismissed."""
 
     number: int
     time: float  # of the latest one
@@ -149,6 +150,11 @@ class ActorTable(dict[str, ActorRecord]):
 
     def state_of(self, name: str) -> bytes | None:
         return self._states[text_key(name)] if name in self and self[name].state_bytes is not None else None
+
+    def oldest_mail(self, name: str) -> float | None:
+        """Return when the first message of a named actor's mailbox has arrived."""
+        first = self._mailboxes[name].first()
+        return None if first is None else first.message.time
 
     def mail(self, name: str, after: int) -> Page:
         """Return the first messages of a mailbox whose numbers are above `after`."""
@@ -505,6 +511,11 @@ class ActorTable(dict[str, ActorRecord]):
         keys.replace(head, command.state)
         self.stirred[name] = None
         return Done(index)
+
+    def dismiss_letters(self, command: DismissLetters, index: int) -> Result:
+        if command.actor not in self:
+            return Refused(unknown_actor(command.actor))
+        return Done(index) if self.letters.pop(command.actor, None) else NOTHING
 
     def lose_state(self, name: str) -> None:
         """Stop an actor for lack of its state. Only `coterie recover` calls this."""

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import StoreStatus, TaskQueueStatus
 from coterie.actors.state import positions
+from coterie.actors.state.actors.commands import KEYS
 from coterie.actors.state.limits import BEFORE_FORMAT_8
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks import warnings as task_warnings
@@ -56,7 +57,8 @@ def report(state: SharedState, now: int) -> TaskReport:
     served = {name for name, each in places.items() if each}
     worst_first = sorted(queues, key=lambda each: (-(each.oldest or 0), -each.failed))
     findings = tuple(found for each in worst_first for found in task_warnings.findings(table, each, overdue[each.name], served, now))
-    names = (name for name in state.locks if not name.startswith(positions.PREFIX))  # a function keeps its lock while its process runs
+    # Functions and actors keep their locks while their process runs.
+    names = (name for name in state.locks if not name.startswith((positions.PREFIX, KEYS)))
     since = min((holder.since for name in names if (holder := state.locks.holder(name)) and holder.since), default=now)
     return TaskReport(
         queues=queues,

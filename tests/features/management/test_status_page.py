@@ -27,7 +27,7 @@ from coterie.actors.event_bus import EventStream
 from coterie.actors.management.access import Access
 from coterie.actors.management.http_app import http_app
 from coterie.actors.management.status_page import status_page
-from coterie.actors.messages import JobRun, JobStatus, Status, Subscribe, TaskQueueStatus
+from coterie.actors.messages import ActorStatus, JobRun, JobStatus, Status, Subscribe, TaskQueueStatus
 from coterie.actors.state.messages import StateRead, request
 from coterie.actors.state.tasks.commands import Enqueue, TaskRecord
 from coterie.cli.client import Target
@@ -160,6 +160,26 @@ def test_the_page_begins_with_failed_jobs(browser: Browser, tmp_path: Path) -> N
         assert "ConnectionError: refused" in browser.text("#jobs")
     finally:
         server.close()
+
+
+@pytest.mark.long
+@in_a_browser
+def test_the_page_begins_with_a_stuck_actor_and_a_phone_shows_its_error(browser: Browser) -> None:
+    cluster = FakeCluster()
+    error = "ValueError: the amount of this order is negative, so nobody can pay it"
+    totals = {"keys": 1_200_000, "active_keys": 16, "stuck_keys": 2, "oldest_wait": 400.0, "timers": 1_100_000, "dead_letters": 1}
+    cart = ActorStatus("cart", "keys", "", "running", 3, "", 12_345, 1 << 28, error, 1.0, problems=("stuck_keys", "letters"), **totals)
+    cluster.answers[Status] = attrs.evolve(STATUS, actors=(ActorStatus("billing", "class", "n1", "running", 1, "", 0, 21), cart))
+    cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
+    with contextlib.closing(HttpServer("127.0.0.1:0", http_app(cluster.service()), "n1")) as server:
+        browser.call("Emulation.setDeviceMetricsOverride", width=390, height=800, deviceScaleFactor=1, mobile=True)
+        browser.open(f"http://127.0.0.1:{server.port}/")
+        browser.wait_for("The actor cart has 2 stuck keys and has 1 dead letter.", "#verdict")
+        assert browser.run("[!!$('quorum').querySelector('.warn'), !!$('quorum').querySelector('.good')]") == [True, False]
+        assert "1,200,000 keys, 16 active, 2 stuck, 1,100,000 timers, oldest wait 7" in browser.text("#actors")
+        assert error in browser.text("#actors")
+        assert browser.run("[...$('actors').querySelectorAll('small')].every(line => line.scrollHeight <= line.clientHeight)")
+        assert browser.run("document.documentElement.scrollWidth") == 390
 
 
 # Returns whether the 1 of "1 2" is drawn to the left of the 2, in each text of the jobs.

@@ -447,7 +447,7 @@ def test_alerts_for_jobs_in_trouble(watched: Watched) -> Iterator[None]:
         clusterctl(watched, "jobs", "pause", name)
 
 
-@fires("service", "CoterieNamedActorStandsStill", "CoterieNamedActorProblem")
+@fires("service", "CoterieNamedActorStandsStill", "CoterieNamedActorProblem", "CoterieNamedActorFallsBehind")
 def test_alerts_for_an_actor_that_hangs(watched: Watched) -> Iterator[None]:
     release = threading.Event()
 

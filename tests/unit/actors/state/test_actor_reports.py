@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.actors.state.actors.commands import ActorRecord
-from coterie.actors.state.actors.reports import ActorFacts, ActorMonitor, ActorReport, Hosts, backlog_of
+from coterie.actors.state.actors.reports import ActorFacts, ActorMonitor, ActorReport, Hosts, KeyFacts, OldestGrant, backlog_of
 from coterie.actors.state.locks import LockRequest
 from coterie.cli.output import OK, REFUSED, status_code
 
@@ -59,3 +59,30 @@ def test_a_warning_blames_a_sick_host_and_not_the_actor(token: int, hosts: Hosts
     _, (warning,) = [monitor.report(facts, backlog_of(facts, {}), now, now, hosts).warnings for now in (0, 30)]
     assert cause in warning
     assert "delete" not in warning
+
+
+def problems(monitor: ActorMonitor, now: float, processes: int = 1, **fields: object) -> tuple[str, ...]:
+    holder = LockRequest("n1", "p", 1, 10.0, 1, 7)
+    facts = [ActorFacts("a", ActorRecord("a", 1, token=7, state_bytes=2), holder, processes, {}, **fields)]
+    return monitor.report(facts, backlog_of(facts, {}), now, now).actors[0].problems
+
+
+@pytest.mark.parametrize("keys", [None, KeyFacts()], ids=["named", "with keys"])
+def test_timers_that_stay_late_and_a_long_wait_cause_warnings(keys: KeyFacts | None) -> None:
+    monitor = ActorMonitor()
+    assert [problems(monitor, now, keys=keys, next_due=0) for now in (1000, 1029, 1030)] == [(), (), ("late",)]
+    assert problems(monitor, 1031, keys=keys, next_due=1_030_900) == ()
+    assert [problems(monitor, now, keys=keys, oldest_mail=1000) for now in (1299, 1300)] == [(), ("behind",)]
+
+
+def test_a_key_hangs_only_while_it_keeps_the_same_grant() -> None:
+    monitor = ActorMonitor()
+    grants = {0: 1, 40: 2, 69: 2, 70: 2}
+    seen = [problems(monitor, now, keys=KeyFacts(grants=(OldestGrant("n1", "lock", number),))) for now, number in grants.items()]
+    assert seen == [(), (), (), ("hung_keys",)]
+
+
+def test_keys_without_a_process_warn_only_while_messages_wait() -> None:
+    monitor = ActorMonitor()
+    seen = [problems(monitor, now, 0, keys=KeyFacts(waiting=waiting)) for now, waiting in ((0, 0), (100, 1), (130, 2))]
+    assert seen == [(), (), ("absent",)]
