@@ -157,7 +157,7 @@ class Classes:
 
     def _exact(self) -> ExactCodec:
         """Raises InvalidRequest."""
-        self._exact_codec = self._exact_codec or ExactCodec(self._hint, "reply")
+        self._exact_codec = self._exact_codec or ExactCodec(self._hint, "reply", MAX_DATA)
         return self._exact_codec
 
     def encode_reply(self, value: object) -> Encoded:
@@ -178,7 +178,7 @@ class Classes:
                 raise self._misfit(value, str(error)) from None
             return Encoded(limited("reply", data), {CLASS_HEADER: _ONLY_EXACT, EXACT_HEADER: ""})
         with contextlib.suppress(InvalidRequest):  # the reply is then converted, with a warning
-            data = self._exact().write(value).data
+            data = self._exact().write(value, outlasts_code=False).data
             if data != released.data or self._exact().uses_defaults:  # callers of 0.6.0 ignore the header
                 exact = "" if data == released.data else limited("reply", data).decode()
                 return Encoded(released.data, (released.headers or {}) | {EXACT_HEADER: exact})

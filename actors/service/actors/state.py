@@ -7,6 +7,7 @@ takeover. So each changed state is read back, and any loss fails the message tha
 from __future__ import annotations
 
 import contextlib
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, Protocol
 
@@ -14,8 +15,10 @@ from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.service import payloads
 from coterie.actors.service.actors.codec import ANY_JSON, limited
 from coterie.actors.service.payloads.exact import ExactCodec
+from coterie.actors.service.payloads.exact.containers import declared
 from coterie.actors.service.payloads.exact.differences import Snapshot
 from coterie.actors.service.payloads.exact.tags import lost_paths
+from coterie.actors.state.actors.commands import MAX_DATA
 
 
 class KnowsFormat(Protocol):
@@ -48,7 +51,7 @@ class StateCodec:
     """The codec for one type of state. Any thread may use it. Raises InvalidRequest."""
 
     def __init__(self, hint: object) -> None:
-        self._exact = ExactCodec(hint, "state")
+        self._exact = ExactCodec(hint, "state", MAX_DATA)
         self._shape = self._exact.shape
         self._may_be_none = hint is None or any(member.cls is type(None) for member in self._shape.members)
         self.decode = self._exact.decode
@@ -57,6 +60,8 @@ class StateCodec:
         """Return the state of a new actor. Raises InvalidRequest."""
         if self._may_be_none:
             return None
+        if self._shape.cls is defaultdict and (container := declared(self._shape)) is not None:
+            return container.of({})
         try:
             return self._shape.cls()
         except (TypeError, ValueError) as error:

@@ -7,7 +7,9 @@ unless its type and classes show that it is safe.
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
@@ -16,10 +18,10 @@ from coterie.actors.service.payloads.exact.containers import has_defaults
 from coterie.actors.service.payloads.exact.differences import Differences
 from coterie.actors.service.payloads.exact.tag_reader import TagReader, check_readable
 from coterie.actors.service.payloads.exact.tag_writer import TagWriter
-from coterie.actors.service.payloads.exact.tags import is_tagged
+from coterie.actors.service.payloads.exact.tags import is_tagged, lookalikes
 from coterie.actors.service.payloads.exact.untagged import shortcut, untagged_reader, untagged_writer
 from coterie.actors.service.payloads.reading import explain
-from coterie.actors.service.payloads.shapes import ANY, Shape
+from coterie.actors.service.payloads.shapes import ANY, Shape, is_model
 from coterie.transport.interruptions import ignoring_errors, raise_if_interrupted
 from coterie.transport.logs import Log
 
@@ -40,11 +42,13 @@ class ExactCodec:
 
     Args:
         noun: What errors call a value.
+        limit: A value that 0.6.0 accepts gets no tags if they would exceed so many bytes.
     """
 
-    def __init__(self, hint: object, noun: str) -> None:
+    def __init__(self, hint: object, noun: str, limit: int = sys.maxsize) -> None:
         self.shape = ANY if hint is None else Shape(hint)
         self._noun = noun
+        self._limit = limit
         self._is_raw = hint is bytes
         self._warned: set[str] = set()
         self._released: Callable[[object], bytes] | None = None
@@ -95,42 +99,57 @@ class ExactCodec:
             data = self._released(value) if self._is_raw and self._released else untagged_writer(self.shape)(value)
         return data  # noqa: RET504 - the block may end early
 
-    def write(self, value: object, for_0_6: bool = False) -> Written:
+    def write(self, value: object, for_0_6: bool = False, outlasts_code: bool = True) -> Written:
         """Encode a value, and warn once of each conversion. Raises InvalidRequest.
 
         Args:
             for_0_6: Use no tags if version 0.6.0 accepts the value.
+            outlasts_code: Name the members of a union even if their fields tell them apart today.
         """
-        written = self._best(value, for_0_6)
+        written = self._best(value, for_0_6, outlasts_code)
         for path, text in written.differences.conversions.items():
             if path not in self._warned and len(self._warned) < _MAX_WARNINGS:
                 self._warned.add(path)
                 _log.warning("in %s, %s %s", self.shape, path, text)
         return written
 
-    def _best(self, value: object, for_0_6: bool) -> Written:
+    def _best(self, value: object, for_0_6: bool, outlasts_code: bool) -> Written:
         data = self.untagged(value)
         if (simple := self._if_simple(value, data)) is not None:
             return simple
         plain = self._if_whole(value, data, self.decode)
-        if plain is not None and not plain.differences.mendable:
-            return plain
-        if for_0_6 and (old := self._if_whole(value, data, untagged_reader(self.shape))) is not None:
-            if plain is None:
-                old.differences.conversions[self._noun] = "has a container that comes back like its field's default; use that class"
-            return plain or old
+        if plain is not None:
+            plain.differences.mendable += outlasts_code and not plain.differences.classes.isdisjoint(lookalikes(self.shape))
+            if not plain.differences.mendable:
+                return plain
+        if for_0_6 and (old := self._if_released(value, data, plain)) is not None:
+            return old
         try:
             tagged = self._tagged(value)
         except InvalidRequest:
             if plain is None:
                 raise
             return plain
-        return plain if plain is not None and plain.differences.mendable <= tagged.differences.mendable else tagged
+        if plain is not None and plain.differences.mendable <= tagged.differences.mendable:
+            return plain
+        if len(tagged.data) > self._limit and (old := self._if_released(value, data, plain)) is not None:
+            old.differences.conversions[f"the {self._noun}"] = "is too large for its tags, so it travels without them; make it smaller"
+            return old
+        return tagged
+
+    def _if_released(self, value: object, data: bytes, plain: Written | None) -> Written | None:
+        """Return the form without tags if version 0.6.0 accepts the value."""
+        if (old := self._if_whole(value, data, untagged_reader(self.shape))) is None:
+            return None
+        old.differences.conversions[self._noun] = "has a container that comes back like its field's default; use that class"
+        return plain or old
 
     def _if_simple(self, value: object, data: bytes) -> Written | None:
-        """Skip the reading if each part has its declared class, and no code of the application runs."""
+        """Skip the comparison if each part has its declared class, and no code of the application runs."""
         with ignoring_errors():  # the full check names the cause
             if data and self._released and not self.uses_defaults and shortcut(self.shape)(value) and not is_tagged(data):
+                if _has_models(self.shape):
+                    self.decode(data)  # pydantic writes more than it reads, such as an infinite Decimal
                 written = self._compared(value, data, value)  # this finds attributes that are no fields
                 if not (written.differences.loss or written.differences.has_shared_parts):
                     return written
@@ -165,3 +184,8 @@ class ExactCodec:
         if written.differences.loss:
             raise InvalidRequest(written.differences.loss)
         return written
+
+
+@lru_cache(maxsize=4096)
+def _has_models(shape: Shape) -> bool:
+    return any(is_model(each.cls) for each in shape.walk())

@@ -75,6 +75,7 @@ class Differences:
         loss: The first difference that must be refused, or "".
         conversions: Text by path, for the parts that come back equal but not the same.
         mendable: How many of those a tag might prevent.
+        classes: Those of the value's parts that have fields.
         has_shared_parts: Whether the value has one object in two places, where its copy has two.
     """
 
@@ -82,6 +83,7 @@ class Differences:
         self.loss = ""
         self.conversions: dict[str, str] = {}
         self.mendable = 0
+        self.classes: set[type] = set()
         self._value = value
         self._instances: list[object] = []
         self._containers: list[Collection[object]] = []  # those that can change, also the `__dict__` of each instance
@@ -126,7 +128,7 @@ class Differences:
             self._collections(cls, cast("Sequence[Collection[object]]", values), cast("Sequence[Collection[object]]", copies), path)
 
     def _leaves(self, cls: type, other: type, values: Column, copies: Column, path: str) -> None:
-        if values != copies:
+        if values != copies and not (cls is other is Decimal and list(map(str, values)) == list(map(str, copies))):  # NaN equals nothing
             for value in values:
                 refuse_masked(value, path)
             raise Loss(_changed(cls, other, path))
@@ -202,6 +204,7 @@ class Differences:
         self._column(_flat(each.values() for each in values), _flat(each.values() for each in copies), f"{path}[…]")
 
     def _objects(self, cls: type, fields: _Fields, values: Column, copies: Column, path: str) -> None:
+        self.classes.add(cls)
         if not issubclass(cls, tuple):
             self._instances += values
             self._is_opaque |= fields.hides_parts

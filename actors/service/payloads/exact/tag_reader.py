@@ -97,7 +97,7 @@ class TagReader:
     @staticmethod
     def _is_tag(shape: Shape, parts: Parts) -> bool:
         """Tell a tag from the key of a dict that 0.6.0 has stored."""
-        if tags.VALUE in parts and bytes(parts[tags.CLASS]).strip(b'"').decode() in CONTAINERS:
+        if tags.VALUE in parts and bytes(parts[tags.CLASS]).strip(b'"').decode() in (*CONTAINERS, "str"):
             return True
         return any(declared(each) is None for each in tags.classes_of(shape) if each.cls is not str)
 

@@ -13,9 +13,9 @@ import uuid
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from decimal import Decimal
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain, repeat
-from typing import Final
+from typing import Final, Union
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -36,6 +36,7 @@ from coterie.actors.service.payloads.exact.differences import Differences, own_n
 from coterie.actors.service.payloads.exact.tag_reader import TagReader
 from coterie.actors.service.payloads.reading import MISMATCH, _object, _within
 from coterie.actors.service.payloads.shapes import ANY, Shape, has_fields, is_model, is_struct, is_typed_dict
+from coterie.actors.service.payloads.shortcuts import is_plain
 from coterie.actors.service.payloads.writing import AS_TEXT, _dump, write
 
 _SCALARS: Final = frozenset({str, int, bool, type(None)})
@@ -62,14 +63,17 @@ class TagWriter:
         return {tags.CLASS: name, **rest}
 
     def _at(self, step: str, shape: Shape, default: Container | None, value: object) -> object:
-        return value if type(value) in _SCALARS else _within(step, partial(self._part, shape, default), value)
+        if type(value) in _SCALARS and shape.cls is not Union:
+            return value
+        return _within(step, partial(self._part, shape, default), value)
 
     def _part(self, shape: Shape, default: Container | None, value: object) -> object:
         cls: type = type(value)
         if isinstance(value, float) and not math.isfinite(value):
             raise ValueError("JSON has no NaN or infinity, so use None or a Decimal")
-        if cls in _SCALARS or cls is float:
-            return value
+        as_stored = self._keeps_tags and is_plain(value)  # it may stand for any member of a union
+        if as_stored or cls in _SCALARS or cls is float:
+            return self._tag("str", {tags.VALUE: value}) if cls is str and not as_stored and _has_other_text(shape) else value
         if self._keeps_tags and type(value) is dict and tags.CLASS in value:
             return self._already_tagged(shape, value)
         members = tags.classes_of(shape)
@@ -200,6 +204,13 @@ class TagWriter:
         if key_shape.cls is object or (len(key_shape.members) == 1 and all(map(_is_text_key, value))) or not value:
             return dict(zip(value, parts, strict=True))
         return [[self._at("[key]", key_shape, None, key), part] for key, part in zip(value, parts, strict=True)]
+
+
+@lru_cache(maxsize=4096)
+def _has_other_text(shape: Shape) -> bool:
+    """Return whether a union has `str`, and another member that JSON has as text."""
+    classes = [each.cls for each in tags.classes_of(shape)]
+    return str in classes and any(issubclass(cls, _TEXT_KEYS) and cls not in (str, int, float, bool) for cls in classes)
 
 
 def _is_text_key(key: object) -> bool:

@@ -9,13 +9,14 @@ from __future__ import annotations
 import datetime as dt
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import lru_cache
+from itertools import combinations
 from typing import Final
 
 from coterie.actors.service.payloads import class_name
 from coterie.actors.service.payloads.reading import read_json
-from coterie.actors.service.payloads.shapes import Shape, has_fields, is_model
+from coterie.actors.service.payloads.shapes import Shape, has_fields, is_model, is_struct, tag_of
 
 CLASS: Final = "$class"
 VALUE: Final = "$value"
@@ -50,6 +51,22 @@ def shape_of(cls: type) -> Shape:
 def classes_of(shape: Shape) -> list[Shape]:
     """Return the members of a union that are classes."""
     return [each for each in shape.members if isinstance(each.cls, type) and each.cls not in (type(None), object)]
+
+
+@lru_cache(maxsize=4096)
+def lookalikes(shape: Shape) -> frozenset[type]:
+    """Return the classes that only their fields tell from others in a union.
+
+    A deploy that changes those fields could turn a stored instance into another member.
+    """
+    found: set[type] = set()
+    for union in shape.walk():
+        rivals = [each for each in classes_of(union) if each.fields or has_fields(each.cls) or issubclass(each.cls, Mapping)]
+        for pair in combinations(rivals, 2):
+            have_own_tags = all(is_struct(each.cls) and each.cls.__struct_config__.tag is not None for each in pair)
+            if not have_own_tags and tag_of(list(pair)) is None:
+                found.update(each.cls for each in pair if has_fields(each.cls))
+    return frozenset(found)
 
 
 def takes_moment(shape: Shape, cls: type) -> bool:

@@ -394,3 +394,77 @@ def test_the_printed_state_is_json_that_gives_the_same_bytes(state):
     printed = state_as_json(state)
     json.loads(printed)
     assert state_from_json(printed)[1] == state
+
+
+def nested(depth):
+    return [nested(depth - 1)] if depth else []
+
+
+@pytest.mark.parametrize(("hint", "make"), [(Decimal, lambda: Decimal("Infinity")), (Any, lambda: nested(210)), (int, lambda: 10**5000)])
+def test_a_state_that_its_model_could_not_read_is_refused(hint, make):
+    model = pydantic.create_model("Account", amount=(hint, 0))
+    with pytest.raises(InvalidRequest):
+        StateCodec(model).encode(model.model_construct(amount=make()))
+
+
+def test_a_decimal_stands_in_for_nan():
+    codec = StateCodec(dict[str, tuple[Decimal, str]])
+    state = {"mean": (Decimal("NaN"), "no data")}
+    assert repr(codec.decode(codec.encode(state)[0])) == repr(state)
+
+
+def test_a_member_of_a_union_keeps_its_class_when_a_deploy_makes_another_alike():
+    user = pydantic.create_model("User", text=(str, ...))
+    named_user = pydantic.create_model("User", text=(str, ...), name=(str, ""))
+    bot = pydantic.create_model("Bot", text=(str, ...), name=(str, ...))
+    talk = [bot(text="hello", name="helper")]
+    data, _ = StateCodec(list[user | bot]).encode(talk)
+    assert StateCodec(list[named_user | bot]).load(data, pytest.fail) == talk
+    before_upgrade = StateMemory(SimpleNamespace(has_format_10=False))
+    assert StateCodec(list[user | bot]).encode(talk, before_upgrade)[0] == payloads.encode(talk)
+
+
+def test_a_stored_union_opens_after_a_deploy_adds_a_member():
+    idle = make_dataclass("Idle", [])
+    running = make_dataclass("Running", [("since", int)])
+    data, _ = StateCodec(idle | running).encode(idle())
+    assert StateCodec(make_dataclass("Done", []) | idle | running).load(data, pytest.fail) == idle()
+
+
+def test_a_migration_leaves_the_members_of_other_fields_alone():
+    codec = StateCodec(make_dataclass("Talk", [("last", Part | dict[str, str]), ("parts", list[Part | dict[str, str]])]))
+    stored = {"last": {"Text": "a"}, "parts": [{"Text": "b"}]}
+    state = codec.load(json.dumps(stored | {"old": 1}).encode(), lambda _: stored)
+    assert (state.last, state.parts) == (Part(Text="a"), [Part(Text="b")])
+
+
+@pytest.mark.parametrize("library", ["dataclass", "pydantic"])
+@pytest.mark.parametrize(
+    ("other", "text"), [(Path, "a"), (datetime, "2027-01-01T09:00:00"), (Decimal, "1"), (bytes, "a"), (uuid.UUID, "0" * 32)]
+)
+def test_text_in_a_union_stays_text(library, other, text):
+    codec = StateCodec(holder(library, list[other | str], lambda: [text]))
+    assert codec.decode(codec.encode(codec.first())[0]).box == [text]
+
+
+def test_text_opens_after_a_deploy_takes_it_out_of_its_union():
+    data, _ = StateCodec(tuple[Path | str, datetime]).encode(("a", REPEATED))
+    assert StateCodec(tuple[str, datetime]).load(data, pytest.fail) == ("a", REPEATED)
+
+
+def test_a_whole_state_may_be_a_defaultdict():
+    class Index(ClusterActor[defaultdict[str, list[int]]]):
+        def on_receive(self, message: int) -> int:
+            self.state["all"].append(message)
+            return len(self.state["all"])
+
+    assert LocalActor(Index).ask(7) == 1
+
+
+def test_what_0_6_took_is_not_refused_for_the_size_of_its_tags(caplog):
+    times = [datetime(2027, 7, 1, 9, tzinfo=LISBON)] * 15_000
+    data, _ = StateCodec(list[datetime]).encode(times)
+    assert data == payloads.encode(times)
+    assert "too large for its tags" in caplog.text
+    replies = Classes(list[datetime])
+    assert replies.decode_reply(*replies.encode_reply(times)) == times
