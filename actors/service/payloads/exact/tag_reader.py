@@ -31,7 +31,7 @@ from coterie.actors.service.payloads.exact.containers import (
     restored,
     value_shape,
 )
-from coterie.actors.service.payloads.exact.untagged import untagged_reader
+from coterie.actors.service.payloads.exact.untagged import bare_reader, untagged_reader
 from coterie.actors.service.payloads.reading import (
     MISMATCH,
     _array,
@@ -64,7 +64,7 @@ def check_readable(shape: Shape, path: str, seen: frozenset[Shape] = frozenset()
         unset = {field.name for field in dataclasses.fields(cls) if not field.init} if dataclasses.is_dataclass(cls) else set()
         for name in shape.fields.keys() - unset if not is_struct(cls) or not cls.__struct_config__.omit_defaults else ():
             check_readable(shape.fields[name].shape, f"{path}.{name}", seen | {shape})
-    elif isinstance(cls, type) and untagged_reader(shape) is None and not any(tags.subclasses(cls)):
+    elif isinstance(cls, type) and bare_reader(shape) is None and not any(tags.subclasses(cls)):
         may_get_subclasses = inspect.isabstract(cls) and cls.__module__ != "collections.abc"
         if not may_get_subclasses:
             raise InvalidRequest(f"{path} has the type {shape}, which does not describe JSON; use a dataclass, or plain data such as text")
@@ -84,15 +84,11 @@ class TagReader:
             try:
                 return restored(untagged(data), shape, default)
             except MISMATCH:
-                if not self._has_parts(shape) or is_model(shape.cls):
+                if is_model(shape.cls):
                     raise
         if is_tagged and data[:1] == b"{" and tags.CLASS in (parts := _object(data)) and self._is_tag(shape, parts):
             return self._tagged(shape, default, data, parts)
         return self._union(shape, default, data) if shape.cls is Union else self._member(shape, default, data)
-
-    @staticmethod
-    def _has_parts(shape: Shape) -> bool:
-        return any(each.fields or declared(each) is not None for each in shape.members)
 
     @staticmethod
     def _is_tag(shape: Shape, parts: Parts) -> bool:
@@ -158,7 +154,7 @@ class TagReader:
             return self._instance(shape, data)
         if (container := expected(shape, default)) is not None:
             return self._container(shape, container, default, data)
-        if (untagged := untagged_reader(shape)) is None:
+        if (untagged := bare_reader(shape)) is None:
             raise TypeError(f"a value of the type {shape} can't be decoded from JSON")
         return untagged(data)
 

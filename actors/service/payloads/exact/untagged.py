@@ -6,7 +6,7 @@ import contextlib
 import datetime as dt
 from collections.abc import Callable
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from coterie.actors.service.payloads.reading import Reader, _by_name, _validating, reader
 from coterie.actors.service.payloads.shapes import Shape, is_model, is_table
@@ -26,6 +26,13 @@ def untagged_reader(shape: Shape) -> Reader | None:
         return reader(shape)
     except (TypeError, RuntimeError):
         return None
+
+
+@lru_cache(maxsize=4096)
+def bare_reader(shape: Shape) -> Reader | None:
+    """Return the reader of a single value, through aliases and `Required`."""
+    hint = Any if shape.cls is object else Literal[shape.choices] if shape.choices else shape.cls
+    return untagged_reader(Shape(Annotated[hint, *shape.notes] if shape.notes else hint))
 
 
 @lru_cache(maxsize=4096)

@@ -7,7 +7,7 @@ import logging
 import random
 import uuid
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
@@ -15,13 +15,14 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from threading import Event
 from types import SimpleNamespace
-from typing import Any, Literal, NamedTuple, TypedDict
+from typing import Any, Literal, NamedTuple, NotRequired, Required, TypedDict
 from zoneinfo import ZoneInfo
 
 import attrs
 import msgspec
 import pydantic
 import pytest
+from typing_extensions import TypeAliasType
 
 from coterie import ClusterActor, InvalidRequest, UndecodablePayload
 from coterie.actors.service import payloads
@@ -468,3 +469,39 @@ def test_what_0_6_took_is_not_refused_for_the_size_of_its_tags(caplog):
     assert "too large for its tags" in caplog.text
     replies = Classes(list[datetime])
     assert replies.decode_reply(*replies.encode_reply(times)) == times
+
+
+class Question(TypedDict, total=False):
+    role: Required[Literal["user"]]
+    content: Required[str | Iterable[Entry]]
+
+
+class ToolResult(TypedDict):
+    role: Literal["tool"]
+    call_id: Required[str]
+    content: str | Iterable[Entry]
+    tokens: NotRequired[int | None]
+
+
+Content = TypeAliasType("Content", str | Sequence["Content"] | Any)
+
+
+@dataclass
+class ToolReturn:
+    content: Content
+    call_id: TypeAliasType("CallId", str)
+
+
+@pytest.mark.parametrize(
+    ("hint", "history"),
+    [
+        (
+            Question | ToolResult,
+            [{"role": "user", "content": [{"at": REPEATED}]}, {"role": "tool", "call_id": "1", "content": "a", "tokens": 3}],
+        ),
+        (Letter | ToolReturn, [Letter(), ToolReturn({"rows": [1]}, "1")]),
+    ],
+)
+def test_a_history_of_messages_may_have_wrapped_annotations(hint, history):
+    codec = StateCodec(list[hint])
+    assert repr(codec.load(codec.encode(history)[0], pytest.fail)) == repr(history)
