@@ -1,4 +1,4 @@
-"""Encodes the states, replies and arguments of actors, so that they come back as they were.
+"""Encodes the values of actors, so that they come back as they were.
 
 A value gets the JSON of `payloads` if that is enough. Otherwise the parts that need more carry tags. A value is read back and compared,
 unless its type and classes show that it is safe.
@@ -145,7 +145,7 @@ class ExactCodec:
         return plain or old
 
     def _if_simple(self, value: object, data: bytes) -> Written | None:
-        """Skip the comparison if each part has its declared class, and no code of the application runs."""
+        """Skip the comparison if all classes are as declared, and run no code."""
         with ignoring_errors():  # the full check names the cause
             if data and self._released and not self.uses_defaults and shortcut(self.shape)(value) and not is_tagged(data):
                 if _has_models(self.shape):

@@ -119,7 +119,7 @@ def lost_paths(before: bytes, after: bytes) -> list[str]:
 
 
 def _paths(value: object, path: str = "") -> Iterator[str]:
-    """Yield the place of each part of JSON, without tags. A set may come in any order."""
+    """Yield the place of each part of JSON, without tags or positions."""
     if isinstance(value, dict) and CLASS in value and VALUE in value:
         value = value[VALUE]
     yield path
