@@ -42,7 +42,7 @@ help:
 	@echo "make bench      benchmarks, beside similar systems"
 	@echo "make sim        deterministic simulation of clusters with faults (SEEDS=2000)"
 	@echo "make chaos      faults of processes, disks and the network on real nodes under load (ROUNDS=100)"
-	@echo "make chaos-actors  three actors pass 20,000 transfers while their hosts are killed, paused, cut off and deployed (needs root)"
+	@echo "make chaos-actors  three actors, and then 10,000 keys, pass money while their hosts are killed, paused, cut off and deployed (needs root)"
 	@echo "make chaos-tasks  20,000 tasks while workers, nodes and hosts are killed and paused"
 	@echo "make chaos-celery  10,000 tasks of Celery while workers and nodes are killed; then full disks, no quorum and one sick host (needs root)"
 	@echo "make chaos-full  three nodes with a million messages lose their leader and a disk; full nodes of 0.4.0 to 0.6.0 are upgraded"
@@ -134,6 +134,7 @@ chaos: install
 
 chaos-actors: install
 	$(BIN)/python -m tests.chaos.bank
+	$(BIN)/python -m tests.chaos.ledger
 
 chaos-tasks: install
 	$(BIN)/python -m tests.chaos.tasks
