@@ -237,6 +237,19 @@ CACHE: Final = {
     ),
     "calls": ("hits", "evictions", "calls refused for old nodes", *(f"calls with the outcome {name}" for name in ("ok", "no", "unknown"))),
 }
+KEYS = {
+    "grants": ("grants", "grants recalled", "grants ended by an operator", "suspects run"),
+    "steps": tuple(f"steps that end with {ending}" for ending in ("nothing", "done", "delete", "retry", "decline", "park")),
+    "calls": ("messages handled", "calls failed", "keys deleted", "tells delivered", "dead letters", "messages that all have declined"),
+    "timers": (
+        *(f"{kind} of {owner}" for kind in ("timers", "ticks") for owner in ("keys", "the named actor")),
+        "due timers that never arrived",
+        "periodic timers set again",
+    ),
+    "callers": ("replies", "errors as replies", "unknown outcomes"),
+    "faults": ("processes killed", "processes paused", "nodes cut off", "locks broken", "leaderships lost", "forwards late"),
+    "storage": ("commits", "crashes during a commit", "tables loaded", "snapshots with rows"),
+}
 ACTORS = {
     "turns": ("turns begun", "turns lost", "turns handed over", "failed starts", "checkpoints stored", "checkpoints without the turn"),
     "calls": ("messages handled", "records handled", "timers fired", "calls failed", "calls discarded"),
@@ -249,7 +262,16 @@ ACTORS = {
 
 def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Return the features of a world by subject."""
-    own = {"state": STATE, "clients": MOVING, "tasks": TASKS, "actors": ACTORS, "founding": FOUNDING, "joining": JOINING, "cache": CACHE}
+    own = {
+        "state": STATE,
+        "clients": MOVING,
+        "tasks": TASKS,
+        "actors": ACTORS,
+        "keys": KEYS,
+        "founding": FOUNDING,
+        "joining": JOINING,
+        "cache": CACHE,
+    }
     yield from (own.get(world) or {**COMMON, "clients": CLIENTS[world]}).items()
 
 

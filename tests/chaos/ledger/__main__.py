@@ -148,7 +148,7 @@ def run(directory: Path, accounts: int, rounds: int, seed: int) -> dict[str, int
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos.ledger", description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--accounts", type=int, default=10_000, help="(%(default)s); the nodes retain the records of 30,000")
+    parser.add_argument("--accounts", type=int, default=10_000, help="in all (%(default)s)")
     parser.add_argument("--rounds", type=int, default=len(FAULTS), help="of faults (%(default)s, one of each kind)")
     parser.add_argument("--seed", type=int, default=int(time.time()), help="of the faults")
     parser.add_argument("--keep", action="store_true", help="the logs and histories, also without a violation")

@@ -219,7 +219,7 @@ class Host:
         self.thread.ended = True
         process.working.pop(self._item, None)
         self._ask_keeper(process.keeper.requests.leave, lambda _: None)
-        following = process.hosts[self._name] = Host(process, self._name)
+        following = process.hosts[self._name] = type(self)(process, self._name)
         following.thread.after(PAUSE, following._queue)
 
 

@@ -72,7 +72,7 @@ class Truth:
             return
         self._entries = index
         for record in records:
-            self.stamps.append((index, self._kernel.now))
+            self.stamps.append((index, self._world.wall()))
             self._apply(record, index > self._inherited)
         if records:
             running = self._world.time.clock

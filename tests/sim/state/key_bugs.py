@@ -1,0 +1,56 @@
+"""Deliberate bugs that the `keys` world must find."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from coterie.actors.service.actors.activation import Activation
+from coterie.actors.service.actors.changed_timers import ChangedTimers
+from coterie.actors.state.actors.grants import Grants
+from coterie.actors.state.actors.timers import Due, Timers
+from tests.sim.state.bugs import Patch
+
+
+def cancelled_timer_is_delivered() -> Patch:
+    """A node delivers a timer's message although the timer was cancelled since."""
+    return Timers, "checked", lambda self, key, message: message
+
+
+def turn_forgets_what_it_has_cancelled() -> Patch:
+    """A turn handles a timer's message that it had fetched before it cancelled the timer."""
+    return ChangedTimers, "has_replaced", lambda self, message: False
+
+
+def ticks_pile_up() -> Patch:
+    """A periodic timer is filed again when it fires, and not when its tick is handled."""
+    original = Timers.fire
+
+    def fire(self: Timers, due: Due, now: int, seq: int) -> Any:
+        mail = original(self, due, now, seq)
+        if mail is not None and any(timer.every and timer.name == due.name for timer in self.of(due.key)):
+            self.file(due._replace(time=now + 1))
+        return mail
+
+    return Timers, "fire", fire
+
+
+def ended_grant_stays_with_its_worker() -> Patch:
+    """A worker still holds a key after the end of its grant, beside the next holder."""
+    return Grants, "end", lambda self, key: self.pop(key, None)
+
+
+def stale_instance_is_reused() -> Patch:
+    """A process keeps the instance of a key that another process has run meanwhile."""
+    return Activation, "has_state", lambda self, version: self._instance is not None
+
+
+# {bug: (the rule that it breaks, faults with which a run finds it soon)}
+BROKEN: dict[Callable[[], Patch], tuple[str, tuple[str, ...]]] = {
+    cancelled_timer_is_delivered: ("cancelled", ("pause_process",)),
+    turn_forgets_what_it_has_cancelled: ("cancelled", ("pause_process",)),
+    ticks_pile_up: ("tick", ("pause_process",)),
+    ended_grant_stays_with_its_worker: ("holders", ("kill",)),
+    stale_instance_is_reused: ("stale", ("delete_key", "pause_process")),
+}
+KEY_BUGS = {bug.__name__: bug for bug in BROKEN}
