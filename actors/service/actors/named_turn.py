@@ -8,12 +8,12 @@ from functools import partial
 from typing import Final
 
 from coterie.actors.errors import DiskFull, describe
-from coterie.actors.messages import Request
+from coterie.actors.messages import Consistency, Request
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.suspects import Admission, at_once
 from coterie.actors.service.actors.turn import OVERDRAFT, RETRY_PAUSE, TIMEOUT, Batch, Start, Turn
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import ActorRecord, Checkpoint, Condition, Message, decode_actor, decode_page
+from coterie.actors.state.actors.commands import ActorRecord, Checkpoint, Condition, Message, Tick, decode_actor, decode_page
 from coterie.actors.state.commands import Done, Refused, decode_result
 from coterie.actors.state.messages import DeliveryRules, FetchMessages, StateRead, outcomes_of, request
 from coterie.proto.packing import pack
@@ -54,6 +54,7 @@ class NamedTurn(Turn):
         self._last = record.handled  # the latest handled message of the mailbox
         self._fetching = False
         self._fetch_at = -math.inf
+        self._began = record.revision  # earlier turns have set the timers up to this generation
         self._revision = record.revision  # of the last stored checkpoint
         self._moved = 0  # the revision of the last one that changed the map of positions. The first one does, with its token
         self._sent: Checkpoint | None = None  # that of `_storing`
@@ -109,8 +110,7 @@ class NamedTurn(Turn):
             message.frees = self._storing.frees
             self._ports.when_done(self._ports.ask(message), self._stored)
         if self._needs_messages and now >= self._fetch_at:
-            self._fetching = True
-            self._ports.when_done(self._ports.ask(self._fetch()), self._fetched)
+            self._fetch("local")
 
     def _checkpoint(self, batch: Batch) -> Checkpoint:
         return Checkpoint(
@@ -169,14 +169,26 @@ class NamedTurn(Turn):
         record = decode_actor(answer.get())[0] if answer.error is None else None
         self._outdated = None if record is None else (record.received, revision)
 
-    def _fetch(self) -> Request[bytes]:
-        if self._topics:
-            return FetchMessages(self._name, self._topics, self._last, self._moved, TIMEOUT)
-        return StateRead("mail", pack((self._name, self._last, MAIL_WAIT)), TIMEOUT, "local")
+    def _fetch(self, consistency: Consistency) -> None:
+        message: Request[bytes]
+        if self._topics:  # the node waits until it has this turn's first checkpoint
+            message = FetchMessages(self._name, self._topics, self._last, self._moved, TIMEOUT)
+        else:
+            message = StateRead("mail", pack((self._name, self._last, MAIL_WAIT)), TIMEOUT, consistency)
+        self._fetching = True
+        self._ports.when_done(self._ports.ask(message), partial(self._fetched, consistency == "local" and not self._topics))
 
-    def _fetched(self, answer: LightFuture) -> None:
+    def _is_inherited(self, message: Message) -> bool:
+        tick = Tick.of(message.headers)
+        return tick is not None and message.data is not None and tick.generation <= self._began
+
+    def _fetched(self, may_be_stale: bool, answer: LightFuture) -> None:
         self._fetching = False
         if answer.error is not None:
             self._fetch_at = self._ports.now() + RETRY_PAUSE
         elif not self.ending:
-            self._take_page(decode_page(answer.get()).messages)
+            messages = decode_page(answer.get()).messages
+            if may_be_stale and any(map(self._is_inherited, messages)):
+                self._fetch("linearizable")  # a node that has restarted may not know yet that an earlier turn cancelled the timer
+            else:
+                self._take_page(messages)
