@@ -22,7 +22,7 @@ class Worker(msgspec.Struct, array_like=True):
     node: str
     process: str
     line: int  # for the keys that only it may be able to handle
-    slots: int = 0  # the most grants that it holds. 0: it takes none, and counts as absent
+    slots: int = 0  # the most grants that it holds. 0: it takes none for now, but keys that only it may handle wait for it
     granted: int = 0  # the number of its latest grant
 
 
@@ -111,17 +111,17 @@ class Grants(dict[str, Grant]):
         """Give the keys in lines to free slots. Those that were passed on go first."""
         rows = self._rows
         for line in sorted(rows.lines.keys() - {rows.counters.parked}, key=lambda line: (line == COMMON, line)):
-            active = self.active
-            takers = [worker for worker in active if worker.line == line] or active
+            workers = list(self.workers.values())
+            takers = [worker for worker in workers if worker.line == line] or workers
             passed = 0
             while line in rows.lines and passed < MAX_PASSED and (free := self._free(takers)):
                 head = rows.first_in(line)
                 rows.leave(head)
-                able = [worker for worker in active if worker.line not in head.declined]
+                able = [worker for worker in workers if worker.line not in head.declined]
                 if candidates := [worker for worker in free if worker in able] if able else free:
                     self._grant(head, self._preferred(head, candidates))
                 else:
-                    rows.join(head, self._preferred(head, able).line)
+                    rows.join(head, self._preferred(head, [worker for worker in able if worker.slots] or able).line)
                     passed += 1
                 rows.save(head)
 
@@ -137,6 +137,6 @@ class Grants(dict[str, Grant]):
 
     def _grant(self, head: Head, worker: Worker) -> None:
         worker.granted += 1
-        last = all(other is worker or not other.slots or other.line in head.declined for other in self.workers.values())
+        last = all(other is worker or other.line in head.declined for other in self.workers.values())
         self.add(Grant(head.key, worker.lock, worker.granted, self._clock.revision, self._clock.time, last))
         self._changed(KeysGranted(worker.lock))

@@ -188,7 +188,7 @@ class Keys:
             present = {each.line for each in self.grants.workers.values()}
             head.declined = sorted(present.intersection(head.declined) | {worker.line})
         # A worker may have come since the grant, and only a later one would end the parking.
-        parks = step.ending == "park" and all(each.line in head.declined for each in self.grants.active)
+        parks = step.ending == "park" and all(each.line in head.declined for each in self.grants.workers.values())
         if not (head.waiting and (parks or step.ending == "retry")):
             self._release(head)
             return

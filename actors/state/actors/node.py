@@ -159,7 +159,7 @@ class ActorReads:
             if size >= PAGE_BYTES:
                 break
         topology = self._topology
-        rests = self._node in topology.slow and bool(topology.fast_quorum)
+        rests = self._node in topology.slow and bool(topology.fast_quorum) and worker.line not in keys.rows.lines
         if rests:
             rests = any(each is not worker and each.node not in topology.live - topology.fast for each in keys.grants.active)
         return Deliveries(grants, worker.slots, rests), bool(grants)

@@ -14,6 +14,7 @@ from coterie.actors.state.actors.commands import (
     Checkpoint,
     DeleteActor,
     FireTimers,
+    KeySteps,
     Mail,
     Output,
     RecallKeys,
@@ -262,6 +263,23 @@ def test_a_declined_key_returns_as_a_last_resort_if_the_other_worker_leaves(cart
     carts.handle("ada", handled=0, ending="decline")
     carts.leave("new")
     assert carts.held("old")["ada"].last
+
+
+@pytest.mark.parametrize("heir", ["new", "old"])
+def test_a_worker_that_is_silent_for_a_while_has_declined_nothing(carts, heir):
+    carts.join("new")
+    carts.send("ada")
+    carts.join("old")
+    carts.do(RecallKeys("cart", KEYS + "new", 0))
+    assert not carts.held("old")["ada"].last
+    carts.handle("ada", handled=0, ending="decline")
+    carts.send("bob")
+    assert list(carts.held("old")) == ["bob"]
+    if heir == "new":
+        carts.do(KeySteps("cart", KEYS + "new", carts.state.locks.holder(KEYS + "new").token, 1, [], "letters"))
+    else:
+        carts.leave("new")
+    assert carts.held(heir)["ada"].last
 
 
 def test_a_parked_key_waits_for_the_next_worker(carts):
