@@ -27,9 +27,9 @@ from tests.chaos.bank.__main__ import LONG, MOST_MEBIBYTES, SHORT
 from tests.chaos.bank.stage import CLIENT, MACHINES
 from tests.chaos.ledger.accounts import ACCOUNT, TILL, Order, orders_for
 from tests.chaos.ledger.checks import check, check_till, entry_of, is_complete
-from tests.chaos.ledger.stage import Ledger
+from tests.chaos.ledger.stage import PATIENCE, Ledger
 from tests.chaos.network import Network
-from tests.chaos.remote import NODES, PATIENCE
+from tests.chaos.remote import NODES
 from tests.support import networks
 from tests.support.processes import disks
 from tests.support.waiting import eventually
@@ -89,7 +89,7 @@ def play_round(ledger: Ledger, fault: Fault, allowed: int, rng: random.Random) -
 
 def finish(ledger: Ledger, orders: list[Order], upgraded_at: float) -> dict[str, int]:
     """Wait for the last order and the last timer, and check everything. Returns the figures."""
-    eventually(lambda: ledger.count_sent() >= len(orders), "all senders have their answers", 2 * PATIENCE, longest_pause=1.0)
+    eventually(lambda: ledger.count_sent() >= len(orders), "all senders have their answers", PATIENCE, longest_pause=1.0)
     eventually(lambda: is_complete(orders, ledger.read(NODES[0])[0]), "all credits arrive, and all holds end", PATIENCE)
     with ThreadPoolExecutor() as pool:
         copies = pool.map(ledger.read, NODES[1:])

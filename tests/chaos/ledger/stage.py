@@ -20,12 +20,13 @@ from tests.chaos.bank.stage import CLIENT, MACHINES, Bank
 from tests.chaos.ledger.accounts import Book, Entry
 from tests.chaos.ledger.checks import entry_of
 from tests.chaos.network import Network
-from tests.chaos.remote import NODES, PATIENCE
+from tests.chaos.remote import NODES
 from tests.support.processes.nodes import Node
 from tests.support.releases import checkout
 from tests.support.waiting import eventually
 
 RELEASE: Final = "852ee6f4"  # version 0.6.0
+PATIENCE: Final = 240.0  # seconds. On a busy machine, a new replica can take a minute just to start
 
 
 class Ledger(Bank):
