@@ -10,7 +10,6 @@ import contextlib
 import os
 import random
 import signal
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -18,21 +17,39 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import median
 
-from benchmarks.common import drive
+from benchmarks.common import TIMEOUT
 from benchmarks.full_node import restart
 from benchmarks.key_app import Device
 from benchmarks.keys import MESSAGES, ROUNDS, THREADS, start_worker
 from benchmarks.rows import Row, absolute, info, ratio, report
 from coterie import Cluster
+from coterie.actors.service.actors.methods import MethodCall, encode_content
+from coterie.actors.state.actors.commands import KEYS as WORKER_LOCKS
+from coterie.actors.state.actors.commands import MAX_MAIL, KeyStep, KeySteps, Mail, SendMail, TimerChange
+from coterie.actors.state.commands import Done, decode_result, encode
+from coterie.actors.state.messages import request_encoded
+from coterie.proto.record_batch import KEY_HEADER
 from tests.chaos.filling import DAY, Server, anonymous_mebibytes
 from tests.chaos.full import addresses, repeating
 
 KEYS = 1_000_000
-IN_FLIGHT = 1024
+
+ALARM = encode_content(Device, MethodCall(Device.report, (os.devnull,), {}))
 
 
 def key_of(number: int) -> str:
     return f"device-{number * 2654435761 % (1 << 32):08x}"  # not in the order of their rows
+
+
+def step_of(number: int) -> KeyStep:
+    timer = TimerChange("alarm", *ALARM, after=int(1000 * (DAY + number % 5000)))
+    return KeyStep(key_of(number), grant=number + 1, number=1, handled=1, state=b"1", replies={}, outputs=[], timers=(timer,))
+
+
+def execute(cluster: Cluster, *commands: SendMail | KeySteps) -> None:
+    for outcome in cluster.ref.ask(request_encoded([encode(each) for each in commands], TIMEOUT)).outcomes:
+        if not (isinstance(outcome, bytes) and isinstance(decode_result(outcome), Done)):
+            raise RuntimeError(f"the node has refused a command: {outcome!r}")
 
 
 class Fleet:
@@ -65,15 +82,17 @@ class Fleet:
             yield stack.enter_context(self.server.connect())
 
     def fill(self) -> None:
-        numbers = iter(range(self.count))
-        with self.running(), self._served() as cluster:
-
-            def send() -> object:
-                number = next(numbers)
-                alarm = time.time() + DAY + number % 5000, os.devnull
-                return cluster.actor_named("device", Device, key=key_of(number)).submit(Device.schedule, alarm)
-
-            print(f"{self.count} keys, {drive(send, IN_FLIGHT, self.count)['rate']:.0f} a second", file=sys.stderr)
+        """Store what `Device.schedule` would. Sending a worker's commands takes a third of the time."""
+        with self.running():
+            with self._served() as cluster:
+                cluster.actor_named("device", Device, key=key_of(0)).ask(Device.count, 0)
+            with self.server.connect() as cluster, cluster.lock(f"{WORKER_LOCKS}filler", ttl=60) as lock:
+                offer = KeySteps("device", lock.name, lock.token, MAX_MAIL, [], "letters")
+                execute(cluster, offer)
+                for first in range(0, self.count, MAX_MAIL):
+                    numbers = range(first, min(first + MAX_MAIL, self.count))
+                    mail = [Mail(b"0", {KEY_HEADER: key_of(number)}) for number in numbers]
+                    execute(cluster, SendMail("device", mail), offer._replace(steps=[step_of(number) for number in numbers]))
 
     def rate(self, messages: int) -> float:
         """Return the answers per second of random keys."""

@@ -123,8 +123,13 @@ class Table(Generic[V]):
 
     def replace(self, key: bytes, value: V) -> None:
         """Change the value of a key that is present."""
-        self.remove(key)
-        self.add(key, value)
+        if key in self._changed:
+            data = self._encode(value)
+            self._tables.weight += len(data) - len(self._rows[key])
+            self._rows[key] = data
+        else:
+            self.remove(key)
+            self.add(key, value)
 
     # -- reads ------------------------------------------------------------------------------------------------------------------
 
