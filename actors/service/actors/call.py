@@ -15,6 +15,7 @@ import pykka
 from pykka.messages import _ActorStop
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.runtime import green
 from coterie.actors.service.calls.actor_call import CURRENT_CALL
 from coterie.actors.state.actors.commands import Output, TimerChange
 
@@ -121,7 +122,7 @@ class ActorCall:
                 fail(envelope.reply_to, error)
 
 
-class Inbox(queue.Queue[Envelope]):
+class Inbox:
     """Keeps what a call sends to its own actor, until that call has succeeded.
 
     Attributes:
@@ -130,15 +131,24 @@ class Inbox(queue.Queue[Envelope]):
     """
 
     def __init__(self) -> None:
-        super().__init__()
+        self._queue: queue.SimpleQueue[Envelope] = green.new_queue()  # each key has one, and a `Queue` is twenty objects
         self.arrived: Callable[[], object] = lambda: None
         self.refuses = False
 
-    def put(self, item: Envelope, block: bool = True, timeout: float | None = None) -> None:
+    def get(self) -> Envelope:
+        return self._queue.get()
+
+    def empty(self) -> bool:
+        return self._queue.empty()
+
+    def qsize(self) -> int:
+        return self._queue.qsize()
+
+    def put(self, item: Envelope) -> None:
         if self.refuses:
             raise InvalidRequest("a key has no inbox, so it can't use actor_ref or stop(); use self.timers, or tell its own address")
         if (call := current_call(self)) is None or not call.hold(item):
-            super().put(item)
+            self._queue.put(item)
             self.arrived()
 
 
