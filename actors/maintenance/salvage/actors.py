@@ -12,13 +12,14 @@ from typing import Final
 
 import msgspec
 
-from coterie.actors.maintenance.salvage.keys import NO_STATE, OldKeys
+from coterie.actors.maintenance.salvage.keys import OldKeys
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.salvage.part import Part, Remains
 from coterie.actors.maintenance.salvage.timers import OldTimers, message_of
 from coterie.actors.state.actors.commands import (
     ID_MARGIN,
     ID_TIME,
+    NO_STATE,
     ActorRecord,
     Checkpoint,
     FireTimers,

@@ -13,14 +13,12 @@ from typing import Final
 from coterie.actors.maintenance.salvage.losses import Loss
 from coterie.actors.maintenance.salvage.part import Remains, first_texts
 from coterie.actors.maintenance.salvage.timers import OldTimers, message_of
-from coterie.actors.state.actors.commands import KeyStep, KeySteps, Message, Waiting, size_of
+from coterie.actors.state.actors.commands import NO_STATE, STATE_IS_LOST, KeyStep, KeySteps, Message, Waiting, size_of
 from coterie.actors.state.actors.key_rows import COMMON, HEADS, LINES, LONGEST_ROW_KEY, MAIL, STATES, STUCK, Head, InLine, mail_key, row_key
 from coterie.actors.state.actors.timers import Due, Timer
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import number_key, text_key
 
-NO_STATE: Final = b"\0lost"  # a state is JSON
-STATE_IS_LOST: Final = "damage on a disk has destroyed its state; replace or delete this key"
 NO_SEQ: Final = 1 << 62  # less its position, it numbers a lost message
 
 

@@ -18,7 +18,7 @@ from coterie.actors.service.payloads.exact import ExactCodec
 from coterie.actors.service.payloads.exact.containers import declared
 from coterie.actors.service.payloads.exact.differences import Snapshot
 from coterie.actors.service.payloads.exact.tags import lost_paths
-from coterie.actors.state.actors.commands import MAX_DATA
+from coterie.actors.state.actors.commands import MAX_DATA, NO_STATE, STATE_IS_LOST
 
 
 class KnowsFormat(Protocol):
@@ -98,6 +98,8 @@ class StateCodec:
 
     def load(self, data: bytes, migrate: Callable[[Any], object]) -> Any:
         """Read a stored state. Raises UndecodablePayload, and the errors of `migrate`."""
+        if data == NO_STATE:
+            raise UndecodablePayload(STATE_IS_LOST)
         with contextlib.suppress(UndecodablePayload):
             return self._whole(data)
         migrated = migrate(ANY_JSON(data))

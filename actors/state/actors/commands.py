@@ -30,6 +30,9 @@ MAX_STEPS: Final = 4096  # in one command
 SUSPICIOUS: Final = 2  # turns without progress, after which a message may be what ends them
 OVERHEAD: Final = 128  # bytes that a message or an output counts besides its data and headers
 
+NO_STATE: Final = b"\0lost"  # `coterie recover` stores this for a lost state. It is no JSON, so no class can read it
+STATE_IS_LOST: Final = "damage on a disk has destroyed the state; replace or delete this key"
+
 ID_TIME: Final = 600  # seconds for which a repeat with the same id is safe
 ID_MARGIN: Final = 60  # further seconds, for a repeat that is under way and for clocks that step
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from coterie import Cluster, ClusterActor, CoterieError, RegisterHandler
+from coterie import Cluster, ClusterActor, CoterieError, RegisterHandler, UndecodablePayload
 from tests.chaos.filling import BUDGET, MESSAGE_BYTES, RESULT_BYTES, add_messages, add_results, content, drain, key_of
 
 RESULTS = range(6000)
 DRAINED = 1000
 MESSAGES = range(DRAINED, 5000)
 KEYS = range(200)
+CART_BYTES = 1000
 
 
 class Total(ClusterActor[int]):
@@ -20,8 +21,15 @@ class Total(ClusterActor[int]):
         return self.state
 
 
+class Cart(ClusterActor[bytes]):
+    def put(self, goods: bytes) -> None:
+        self.state = goods
+        self.timers.set("idle", Cart.put, args=(b"",), after="720h")
+
+
 def fill(cluster: Cluster) -> None:
     cluster.ref.ask(RegisterHandler(Total, name="total"))
+    cluster.register(Cart, name="cart", each="key")
     add_messages(cluster, range(DRAINED))
     drain(cluster, DRAINED)
     add_results(cluster, RESULTS)
@@ -30,6 +38,7 @@ def fill(cluster: Cluster) -> None:
         cluster.map("settings").put(str(number), number)
         cluster.publish("events", content(number, 2000))
         cluster.actor_named("total", Total).ask(number)
+        cluster.actor_named("cart", Cart, key=number).ask(Cart.put, content(number, CART_BYTES))
 
 
 @dataclass
@@ -58,6 +67,15 @@ def read_all(cluster: Cluster) -> Answers:
         cluster.ref.ask(RegisterHandler(Total, name="total"))
         return {"total": cluster.actor_named("total", Total).ask(0, timeout=30)}
 
+    def carts() -> dict:
+        found = {}
+        for key in cluster.actor_keys("cart"):
+            try:
+                found[int(key)] = cluster.actor_named("cart", Cart, key=key).state()
+            except UndecodablePayload as error:  # such a cart counts as missing
+                assert "damage on a disk" in str(error), error
+        return found
+
     def settings() -> dict:
         return {key: value for key in KEYS if (value := cluster.map("settings").get(str(key))) is not None}
 
@@ -67,6 +85,7 @@ def read_all(cluster: Cluster) -> Answers:
         answers.compare("result", lambda: cluster.store("results", bytes, budget=BUDGET).get_many(results), results)
         answers.compare("message", messages, {number: content(number, MESSAGE_BYTES) for number in MESSAGES})
         answers.compare("key", settings, {key: key for key in KEYS})
+        answers.compare("cart", carts, {key: content(key, CART_BYTES) for key in KEYS})
         if not answers.refused:
             answers.compare("actor", total, {"total": sum(KEYS)})
     return answers

@@ -63,6 +63,43 @@ def test_a_backup_has_the_state_the_mailbox_and_the_positions(tmp_path):
     assert run(tmp_path / "b", address, lines) == ["[1, 2, 3, 4, 5, 6, 7]", "stopped"]
 
 
+PAYMENTS = """
+class Payments(ClusterActor[list[int]]):
+    def pay(self) -> int:
+        self.state.append(self.record.seq)
+        self.timers.set("receipt", Payments.pay, after="1h")
+        return self.record.seq
+
+node.ask(RegisterHandler(Payments, name="till"))
+node.ask(RegisterHandler(Payments, name="card", each="key"))
+for name, key in (("till", None), ("card", "ada"), ("card", "bob")):
+    address = node.actor_named(name, Payments, key=key)
+    print(name, address.ask(Payments.pay), len(address.state()))
+"""
+
+
+@pytest.mark.long
+def test_a_backup_has_the_keys_and_no_record_repeats_after_a_restore_or_a_deletion(tmp_path):
+    address = free_address()
+    first, second, backup = (str(tmp_path / name) for name in ("first", "second", "backup"))
+    records = []
+
+    def pay(directory, *commands):
+        """Return how many payments each actor has."""
+        for command in commands:
+            done = clusterctl(*command)
+            assert done.returncode == 0, done.stderr
+        answers = [line.split() for line in run(directory, address, PAYMENTS)]
+        records.extend((name, seq) for name, seq, _ in answers)
+        return [int(count) for *_, count in answers]
+
+    assert pay(first) == [1, 1, 1]
+    assert pay(first, ("check", first), ("backup", first, backup)) == [2, 2, 2]
+    assert pay(second, ("restore", backup, second, "--id", "n1", "--raft-addr", address)) == [2, 2, 2]
+    assert pay(second, *(("actors", "delete", name, "--data", second) for name in ("till", "card"))) == [1, 1, 1]
+    assert len(set(records)) == 12, records
+
+
 def test_a_message_that_kills_its_process_becomes_a_dead_letter(tmp_path):
     address = free_address()
     addresses = {"raft_addr": address, "mem_bind": "127.0.0.1:0", "mgmt_addr": "127.0.0.1:0"}

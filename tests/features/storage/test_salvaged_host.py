@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import queue
 from dataclasses import dataclass
@@ -9,9 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from coterie import Cluster, ClusterActor, Config, HandlerActor, RegisterHandler
+from coterie import Cluster, ClusterActor, Config, HandlerActor, RegisterHandler, UndecodablePayload
+from coterie.actors.state.actors.commands import ChangeKey
 from coterie.actors.state.commands import EndProcess
+from coterie.actors.state.messages import request as state_request
 from coterie.actors.state.stores.commands import IncrStored
+from tests.support.cores.keys import Carts
 from tests.support.cores.salvaging import BUDGET, NOW, History, damage
 from tests.support.ports import free_address, free_entry
 from tests.support.processes.commands import clusterctl
@@ -70,6 +74,35 @@ def test_actor_without_its_state_waits_for_an_operator_and_all_else_continues(tm
         done = clusterctl("actors", "replace", "billing", str(tmp_path / "state.json"), "--data", str(path))
         assert done.returncode == 0, done.stderr
         assert (node.actor_named("billing").ask(0), STARTS) == (7 + 1000 + 50_000, [7])
+    assert clusterctl("check", str(path)).returncode == 0
+
+
+class TwoCarts(History):
+    def before_commit(self) -> None:
+        carts = Carts(lambda: self.state, self.do)
+        carts.join("p")
+        carts.store("ada", b'{"total":1}')
+        carts.store("bob", b'{"total":2}')
+
+
+def test_key_without_its_state_waits_for_an_operator_and_other_keys_continue(tmp_path: Path) -> None:
+    history = TwoCarts()
+    history.do(EndProcess("n1", "p", NOW))
+    path = history.store(tmp_path / "n1")
+    damage(path, b"I", b":1}")
+    damage(path, b"H", b"bob")
+    done = clusterctl("recover", str(path), "--alone")
+    assert done.returncode == 0, done.stderr
+    assert [(loss["table"], loss["name"], loss["id"]) for loss in json.loads(done.stdout)["lost"]] == [("keys", "cart", "ada")]
+    with Cluster(Config(data_dir=str(path), hosts=[free_entry()], request_timeout=30)) as node:
+        node.register(Billing, name="cart", each="key")
+        ada, bob = (node.actor_named("cart", Billing, key=key) for key in ("ada", "bob"))
+        ada.tell(10)
+        assert bob.ask(20) == 22
+        with pytest.raises(UndecodablePayload, match="damage on a disk"):
+            ada.state()
+        node.ref.ask(state_request(ChangeKey("cart", "ada", b'{"total":7}'), 30))
+        assert ada.ask(0) == 17
     assert clusterctl("check", str(path)).returncode == 0
 
 

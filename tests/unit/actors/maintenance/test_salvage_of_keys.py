@@ -13,11 +13,10 @@ from coterie.actors.maintenance.check import inspect
 from coterie.actors.maintenance.delete_actor import delete_actor
 from coterie.actors.maintenance.pending import replayed
 from coterie.actors.maintenance.salvage.build import build
-from coterie.actors.maintenance.salvage.keys import NO_STATE
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.stopped import stopped_node
 from coterie.actors.maintenance.stores import read_entries
-from coterie.actors.state.actors.commands import ChangeKey, Checkpoint, FireTimers, Output
+from coterie.actors.state.actors.commands import NO_STATE, ChangeKey, Checkpoint, FireTimers, Output
 from coterie.actors.state.actors.keys import DELETE_STEP
 from coterie.actors.state.commands import encode
 from coterie.actors.state.state import SharedState
