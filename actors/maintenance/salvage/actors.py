@@ -59,7 +59,7 @@ class Actors(Part):
     def load(self) -> Iterator[None]:
         old = self._old
         if self._actors.has_format_10:
-            self._actors.begin_format_10()  # writes the row that marks the format
+            self._actors.mark_format_10()
         for actor in self._actors.values():
             digest = text_key(actor.name)
             body = old.get(b"S" + digest)

@@ -171,9 +171,13 @@ class ActorTable(dict[str, ActorRecord]):
 
     # -- commands of processes --------------------------------------------------------------------------------------------------
 
+    def mark_format_10(self) -> None:
+        """Write the row that marks the format, and change nothing else."""
+        self._mark.add(b"", CALLS)
+
     def begin_format_10(self) -> None:
         self.has_format_10 = True
-        self._mark.add(b"", CALLS)
+        self.mark_format_10()
         if any(name.startswith(PREFIX) and DELETED in entries for name, entries in self._maps.items()):
             self.numbered = 1 << 32  # format 9 has not counted the messages of deleted actors
 

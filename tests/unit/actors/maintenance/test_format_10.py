@@ -12,8 +12,8 @@ from coterie.actors.maintenance.delete_actor import delete_actor
 from coterie.actors.maintenance.pending import pending_work
 from coterie.actors.maintenance.salvage.build import build
 from coterie.actors.maintenance.stopped import stopped_node
-from coterie.actors.state.actors.commands import Output
-from coterie.actors.state.commands import encode
+from coterie.actors.state.actors.commands import Checkpoint, DeleteActor, Mail, Output, RegisterActor, SendMail
+from coterie.actors.state.commands import Acquire, encode
 from coterie.actors.state.tasks.commands import Enqueue
 from tests.support.cores.salvaging import NOW, History, contents, damage, state_in
 from tests.support.cores.stored import rows
@@ -59,3 +59,22 @@ def test_a_restore_lists_the_tasks_of_replayed_checkpoints(tmp_path: Path) -> No
 def test_no_replica_deletes_an_actor_by_itself(tmp_path: Path) -> None:
     with pytest.raises(InvalidRequest, match="not a cluster by itself"):
         delete_actor(history_with_tasks().store(tmp_path / "n1", voters=3), None, "billing")
+
+
+def test_a_salvage_numbers_messages_as_before_although_an_actor_was_deleted(tmp_path: Path) -> None:
+    class WithDeletion(History):
+        def before_commit(self) -> None:
+            self.do(RegisterActor("reused"), DeleteActor("reused"))
+
+    history = WithDeletion(last=[task("stored-task")])
+    history.do(RegisterActor("reused"), SendMail("reused", [Mail(b"1", None, b"", 0)]), Acquire("coterie.on/reused", "n1", "p", 2, 10))
+    actors = history.state.actors
+    history.do(Checkpoint("reused", actors.holder("reused").token, actors["reused"].revision, b"1", 1, {}, {}, [], "letters"))
+    assert not actors.mail("reused", 0).messages
+    path = history.store(tmp_path / "n1")
+    damage(path, b"X")
+    (new := tmp_path / "new").mkdir()
+    assert not build(path, path / "buffer", new)
+    with state_in(new) as state:
+        assert state.actors.state_of("reused") == b"1"
+        assert not state.actors.mail("reused", 0).messages
