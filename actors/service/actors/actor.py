@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any, Generic, Never, TypeVar
 
@@ -101,4 +102,10 @@ class AsyncClusterActor(StatefulActor[S], _ActorWithCoroutines):
     node: AsyncActorNode
     if not TYPE_CHECKING:
         state = GuardedState()
+
+        def __init_subclass__(cls, **kwargs: object) -> None:
+            super().__init_subclass__(**kwargs)
+            if not hasattr(first := inspect.getattr_static(cls, "state"), "__get__"):  # it would hide the guard
+                cls.state = GuardedState(first)
+
     _coterie_awaits = True

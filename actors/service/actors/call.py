@@ -156,12 +156,18 @@ class GuardedState:
     """`self.state`, which raises in the tasks and threads that outlive a failed call.
 
     `gather` and a timeout leave such tasks behind. The next message would commit their changes.
+
+    Args:
+        first: The attribute of the class that it replaces, if any.
     """
 
+    def __init__(self, *first: object) -> None:
+        self._first = first
+
     def __get__(self, actor: object, owner: type) -> object:
-        if actor is None or "state" not in vars(actor):
+        if not self._first and (actor is None or "state" not in vars(actor)):
             raise AttributeError(f"{owner.__name__} has no state yet")
-        return self._use(actor, vars(actor).get, "state")
+        return self._first[0] if actor is None else self._use(actor, vars(actor).get, "state", *self._first)
 
     def __set__(self, actor: object, state: object) -> None:
         self._use(actor, vars(actor).__setitem__, "state", state)

@@ -200,9 +200,12 @@ def test_a_coroutine_on_a_plain_class_names_the_right_one(cluster):
         cluster.register(Plain, name="plain")
 
 
-@pytest.mark.parametrize("how", ["item", "whole", "thread"])
+@pytest.mark.parametrize("how", ["item", "whole", "thread", "class attribute"])
 def test_a_task_that_outlives_its_failed_call_cannot_change_the_state(how):
     class Bank(AsyncClusterActor[dict[str, int]]):
+        if how == "class attribute":
+            state = {"bob": 1}
+
         def _credit(self):
             if how == "whole":
                 self.state = {"ann": 10}
@@ -229,7 +232,7 @@ def test_a_task_that_outlives_its_failed_call_cannot_change_the_state(how):
         with pytest.raises(ConnectionError):
             bank.ask(Bank.transfer)
         outcome = bank.ask(Bank.audit)
-        assert bank.state == {}
+        assert bank.state == ({"bob": 1} if how == "class attribute" else {})
         assert "has failed, so its changes of the state are undone" in outcome
 
 
