@@ -6,14 +6,14 @@ import sys
 import threading
 import traceback
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from decimal import Decimal
 from uuid import uuid4
 
 import attrs
 import pytest
 
-from coterie import Cluster, ClusterActor, DeadlineExceeded, HandlerFailed, InvalidRequest, Publish
+from coterie import Cluster, ClusterActor, DeadlineExceeded, HandlerFailed, InvalidRequest, Publish, RegisterHandler
 from tests.support.actors import letters
 from tests.support.waiting import TIMEOUT, eventually
 
@@ -317,3 +317,21 @@ def test_decorated_classes_can_tell_each_other_at_their_first_start(config):
     with app:
         app.actor_named("defined-first", Early).ask(Early.ping)
         assert app.actor_named("defined-last", Stock).ask("book") == 1
+
+
+def test_a_stored_state_continues_although_a_default_raises(cluster):
+    settings = {"region": "north"}
+
+    @dataclass
+    class Place:
+        region: str = field(default_factory=lambda: settings["region"])
+
+    class Depot(ClusterActor[Place]):
+        def region(self) -> str:
+            return self.state.region
+
+    depot = cluster.actor_named("depot-with-default", Depot)
+    for _ in range(2):
+        assert cluster.ref.ask(RegisterHandler(Depot, name="depot-with-default"), timeout=TIMEOUT)
+        assert depot.ask(Depot.region) == "north"
+        settings.clear()
