@@ -17,6 +17,7 @@ from coterie.actors.runtime.arguments import switch
 from coterie.actors.state.actors.commands import (
     MAX_DATA,
     MAX_KEY,
+    NO_STATE,
     ChangeKey,
     DeleteActor,
     DismissLetters,
@@ -124,8 +125,10 @@ def _summary(report: KeyReport) -> Document:
 
 
 def _contents(report: KeyReport) -> Document:
-    data = None if report.state is None else encode_base64(report.state)
-    return {"data": data, "timers": [_timer(each) for each in report.timers], "nextTimer": report.next_timer or None}
+    state: Document = {"data": None if report.state is None else encode_base64(report.state)}
+    if report.state == NO_STATE:
+        state = {"data": None, "lost": True}
+    return state | {"timers": [_timer(each) for each in report.timers], "nextTimer": report.next_timer or None}
 
 
 def _timer(timer: Timer) -> Document:

@@ -103,13 +103,16 @@ def export(target: Target, name: str, prefix: str) -> None:
     The application may run meanwhile, but then the lines are from different moments. They don't have the waiting messages.
     """
     after: str | None = ""
-    waiting = 0
+    waiting = lost = 0
     while after is not None:
         page = _get(target, "actor-keys", name, prefix=prefix, after=after, limit=str(PAGE), whole="true")
         waiting += sum(key["waiting"] for key in page["keys"])
-        stored = (key for key in page["keys"] if key["data"] is not None or key["timers"])
+        lost += sum("lost" in key for key in page["keys"])
+        stored = (key for key in page["keys"] if key["data"] is not None or key["timers"] or "lost" in key)
         click.echo(b"".join(_line(key, _timers(target, name, key)) for key in stored), nl=False)
         after = page["next"]
+    if lost:
+        print_note(f'damage on a disk has destroyed the states of some keys ({lost:,}); their lines have "lost":true')
     if waiting:
         print_note(f"the export lacks the effects of the waiting messages ({waiting:,}); let the actor handle them, and export again")
 
@@ -117,6 +120,7 @@ def export(target: Target, name: str, prefix: str) -> None:
 def _line(key: Document, timers: Iterator[Document]) -> bytes:
     """Join the parts as text, since decoding a state could round its numbers."""
     state = b"" if key["data"] is None else b',"state":' + state_as_json(base64.b64decode(key["data"]))
+    state += b',"lost":true' if "lost" in key else b""
     return b'{"key":%b%b,"timers":[%b]}\n' % (_compact(key["key"]), state, b",".join(map(_exported_timer, timers)))
 
 
@@ -138,6 +142,8 @@ def _compact(value: object) -> bytes:
 def print_state(target: Target, name: str, key: str | None) -> None:
     """Print the stored state of an actor or a key, as JSON. Exit code 1: it has none."""
     answer = _get(target, "actor-state" if key is None else "actor-key", name, key=key)
+    if "lost" in answer:
+        raise CommandError(f"actor {name}: damage on a disk has destroyed the state; replace or delete this key", REFUSED)
     if answer["data"] is None and key is not None:
         raise CommandError(f"actor {name}: this key has stored no state; see `coterie actors keys`", REFUSED)
     if answer["data"] is None:

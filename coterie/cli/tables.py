@@ -230,6 +230,7 @@ def key_view(document: Document) -> RenderableType:
     if "key" not in document:
         return timers
     state = "-" if document["data"] is None else f"{_preview(base64.b64decode(document['data']))} ({_size(document['stateBytes'])})"
+    state = "destroyed by damage on a disk" if "lost" in document else state
     facts = ("key", document["key"]), ("condition", _key_condition(document)), ("waiting", document["waiting"]), ("state", state)
     return Group(_facts(facts), Text(), timers)
 

@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from coterie import ActorStatus, Cluster, ClusterActor, Config, RejectRecord
+from coterie.actors.state.actors.commands import NO_STATE, ChangeKey
+from coterie.actors.state.messages import request
 from coterie.testing import LocalCluster, LocalNode
 from coterie.transport.tokens import line_of, new_token
 from tests.support.http import fetch
@@ -225,3 +227,11 @@ def test_a_single_host_deletes_a_class_with_many_keys(tmp_path: Path) -> None:
         eventually(lambda: [(each.keys, each.processes) for each in node.status().actors] == [(5, 0)])
         assert json.loads(clusterctl("actors", "delete", "cart", "--data", str(tmp_path / "data")).stdout) == {"deleted": True, "left": 0}
         assert node.status().actors == ()
+
+
+def test_a_state_that_damage_has_destroyed_is_not_shown_as_a_value(node: LocalNode) -> None:
+    cart(node, "ada").ask(Cart.add, "pen")
+    node.ref.ask(request(ChangeKey("cart", "ada", NO_STATE)))  # as `coterie recover` leaves it
+    assert "destroyed the state" in run(node, "actors", "state", "cart", "--key", "ada", code=1)
+    assert "destroyed by damage" in run(node, "actors", "show", "cart", "--key", "ada", "--output", "table")
+    assert json.loads(run(node, "actors", "export", "cart")) == {"key": "ada", "lost": True, "timers": []}
