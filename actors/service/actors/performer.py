@@ -172,23 +172,43 @@ class Performer:
     @contextlib.contextmanager
     def _failing(self, message: Message) -> Iterator[None]:
         """Report an error of the block as the failure of a message."""
+        task = self._task()
         try:
             yield
-        except (Aborted, GeneratorExit):
-            raise
-        except BaseException as error:  # noqa: BLE001 - application code
+        except BaseException as error:
+            if isinstance(error, Aborted) or self._is_discarded(task, error):
+                raise
             if not (message.asks and is_answer(error)):
                 self._warn(type(error), f"failed on {message.topic or MAILBOX + self._name!r} seq {message.seq}: {describe(error)}", error)
             self._change(self._turn.failed, error)
 
     @contextlib.contextmanager
     def _stopping(self) -> Iterator[None]:
+        task = self._task()
         try:
             yield
-        except GeneratorExit:
-            raise
-        except BaseException as error:  # noqa: BLE001 - application code
+        except BaseException as error:
+            if self._is_discarded(task, error):
+                raise
             self._warn("hook", f"failed while it stopped: {describe(error)}", error)
+
+    def _task(self) -> object:
+        """Return the task that runs, if the actor has coroutines."""
+        if not self._definition.is_async:
+            return None
+        import asyncio
+
+        try:
+            return asyncio.current_task()
+        except RuntimeError:
+            return None
+
+    def _is_discarded(self, task: object, error: BaseException) -> bool:
+        """Return whether a task's coroutine is being closed from outside.
+
+        Otherwise a `GeneratorExit` is an error of the application, like any other.
+        """
+        return isinstance(error, GeneratorExit) and self._task() is not task
 
     def _enter(self, stack: contextlib.ExitStack, message: Message) -> Record:
         stack.enter_context(self._told)

@@ -226,11 +226,12 @@ class Runner(Performer):
 
     @contextlib.contextmanager
     def _starting(self) -> Iterator[None]:
+        task = self._task()
         try:
             yield
-        except (Aborted, GeneratorExit):
-            raise
-        except BaseException as error:  # noqa: BLE001 - application code
+        except BaseException as error:
+            if isinstance(error, Aborted) or self._is_discarded(task, error):
+                raise
             self._give_up("failed", "can't start", error)
 
     def _question(self) -> LightFuture[bool] | None:
@@ -292,12 +293,13 @@ class Runner(Performer):
     def _failing_locally(self, instance: Instance, envelope: Envelope) -> Iterator[None]:
         """Report an error of the block as the failure of a message to `actor_ref`."""
         reply = envelope.reply_to
+        task = self._task()
         try:
             yield
-        except (Aborted, GeneratorExit):
-            self._local.appendleft(envelope)  # `_end` answers it
-            raise
-        except BaseException as error:  # noqa: BLE001 - application code
+        except BaseException as error:
+            if isinstance(error, Aborted) or self._is_discarded(task, error):
+                self._local.appendleft(envelope)  # `_end` answers it
+                raise
             if reply is None and self._definition.state is None:  # as in pykka, since nothing can restore its attributes
                 self._give_up("stopped", "has failed", error)
                 instance.actor.actor_stopped.set()
