@@ -67,6 +67,7 @@ class KeyRunner:
         terms = Terms(offer.name, item.name, item.token, offer.concurrency)
         self._worker = KeyWorker(terms, link.node, rules, ports, self._has_instance, engine.admit)
         self._kept: OrderedDict[str, _Kept] = OrderedDict()  # by key, the one that has been idle longest first
+        self._taken: dict[KeyTurn, Activation] = {}  # they still run, while their key goes on with another instance
         self._weight = 0
         self._stopping = 0  # jobs that call `on_stop`
         self._confirming = False
@@ -135,10 +136,9 @@ class KeyRunner:
         self._dispatch()
         worker.flush()
         self._dispatch()
-        while worker.interrupted:
-            self._kept[worker.interrupted.pop().key].activation.interrupt()
         if worker.obstacle and (held := self._shared.repeats.held_back("store")) is not None:
             LOG.warning("the actor %r can't store its work, and keeps trying: %s%s", self._offer.name, worker.obstacle, not_logged(held))
+        self._interrupt()
         ends = bool(worker.lost) or worker.settled
         evict_at = self._evict(math.inf if ends else clock.now())
         if worker.is_known and not self.offered.done:
@@ -157,7 +157,15 @@ class KeyRunner:
 
     # -- calls ------------------------------------------------------------------------------------------------------------------
 
+    def _interrupt(self) -> None:
+        while self._worker.interrupted:
+            if (turn := self._worker.interrupted.pop()) not in self._taken:
+                self._kept[turn.key].activation.interrupt()
+                if turn.lost == TAKEN:
+                    self._taken[turn] = self._kept.pop(turn.key).activation
+
     def _dispatch(self) -> None:
+        self._interrupt()
         while self._worker.has_work and not self._is_crowded and self._holds():
             turn = self._worker.take()
             before = self._kept.pop(turn.key, None) or _Kept(Activation(self._shared), 0.0, 0)
@@ -200,8 +208,11 @@ class KeyRunner:
         if turn.lost and turn.lost != TAKEN:  # the cluster still counts this grant
             self._worker.lose(turn.lost)
         self._worker.interrupted[:] = [each for each in self._worker.interrupted if each is not turn]
-        kept = self._kept[turn.key] = self._kept[turn.key]._replace(weight=1 + turn.shed() // STATE_PER_INSTANCE)
-        self._weight += kept.weight
+        if (taken := self._taken.pop(turn, None)) is None:
+            kept = self._kept[turn.key] = self._kept[turn.key]._replace(weight=1 + turn.shed() // STATE_PER_INSTANCE)
+            self._weight += kept.weight
+        elif self._has_on_stop:
+            self._stop([taken])
         self._worker.done(turn)
 
     # -- idle instances ---------------------------------------------------------------------------------------------------------

@@ -27,6 +27,7 @@ GRANT_WAIT: Final = 2.0  # seconds that a read waits in the node
 AHEAD_TIME: Final = 0.1  # seconds. Beyond its concurrency, a worker takes as many keys as it has finished in this time
 MAX_AHEAD: Final = 512
 PATIENCE: Final = 0.25  # seconds after which a key that waits for a free call goes back to the cluster
+MAX_RETURNS: Final = 3  # times that keys go back while no call ends, after which the worker takes none
 MAX_WAITING: Final = 1024  # keys that wait for something else, and for which the worker offers further slots
 TAKEN: Final = "the cluster has ended its grant"
 
@@ -53,7 +54,7 @@ class KeyWorker:
         has_instance(key, version): Returns whether this process still has that state.
 
     Attributes:
-        turns: By key, from the arrival of a grant until both its calls and its last step have ended.
+        turns: By key, from the arrival of a grant until both its calls and its last step have ended, or it is `TAKEN`.
         interrupted: The turns that were lost while they ran. The caller must empty the list.
         lost, obstacle: As in a `NamedTurn`.
     """
@@ -96,6 +97,7 @@ class KeyWorker:
 
         self._offered: int | None = 0  # slots. None: unknown
         self._rests = False
+        self._returns = 0  # since a call has ended
         self._ahead = 0
         self._finished: deque[float] = deque(maxlen=MAX_AHEAD)  # when the latest turns did
 
@@ -113,6 +115,7 @@ class KeyWorker:
 
     def done(self, turn: KeyTurn) -> None:
         self._running.remove(turn)
+        self._returns = 0
         self._finished.append(self._ports.now())
         if not turn.outcome:
             turn.end("done")
@@ -159,7 +162,8 @@ class KeyWorker:
         self._retire(turn)
 
     def _retire(self, turn: KeyTurn) -> None:
-        if (turn.confirmed or turn.lost) and turn not in self._running and self.turns.get(turn.key) is turn:
+        is_over = turn.lost == TAKEN or ((turn.confirmed or turn.lost) and turn not in self._running)
+        if is_over and self.turns.get(turn.key) is turn:
             del self.turns[turn.key]
             if (delivery := self._later.pop(turn.key, None)) is not None:
                 self._begin(delivery)
@@ -198,6 +202,7 @@ class KeyWorker:
             if not turn.is_suspect:
                 turn.end("done")
         self._finished.clear()
+        self._returns += len(self._running) >= self._terms.concurrency
 
     # -- grants -----------------------------------------------------------------------------------------------------------------
 
@@ -252,7 +257,8 @@ class KeyWorker:
 
     @property
     def _slots(self) -> int:
-        if self._closing or self._rests:
+        # The cluster sees a free slot where a call hangs whose grant an operator has ended.
+        if self._closing or self._rests or self._returns >= MAX_RETURNS:
             return 0
         waiting = len(self._suspects) + len(self._later) + (len(self._unsent) if self._overdraft or self._is_full else 0)
         return self._terms.concurrency + self._ahead + min(waiting, MAX_WAITING)
