@@ -18,7 +18,7 @@ from coterie.actors.service.payloads.exact.containers import has_defaults
 from coterie.actors.service.payloads.exact.differences import Differences
 from coterie.actors.service.payloads.exact.tag_reader import TagReader, check_readable
 from coterie.actors.service.payloads.exact.tag_writer import TagWriter
-from coterie.actors.service.payloads.exact.tags import is_tagged, lookalikes
+from coterie.actors.service.payloads.exact.tags import CLASS, count, is_tagged, lookalikes
 from coterie.actors.service.payloads.exact.untagged import shortcut, untagged_reader, untagged_writer
 from coterie.actors.service.payloads.reading import explain
 from coterie.actors.service.payloads.shapes import ANY, Shape, is_model
@@ -141,8 +141,16 @@ class ExactCodec:
         """Return the form without tags if version 0.6.0 accepts the value."""
         if (old := self._if_whole(value, data, untagged_reader(self.shape))) is None:
             return None
+        if plain is None and is_tagged(data) and not self._keeps_keys(data):
+            raise InvalidRequest(f"the {self._noun} has a key `{CLASS}` that would be read as the name of a class; rename that key")
         old.differences.conversions[self._noun] = "has a container that comes back like its field's default; use that class"
         return plain or old
+
+    def _keeps_keys(self, data: bytes) -> bool:
+        """Return whether `decode` takes no key of untagged JSON for a tag."""
+        with contextlib.suppress(UndecodablePayload):
+            return count(self.untagged(self.decode(data))) == count(data)
+        return False
 
     def _if_simple(self, value: object, data: bytes) -> Written | None:
         """Skip the comparison if all classes are as declared, and run no code."""

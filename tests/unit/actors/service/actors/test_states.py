@@ -505,3 +505,35 @@ class ToolReturn:
 def test_a_history_of_messages_may_have_wrapped_annotations(hint, history):
     codec = StateCodec(list[hint])
     assert repr(codec.load(codec.encode(history)[0], pytest.fail)) == repr(history)
+
+
+class Asset(pydantic.BaseModel):
+    kind: str = pydantic.Field(alias="$class")
+
+
+class Open(pydantic.BaseModel, extra="allow"):
+    pass
+
+
+@pytest.mark.parametrize("has_format_10", [False, True])
+@pytest.mark.parametrize(
+    ("hint", "state"),
+    [
+        (Asset, Asset(**{"$class": "Car"})),
+        (TypedDict("Row", {"$class": str}), {"$class": "Car"}),
+        (Open, Open(**{"$class": "org.acme.Car"})),
+        (list[dict[str, str] | int], [{"$class": "org.acme.Car"}]),
+        (dict[str, str], {"$class": "str", "$value": "a"}),
+    ],
+)
+def test_a_key_of_the_application_that_looks_like_a_tag_is_data(hint, state, has_format_10):
+    codec = StateCodec(hint)
+    assert codec.load(payloads.encode(state), pytest.fail) == state
+    data, _ = codec.encode(state, StateMemory(SimpleNamespace(has_format_10=has_format_10)))
+    assert codec.load(data, pytest.fail) == state
+
+
+@pytest.mark.parametrize("name", ["Car", "Open"])
+def test_a_key_that_would_be_read_as_a_tag_is_not_stored_for_0_6(name):
+    with pytest.raises(InvalidRequest, match="rename that key"):
+        StateCodec(Open).encode(Open(**{"$class": name}), StateMemory(SimpleNamespace(has_format_10=False)))
