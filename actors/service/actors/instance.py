@@ -74,6 +74,7 @@ class Instance:
         self._state = b""  # as of the last call that succeeded
         self._stored = stored  # it may lack what loading has generated
         self._memory = memory or StateMemory()
+        self._lacks_state = False  # since a rollback could not decode it
         name = definition.cls.__name__
         if self._codec is None and stored is not None:
             raise InvalidRequest(f"the actor has a stored state, but {name} is no ClusterActor; use another name, or delete the actor")
@@ -187,6 +188,8 @@ class Instance:
         return result
 
     def _begin(self, work: Work) -> ActorCall:
+        if self._lacks_state:  # an attribute of the class must not take its place
+            self._restore()
         self.actor.record = work.record
         return ActorCall(self._definition.cls, self.actor.actor_inbox, self._key, work.record is not None)
 
@@ -212,11 +215,16 @@ class Instance:
         return Effects(state if changed else None, call.outputs, reply, call.timers)
 
     def _roll_back(self, call: ActorCall, error: BaseException) -> None:
-        assert self._codec is not None
         self.actor.record = None
         call.release(error)
+        self._restore()
+
+    def _restore(self) -> None:
+        assert self._codec is not None
+        self._lacks_state = True
         vars(self.actor).pop("state", None)  # if it can't be decoded, later calls must fail rather than store the half-changed one
         Context().run(setattr, self.actor, "state", self._codec.decode(self._state))  # outside the failed call, which may not
+        self._lacks_state = False
 
 
 def _reply(work: Work, result: object) -> Output | None:

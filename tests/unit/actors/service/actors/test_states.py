@@ -537,3 +537,27 @@ def test_a_key_of_the_application_that_looks_like_a_tag_is_data(hint, state, has
 def test_a_key_that_would_be_read_as_a_tag_is_not_stored_for_0_6(name):
     with pytest.raises(InvalidRequest, match="rename that key"):
         StateCodec(Open).encode(Open(**{"$class": name}), StateMemory(SimpleNamespace(has_format_10=False)))
+
+
+def test_a_failed_rollback_does_not_bring_back_the_state_of_the_class():
+    has_expired = Event()
+
+    class Offer(pydantic.BaseModel):
+        bids: int = 0
+
+        @pydantic.model_validator(mode="after")
+        def _is_open(self):
+            if has_expired.is_set():
+                raise ValueError("the offer has expired")
+            return self
+
+    class Auction(ClusterActor[Offer]):
+        state = Offer()
+
+    instance = Instance(ActorClass(Auction), b'{"bids":7}', 1, pytest.fail, pytest.fail)
+    has_expired.set()
+    with pytest.raises(UndecodablePayload):
+        instance.call(Work(lambda: 1 / 0))
+    has_expired.clear()
+    bids, effects = instance.call(Work(lambda: instance.actor.state.bids))
+    assert (bids, effects.state) == (7, None)
