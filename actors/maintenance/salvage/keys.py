@@ -92,7 +92,7 @@ class OldKeys:
         rows.save(head)
 
     def _add_mail(self, head: Head, fired: list[Timer]) -> list[Timer]:
-        """Copy a mailbox. Returns the timers whose lost message can't take its place again."""
+        """Copy a mailbox. Returns the timers whose lost message can't be put back."""
         without_message = {timer.seq: timer for timer in fired}
         holes = []
         head.mail_bytes = 0

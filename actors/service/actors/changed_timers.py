@@ -13,7 +13,10 @@ from coterie.actors.state.actors.commands import Message, Tick, TimerChange
 
 
 class Revision:
-    """That of a batch. It is above those of all earlier batches, and once the batch is sent, at most the real one."""
+    """That of a batch.
+
+    It is above those of all earlier batches, and once the batch is sent, at most the real one.
+    """
 
     number: float = math.inf
 

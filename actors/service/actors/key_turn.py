@@ -78,7 +78,10 @@ class KeyTurn(Turn):
         batch.error = error or batch.error
 
     def shed(self) -> int:
-        """Drop the data of a turn whose calls have ended, since its idle instance keeps it. Returns the bytes of the state."""
+        """Drop the data of an ended turn, and return the bytes of the state.
+
+        The idle instance keeps its turn.
+        """
         self.state = None
         self._messages.clear()
         self._timers.clear()

@@ -105,7 +105,7 @@ def _content(name: str, message: object, args: Sequence[object], kwargs: Mapping
 
 
 def _comparable(content: object, data: bytes) -> bytes:
-    """Return bytes that stand for a message in each process, although its sets have another order there."""
+    """Return bytes that stand for a message, whatever the order of its sets."""
     value = (content.args, content.kwargs) if isinstance(content, MethodCall) else content
     try:
         in_order = msgspec.msgpack.encode(value, enc_hook=_fields, order="deterministic")
