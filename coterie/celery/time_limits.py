@@ -27,7 +27,6 @@ from coterie.actors.runtime.patches import patching, replace
 from coterie.celery import pool_file
 
 LOG: Final = logging.getLogger("coterie.celery")
-_PATCH: Final = "celery.AsynPool._on_hard_timeout"
 _CONSEQUENCE: Final = "a hard time limit may end a task that waits for the cluster"
 
 
@@ -127,12 +126,12 @@ def _on_hard_timeout(pool: Any, job: int) -> None:
         type(pool)._on_hard_timeout(pool, job)
 
 
-@patching(_PATCH, _CONSEQUENCE)
+@patching("celery.AsynPool._on_hard_timeout", _CONSEQUENCE)
 def _before_fork(sender: Any, **_: Any) -> None:
     replace(sender, "_on_hard_timeout", partial(_on_hard_timeout, sender))
 
 
-@patching(_PATCH, _CONSEQUENCE)
+@patching("celery.AsynPool._on_hard_timeout", _CONSEQUENCE)
 def _on_ready(sender: Any, **_: Any) -> None:
     """Add the same check to the object that polls the limits while the pool stops."""
     module = sys.modules.get("celery.concurrency.asynpool")

@@ -144,7 +144,7 @@ def test_the_status_names_a_handler_that_has_ended(settings: dict[str, Any], sta
 
 def test_wrong_values_are_refused(settings: dict[str, Any], start: Callable[..., Any]) -> None:
     with Cluster(Config(**settings)) as cluster:
-        for wrong in ({"each": "thread"}, {"start_at": "yesterday"}, {"name": 7}):
+        for wrong in ({"each": "thread"}, {"start_at": "yesterday"}, {"name": 7.5}):
             with pytest.raises(InvalidRequest, match=f"{next(iter(wrong))}="):
                 cluster.register(start(Recorder), **wrong)  # type: ignore[arg-type]
 
