@@ -32,3 +32,7 @@ def test_a_seed_always_gives_the_same_run():
     first = run(2).kernel
     second = run(2).kernel
     assert (first.steps, first.trace(400)) == (second.steps, second.trace(400))
+
+
+def test_a_grant_that_arrives_behind_a_suspect_runs_once():
+    assert run(29).kernel.seen["suspects run"]

@@ -108,7 +108,11 @@ class KeyRunner:
 
     def _change(self, method: Callable[..., object], *args: object) -> None:
         with self._lock:
-            method(*args)
+            was_busy, self._flushing = self._flushing, True  # a future that is resolved at once must not flush half a change
+            try:
+                method(*args)
+            finally:
+                self._flushing = was_busy
             self._flush()
 
     def _tick(self, when: float) -> None:
