@@ -49,6 +49,11 @@ class ClusterWithActors(BusyCluster):
         super().begin_clients(workers)
         self.each(lambda worker: worker.ask("actors-begin", folder=str(self.directory), worker=worker.label), workers)
 
+    def end_clients(self) -> None:
+        """Also end the senders, because the nodes can't settle while those write."""
+        super().end_clients()
+        self.each(lambda worker: worker.ask("actors-end"), self.workers())
+
     def wait_progress(self) -> float:
         """Also wait until each worker has had a reply of the actor."""
         took = super().wait_progress()
@@ -64,8 +69,7 @@ class ClusterWithActors(BusyCluster):
         return {path.stem: [line.strip() for line in complete_lines(path)] for path in self.directory.glob("*.steps")}
 
     def check_actors(self, release: str) -> None:
-        """Check that each step and each record has counted once. The publishers must have ended."""
-        self.each(lambda worker: worker.ask("actors-end"), self.workers())
+        """Check that each step and each record has counted once. The clients must have ended."""
         host = self.nodes[0]
         records = {topic: host.deliveries()[topic][-1].seq for topic in LISTS}
         eventually(lambda: all(host.ask("books")["counts"][topic] >= records[topic] for topic in LISTS), "all records arrive", within=60)
