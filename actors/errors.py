@@ -158,8 +158,22 @@ class AccessDenied(CoterieError):
 class HandlerFailed(CoterieError):
     """The application's handler raised an error.
 
-    The message contains the type and text of that error.
+    The message contains the type and text of that error. An actor's call is undone, but the asks that it has made are not.
     """
+
+
+class Deadlock(HandlerFailed):
+    """An actor's `ask` would have closed a circle of actors that wait for each other.
+
+    The message names them. Unless the actor catches it, its callers get it too.
+
+    Attributes:
+        sent: Whether the callee still handles the message. That needs an earlier wait for the same ask, which has timed out.
+    """
+
+    def __init__(self, *args: object, sent: bool = False) -> None:
+        super().__init__(*args)
+        self.sent = sent
 
 
 class Retry(CoterieError):
@@ -287,7 +301,7 @@ def loggable(error: BaseException) -> str:
 def meaning(error: BaseException) -> BaseException:
     """Return a signal such as `Retry` that a task group has wrapped, or else `error`."""
     if isinstance(error, BaseExceptionGroup):
-        for kind in (Retry, RejectRecord, RunLost):
+        for kind in (Retry, RejectRecord, RunLost, Deadlock):
             found, others = error.split(kind)
             if found is not None and others is None:
                 first: BaseException = found

@@ -33,9 +33,9 @@ deprecated.install()
 _NAMES = {
     "coterie.actors.config": "Config",
     "coterie.actors.errors": (
-        "AccessDenied AlreadyApplied AlreadyMember BindFailed ConfigError CoterieError DeadlineExceeded DiskFull HandlerFailed Indeterminate "
-        "InvalidRequest LockLost LockTimeout NoQuorum NotDelivered NotLeader Overloaded PayloadTooLarge RejectRecord RevisionConflict RunLost "
-        "BatchFailed HookFailed Retry TaskCancelled TaskFailed TaskTimeout UnknownTask "
+        "AccessDenied AlreadyApplied AlreadyMember BindFailed ConfigError CoterieError DeadlineExceeded Deadlock DiskFull HandlerFailed "
+        "Indeterminate InvalidRequest LockLost LockTimeout NoQuorum NotDelivered NotLeader Overloaded PayloadTooLarge RejectRecord "
+        "RevisionConflict RunLost BatchFailed HookFailed Retry TaskCancelled TaskFailed TaskTimeout UnknownTask "
         "SessionExpired StorageError UndecodablePayload UnknownMember Unreachable VersionMismatch"
     ),
     "coterie.actors.event_bus": "EventStream",

@@ -7,6 +7,7 @@ from coterie.actors.errors import BindFailed as BindFailed
 from coterie.actors.errors import ConfigError as ConfigError
 from coterie.actors.errors import CoterieError as CoterieError
 from coterie.actors.errors import DeadlineExceeded as DeadlineExceeded
+from coterie.actors.errors import Deadlock as Deadlock
 from coterie.actors.errors import DiskFull as DiskFull
 from coterie.actors.errors import HandlerFailed as HandlerFailed
 from coterie.actors.errors import HookFailed as HookFailed

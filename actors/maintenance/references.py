@@ -24,7 +24,7 @@ from coterie.actors.state.tasks.commands import TaskRecord
 from coterie.proto.command_state import CHUNKS, decode_block
 from coterie.proto.errors import WireError
 
-_WITH_NAME: Final = (b"d", b"v", b"g", b"M", b"H", b"I", b"J", b"K", b"N", b"D")  # a digest follows these letters
+_WITH_NAME: Final = (b"d", b"v", b"g", b"M", b"H", b"I", b"J", b"K", b"N", b"D", b"Q")  # a digest follows these letters
 _PREFIX_BYTES: Final = {b"t": 18, b"r": 18, b"L": 25, b"x": 3} | dict.fromkeys(_WITH_NAME, 17)  # 1 for all other letters
 _MAPS: Final = b"z"  # the stored state doesn't count these rows
 _DELAYED: Final = b"\xf1"

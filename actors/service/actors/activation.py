@@ -13,12 +13,13 @@ import pykka
 from coterie.actors.errors import InvalidRequest, RejectRecord, describe
 from coterie.actors.handler import Record
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
+from coterie.actors.service.actors.asks import Abandoned, Aborted
 from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.engine import Engine
 from coterie.actors.service.actors.instance import Instance, UnreadableState, Work
 from coterie.actors.service.actors.key_turn import KeyTurn
 from coterie.actors.service.actors.node import Sent
-from coterie.actors.service.actors.performer import Aborted, Performer
+from coterie.actors.service.actors.performer import Performer
 from coterie.actors.service.actors.state import StateMemory
 from coterie.actors.state.actors.commands import Message
 from coterie.actors.state.messages import DeliveryRules
@@ -26,7 +27,7 @@ from coterie.transport.limits import Repeats
 
 
 class KeyClass(NamedTuple):
-    """What all keys of a class share in this process.
+    """The parts that all keys of a class share in this process.
 
     Attributes:
         lock: Guards all their turns.
@@ -80,7 +81,7 @@ class Activation(Performer):
     # -- threads ----------------------------------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        with contextlib.suppress(_PassedOn):
+        with contextlib.suppress(_PassedOn, Abandoned):
             self._stop(self._take_outdated())
             while (message := self._next()) is not None:
                 if self._instance is None:
@@ -103,7 +104,7 @@ class Activation(Performer):
     # -- coroutines -------------------------------------------------------------------------------------------------------------
 
     async def arun(self) -> None:
-        with contextlib.suppress(_PassedOn):
+        with contextlib.suppress(_PassedOn, Abandoned):
             await self._astop(self._take_outdated())
             while (message := self._next()) is not None:
                 if self._instance is None:
@@ -150,7 +151,9 @@ class Activation(Performer):
         engine = self._engine
         turn = self._turn
         memory = StateMemory(engine)
-        self._instance = Instance(self._definition, turn.state, turn.delivery.token, lambda: engine.link, self._send, memory, turn.key)
+        self._instance = Instance(
+            self._definition, turn.state, turn.delivery.token, lambda: engine.link, self._send, memory, turn.key, self._ask
+        )
         return self._instance
 
     @contextlib.contextmanager

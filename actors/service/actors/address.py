@@ -6,7 +6,6 @@ import copy
 import math
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
-from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, cast, overload
 
 import pykka
@@ -18,11 +17,10 @@ from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.futures import gather, then
 from coterie.actors.service.actors.actor import AsyncClusterActor
-from coterie.actors.service.actors.codec import Classes
-from coterie.actors.service.actors.definition import read_state, replies_of
+from coterie.actors.service.actors.definition import read_state, replies_of, reply_decoder
 from coterie.actors.service.actors.hints import Awaited, Key, M_contra, P, R_co, S_co, T
 from coterie.actors.service.actors.mailer import Call
-from coterie.actors.service.actors.methods import MethodCall, method_of, read_call
+from coterie.actors.service.actors.methods import read_call
 from coterie.actors.service.actors.names import check_actor_name, check_key
 from coterie.actors.service.actors.outputs import mail_of
 from coterie.actors.service.actors.sending import is_declared, submit
@@ -50,7 +48,7 @@ class _Address(Generic[M_contra, R_co, S_co]):
         self.key = check_key(key)
         self._link = link
         self._cls = cls
-        self._replies = replies_of(pykka.Actor if cls is None else cls)
+        replies_of(pykka.Actor if cls is None else cls)  # so that a wrong annotation raises here
         self._timeout = timeout
         self._message_id: str | UUID | None = None
 
@@ -79,24 +77,14 @@ class _Address(Generic[M_contra, R_co, S_co]):
         seconds = check_timeout(to_seconds(timeout), self._timeout)
         if not TRACING.on:
             TRACING.refresh()
-        if not asks:
-            warn_of_bypass("the cluster's own actor_named(…).tell", "self.node.actor_named(…).tell")
+        verb = "ask" if asks else "tell"
+        warn_of_bypass(f"the cluster's own actor_named(…).{verb}", f"self.node.actor_named(…).{verb}")
         mail = mail_of(self.name, content, self._message_id if message_id is None else message_id, self._cls, self.key)
         keep = mail.keep or min(math.ceil(seconds), ID_TIME) + ID_MARGIN
         link = first_call.within(seconds, self._link)
         call = Call(self.name, mail._replace(asks=asks, keep=keep), clock.now() + seconds, LightFuture())
         submit(link, call)
         return call.reply
-
-    def _decoder(self, content: object) -> Callable[[Output], Any]:
-        replies = method_of(self._cls, content.method).replies if isinstance(content, MethodCall) else self._replies
-        return partial(self._decode, replies)
-
-    def _decode(self, replies: Classes, reply: Output) -> object:
-        try:
-            return replies.decode_reply(reply.data, reply.headers)
-        except UndecodablePayload as error:
-            raise UndecodablePayload(f"the actor {self.name!r} has handled the message, but its reply doesn't fit: {error}") from None
 
     def _reading(self, found: list[bytes | None]) -> deferred.Steps:
         """Add the stored state to a list."""
@@ -168,7 +156,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         """
         content, options = read_call(args, kwargs, ("block", "timeout", "message_id"))
         blocks = options.pop("block", True)
-        decode = self._decoder(content)
+        decode = reply_decoder(self.name, self._cls, content)
         reply = self._begin(content, True, **options)
         return decode(self._wait(reply)) if blocks else then(reply, decode)
 
@@ -189,7 +177,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
     def submit(self, method: Callable[..., object], /, *args: object, **kwargs: object) -> LightFuture:
         """Like `ask` for a method, but return a future at once."""
         content, _ = read_call((method, *args), kwargs, ())
-        decode = self._decoder(content)
+        decode = reply_decoder(self.name, self._cls, content)
         return then(self._begin(content, True), decode)
 
     def state(self) -> S_co:
@@ -231,7 +219,7 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
     async def ask(self, /, *args: Any, **kwargs: Any) -> Any:
         """Send a message or call a method, and return the reply. See `ActorAddress.ask`."""
         content, options = read_call(args, kwargs, ("timeout", "message_id"))
-        decode = self._decoder(content)
+        decode = reply_decoder(self.name, self._cls, content)
         return decode(await self._begin(content, True, **options))
 
     async def state(self) -> S_co:

@@ -83,7 +83,7 @@ class ActorCall:
         if self.key and not self.has_message:
             raise InvalidRequest("a key can't change timers in on_start, or one mistyped key would tick for ever; do it in a method")
         with self._lock:
-            self._check_open("self.timers")
+            self.check_open("self.timers")
             self.timers.append(change)
 
     def delete_key(self) -> None:
@@ -92,10 +92,10 @@ class ActorCall:
         if not self.has_message:
             raise InvalidRequest("a key can't delete itself in on_start; do it in a method")
         with self._lock:
-            self._check_open("delete_key")
+            self.check_open("delete_key")
             self.deletes = True
 
-    def _check_open(self, what: str) -> None:
+    def check_open(self, what: str) -> None:
         if not self.is_open:
             raise _outside(what)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_origin, get_type_hints
@@ -11,15 +11,15 @@ from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_origin, 
 import attrs
 import pykka
 
-from coterie.actors.errors import InvalidRequest
+from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.messages import RegisterHandler, StartAt
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.service.actors.actor import AsyncClusterActor, StatefulActor
 from coterie.actors.service.actors.codec import ANY_JSON, Classes
-from coterie.actors.service.actors.methods import check_handler
+from coterie.actors.service.actors.methods import MethodCall, check_handler, method_of
 from coterie.actors.service.actors.names import check_actor_name
 from coterie.actors.service.actors.state import StateCodec
-from coterie.actors.state.actors.commands import RegisterActor
+from coterie.actors.state.actors.commands import Output, RegisterActor
 from coterie.actors.state.messages import DeliveryRules
 
 GRACE: Final = 10.0  # seconds
@@ -187,6 +187,19 @@ def replies_of(cls: object) -> Classes:
 @lru_cache(maxsize=1024)  # callers may look an address up for each message
 def _replies_of(cls: type[pykka.Actor]) -> Classes:
     return Classes(_annotation(cls, "return"))
+
+
+def reply_decoder(actor: str, cls: type | None, content: object) -> Callable[[Output], Any]:
+    """Return the decoder of the reply to a message or a call. Raises InvalidRequest."""
+    replies = method_of(cls, content.method).replies if isinstance(content, MethodCall) else replies_of(pykka.Actor if cls is None else cls)
+    return partial(_decode_reply, actor, replies)
+
+
+def _decode_reply(actor: str, replies: Classes, reply: Output) -> object:
+    try:
+        return replies.decode_reply(reply.data, reply.headers)
+    except UndecodablePayload as error:
+        raise UndecodablePayload(f"the actor {actor!r} has handled the message, but its reply doesn't fit: {error}") from None
 
 
 def _annotation(cls: type[pykka.Actor], name: str) -> object:

@@ -16,7 +16,7 @@ from uuid import UUID
 
 import msgspec
 
-from coterie.actors.errors import HandlerFailed, describe
+from coterie.actors.errors import Deadlock, HandlerFailed, describe
 from coterie.actors.state.actors.commands import Output
 from coterie.transport.interruptions import ignoring_errors
 
@@ -52,7 +52,7 @@ class _Details(msgspec.Struct, omit_defaults=True):
 
 def is_answer(error: BaseException) -> bool:
     """Return whether the application has defined this error for its callers."""
-    return isinstance(error, HandlerFailed) and type(error) is not HandlerFailed
+    return isinstance(error, HandlerFailed) and type(error) not in (HandlerFailed, Deadlock)
 
 
 def reply_for(error: BaseException) -> Output:
@@ -60,7 +60,7 @@ def reply_for(error: BaseException) -> Output:
     details = _Details()
     with ignoring_errors():  # the application's class may misbehave
         details.traceback = _shortened("".join(traceback.format_exception(error)))
-    if is_answer(error):
+    if is_answer(error) or isinstance(error, Deadlock):
         below = [each for each in type(error).__mro__ if issubclass(each, HandlerFailed) and each is not HandlerFailed]
         details.classes = [(each.__module__, each.__qualname__) for each in below]
         details.text = describe(error).removeprefix(f"{type(error).__name__}: ")

@@ -17,11 +17,12 @@ from coterie.actors.errors import InvalidRequest, PayloadTooLarge, RejectRecord,
 from coterie.actors.handler import Record
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.actors.actor import StatefulActor
+from coterie.actors.service.actors.asks import Asked
 from coterie.actors.service.actors.call import ActorCall, current_call, open_call
 from coterie.actors.service.actors.codec import Classes
 from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.methods import MethodCall, method_named, never_awaited
-from coterie.actors.service.actors.node import ActorNode, AsyncActorNode, Sent
+from coterie.actors.service.actors.node import ActorNode, AsyncActorNode, Sent, Tell
 from coterie.actors.service.actors.state import StateCodec, StateMemory
 from coterie.actors.service.actors.timers import Timers
 from coterie.actors.service.actors.turn import Effects
@@ -33,7 +34,7 @@ MAX_SENT: Final = 12 << 20  # bytes that one call may send. With the rest of its
 
 
 class Work(NamedTuple):
-    """What a call runs.
+    """The function that a call runs.
 
     Attributes:
         replies: The types of its reply. None: nobody waits for one.
@@ -56,6 +57,7 @@ class Instance:
         link, send: For `self.node`.
         memory: A new one, for this instance alone. None: no node of 0.6.0 remains.
         key: "" for a named actor.
+        ask: Begins an ask of a call. None: it can't ask other actors.
     """
 
     def __init__(
@@ -67,7 +69,9 @@ class Instance:
         send: Callable[[Sent], object],
         memory: StateMemory | None = None,
         key: str = "",
+        ask: Callable[[ActorCall, Tell], Asked] | None = None,
     ) -> None:
+        self._ask = ask
         self._definition = definition
         self._key = key
         self._codec = definition.state
@@ -83,7 +87,7 @@ class Instance:
             raise InvalidRequest(f"{name} has no actor_ref; call super().__init__() in its __init__")
         if self._codec is not None:
             self._equip(self.actor, self._codec, stored)
-            self.actor.node = (AsyncActorNode if definition.is_async else ActorNode)(link, send)
+            self.actor.node = (AsyncActorNode if definition.is_async else ActorNode)(link, send, self._ask_actor)
             self.actor.token = token
             self.actor.actor_inbox.refuses = bool(key)
             self._default("timers", Timers(definition.cls, partial(self.decode, from_topic=False), self._change_timer))
@@ -97,6 +101,16 @@ class Instance:
 
     def _change_timer(self, change: TimerChange) -> None:
         open_call(self.actor.actor_inbox, "self.timers").change_timer(change)
+
+    def _ask_actor(self, sent: Tell) -> Asked:
+        if self._ask is None:
+            raise InvalidRequest(f"a LocalActor is alone, so it can't ask the actor {sent.name!r}; test both in one LocalActors")
+        if (call := current_call(self.actor.actor_inbox)) is None:
+            raise InvalidRequest(
+                "an actor's ask works only inside one of its calls; from a thread, start it with asyncio.to_thread "
+                "or contextvars.copy_context().run, and outside a call use cluster.actor_named"
+            )
+        return self._ask(call, sent)
 
     @property
     def start(self) -> Work:

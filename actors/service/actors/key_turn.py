@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from coterie.actors.service.actors.asks import Answers
 from coterie.actors.service.actors.suspects import Admission
 from coterie.actors.service.actors.turn import BATCH_TIME, Batch, Effects, Start, Turn
 from coterie.actors.service.holder import HolderPorts
@@ -17,6 +18,7 @@ class KeyTurn(Turn):
 
     Args:
         opened: Called when it has something to store.
+        waits_changed: Called when `waits` or `may_resume` may have changed. The worker calls `resume`.
 
     Attributes:
         state: The stored state, unless it has none or its instance is still here.
@@ -33,9 +35,12 @@ class KeyTurn(Turn):
         rules: DeliveryRules,
         ports: HolderPorts,
         admit: Callable[[int], Admission],
+        answers: Answers,
         opened: Callable[[KeyTurn], object],
+        waits_changed: Callable[[KeyTurn], object],
     ) -> None:
-        super().__init__(Start(name, delivery.key, delivery.state_bytes, delivery.fruitless, delivery.attempt), node, rules, ports, admit)
+        start = Start(name, delivery.key, delivery.token, delivery.state_bytes, delivery.fruitless, delivery.attempt)
+        super().__init__(start, node, rules, ports, admit, answers)
         self.delivery = delivery._replace(state=None, messages=[])  # see `shed`
         self.state = delivery.state
         self.version = delivery.version
@@ -44,6 +49,7 @@ class KeyTurn(Turn):
         self.attempt = delivery.failures + 1
         self.is_suspect = delivery.fruitless >= SUSPICIOUS or delivery.attempt is not None
         self._opened = opened
+        self._tell_worker = waits_changed
         self._steps = 0
         self._retry_after = 0.0
         self._yield_at = math.inf
@@ -63,6 +69,8 @@ class KeyTurn(Turn):
 
     def add(self, effects: Effects) -> None:
         super().add(effects)
+        if self._abandoned:
+            return
         if effects.deletes:
             self._open().growth -= self._state_bytes
             self.outcome = "delete"
@@ -89,6 +97,9 @@ class KeyTurn(Turn):
 
     def _handled(self, message: Message) -> None:
         self._moved_on = True
+
+    def _waits_changed(self) -> None:
+        self._tell_worker(self)
 
     def _pause(self, seconds: float) -> None:
         self._retry_after = seconds
@@ -123,6 +134,8 @@ class KeyTurn(Turn):
             failures=self.attempt - 1,
             pause=round(self._retry_after * 1000),
             attempt=self._announced,
+            withdrawn=tuple(batch.withdrawn),
+            asks=tuple(each.ask for each in batch.asks),
         )
         return step, batch.size + batch.growth
 

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from coterie.actors.errors import DiskFull, describe
 from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.asks import Answers
 from coterie.actors.service.actors.key_turn import KeyTurn
 from coterie.actors.service.actors.suspects import Admission, at_once
 from coterie.actors.service.actors.turn import BATCH_BYTES, OVERDRAFT, RETRY_PAUSE, TIMEOUT
@@ -29,11 +30,14 @@ MAX_AHEAD: Final = 512
 PATIENCE: Final = 0.25  # seconds after which a key that waits for a free call goes back to the cluster
 MAX_RETURNS: Final = 3  # times that keys go back while no call ends, after which the worker takes none
 MAX_WAITING: Final = 1024  # keys that wait for something else, and for which the worker offers further slots
+MIN_ASKING: Final = 256  # calls that may wait for other actors before the worker takes only awaited keys
+ASKING_PER_CALL: Final = 8  # the same for each call of its concurrency, if that is more
+RESUME_PATIENCE: Final = 5.0  # seconds after which an answered call exceeds the concurrency. The others may need a lock that it holds
 TAKEN: Final = "the cluster has ended its grant"
 
 
 class Terms(NamedTuple):
-    """What a worker offers, and under which lock."""
+    """The offer of a worker, and its lock."""
 
     actor: str
     lock: str
@@ -72,7 +76,10 @@ class KeyWorker:
         self._ports = ports
         self._letters = rules.letters
         self._has_instance = has_instance
-        self._new_turn = partial(KeyTurn, terms.actor, node=node, rules=rules, ports=ports, admit=admit, opened=self._opened)
+        self._answers = Answers(terms.actor, ports)
+        self._new_turn: Callable[[Delivery], KeyTurn] = lambda delivery: KeyTurn(
+            terms.actor, delivery, node, rules, ports, admit, self._answers, self._opened, self._waits_changed
+        )
         self.turns: dict[str, KeyTurn] = {}
         self.interrupted: list[KeyTurn] = []
         self.lost = ""
@@ -87,6 +94,8 @@ class KeyWorker:
         self._suspects: dict[KeyTurn, None] = {}  # they wait for their admission
         self._ready: deque[tuple[float, KeyTurn]] = deque()  # each with the time at which it goes back
         self._running: set[KeyTurn] = set()
+        self._asking: dict[KeyTurn, None] = {}  # those of them that wait for other actors, longest first
+        self._answered: dict[KeyTurn, float] = {}  # those of these that need a free call to continue, with the end of their patience
 
         self._open: dict[KeyTurn, None] = {}  # they have effects that are in no step yet
         self._unsent: list[_Unsent] = []
@@ -96,6 +105,7 @@ class KeyWorker:
         self._overdraft = 0  # bytes that steps have added since they began to do that
 
         self._offered: int | None = 0  # slots. None: unknown
+        self._offered_to_all = True  # False: only to awaited keys
         self._rests = False
         self._returns = 0  # since a call has ended
         self._ahead = 0
@@ -105,7 +115,11 @@ class KeyWorker:
 
     @property
     def has_work(self) -> bool:
-        return bool(self._ready) and len(self._running) < self._terms.concurrency
+        return bool(self._ready) and self._free_calls > len(self._answered)
+
+    @property
+    def _free_calls(self) -> int:
+        return self._terms.concurrency - len(self._running) + len(self._asking)
 
     def take(self) -> KeyTurn:
         """Return a turn to run and to pass to `done`. It needs `has_work`."""
@@ -151,6 +165,25 @@ class KeyWorker:
     def _opened(self, turn: KeyTurn) -> None:
         self._open[turn] = None
 
+    def _waits_changed(self, turn: KeyTurn) -> None:
+        if not turn.waits:
+            self._asking.pop(turn, None)
+        elif turn not in self._asking:
+            self._asking[turn] = None
+            self._returns = 0
+        if not turn.may_resume:
+            self._answered.pop(turn, None)
+        elif turn.has_given_up:
+            turn.resume()
+        else:
+            self._answered.setdefault(turn, self._ports.now() + RESUME_PATIENCE)
+
+    def _continue_calls(self, now: float) -> None:
+        while self._answered and (self._free_calls > 0 or now >= next(iter(self._answered.values()))):
+            next(iter(self._answered)).resume()
+        while self._asking and now >= (longest := next(iter(self._asking))).abandon_at:
+            longest.abandon_waits()
+
     def _lose_turn(self, turn: KeyTurn, why: str) -> None:
         turn.lose(why)
         self._loading.discard(turn)
@@ -177,7 +210,14 @@ class KeyWorker:
         store_at = math.inf
         if not self._sending and (self._unsent or self._open or self._must_offer):
             store_at = max(self._send_at, -math.inf if self._unsent or self._must_offer else min(turn.store_at for turn in self._open))
-        return min(store_at, math.inf if self._polling else self._poll_at, self._ready[0][0] if self._ready else math.inf)
+        return min(
+            store_at,
+            math.inf if self._polling else self._poll_at,
+            self._ready[0][0] if self._ready else math.inf,
+            self._answers.wake_at,
+            next(iter(self._answered.values()), math.inf),
+            next(iter(self._asking)).abandon_at if self._asking else math.inf,
+        )
 
     def flush(self) -> None:
         if self.lost:
@@ -187,6 +227,8 @@ class KeyWorker:
             self._polling = True
             read = StateRead("grants", pack((self._terms.actor, self._terms.lock, self._after, GRANT_WAIT)), TIMEOUT, "local")
             self._ports.when_done(self._ports.ask(read), self._polled)
+        self._answers.flush()
+        self._continue_calls(now)
         for turn in [turn for turn in self._suspects if turn.has_message]:
             del self._suspects[turn]
             self._ready.appendleft((math.inf, turn))  # going back would withdraw its attempt
@@ -202,7 +244,7 @@ class KeyWorker:
             if not turn.is_suspect:
                 turn.end("done")
         self._finished.clear()
-        self._returns += len(self._running) >= self._terms.concurrency
+        self._returns += self._free_calls <= 0
 
     # -- grants -----------------------------------------------------------------------------------------------------------------
 
@@ -261,7 +303,12 @@ class KeyWorker:
         if self._closing or self._rests or self._returns >= MAX_RETURNS:
             return 0
         waiting = len(self._suspects) + len(self._later) + (len(self._unsent) if self._overdraft or self._is_full else 0)
-        return self._terms.concurrency + self._ahead + min(waiting, MAX_WAITING)
+        return self._terms.concurrency + self._ahead + len(self._asking) - len(self._answered) + min(waiting, MAX_WAITING)
+
+    @property
+    def _takes_all(self) -> bool:
+        """Whether it has room for further calls that wait. Awaited keys end such waits."""
+        return len(self._asking) < max(MIN_ASKING, ASKING_PER_CALL * self._terms.concurrency)
 
     @property
     def _must_offer(self) -> bool:
@@ -269,6 +316,8 @@ class KeyWorker:
         if (offered := self._offered) is None:
             return True
         slots = self._slots
+        if slots and self._takes_all != self._offered_to_all:
+            return True
         return bool(slots) != bool(offered) or offered < min(slots, len(self.turns) + len(self._later) + 1)
 
     def _send(self, now: float) -> None:
@@ -283,7 +332,8 @@ class KeyWorker:
             self._finished.popleft()
         self._ahead = len(self._finished)
         actor, lock, token, _ = self._terms
-        command = KeySteps(actor, lock, token, self._slots, [each.step for each in sent], self._letters)
+        command = KeySteps(actor, lock, token, self._slots, [each.step for each in sent], self._letters, only_awaited=not self._takes_all)
+        self._offered_to_all = self._takes_all
         message = request(command, TIMEOUT)
         message.continues = True
         message.frees = self._is_full
@@ -343,4 +393,4 @@ def _size_of(step: KeyStep) -> int:
         + sum(map(size_of, step.outputs))
         + sum(map(size_of, step.replies.values()))
     )
-    return size + sum(map(size_of, step.timers))
+    return size + sum(map(size_of, step.timers)) + sum(size_of(ask.mail) for ask in step.asks)

@@ -10,6 +10,7 @@ from typing import Final
 from coterie.actors.errors import DiskFull, describe
 from coterie.actors.messages import Consistency, Request
 from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.asks import Answers
 from coterie.actors.service.actors.suspects import Admission, at_once
 from coterie.actors.service.actors.turn import OVERDRAFT, RETRY_PAUSE, TIMEOUT, Batch, Start, Turn
 from coterie.actors.service.holder import HolderPorts
@@ -44,10 +45,8 @@ class NamedTurn(Turn):
         ports: HolderPorts,
         admit: Callable[[int], Admission] = at_once,
     ) -> None:
-        super().__init__(
-            Start(record.name, "", record.state_bytes or 0, record.fruitless, record.attempt, record.since), node, rules, ports, admit
-        )
-        self._token = token
+        start = Start(record.name, "", token, record.state_bytes or 0, record.fruitless, record.attempt, record.since)
+        super().__init__(start, node, rules, ports, admit, Answers(record.name, ports))
         self._topics = topics
         self.obstacle = ""
         self._condition: Condition | None = None  # None until the first call has ended or hangs
@@ -76,11 +75,19 @@ class NamedTurn(Turn):
         if self.lost:
             return math.inf
         retry_at = math.inf if self._retry_at == -math.inf else self._retry_at
-        return min(retry_at, self._hung_at, self._resend_at, self.store_at, self._fetch_at if self._needs_messages else math.inf)
+        fetch_at = self._fetch_at if self._needs_messages else math.inf
+        return min(retry_at, self._hung_at, self._resend_at, self.store_at, fetch_at, self._answers.wake_at, self.abandon_at)
+
+    def resume(self) -> None:
+        if self._called_at is not None:  # waiting for another actor is no hang
+            self._called_at = self._ports.now()
+        if self._condition == "hung":
+            self._report("running")
+        super().resume()
 
     @property
     def _hung_at(self) -> float:
-        return math.inf if self._called_at is None or self._condition == "hung" else self._called_at + HUNG
+        return math.inf if self._called_at is None or self._condition == "hung" or self.waits else self._called_at + HUNG
 
     @property
     def _needs_messages(self) -> bool:
@@ -96,6 +103,9 @@ class NamedTurn(Turn):
         if now >= self._retry_at:
             self._retry_at = -math.inf
         super().flush()
+        if now >= self.abandon_at:
+            self.abandon_waits()
+        self._answers.flush()
         if now >= self._hung_at:
             self._report("hung")
         if now >= self.store_at:
@@ -130,6 +140,8 @@ class NamedTurn(Turn):
             gap=batch.gap,
             attempt=self._announced,
             timers=tuple(batch.timers.values()),
+            withdrawn=tuple(batch.withdrawn),
+            asks=tuple(each.ask for each in batch.asks),
         )
 
     def _stored(self, answer: LightFuture) -> None:

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
+import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, NamedTuple, Never, Self, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, NamedTuple, Self, overload
 
-from coterie.actors.errors import InvalidRequest
+import pykka
+
+from coterie.actors.errors import DeadlineExceeded, InvalidRequest
 from coterie.actors.messages import Publish, PublishMany, Request, Subscribe
-from coterie.actors.messages.fields import as_actor_name
+from coterie.actors.messages.fields import as_actor_name, to_seconds
+from coterie.actors.replication.publish_checks import check_timeout
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.actors.hints import Key, M, M_contra, P, Receives, T
+from coterie.actors.service.actors.asks import Asked
+from coterie.actors.service.actors.definition import reply_decoder
+from coterie.actors.service.actors.hints import Awaited, Key, M, M_contra, P, R_co, Receives, T
 from coterie.actors.service.actors.methods import read_call
 from coterie.actors.service.actors.names import check_key
 from coterie.actors.service.link import Link, R
+from coterie.actors.state.actors.commands import Output
 from coterie.actors.state.tasks.commands import Enqueue
 
 if TYPE_CHECKING:
@@ -48,11 +56,12 @@ Sent = Publish | PublishMany | Tell | Enqueued
 
 
 class _Node:
-    """What it sends leaves when the current message is stored."""
+    """Its tells and tasks leave when the current message is stored."""
 
-    def __init__(self, link: Callable[[], Link], send: Callable[[Sent], object]) -> None:
+    def __init__(self, link: Callable[[], Link], send: Callable[[Sent], object], ask_actor: Callable[[Tell], Asked]) -> None:
         self._link = link
         self._send = send
+        self._ask_actor = ask_actor
 
     def tell(self, message: Request[object] | Subscribe) -> None:
         """Publish with the current message. Any other request leaves at once."""
@@ -79,18 +88,9 @@ class _Node:
             self._send(Enqueued(command, task._origin, args, kwargs))
         return task.get_result(command.id)
 
-    @overload
-    def actor_named(self, name: str | int | UUID, cls: type[Receives[M, object]], *, key: Key | None = None) -> InnerAddress[M]: ...
-    @overload
-    def actor_named(self, name: str | int | UUID, *, key: Key | None = None) -> InnerAddress[Any]: ...
-
-    def actor_named(self, name: str | int | UUID, cls: type | None = None, *, key: Key | None = None) -> InnerAddress[Any]:
-        """Return the address of an actor, which only takes `tell`."""
-        return InnerAddress(as_actor_name(name), cls, check_key(key), self._send)
-
 
 class ActorNode(_Node):
-    """`ClusterActor.node`. What it sends leaves when the current message is stored."""
+    """`ClusterActor.node`. Its tells and tasks leave when the current message is stored."""
 
     @overload
     def ask(self, message: Request[R], *, block: Literal[True] = True, timeout: float | None = None) -> R: ...
@@ -103,28 +103,60 @@ class ActorNode(_Node):
         """Make a request at once. It is repeated if the current message is."""
         return self._link().ask(message, block=block, timeout=timeout)
 
+    @overload
+    def actor_named(self, name: str | int | UUID, cls: type[Receives[M, Awaited[T]]], *, key: Key | None = None) -> InnerAddress[M, T]: ...
+    @overload
+    def actor_named(self, name: str | int | UUID, cls: type[Receives[M, T]], *, key: Key | None = None) -> InnerAddress[M, T]: ...
+    @overload
+    def actor_named(self, name: str | int | UUID, *, key: Key | None = None) -> InnerAddress[Any, Any]: ...
+
+    def actor_named(self, name: str | int | UUID, cls: type | None = None, *, key: Key | None = None) -> InnerAddress[Any, Any]:
+        """Return the address of an actor, for `tell` and `ask`."""
+        return InnerAddress(name, cls, key, self._send, self._ask_actor)
+
 
 class AsyncActorNode(_Node):
-    """`AsyncClusterActor.node`. Only `ask` is a coroutine."""
+    """`AsyncClusterActor.node`. Only `ask` is a coroutine, here and in its addresses."""
 
     async def ask(self, message: Request[R]) -> R:
         """Make a request at once. It is repeated if the current message is."""
         return await self._link().ask(message, block=False)
 
+    @overload
+    def actor_named(
+        self, name: str | int | UUID, cls: type[Receives[M, Awaited[T]]], *, key: Key | None = None
+    ) -> AsyncInnerAddress[M, T]: ...
+    @overload
+    def actor_named(self, name: str | int | UUID, cls: type[Receives[M, T]], *, key: Key | None = None) -> AsyncInnerAddress[M, T]: ...
+    @overload
+    def actor_named(self, name: str | int | UUID, *, key: Key | None = None) -> AsyncInnerAddress[Any, Any]: ...
 
-class InnerAddress(Generic[M_contra]):
-    """The address of an actor, as another actor has it."""
+    def actor_named(self, name: str | int | UUID, cls: type | None = None, *, key: Key | None = None) -> AsyncInnerAddress[Any, Any]:
+        """Return the address of an actor, for `tell` and `ask`."""
+        return AsyncInnerAddress(name, cls, key, self._send, self._ask_actor)
 
-    def __init__(self, name: str, cls: type | None, key: str, send: Callable[[Sent], object]) -> None:
-        self.name = name
-        self.key = key
+
+class _InnerAddress(Generic[M_contra, R_co]):
+    def __init__(
+        self, name: str | int | UUID, cls: type | None, key: Key | None, send: Callable[[Sent], object], ask: Callable[[Tell], Asked]
+    ) -> None:
+        self.name = as_actor_name(name)
+        self.key = check_key(key)
         self._cls = cls
         self._send = send
+        self._ask = ask
+        self._timeout: Duration | None = None
         self._message_id: str | UUID | None = None
 
     def using(self, *, timeout: Duration | None = None, message_id: str | UUID | None = None) -> Self:
-        """Return this address with options for its calls. See `ActorAddress.using`."""
+        """Return this address with options for its calls.
+
+        Args:
+            timeout: Maximum seconds for which `ask` waits. By default it has no limit.
+            message_id: As in `ActorAddress.using`. It also identifies an ask if the current message runs again.
+        """
         other = copy.copy(self)
+        other._timeout = self._timeout if timeout is None else timeout
         other._message_id = self._message_id if message_id is None else message_id
         return other
 
@@ -135,9 +167,75 @@ class InnerAddress(Generic[M_contra]):
 
     def tell(self, /, *args: Any, **kwargs: Any) -> None:
         """Send a message with the current one. Nothing waits, so `timeout` is unused."""
-        content, options = read_call(args, kwargs, ("timeout", "message_id"))
-        self._send(Tell(self.name, content, self.using(**options)._message_id, self._cls, self.key))  # type: ignore[arg-type]
+        self._send(self._read(args, kwargs)[0])
 
-    def ask(self, message: Never, /, *args: object, **options: object) -> Never:
-        """Raise InvalidRequest, because two actors could wait for each other."""
-        raise InvalidRequest(f"an actor can't ask the actor {self.name!r}, since that can deadlock; use tell, and let it tell the answer")
+    def _read(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[Tell, Duration | None]:
+        content, options = read_call(args, kwargs, ("timeout", "message_id"))
+        address = self.using(**options)  # type: ignore[arg-type]
+        return Tell(self.name, content, address._message_id, self._cls, self.key), address._timeout
+
+    def _begin(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[Asked, float | None, Callable[[Output], object]]:
+        """Send an ask. Returns it, its timeout, and the decoder of its reply."""
+        sent, timeout = self._read(args, kwargs)
+        seconds = None if timeout is None else check_timeout(to_seconds(timeout), math.inf)
+        decode = reply_decoder(self.name, self._cls, sent.message)
+        return self._ask(sent), seconds, decode
+
+    def _late(self) -> DeadlineExceeded:
+        return DeadlineExceeded(f"the actor {self.name!r} has not answered in time, and may still handle the message; see `coterie actors`")
+
+
+class InnerAddress(_InnerAddress[M_contra, R_co]):
+    """The address of an actor, as a `ClusterActor` has it."""
+
+    @overload
+    def ask(self, method: Callable[Concatenate[Any, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    def ask(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    def ask(self, /, message: M_contra, *, timeout: Duration | None = None, message_id: str | UUID | None = None) -> R_co: ...
+
+    def ask(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Send a message or call a method at once, and wait for the reply.
+
+        Its effect stays even if the current call fails. If the current message runs again, the ask gets its first outcome.
+
+        Raises:
+            HandlerFailed: The callee raised an error. A subclass that it raises arrives as itself.
+            Deadlock: The callee waits for this actor, directly or through others.
+            InvalidRequest: Nothing was sent, because the address is wrong, or the arguments differ from those of the first attempt.
+            DeadlineExceeded: The `timeout` has passed. The callee may still handle the message.
+        """
+        asked, seconds, decode = self._begin(args, kwargs)
+        try:
+            with contextlib.suppress(pykka.Timeout):
+                return decode(asked.reply.get(timeout=seconds))
+        finally:
+            if not asked.reply.done:
+                asked.give_up(self._late())
+        return decode(asked.reply.get())
+
+
+class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
+    """The address of an actor, as an `AsyncClusterActor` has it."""
+
+    @overload
+    async def ask(self, method: Callable[Concatenate[Any, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    async def ask(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    async def ask(self, /, message: M_contra, *, timeout: Duration | None = None, message_id: str | UUID | None = None) -> R_co: ...
+
+    async def ask(self, /, *args: Any, **kwargs: Any) -> Any:
+        """See `InnerAddress.ask`. A cancelled ask may still take effect."""
+        import asyncio
+
+        asked, seconds, decode = self._begin(args, kwargs)
+        timer = None if seconds is None else asyncio.get_running_loop().call_later(seconds, asked.give_up, self._late())
+        try:
+            return decode(await asked.reply)
+        finally:
+            if timer is not None:
+                timer.cancel()
+            if not asked.reply.done:
+                asked.give_up(self._late())

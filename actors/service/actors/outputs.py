@@ -11,11 +11,12 @@ from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.messages.fields import as_id, is_one_record
 from coterie.actors.replication.publish_checks import check_name, check_topic, enriched, too_large
 from coterie.actors.service import payloads
+from coterie.actors.service.actors.digests import digest_of
 from coterie.actors.service.actors.methods import encode_content
 from coterie.actors.service.actors.names import check_actor_name
 from coterie.actors.service.actors.node import Enqueued, Sent, Tell
 from coterie.actors.state import commands
-from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, MAILBOX, MAX_DATA, Mail, Output, ticket_of
+from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, MAILBOX, MAX_DATA, Ask, Mail, Output, ticket_of
 from coterie.actors.state.messages import DeliveryRules
 from coterie.actors.tracing import current_context, headers_of
 from coterie.proto.dead_letter import PARTIAL, letter_headers
@@ -30,6 +31,12 @@ def mail_of(name: str, content: object, message_id: object, cls: type | None = N
     if message_id is None:
         return Mail(data, _traced(headers))
     return Mail(data, _traced(headers), ticket_of(name, check_name("message_id", as_id(message_id)), key), ID_TIME + ID_MARGIN)
+
+
+def ask_of(sent: Tell) -> Ask:
+    """Encode an ask, whose turn gives it an id. Raises as `mail_of` does."""
+    mail = mail_of(check_actor_name(sent.name), sent.message, sent.message_id, sent.cls, sent.key)
+    return Ask(b"", "", 0, digest_of(sent.message, mail.data), sent.name, mail)
 
 
 def outputs_of(sent: Sent, rules: DeliveryRules) -> list[Output]:

@@ -20,12 +20,14 @@ from coterie.actors.messages import DeadLetter
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.actors.asks import Aborted, Asked
+from coterie.actors.service.actors.call import ActorCall
 from coterie.actors.service.actors.engine import Engine
 from coterie.actors.service.actors.failures import is_answer
 from coterie.actors.service.actors.instance import Instance, Work
 from coterie.actors.service.actors.methods import MethodCall
 from coterie.actors.service.actors.node import Enqueued, Sent, Tell
-from coterie.actors.service.actors.outputs import letters_of, outputs_of
+from coterie.actors.service.actors.outputs import ask_of, letters_of, outputs_of
 from coterie.actors.service.actors.turn import RETRY_PAUSE, Effects, Turn, seq_of
 from coterie.actors.service.topics.function import SCOPES
 from coterie.actors.state.actors.commands import MAILBOX, Message, Output
@@ -43,10 +45,6 @@ if TYPE_CHECKING:
 
 LOG: Final = Log("coterie.actors")
 TOLD_PAUSE: Final = 0.005  # seconds between a coroutine's checks of its publishes
-
-
-class Aborted(BaseException):
-    """Ends a call that neither succeeds nor fails. The next turn repeats its message."""
 
 
 class Performer:
@@ -109,6 +107,14 @@ class Performer:
             self._warn("unsendable", f"has sent something that becomes a dead letter: {describe(error)}")
             self._change(self._turn.note, describe(error))
             return letters_of(sent, error, self._name, self._engine.link.node, self._rules)
+
+    def _ask(self, call: ActorCall, sent: Tell) -> Asked:
+        asked = Asked(ask_of(sent))
+        with self._lock:
+            call.check_open("an actor's ask")  # under the lock, so the turn is still at this call
+            asked.give_up = partial(self._change, self._turn.stop_waiting, asked)
+            self._change(self._turn.ask, asked, call.has_message)
+        return asked
 
     # -- calls ------------------------------------------------------------------------------------------------------------------
 

@@ -20,13 +20,14 @@ from pykka.messages import _ActorStop
 from coterie.actors.errors import HandlerFailed, Indeterminate, describe
 from coterie.actors.runtime import LightFuture, clock, forks
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
+from coterie.actors.service.actors.asks import Abandoned, Aborted
 from coterie.actors.service.actors.call import Envelope, fail
 from coterie.actors.service.actors.definition import ActorClass, Offer
 from coterie.actors.service.actors.engine import Engine
 from coterie.actors.service.actors.instance import Instance, Work
 from coterie.actors.service.actors.named_turn import NamedTurn
 from coterie.actors.service.actors.node import Sent
-from coterie.actors.service.actors.performer import LOG, Aborted, Performer
+from coterie.actors.service.actors.performer import LOG, Performer
 from coterie.actors.service.actors.state import StateMemory
 from coterie.actors.service.actors.turn import Effects
 from coterie.actors.service.holder import HolderPorts
@@ -138,6 +139,8 @@ class Runner(Performer):
                 self._change(self._turn.succeeded, effects)
             while not self.gave_up and self._step(instance):
                 pass
+        except Abandoned:
+            pass
         finally:
             if (hook := self._stop_hook()) is not None:
                 with self._stopping(), FreshConnections(last=True):
@@ -221,7 +224,8 @@ class Runner(Performer):
     def _create(self) -> Instance:
         engine = self._engine
         memory = StateMemory(engine)
-        self._instance = Instance(self._definition, self._grant.state, self._grant.item.token, lambda: engine.link, self._send, memory)
+        grant = self._grant
+        self._instance = Instance(self._definition, grant.state, grant.item.token, lambda: engine.link, self._send, memory, ask=self._ask)
         return self._instance
 
     @contextlib.contextmanager

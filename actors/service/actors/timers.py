@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from hashlib import blake2b
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Final
-
-import msgspec
 
 from coterie.actors.errors import InvalidRequest, RejectRecord
 from coterie.actors.messages.fields import as_actor_name
 from coterie.actors.replication.publish_checks import check_name
 from coterie.actors.runtime import frozen_time
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
+from coterie.actors.service.actors.digests import digest_of
 from coterie.actors.service.actors.methods import MethodCall, encode_content
-from coterie.actors.service.payloads.shapes import is_model
 from coterie.actors.state.actors.commands import TimerChange
 from coterie.proto.packing import pack
 
@@ -77,7 +75,7 @@ class Timers:
         elif every is not None:
             period = _milliseconds(text, "every", every, SHORTEST_PERIOD)
             change = change._replace(
-                every=period, digest=blake2b(pack((period, _comparable(content, data), headers)), digest_size=8).hexdigest()
+                every=period, digest=blake2b(pack((period, digest_of(content, data), headers)), digest_size=8).hexdigest()
             )
         elif after is not None:
             change = change._replace(after=_milliseconds(text, "after", after, 0.0))
@@ -102,22 +100,6 @@ def _content(name: str, message: object, args: Sequence[object], kwargs: Mapping
     if args or kwargs:
         raise InvalidRequest(f"the timer {name!r} has arguments, but its message is no method; put them into the message")
     return message
-
-
-def _comparable(content: object, data: bytes) -> bytes:
-    """Return bytes that stand for a message, whatever the order of its sets."""
-    value = (content.args, content.kwargs) if isinstance(content, MethodCall) else content
-    try:
-        in_order = msgspec.msgpack.encode(value, enc_hook=_fields, order="deterministic")
-    except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError):
-        return data
-    return in_order + bytes(sorted(data))  # only `data` has all details, such as the name of a time zone
-
-
-def _fields(value: object) -> dict[str, object]:
-    if not (is_model(type(value)) and isinstance(value, Iterable)):
-        raise TypeError
-    return dict(value)
 
 
 def _milliseconds(name: str, option: str, value: Duration, least: float) -> int:

@@ -14,9 +14,10 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from coterie.actors.errors import RejectRecord, describe, meaning
+from coterie.actors.errors import Deadlock, InvalidRequest, RejectRecord, describe, meaning
 from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
 from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.asks import Abandoned, Answers, Asked, Waits
 from coterie.actors.service.actors.changed_timers import ChangedTimers, Revision
 from coterie.actors.service.actors.failures import is_answer, reply_for
 from coterie.actors.service.actors.suspects import Admission
@@ -42,6 +43,7 @@ TIMEOUT: Final = 10.0  # seconds for one request
 DEATHS: Final = 5  # turns that must end at one message before it fails. Fewer could be bad luck
 LONGEST_RETRY: Final = 600.0  # seconds up to which the pause between attempts doubles
 OVERDRAFT: Final = 64 << 10  # bytes that a turn may add to a full disk beyond those that it frees, so that it can begin
+LEAVING_WAIT: Final = 2.0  # seconds for which a call still waits for other actors once its turn is closing. They may be stopping too
 _NOT_IN_LETTERS: Final = (PREFIX, ORDER_HEADER, TIMER_HEADER, NUMBER_HEADER)
 
 
@@ -56,10 +58,11 @@ class Effects(NamedTuple):
 
 
 class Start(NamedTuple):
-    """What the cluster had when a turn began. See `ActorRecord`."""
+    """The stored facts at the beginning of a turn. See `ActorRecord`."""
 
     name: str
     key: str
+    token: int
     state_bytes: int
     fruitless: int
     attempt: Attempt | None
@@ -78,6 +81,8 @@ class Batch:
     positions: dict[str, int] = attrs.field(factory=dict)
     replies: dict[int, Output] = attrs.field(factory=dict)
     outputs: list[Output] = attrs.field(factory=list)
+    withdrawn: list[bytes] = attrs.field(factory=list)
+    asks: dict[Asked, None] = attrs.field(factory=dict)  # only those for which the current call waits
     size: int = 0
     growth: int = 0  # of the state, less the messages that leave the mailbox
     frees: bool = False  # the disks have refused it, and it may use all of their reserve
@@ -101,9 +106,12 @@ class Turn:
         attempt: The number of the attempt at the next message, from 1.
     """
 
-    def __init__(self, start: Start, node: str, rules: DeliveryRules, ports: HolderPorts, admit: Callable[[int], Admission]) -> None:
+    def __init__(
+        self, start: Start, node: str, rules: DeliveryRules, ports: HolderPorts, admit: Callable[[int], Admission], answers: Answers
+    ) -> None:
         self._name = start.name
         self.key = start.key
+        self._token = start.token
         self._since = start.since
         self._node = node
         self._rules = rules
@@ -111,7 +119,7 @@ class Turn:
         self._admit = admit
         self.lost = ""
         self.attempt = 1
-        self._closing = False
+        self._closed_at = math.inf
 
         self._messages: deque[Message] = deque()  # the first one stays until it is handled
         self._retry_at = -math.inf  # of the first message
@@ -125,6 +133,13 @@ class Turn:
         self._deaths = 0  # of the first message
         self._admission: Admission | None = None  # for the next attempt at it
         self._allowed = False  # whether that attempt is stored
+
+        self._answers = answers
+        self._waits: Waits | None = None  # of the current call, once it has asked
+        self._calls = 0  # that have asked
+        self._held: tuple[Asked, Output | BaseException] | None = None  # the outcome with which that call continues
+        self._waits_since = math.inf
+        self._abandoned = False  # the current call has no effect, even if it catches `Abandoned`
 
         self._batch: Batch | None = None
         self._storing: Batch | None = None
@@ -155,6 +170,9 @@ class Turn:
 
     def succeeded(self, effects: Effects, stored: Callable[[bool], object] | None = None) -> None:
         """End a call. `stored` gets True after the commit, or False if that is unknown."""
+        if self._abandoned and stored is None:
+            self.abandon_call()
+            return
         self.add(effects)
         if stored is not None and self.lost:
             stored(False)
@@ -166,6 +184,8 @@ class Turn:
 
     def add(self, effects: Effects) -> None:
         """Take the effects of a call, apart from its reply."""
+        if self._abandoned:
+            return
         if effects.state is not None:
             self._open().state = effects.state
             self._open().growth += len(effects.state) - self._state_bytes
@@ -181,12 +201,16 @@ class Turn:
 
     def failed(self, error: BaseException) -> None:
         """End a call that has had no effect."""
+        if self._abandoned:
+            self.abandon_call()
+            return
         message = self._current
         if not (message is not None and message.asks and is_answer(error)):
             self.note(describe(error))
         if message is not None and message.asks:
             self._pass(reply_for(error))
-        elif message is not None and (isinstance(meaning(error), RejectRecord) or 0 < self._rules.attempts <= self.attempt):
+        # A retry would get the same `Deadlock`, while the rest of the circle waits.
+        elif message is not None and (isinstance(meaning(error), (RejectRecord, Deadlock)) or 0 < self._rules.attempts <= self.attempt):
             self._give_up(message, describe(error))
         elif message is not None:
             self._retry()
@@ -195,6 +219,12 @@ class Turn:
     def abandon_call(self) -> None:
         """End a call, if there is one, that has neither succeeded nor failed."""
         self._called_at = self._current = None
+        if self._waits is not None:
+            self._end_waits(
+                InvalidRequest("the call that made this ask has ended, and the ask may or may not take effect; await it in the call")
+            )
+            self._open().growth -= self._waits.freed
+            self._waits = None
         self.send_alone([])
 
     def send_alone(self, outputs: list[Output]) -> None:
@@ -234,7 +264,8 @@ class Turn:
 
     def _ask_admission(self) -> None:
         """Ask to run the first message, if it is a suspect."""
-        if self._careful and self._messages and self._admission is None and self._retry_at == -math.inf and not self._closing:
+        is_next = self._careful and self._messages and self._retry_at == -math.inf
+        if is_next and self._admission is None and not self._closing and not self._waits:
             self._admission = self._admit(self._deaths)
             self._ports.when_done(self._admission.granted, partial(self._admitted, self._admission))
 
@@ -245,6 +276,8 @@ class Turn:
 
     def _allow(self, admission: Admission, stored: bool) -> None:
         self._allowed |= stored and admission is self._admission
+        if self._held is not None:
+            self._waits_changed()
 
     def _withdraw(self) -> None:
         """End the announced attempt. Until that is stored, another death would blame it."""
@@ -336,11 +369,107 @@ class Turn:
             self._batch = Batch(self._ports.now())
         return self._batch
 
+    # -- asks of the current call -----------------------------------------------------------------------------------------------
+
+    @property
+    def waits(self) -> bool:
+        """Whether the call waits for another actor, or may not yet go on with its answer."""
+        return bool(self._waits) or self._held is not None
+
+    @property
+    def may_resume(self) -> bool:
+        return self._held is not None and (self._allowed or not self._careful or self._current is None)
+
+    @property
+    def has_given_up(self) -> bool:
+        """Whether the call continues because of its own timeout or cancellation."""
+        return self._held is not None and isinstance(self._held[1], BaseException)
+
+    def ask(self, asked: Asked, has_message: bool) -> None:
+        """Store an ask soon, with all earlier effects. Raises InvalidRequest or PayloadTooLarge."""
+        if self.lost or self._abandoned:
+            self._abandoned = True
+            asked.resolve(Abandoned(self.lost or "its process is stopping"))
+            return
+        if self._waits is None:
+            self._waits = Waits()
+            self._calls += 1
+        if has_message and (message := self._current) is not None:
+            asked.ask = asked.ask._replace(topic=message.topic, seq=message.seq)
+            self._waits.add(asked, (self.key, "message", message.topic, str(message.seq)))
+        else:
+            self._waits.add(asked, (self.key, "call", str(self._token), str(self._calls)))
+        asked.answered = partial(self.stop_waiting, asked)
+        self._open().asks[asked] = None
+        self._open().size += size_of(asked.ask.mail)
+        self._waits_since = min(self._waits_since, self._ports.now())
+        if self._admission is not None:  # the callee may be the deadly one, and need an admission itself
+            self._withdraw()
+        self.resume()
+
+    def stop_waiting(self, asked: Asked, outcome: Output | BaseException) -> None:
+        """End a wait with the cluster's answer, or with the caller's own error."""
+        if self._waits is not None and asked in self._waits:
+            self._drop(self._waits, asked)
+            self._waits.freed += size_of(asked.ask.mail) if isinstance(outcome, Output) else 0
+            if isinstance(outcome, BaseException) and not any(each.ask.id == asked.ask.id for each in self._waits if asked.ask.mail.ticket):
+                self._open().withdrawn.append(asked.ask.id)
+            if self._waits:
+                asked.resolve(outcome)
+                return
+            self._held = asked, outcome
+            self._ask_admission()
+            self._waits_changed()
+        elif self._held is not None and self._held[0] is asked and self.may_resume:
+            self.resume()
+
+    def resume(self) -> None:
+        """Let the call continue with its latest outcome."""
+        held, self._held = self._held, None
+        if held is not None:
+            held[0].resolve(held[1])
+        if not self._waits:
+            self._waits_since = math.inf
+        self._waits_changed()
+
+    def _waits_changed(self) -> None:
+        """Call `resume`, now or later, if `may_resume` is true."""
+        if self.may_resume:
+            self.resume()
+
+    def _drop(self, waits: Waits, asked: Asked) -> None:
+        waits.remove(asked)
+        if self._batch is not None:  # stored after the end of its message, it would be sent a second time
+            self._batch.asks.pop(asked, None)
+        if not asked.ask.seq:
+            self._open().withdrawn.append(asked.ask.id)
+
+    def _end_waits(self, error: BaseException) -> None:
+        """Their edges stay until the message ends, because it may run again."""
+        waits = self._waits or Waits()
+        for asked in tuple(waits):
+            self._drop(waits, asked)
+            asked.resolve(error)
+        if self._held is not None and isinstance(error, Abandoned):
+            self._held = self._held[0], error
+        self.resume()
+
+    @property
+    def abandon_at(self) -> float:
+        """When to call `abandon_waits`. A call without a stored message would be lost."""
+        return math.inf if self._current is None else max(self._closed_at, self._waits_since) + LEAVING_WAIT
+
+    def abandon_waits(self) -> None:
+        """End a call that waits. The next turn continues it, and repeats no ask."""
+        if self.waits:
+            self._abandoned = True
+            self._end_waits(Abandoned(self.lost or "its process is stopping"))
+
     # -- the end ----------------------------------------------------------------------------------------------------------------
 
     def close(self, condition: Condition | None = None) -> None:
         """Begin no further call. The effects so far are still stored."""
-        self._closing = True
+        self._closed_at = min(self._closed_at, self._ports.now())
         if self._current is None and self._admission is not None:
             self._withdraw()  # an attempt that has not begun
         if condition is not None:
@@ -354,6 +483,11 @@ class Turn:
                 for waiter in batch.waiters if batch else ():
                     waiter(False)
             self._withdraw()
+            self.abandon_waits()
+
+    @property
+    def _closing(self) -> bool:
+        return self._closed_at < math.inf
 
     @property
     def ending(self) -> bool:
@@ -377,7 +511,8 @@ class Turn:
         if self._batch is None or self._storing is not None or self.lost:
             return math.inf
         more_follow = self._called_at is not None or (self.accepts and self.has_message)
-        return self._batch.since + BATCH_TIME if more_follow else -math.inf
+        is_urgent = self._batch.asks or self._batch.withdrawn or self._held is not None
+        return self._batch.since + BATCH_TIME if more_follow and not is_urgent else -math.inf
 
     def _begin_storing(self) -> Batch:
         batch = self._storing = self._open()
@@ -386,6 +521,8 @@ class Turn:
 
     def _end_storing(self) -> None:
         batch, self._storing = self._storing, None
+        for asked in batch.asks if batch else ():
+            self._answers.expect(self.key, asked)
         for waiter in batch.waiters if batch else ():
             waiter(True)
 

@@ -27,11 +27,19 @@ MAX_MAIL: Final = 256  # messages in one command
 MAX_OUTPUTS: Final = 1 << 17  # in one command
 MAX_KEY: Final = 1024  # bytes of a key in UTF-8
 MAX_STEPS: Final = 4096  # in one command
+MAX_ASKS: Final = 20_000  # of one call
 SUSPICIOUS: Final = 2  # turns without progress, after which a message may be what ends them
 OVERHEAD: Final = 128  # bytes that a message or an output counts besides its data and headers
 
 NO_STATE: Final = b"\0lost"  # `coterie recover` stores this for a lost state. It is no JSON, so no class can read it
 STATE_IS_LOST: Final = "damage on a disk has destroyed the state; replace or delete this key"
+
+# An error that answers an ask has one of these as its `target`, unless the callee has raised it.
+DEADLOCK: Final = "deadlock"
+DEADLOCK_AFTER_SENDING: Final = "deadlock after sending"
+REFUSED: Final = "refused"
+CHANGED: Final = "changed"  # the arguments differ from those of the first time
+NO_OUTCOME: Final = "no outcome"
 
 ID_TIME: Final = 600  # seconds for which a repeat with the same id is safe
 ID_MARGIN: Final = 60  # further seconds, for a repeat that is under way and for clocks that step
@@ -58,6 +66,17 @@ class Mail(NamedTuple):
     ticket: Ticket = b""
     keep: Seconds = 0  # for how long the cluster remembers the ticket after the actor has handled the message
     asks: bool = False
+
+
+class Ask(NamedTuple):
+    """A message for whose reply an actor waits. The same `id` sends it only once."""
+
+    id: Annotated[bytes, Meta(min_length=16, max_length=16)]
+    topic: Text  # this and `seq` name the caller's message
+    seq: Number  # 0: the call has no stored message
+    digest: Ticket  # of the arguments
+    actor: Name
+    mail: Mail
 
 
 class Message(NamedTuple):
@@ -124,7 +143,7 @@ class Page(NamedTuple):
 class Output(NamedTuple):
     """A record, a message, a task or a reply that an actor sends."""
 
-    kind: Literal["publish", "tell", "reply", "error", "enqueue"]
+    kind: Literal["publish", "tell", "reply", "error", "enqueue", "ask"]  # only the cluster makes an "ask" from an `Ask`
     target: Text  # the topic, the actor or the task
     data: bytes  # for a task, its encoded `Enqueue`
     headers: Headers = None
@@ -252,6 +271,8 @@ class Checkpoint(NamedTuple):
     attempt: Attempt | None = None
     timers: tuple[TimerChange, ...] = ()
     most_timers: Number = 100_000
+    withdrawn: tuple[Ticket, ...] = ()  # the ids of asks for which it has stopped waiting
+    asks: tuple[Ask, ...] = ()  # of the call that follows these messages
 
 
 class KeyStep(NamedTuple):
@@ -270,6 +291,8 @@ class KeyStep(NamedTuple):
     failures: Number = 0  # of the next message
     pause: Number = 0  # milliseconds before its retry
     attempt: Attempt | None = None
+    withdrawn: tuple[Ticket, ...] = ()
+    asks: tuple[Ask, ...] = ()
 
 
 class KeySteps(NamedTuple):
@@ -286,6 +309,7 @@ class KeySteps(NamedTuple):
     letters: Name
     reply_bytes: Number = 256 << 20
     most_timers: Number = 100_000  # of one key
+    only_awaited: bool = False  # the slots are for keys that another actor waits for
 
 
 class RecallKeys(NamedTuple):
@@ -406,8 +430,12 @@ def format_for_actor(command: tuple[object, ...]) -> int:
     if isinstance(command, SendMail):
         return CALLS if any(map(is_of_format_10, command.mail)) else ACTORS
     if isinstance(command, Checkpoint):
-        return CALLS if command.timers or any(map(is_of_format_10, command.outputs)) else ACTORS
+        return CALLS if _has_new_fields(command) or any(map(is_of_format_10, command.outputs)) else ACTORS
     return CALLS if isinstance(command, _OF_FORMAT_10) or (isinstance(command, RegisterActor) and command.keyed) else ACTORS
+
+
+def _has_new_fields(command: Checkpoint) -> bool:
+    return bool(command.timers or command.withdrawn or command.asks)
 
 
 def encode_for_actor(command: tuple[object, ...]) -> bytes:
@@ -434,7 +462,7 @@ def decode_for_actor(op: str, data: bytes) -> ActorCommand:
 def _is_known_in_9(command: ActorCommand) -> bool:
     """Return whether a node of version 0.6.0 decodes a command too."""
     if isinstance(command, Checkpoint):
-        return not command.timers and all(output.kind != "enqueue" for output in command.outputs)
+        return not _has_new_fields(command) and all(output.kind not in ("enqueue", "ask") for output in command.outputs)
     return isinstance(command, SendMail) or format_for_actor(command) == ACTORS
 
 

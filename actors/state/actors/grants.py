@@ -1,6 +1,6 @@
 """Decides which process gets a key that has mail. Pure code.
 
-A process offers slots, and is then a *worker*. Its offer lasts as long as a lock of its own, so the leases of locks end it. A key is
+A process offers slots, and is then a *worker*. It holds a lock with a random name, and its offer ends with that lock. A key is
 granted while it has mail, so memory holds only the current grants, and a new worker gets its share at once.
 """
 
@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from coterie.actors.state.actors.key_rows import COMMON, Head, KeyRows
+from coterie.actors.state.actors.key_rows import AWAITED, COMMON, Head, KeyRows
 from coterie.actors.state.tables import text_key
 
 MAX_PASSED: Final = 256  # keys that one command moves from one line to those of workers
@@ -24,6 +24,7 @@ class Worker(msgspec.Struct, array_like=True):
     line: int  # for the keys that only it may be able to handle
     slots: int = 0  # the most grants that it holds. 0: it takes none for now, but keys that only it may handle wait for it
     granted: int = 0  # the number of its latest grant
+    only_awaited: bool = False  # so many of its calls wait that it takes only keys that another actor waits for
 
 
 class Grant(msgspec.Struct, array_like=True):
@@ -58,8 +59,9 @@ class Clock(msgspec.Struct):
 class Grants(dict[str, Grant]):
     """The grants of one class by key, and its workers."""
 
-    def __init__(self, rows: KeyRows, clock: Clock, changed: Callable[[KeysGranted], object]) -> None:
+    def __init__(self, rows: KeyRows, clock: Clock, changed: Callable[[KeysGranted], object], is_awaited: Callable[[str], bool]) -> None:
         super().__init__()
+        self._is_awaited = is_awaited
         self._rows = rows
         self._clock = clock
         self._changed = changed
@@ -98,35 +100,59 @@ class Grants(dict[str, Grant]):
 
     def place(self, head: Head) -> None:
         """Grant a key that is ready, or else let it wait in line."""
-        free = [] if head.declined or self._others_wait() else self._free(self.workers.values())
+        free = [] if head.declined or self._others_wait() else self._free(self.workers.values(), self._is_awaited(head.key))
         if free:
             self._grant(head, self._preferred(head, free))
         else:
-            self._rows.join(head, COMMON)
+            self.line_up(head)
+
+    def line_up(self, head: Head) -> None:
+        self._rows.join(head, AWAITED if self._is_awaited(head.key) else COMMON)
 
     def _others_wait(self) -> bool:
         return len(self._rows.lines) > (self._rows.counters.parked in self._rows.lines)
 
+    def hurry(self, key: str) -> None:
+        """Move a key that is in a line to `AWAITED`, and save it."""
+        rows = self._rows
+        head = rows.find(key) if self._others_wait() else None
+        if head is not None and (place := head.place) and head.line not in (AWAITED, rows.counters.parked):
+            rows.leave(head)
+            rows.join(head, AWAITED, place)
+            rows.save(head)
+
     def assign(self) -> None:
         """Give the keys in lines to free slots. Those that were passed on go first."""
-        rows = self._rows
-        for line in sorted(rows.lines.keys() - {rows.counters.parked}, key=lambda line: (line == COMMON, line)):
-            workers = list(self.workers.values())
-            takers = [worker for worker in workers if worker.line == line] or workers
-            passed = 0
-            while line in rows.lines and passed < MAX_PASSED and (free := self._free(takers)):
-                head = rows.first_in(line)
-                rows.leave(head)
-                able = [worker for worker in workers if worker.line not in head.declined]
-                if candidates := [worker for worker in free if worker in able] if able else free:
-                    self._grant(head, self._preferred(head, candidates))
-                else:
-                    rows.join(head, self._preferred(head, [worker for worker in able if worker.slots] or able).line)
-                    passed += 1
-                rows.save(head)
+        for line in sorted(self._rows.lines.keys() - {self._rows.counters.parked, AWAITED, COMMON}):
+            self._serve((line,))
+        self._serve((AWAITED, COMMON))
 
-    def _free(self, workers: Iterable[Worker]) -> list[Worker]:
-        return [worker for worker in workers if len(self.held[worker.lock]) < worker.slots]
+    def _serve(self, lines: tuple[int, ...]) -> None:
+        """Grant the keys of some lines in the order of their arrival."""
+        rows = self._rows
+        workers = list(self.workers.values())
+        takers = [worker for worker in workers if worker.line in lines] or workers
+        newest = rows.counters.numbered  # a key with a later place has had its chance in this call
+        passed = 0
+        while passed < MAX_PASSED:
+            free = {line: self._free(takers, line == AWAITED) for line in lines if line in rows.lines}
+            firsts = [head for line in free if free[line] and (head := rows.first_in(line)).place <= newest]
+            if not firsts:
+                return
+            head = min(firsts, key=lambda head: head.place)
+            line = head.line
+            rows.leave(head)
+            able = [worker for worker in workers if worker.line not in head.declined]
+            if candidates := [worker for worker in free[line] if worker in able] if able else free[line]:
+                self._grant(head, self._preferred(head, candidates))
+            else:  # a worker with `only_awaited` would never look at its own line
+                own = self._preferred(head, [worker for worker in able if worker.slots] or able).line
+                rows.join(head, AWAITED if self._is_awaited(head.key) else own)
+                passed += 1
+            rows.save(head)
+
+    def _free(self, workers: Iterable[Worker], is_awaited: bool) -> list[Worker]:
+        return [worker for worker in workers if len(self.held[worker.lock]) < worker.slots and (is_awaited or not worker.only_awaited)]
 
     def _preferred(self, head: Head, workers: list[Worker]) -> Worker:
         """Choose by a rendezvous hash, so that a key usually finds its instance again."""

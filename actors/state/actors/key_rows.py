@@ -15,6 +15,7 @@ from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, t
 
 LONGEST_ROW_KEY: Final = 400  # bytes of a key that stand in the key of its rows. A digest stands for the rest
 COMMON: Final = 0  # the line in which keys wait for any worker
+AWAITED: Final = 1  # the same, for keys that another actor waits for
 
 
 class Head(msgspec.Struct, array_like=True):
@@ -175,9 +176,9 @@ class KeyRows:
             self.lines[line] = self._tables.open(LINES, self._name + number_key(line))
         return self.lines[line]
 
-    def join(self, head: Head, line: int) -> None:
+    def join(self, head: Head, line: int, place: int = 0) -> None:
         head.line = line
-        head.place = self.next_number()
+        head.place = place or self.next_number()
         self.open_line(line).add(number_key(head.place), InLine(head.key, head.since))
 
     def leave(self, head: Head) -> None:

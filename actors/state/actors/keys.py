@@ -6,12 +6,13 @@ in steps. A step is fenced by its grant, as a checkpoint is by its turn.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from typing import Any, Final, Protocol
 
 import msgspec
 
+from coterie.actors.state.actors.asks import Asks, Party
 from coterie.actors.state.actors.commands import (
     SUSPICIOUS,
     ActorRecord,
@@ -27,7 +28,7 @@ from coterie.actors.state.actors.commands import (
     size_of,
 )
 from coterie.actors.state.actors.grants import Clock, Grant, Grants, KeysGranted, Worker
-from coterie.actors.state.actors.key_rows import COMMON, Counters, Head, KeyRows
+from coterie.actors.state.actors.key_rows import Counters, Head, KeyRows
 from coterie.actors.state.actors.timers import Due, Timers
 from coterie.actors.state.locks import LockRequest
 from coterie.actors.state.tables import Tables, pack
@@ -43,12 +44,15 @@ class Post(Protocol):
     """The part of the `ActorTable` through which effects leave a key."""
 
     clock: Clock
+    asks: Asks
 
     def emit(self, actor: ActorRecord, output: Output, letters: str) -> None: ...
     def answer(self, actor: ActorRecord, waiting: Waiting, reply: Output | None, letters: str) -> None: ...
     def discard(self, waiting: Waiting) -> None: ...
     def change_timer(self, actor: ActorRecord, key: str, change: TimerChange, may_add: bool, letters: str) -> int: ...
     def expect_timer(self, due: int) -> None: ...
+    def forget_asks(self, caller: Party, handled: int, moved: Mapping[str, int]) -> None: ...
+    def change_asks(self, caller: Party, effects: KeyStep, letters: str) -> None: ...
 
 
 class Keys:
@@ -60,7 +64,7 @@ class Keys:
         self.record = record
         self.rows = KeyRows(tables, record.name, counters)
         self.timers = timers
-        self.grants = Grants(self.rows, post.clock, changed)
+        self.grants = Grants(self.rows, post.clock, changed, lambda key: post.asks.is_awaited(Party(record.name, key)))
         self._post = post
         self._clock = post.clock
 
@@ -133,6 +137,7 @@ class Keys:
         if worker is None:
             worker = grants.add_worker(Worker(command.lock, holder.node, holder.process, self.rows.next_number()))
         grants.offer(worker, command.slots)
+        worker.only_awaited = command.only_awaited
         self.record.node = holder.node
         self.record.stored_at = self._clock.time
         refused = []
@@ -172,6 +177,10 @@ class Keys:
             self._post.emit(self.record, output, command.letters)
         for waiting in handled:
             self._post.answer(self.record, waiting, step.replies.get(waiting.message.seq), command.letters)
+        caller = Party(self.record.name, step.key)
+        if handled or step.number == 1:
+            self._post.forget_asks(caller, handled[-1].message.seq if handled else 0, {})
+        self._post.change_asks(caller, step, command.letters)
 
     def _forget_troubles(self, head: Head) -> None:
         head.failures = head.fruitless = 0
@@ -217,7 +226,7 @@ class Keys:
                 head.fruitless += 1
                 if head.fruitless >= SUSPICIOUS and not head.error:
                     self.rows.set_error(head, "its process has ended, or stopped responding, several times in a row")
-                self.rows.join(head, COMMON)  # `place` could choose a worker that this command ends too
+                self.grants.line_up(head)  # `place` could choose a worker that this command ends too
             self.rows.save(head)
 
     def dismiss(self, lock: str) -> None:
@@ -251,6 +260,7 @@ class Keys:
             budget -= 1 + head.timers
             self._stop(head)
             self._erase(head)
+            self._post.asks.forget(Party(self.record.name, head.key), lambda origin: True)
             while head.waiting and budget > 0:
                 self._post.discard(self.rows.pop(head))
                 budget -= 1

@@ -7,6 +7,7 @@
     mail      [name, after, wait]                         a `Page`, with all commands that the node had when it got the read
     grants    [name, lock, after, wait]                   the `Deliveries` of a worker
     outcomes  [[ticket, …], wait]                         {ticket: its reply or nil}, without the tickets that still wait
+    answers   [name, [[key, id, digest], …], wait]        {id: its answer}, for the asks of that actor which have one
 
 Those with `wait` wait up to so many seconds for an answer that is not empty.
 """
@@ -26,17 +27,20 @@ from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.actors import key_queries
+from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import MAX_MAIL, Deliveries, Delivery, Number, Output, SentOutbox, Ticket, size_of
 from coterie.actors.state.actors.grants import KeysGranted
+from coterie.actors.state.actors.key_rows import AWAITED
 from coterie.actors.state.actors.outbox import OutboxSender
-from coterie.actors.state.actors.table import PAGE_BYTES, MailArrived, Settled
+from coterie.actors.state.actors.receipts import Settled
+from coterie.actors.state.actors.table import PAGE_BYTES, MailArrived
 from coterie.actors.state.actors.upkeep import SilentWorkers, TimerFiring
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.tables import pack
 
-QUERIES: Final = ("actor", "mail", "outcomes", "grants", *key_queries.QUERIES)
+QUERIES: Final = ("actor", "mail", "outcomes", "answers", "grants", *key_queries.QUERIES)
 MAX_WAITERS: Final = 65_536
 TICK: Final = 0.25  # least seconds between two searches for callers whose time has passed
 
@@ -44,11 +48,12 @@ _Wait = Annotated[float, msgspec.Meta(ge=0, le=60)]
 _MAIL: Final = msgspec.msgpack.Decoder(tuple[str, Number, _Wait])
 _GRANTS: Final = msgspec.msgpack.Decoder(tuple[str, str, Number, _Wait])
 _OUTCOMES: Final = msgspec.msgpack.Decoder(tuple[Annotated[list[Ticket], msgspec.Meta(max_length=MAX_MAIL)], _Wait])
+_ANSWERS: Final = msgspec.msgpack.Decoder(tuple[str, Annotated[list[tuple[str, Ticket, Ticket]], msgspec.Meta(max_length=MAX_MAIL)], _Wait])
 
 
 @attrs.define(eq=False)
 class _Waiter:
-    subjects: list[str] | list[bytes]  # an actor, or tickets
+    subjects: list[str] | list[bytes]  # an actor, tickets, or the ids of asks
     query: Callable[[], tuple[object, bool]]  # returns the answer, and whether it has content
     needs: int  # the command that must be applied first
     deadline: float
@@ -127,6 +132,9 @@ class ActorReads:
             elif op == "mail":
                 name, after, wait = _MAIL.decode(data)
                 waiter = _Waiter([name], partial(self._mail, name, after), self._progress.stored, now + wait, reply)
+            elif op == "answers":
+                name, asks, wait = _ANSWERS.decode(data)
+                waiter = _Waiter(list({ask[1]: None for ask in asks}), partial(self._answers, name, asks), 0, now + wait, reply)
             else:
                 tickets, wait = _OUTCOMES.decode(data)
                 waiter = _Waiter(list(dict.fromkeys(tickets)), partial(self._outcomes, tickets), 0, now + wait, reply)
@@ -159,7 +167,7 @@ class ActorReads:
             if size >= PAGE_BYTES:
                 break
         topology = self._topology
-        rests = self._node in topology.slow and bool(topology.fast_quorum) and worker.line not in keys.rows.lines
+        rests = self._node in topology.slow and bool(topology.fast_quorum) and keys.rows.lines.keys().isdisjoint((worker.line, AWAITED))
         if rests:
             rests = any(each is not worker and each.node not in topology.live - topology.fast for each in keys.grants.active)
         return Deliveries(grants, worker.slots, rests), bool(grants)
@@ -172,6 +180,15 @@ class ActorReads:
             if size < PAGE_BYTES and not receipts.waits(ticket):
                 reply = found[ticket] = receipts.reply(ticket)
                 size += 0 if reply is None else size_of(reply)
+        return found, bool(found)
+
+    def _answers(self, name: str, asks: list[tuple[str, bytes, bytes]]) -> tuple[object, bool]:
+        found: dict[bytes, Output] = {}
+        size = 0
+        for key, ask_id, digest in asks:
+            if size < PAGE_BYTES and (answer := self._state.actors.asks.outcome(Party(name, key), ask_id, digest)) is not None:
+                found[ask_id] = answer
+                size += size_of(answer)
         return found, bool(found)
 
     def _serve(self, waiter: _Waiter, now: float) -> None:

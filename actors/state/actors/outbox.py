@@ -57,7 +57,7 @@ class OutboxSender:
             self._awaited = self._number
             outputs = _first_outputs(table)
         rows = enumerate(outputs, table.sent + 1)
-        tells = tuple(SentTell(row, output.target, output.ticket, output.keep) for row, output in rows if output.kind == "tell")
+        tells = tuple(SentTell(row, output.target, output.ticket, output.keep) for row, output in rows if output.kind in ("tell", "ask"))
         command = SentOutbox(table.sent + len(outputs), self._topology.term, self._number, tells)
         records = {STATE_TOPIC: [encode_command(*encode(command), NO_ORIGIN, 0)], **_by_topic(outputs)}
         self._ports.propose_entry(ProposeEntry(command.term, records))

@@ -5,7 +5,7 @@ A ticket makes a repeated message harmless, and lets its caller find the reply o
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -21,6 +21,12 @@ MAX_STEP: Final = 5000
 _TICKETS: Final = Kind[int](b"T")  # {ticket: `WAITS`, `NO_REPLY`, or the number of its reply}
 _EXPIRING: Final = Kind[tuple[int, bytes]](b"X")  # {time and ticket: both}
 _REPLIES: Final = Kind[tuple[int, Output]](b"R", pack, msgspec.msgpack.Decoder(tuple[int, Output]).decode)  # by number
+
+
+class Settled(NamedTuple):
+    """The message with this ticket is handled, or the ask with this id has an answer."""
+
+    ticket: bytes
 
 
 class Counters(msgspec.Struct, array_like=True):

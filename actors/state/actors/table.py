@@ -2,12 +2,12 @@
 
 An actor's turn is the lock of a function with `each="cluster"`, and its positions are in that function's map. A checkpoint of the lock's
 holder stores everything else with them. Only records must leave the shared state, so they wait in the outbox for the leader.
-A class with keys has its own rules in `keys`, and shares the outbox, the receipts and the timers.
+A class with keys has its own rules in `keys`, and shares the outbox, the receipts, the timers and the asks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -15,9 +15,11 @@ import msgspec
 from coterie.actors.handler_messages import REQUEUED
 from coterie.actors.state import positions
 from coterie.actors.state.actors import key_rows
+from coterie.actors.state.actors.asks import Asks, Origin, Party
 from coterie.actors.state.actors.commands import (
     KEYS,
     MAILBOX,
+    REFUSED,
     ActorRecord,
     ChangeKey,
     Checkpoint,
@@ -45,7 +47,7 @@ from coterie.actors.state.actors.commands import (
 )
 from coterie.actors.state.actors.grants import Clock, KeysGranted
 from coterie.actors.state.actors.keys import Keys, decode_row
-from coterie.actors.state.actors.receipts import Counters, Receipts
+from coterie.actors.state.actors.receipts import Counters, Receipts, Settled
 from coterie.actors.state.actors.timers import NEVER, Timers
 from coterie.actors.state.commands import NOTHING, Counted, Declined, Delete, Done, MovePositions, PutKey, Refused, Result, Taken
 from coterie.actors.state.locks import LockRequest, LockTable
@@ -55,7 +57,7 @@ from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, t
 from coterie.proto.dead_letter import PARTIAL, letter_headers
 from coterie.proto.record_batch import CALLS, KEY_HEADER, NUMBER_HEADER, RESERVED_TOPICS, TIMER_HEADER, is_name
 
-ACTOR_ROWS: Final = frozenset({"actors", "actors_10", "actor", "actor_keys", "actor_row"})
+ACTOR_ROWS: Final = frozenset({"actors", "actors_10", "actor", "actor_keys", "actor_asks", "actor_row"})
 PAGE_MESSAGES: Final = 1024
 PAGE_BYTES: Final = 1 << 20  # a page ends with the message that exceeds this
 DELETED: Final = "deleted"  # a key in the map of positions
@@ -81,12 +83,6 @@ class Letters(NamedTuple):
 
 class MailArrived(NamedTuple):
     actor: str
-
-
-class Settled(NamedTuple):
-    """The message with this ticket is handled."""
-
-    ticket: bytes
 
 
 ActorChange = MailArrived | Settled | SentOutbox | KeysGranted
@@ -118,6 +114,7 @@ class ActorTable(dict[str, ActorRecord]):
         self._states = tables.open(_STATES)
         self._mailboxes: dict[str, Table[Waiting]] = {}
         self.receipts = Receipts(tables)
+        self.asks = Asks(tables, self, changed)
         self.outbox = tables.open(_OUTBOX)
         self.sent = 0  # the outbox has the rows after this one, without holes
         self.clock = Clock()  # the caller sets it
@@ -147,6 +144,19 @@ class ActorTable(dict[str, ActorRecord]):
         """Return whether the process with the turn has a running instance."""
         holder = self.holder(actor.name)
         return holder is not None and holder.token == actor.token and actor.condition not in ("failed", "stopped") and not actor.lost
+
+    def token_of(self, party: Party) -> int:
+        """Return the token of the current turn, or 0."""
+        turn = self.keyed[party.actor].grants.get(party.key) if party.key else self.holder(party.actor)
+        return 0 if turn is None else turn.token
+
+    def refusal_for(self, name: str, headers: dict[str, str] | None) -> str:
+        """Return why a message has no mailbox, or ""."""
+        return self._misaddressed(name, headers) if name in self else unknown_actor(name)
+
+    def reply_is_queued(self, name: str, ticket: bytes) -> bool:
+        queued = (outgoing.output for outgoing in self.outbox) if self[name].last_output > self.sent else ()
+        return any(output.ticket == ticket and output.kind in ("reply", "error") for output in queued)
 
     def state_of(self, name: str) -> bytes | None:
         return self._states[text_key(name)] if name in self and self[name].state_bytes is not None else None
@@ -207,6 +217,7 @@ class ActorTable(dict[str, ActorRecord]):
         self[actor.name] = actor
         self._mailboxes[actor.name] = self._tables.open(_MAIL, text_key(actor.name))
         self.timers[actor.name] = Timers(self._tables, actor.name)
+        self.asks.add_actor(actor.name)
 
     def _add_keys(self, name: str, counters: key_rows.Counters) -> Keys:
         keys = self.keyed[name] = Keys(self[name], counters, self.timers[name], self._tables, self, self._changed)
@@ -280,6 +291,7 @@ class ActorTable(dict[str, ActorRecord]):
             return Taken()
         if command.handled > actor.received or not _is_valid(command, command.letters):
             return Refused("the checkpoint has an unknown message or an invalid output")
+        ends_calls = command.handled > actor.handled or bool(command.positions) or command.token != actor.token
         positions.move(self._maps, self._locks, MovePositions(PREFIX + actor.name, command.token, command.positions), index)
         self._note(actor, command, index)
         if command.state is not None:
@@ -293,6 +305,9 @@ class ActorTable(dict[str, ActorRecord]):
             self.answer(actor, waiting, command.replies.get(waiting.message.seq), command.letters)
         for change in command.timers:
             self.change_timer(actor, "", change, len(self.timers[actor.name].rows) < command.most_timers, command.letters)
+        if ends_calls:
+            self.forget_asks(Party(actor.name, ""), actor.handled, command.positions)
+        self.change_asks(Party(actor.name, ""), command, command.letters)
         return Done(index)
 
     def _may_store(self, actor: ActorRecord, command: Checkpoint) -> bool:
@@ -410,6 +425,32 @@ class ActorTable(dict[str, ActorRecord]):
                     self._append(self[name], due.key, mail)
         return Done(index)
 
+    # -- asks -------------------------------------------------------------------------------------------------------------------
+
+    def forget_asks(self, caller: Party, handled: int, moved: Mapping[str, int]) -> None:
+        """Drop the asks of earlier turns, and of the messages before these positions."""
+
+        def has_ended(origin: Origin) -> bool:
+            if not origin.seq:
+                return origin.token != self.token_of(caller)
+            return origin.seq < moved.get(origin.topic, 0) if origin.topic else origin.seq <= handled
+
+        self.asks.forget(caller, has_ended)
+
+    def change_asks(self, caller: Party, effects: Checkpoint | KeyStep, letters: str) -> None:
+        """Call this after the replies, which end the edges that lead to the caller."""
+        for ask_id in effects.withdrawn:
+            self.asks.withdraw(caller, ask_id)
+        for ask in effects.asks:
+            if (output := self.asks.ask(caller, self.token_of(caller), ask)) is not None:
+                self.emit(self[caller.actor], output, letters)
+
+    def hurry(self, party: Party) -> None:
+        """Let a key pass those in its line that no actor waits for."""
+        if (keys := self.keyed.get(party.actor)) is not None:
+            keys.grants.hurry(party.key)
+            self.stirred[party.actor] = None
+
     # -- outputs ----------------------------------------------------------------------------------------------------------------
 
     def answer(self, actor: ActorRecord, waiting: Waiting, reply: Output | None, letters: str) -> None:
@@ -417,18 +458,19 @@ class ActorTable(dict[str, ActorRecord]):
         if waiting.message.headers and TIMER_HEADER in waiting.message.headers:  # a periodic one is filed again
             self.expect_timer(self.clock.milliseconds)
         if waiting.ticket and reply is not None:
+            self.asks.handled(waiting.ticket)
             self.emit(actor, reply._replace(ticket=waiting.ticket, keep=waiting.keep), letters)
         else:
             self._settle(waiting.ticket, waiting.keep, None)
 
     def discard(self, waiting: Waiting) -> None:
         """Settle a message of an actor that is being deleted."""
+        error = Output("error", "", b"an operator has deleted the actor before it handled the message")
         if waiting.ticket and not waiting.message.asks:  # a repeat must reach the next actor of this name
             self.receipts.tickets.remove(waiting.ticket)
+            self.asks.settle(waiting.ticket, error)
         else:
-            self._settle(
-                waiting.ticket, waiting.keep, Output("error", "", b"an operator has deleted the actor before it handled the message")
-            )
+            self._settle(waiting.ticket, waiting.keep, error)
 
     def _count_letter(self, name: str, step: int) -> None:
         before = self.letters.pop(name, Letters(0, 0.0))
@@ -455,12 +497,15 @@ class ActorTable(dict[str, ActorRecord]):
             if refusal := self._enqueue(output.data):
                 reason = f"the actor {outgoing.actor!r} could not enqueue the task {output.target!r}: {refusal}"
                 self._send_letter(outgoing._replace(output=output._replace(headers={PARTIAL: "1"})), TASK + output.target, reason)
-        elif output.kind != "tell":
+        elif output.kind in ("reply", "error"):
             self._settle(output.ticket, output.keep, output)
-        elif refusal := self._misaddressed(output.target, output.headers) if output.target in self else unknown_actor(output.target):
+        elif (refusal := self.refusal_for(output.target, output.headers)) and output.kind == "ask":
+            self.asks.settle(output.ticket, Output("error", REFUSED, refusal.encode()))
+        elif refusal:
             self._send_letter(outgoing, MAILBOX + output.target, f"the actor {outgoing.actor!r} has sent a message, but {refusal}")
         elif not self.receipts.knows(output.ticket):  # no limit applies, since a circle of full mailboxes would stop
-            self._append(self[output.target], key_in(output.headers), Mail(output.data, output.headers, output.ticket, output.keep), order)
+            mail = Mail(output.data, output.headers, output.ticket, output.keep, output.kind == "ask")
+            self._append(self[output.target], key_in(output.headers), mail, order)
 
     def _send_letter(self, outgoing: Outgoing, topic: str, reason: str) -> None:
         output = outgoing.output
@@ -471,6 +516,7 @@ class ActorTable(dict[str, ActorRecord]):
     def _settle(self, ticket: bytes, keep: int, reply: Output | None) -> None:
         if ticket:
             self.receipts.settle(ticket, keep, reply)
+            self.asks.settle(ticket, reply)
             self._changed(Settled(ticket))
 
     def sent_outbox(self, command: SentOutbox, index: int) -> Result:
@@ -551,6 +597,8 @@ class ActorTable(dict[str, ActorRecord]):
             self.discard(self._pop(actor))
         self._states.remove(text_key(name))
         self.timers.pop(name).clear("")
+        self.asks.forget(Party(name, ""), lambda origin: True)
+        del self.asks.answers[name]
         self.keyed.pop(name, None)
         self.letters.pop(name, None)
         if self.has_format_10:
@@ -571,6 +619,7 @@ class ActorTable(dict[str, ActorRecord]):
             *newer,
             *(("actor", pack(actor)) for actor in self.values()),
             *(("actor_keys", name, keys.row()) for name, keys in self.keyed.items()),
+            *([("actor_asks", self.asks.row())] if self.asks.open else []),
         ]
 
     def rows(self) -> Iterator[tuple[Any, ...]]:
@@ -585,6 +634,7 @@ class ActorTable(dict[str, ActorRecord]):
         return [
             *(self._mark, self._states, self.outbox, receipts.tickets, receipts.expiring, receipts.replies),
             *self._mailboxes.values(),
+            *self.asks.answers.values(),
             *(table for timers in self.timers.values() for table in (timers.rows, timers.due)),
             *(table for keys in self.keyed.values() for table in keys.rows.all_tables()),
         ]
@@ -602,6 +652,8 @@ class ActorTable(dict[str, ActorRecord]):
         elif kind == "actor_keys":
             counters, *rest = decode_row(row[1])
             self._add_keys(row[0], counters).load(*rest)
+        elif kind == "actor_asks":
+            self.asks.load(row[0])
         else:
             prefix, key, value = row
             self._loading = self._loading or {table.prefix: table for table in self._all_tables()}

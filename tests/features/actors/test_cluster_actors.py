@@ -229,7 +229,7 @@ def test_tells_that_can_never_succeed_become_dead_letters(cluster, host):
         actor.node.tell(Publish("coterie.state", 1))
         actor.node.tell(Publish("large", bytes(2 << 20)))
         actor.node.tell(Publish("object", object()))
-        with pytest.raises(InvalidRequest, match="deadlock"):
+        with pytest.raises(InvalidRequest, match="nobody has registered"):
             actor.node.actor_named("late").ask(None)
 
     host("mourner", Mourner, topics="dead-letters")

@@ -1,0 +1,169 @@
+"""The asks of one call, and the reads that bring their answers. Pure code."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import attrs
+
+from coterie.actors.errors import AlreadyApplied, Deadlock, InvalidRequest, PayloadTooLarge
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.failures import error_of
+from coterie.actors.service.holder import HolderPorts
+from coterie.actors.state.actors.commands import (
+    CHANGED,
+    DEADLOCK,
+    DEADLOCK_AFTER_SENDING,
+    MAX_ASKS,
+    MAX_MAIL,
+    NO_OUTCOME,
+    REFUSED,
+    Ask,
+    Output,
+    decode_outcomes,
+    key_in,
+    size_of,
+)
+from coterie.actors.state.messages import StateRead
+from coterie.actors.state.tables import text_key
+from coterie.proto.packing import pack
+from coterie.proto.record_batch import CLASS_HEADER
+
+MAX_WAITING_BYTES: Final = 12 << 20  # of the asks for which one call waits. They must fit into one request
+READ_WAIT: Final = 5.0  # seconds that a read waits in the node
+RETRY_PAUSE: Final = 0.2  # seconds
+
+
+class Aborted(BaseException):
+    """Ends a call that neither succeeds nor fails. The next turn repeats its message."""
+
+
+class Abandoned(Aborted):
+    """The call waits for another actor, but its turn is over or its process is stopping."""
+
+
+@attrs.define(eq=False)
+class Asked:
+    """An ask for which a call waits.
+
+    Attributes:
+        reply: Gets the callee's `Output`, or the error to raise.
+        give_up: Ends the wait with this error, unless it has ended. Any thread may call it.
+        answered: Takes the cluster's answer. None once the call needs none.
+    """
+
+    ask: Ask
+    reply: LightFuture[Output] = attrs.field(factory=LightFuture)
+    give_up: Callable[[BaseException], object] = lambda error: None
+    answered: Callable[[Output], object] | None = None
+
+    def resolve(self, outcome: Output | BaseException) -> None:
+        if isinstance(outcome, Output) and outcome.kind == "error":
+            outcome = _error_for(self.ask, outcome)
+        self.reply.fail(outcome) if isinstance(outcome, BaseException) else self.reply.set(outcome)
+
+
+class Waits(dict[Asked, None]):
+    """The asks of one call that have no outcome yet."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._counts: Counter[tuple[str, ...]] = Counter()
+        self._number = 0  # of all its asks so far
+        self._size = 0
+        self.freed = 0  # bytes of the answered ones, which have left their mailboxes
+
+    def add(self, asked: Asked, call: tuple[str, ...]) -> None:
+        """Give an ask the id that it has in each attempt of the call.
+
+        Raises:
+            InvalidRequest, PayloadTooLarge: The call has exceeded a limit.
+        """
+        ask = asked.ask
+        if self._number == MAX_ASKS:
+            raise InvalidRequest(f"one call has asked {MAX_ASKS:,} times, which is the limit; divide the work among messages, or use tell")
+        if self._size + size_of(ask.mail) > MAX_WAITING_BYTES:
+            raise PayloadTooLarge(f"the asks for which one call waits exceed {MAX_WAITING_BYTES:,} bytes; make fewer at once")
+        self._number += 1
+        self._size += size_of(ask.mail)
+        if ask.mail.ticket and ask.seq:
+            asked.ask = ask._replace(id=text_key(*call, ask.mail.ticket.hex()), digest=b"")
+        else:
+            kind = (ask.actor, key_in(ask.mail.headers), _label(ask))
+            self._counts[kind] += 1
+            asked.ask = ask._replace(id=text_key(*call, *kind, str(self._counts[kind])))
+        self[asked] = None
+
+    def remove(self, asked: Asked) -> None:
+        del self[asked]
+        self._size -= size_of(asked.ask.mail)
+        asked.answered = None
+
+
+class Answers:
+    """Reads the answers to the stored asks of one actor. Call `flush` at `wake_at`."""
+
+    def __init__(self, actor: str, ports: HolderPorts) -> None:
+        self._actor = actor
+        self._ports = ports
+        self._new: list[tuple[str, Asked]] = []  # with the key of the caller
+        self._failed: deque[tuple[float, list[tuple[str, Asked]]]] = deque()  # to repeat at these times
+
+    @property
+    def wake_at(self) -> float:
+        return -math.inf if self._new else self._failed[0][0] if self._failed else math.inf
+
+    def expect(self, key: str, asked: Asked) -> None:
+        self._new.append((key, asked))
+
+    def flush(self) -> None:
+        while self._failed and self._failed[0][0] <= self._ports.now():
+            self._new += self._failed.popleft()[1]
+        new, self._new = [each for each in self._new if each[1].answered is not None], []
+        for start in range(0, len(new), MAX_MAIL):
+            part = new[start : start + MAX_MAIL]
+            query = pack((self._actor, [(key, asked.ask.id, asked.ask.digest) for key, asked in part], READ_WAIT))
+            self._ports.when_done(self._ports.ask(StateRead("answers", query, 2 * READ_WAIT, "local")), partial(self._read, part))
+
+    def _read(self, part: list[tuple[str, Asked]], read: LightFuture) -> None:
+        if read.error is not None:
+            self._failed.append((self._ports.now() + RETRY_PAUSE, part))
+            return
+        answers = decode_outcomes(read.get())
+        for key, asked in part:
+            if (answer := answers.get(asked.ask.id)) is None:
+                self.expect(key, asked)
+            elif asked.answered is not None:
+                asked.answered(answer)
+
+
+def _label(ask: Ask) -> str:
+    """Return the method or the class of the message, or "" for plain data."""
+    return (ask.mail.headers or {}).get(CLASS_HEADER, "")
+
+
+def _error_for(ask: Ask, answer: Output) -> BaseException:
+    text = answer.data.decode(errors="replace")
+    if answer.target == DEADLOCK:
+        return Deadlock(f"{text}. This deadlock is avoided, and nothing was sent; let one of them use tell")
+    if answer.target == DEADLOCK_AFTER_SENDING:
+        return Deadlock(
+            f"{text}. This deadlock is avoided, but the message was sent earlier, and will be handled; let one use tell", sent=True
+        )
+    if answer.target == REFUSED:
+        return InvalidRequest(text)
+    if answer.target == CHANGED:
+        return InvalidRequest(
+            f"this message runs again, and asks the actor {ask.actor!r} for {_label(ask) or 'a value'} with other arguments than before, "
+            "so nothing was sent; derive values such as ids from self.record or self.state, or give the ask a message_id"
+        )
+    if answer.target == NO_OUTCOME:
+        return AlreadyApplied(
+            f"the actor {ask.actor!r} has handled a message with this message_id, but there is no reply: "
+            "it was first sent with tell, or the reply has expired"
+        )
+    return error_of(ask.actor, answer)

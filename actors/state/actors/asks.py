@@ -1,0 +1,255 @@
+"""The rules for asks between actors. Pure code.
+
+An ask is *open* until its reply exists, and then its answer is a row. Both stay until the caller's message ends, so a message that runs
+again sends nothing twice. The open asks are the edges among which we look for circles.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple, Protocol
+
+import msgspec
+
+from coterie.actors.state.actors.commands import (
+    CHANGED,
+    DEADLOCK,
+    DEADLOCK_AFTER_SENDING,
+    NO_OUTCOME,
+    REFUSED,
+    Ask,
+    Output,
+    key_in,
+    method_in,
+)
+from coterie.actors.state.actors.grants import Clock
+from coterie.actors.state.actors.receipts import Receipts, Settled
+from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
+
+NAMED_IN_CIRCLE: Final = 16  # actors that the text of a deadlock names
+KEY_IN_CIRCLE: Final = 80  # characters of each key
+
+
+class Party(NamedTuple):
+    """A named actor, whose key is "", or one key."""
+
+    actor: str
+    key: str
+
+    def __str__(self) -> str:
+        return f"{self.actor!r} with the key {self.key[:KEY_IN_CIRCLE]!r}" if self.key else repr(self.actor)
+
+
+class Origin(NamedTuple):
+    """The call that has asked. Without a stored message, `seq` is 0."""
+
+    topic: str
+    seq: int
+    token: int  # of its turn
+
+
+class OpenAsk(msgspec.Struct, array_like=True, eq=False):
+    caller: Party
+    id: bytes
+    origin: Origin
+    digest: bytes
+    callee: Party
+    method: str  # "": a message for `on_receive`
+    ticket: bytes
+    since: float
+    handled: bool = False  # its reply is still in the outbox
+    waits: bool = False  # it is an edge. That outlasts the caller's turn, because the message will wait again
+
+
+class Answer(NamedTuple):
+    origin: Origin
+    digest: bytes
+    reply: Output
+
+
+ANSWERS: Final = Kind[Answer](b"Q", pack, msgspec.msgpack.Decoder(Answer).decode)  # by key and id, for each actor
+_decode_open: Final = msgspec.msgpack.Decoder(list[OpenAsk]).decode
+
+
+class Exchange(Protocol):
+    """The part of the `ActorTable` that asks need."""
+
+    clock: Clock
+    receipts: Receipts
+
+    def refusal_for(self, name: str, headers: dict[str, str] | None) -> str: ...
+    def token_of(self, party: Party) -> int: ...
+    def reply_is_queued(self, name: str, ticket: bytes) -> bool: ...
+    def hurry(self, party: Party) -> None: ...
+
+
+class Asks:
+    """The asks of all actors.
+
+    Attributes:
+        open: {caller: {id: ask}}, oldest first. No inner dictionary is empty.
+        answers: By the name of the caller.
+    """
+
+    def __init__(self, tables: Tables, exchange: Exchange, changed: Callable[[Settled], object]) -> None:
+        self._tables = tables
+        self._exchange = exchange
+        self._changed = changed
+        self.open: dict[Party, dict[bytes, OpenAsk]] = {}
+        self.answers: dict[str, Table[Answer]] = {}
+        self._by_ticket: dict[bytes, list[OpenAsk]] = {}  # callers share a ticket if they give the same `message_id`
+        self._awaited: Counter[Party] = Counter()  # the edges that lead to each callee
+
+    def add_actor(self, name: str) -> None:
+        self.answers[name] = self._tables.open(ANSWERS, text_key(name))
+
+    # -- reads ------------------------------------------------------------------------------------------------------------------
+
+    def is_awaited(self, party: Party) -> bool:
+        return party in self._awaited
+
+    def edges(self, caller: Party) -> Iterator[OpenAsk]:
+        """Yield the asks for which a caller waits, oldest first."""
+        for ask in self.open.get(caller, {}).values():
+            if ask.waits and (ask.origin.seq or ask.origin.token == self._exchange.token_of(caller)):
+                yield ask
+
+    def outcome(self, caller: Party, ask_id: bytes, digest: bytes) -> Output | None:
+        """Return the answer to an ask, or None if it has none yet."""
+        known: OpenAsk | Answer | None = self.open.get(caller, {}).get(ask_id) or self._stored(caller, ask_id)
+        if known is not None and known.digest != digest:
+            return Output("error", CHANGED, b"")
+        return known.reply if isinstance(known, Answer) else None
+
+    def _stored(self, caller: Party, ask_id: bytes) -> Answer | None:
+        answers = self.answers.get(caller.actor)
+        return answers.get(text_key(caller.key) + ask_id) if answers else None
+
+    def _path(self, start: Party, goal: Party) -> list[Party]:
+        """Return a shortest chain of waiting actors from one to the other, or []."""
+        before: dict[Party, Party | None] = {start: None}
+        line = deque([start] if self.is_awaited(goal) else [])
+        while line and goal not in before:
+            party = line.popleft()
+            for ask in self.edges(party):
+                if ask.callee not in before:
+                    before[ask.callee] = party
+                    line.append(ask.callee)
+        path = [goal] if goal in before else []
+        while path and (earlier := before[path[-1]]) is not None:
+            path.append(earlier)
+        return path[::-1]
+
+    # -- callers ----------------------------------------------------------------------------------------------------------------
+
+    def ask(self, caller: Party, token: int, ask: Ask) -> Output | None:
+        """Begin to wait. Returns the message to send, if this is the first time."""
+        self._changed(Settled(ask.id))  # the reader may have an answer, also if nothing changes
+        if (known := self.open.get(caller, {}).get(ask.id)) is not None:
+            self._wait(known, is_sent=True) if known.digest == ask.digest else self._stop_waiting(known)
+            return None
+        if self._stored(caller, ask.id) is not None:
+            return None
+        exchange = self._exchange
+        mail = ask.mail
+        ticket = mail.ticket or number_key(exchange.clock.revision) + ask.id[:8]
+        callee = Party(ask.actor, key_in(mail.headers))
+        origin = Origin(ask.topic, ask.seq, token)
+        new = OpenAsk(caller, ask.id, origin, ask.digest, callee, method_in(mail.headers), ticket, exchange.clock.time)
+        self._add(new)
+        if refusal := exchange.refusal_for(ask.actor, mail.headers):
+            self._answer(new, Output("error", REFUSED, refusal.encode()))
+        elif exchange.receipts.waits(ticket):
+            new.handled = exchange.reply_is_queued(ask.actor, ticket)
+            self._wait(new, is_sent=True)
+        elif exchange.receipts.knows(ticket):
+            self._answer(new, exchange.receipts.reply(ticket))
+        elif self._wait(new, is_sent=False):
+            return Output("ask", ask.actor, mail.data, mail.headers, None, ticket, mail.keep)
+        return None
+
+    def _wait(self, ask: OpenAsk, is_sent: bool) -> bool:
+        """Make an ask an edge, unless it would close a circle."""
+        if ask.waits or ask.handled:
+            return True
+        if circle := self._path(ask.callee, ask.caller):
+            self._answer(ask, Output("error", DEADLOCK_AFTER_SENDING if is_sent else DEADLOCK, _described(circle).encode()))
+            return False
+        ask.waits = True
+        self._awaited[ask.callee] += 1
+        self._exchange.hurry(ask.callee)
+        return True
+
+    def _stop_waiting(self, ask: OpenAsk) -> None:
+        if ask.waits:
+            ask.waits = False
+            self._awaited[ask.callee] -= 1
+            if not self._awaited[ask.callee]:
+                del self._awaited[ask.callee]
+
+    def withdraw(self, caller: Party, ask_id: bytes) -> None:
+        """Stop waiting. A call without a stored message never needs its answer again."""
+        if (ask := self.open.get(caller, {}).get(ask_id)) is not None:
+            self._stop_waiting(ask) if ask.origin.seq else self._remove(ask)
+        elif (answer := self._stored(caller, ask_id)) is not None and not answer.origin.seq:
+            self.answers[caller.actor].remove(text_key(caller.key) + ask_id)
+
+    def forget(self, caller: Party, has_ended: Callable[[Origin], bool]) -> None:
+        """Drop the asks and the answers of calls that never run again."""
+        for ask in [ask for ask in self.open.get(caller, {}).values() if has_ended(ask.origin)]:
+            self._remove(ask)
+        if answers := self.answers[caller.actor]:
+            prefix = text_key(caller.key)
+            for row in [row for row, answer in answers.items(prefix, prefix + b"\xff" * 17) if has_ended(answer.origin)]:
+                answers.remove(row)
+
+    # -- callees ----------------------------------------------------------------------------------------------------------------
+
+    def handled(self, ticket: bytes) -> None:
+        """Note that a callee has gone on, although its reply may wait in the outbox."""
+        for ask in self._by_ticket.get(ticket, ()):
+            ask.handled = True
+            self._stop_waiting(ask)
+
+    def settle(self, ticket: bytes, reply: Output | None) -> None:
+        for ask in tuple(self._by_ticket.get(ticket, ())):
+            self._answer(ask, reply)
+
+    def _answer(self, ask: OpenAsk, reply: Output | None) -> None:
+        self._remove(ask)
+        answer = Answer(ask.origin, ask.digest, reply or Output("error", NO_OUTCOME, b""))
+        self.answers[ask.caller.actor].add(text_key(ask.caller.key) + ask.id, answer)
+        self._changed(Settled(ask.id))
+
+    # -- the open asks ----------------------------------------------------------------------------------------------------------
+
+    def _add(self, ask: OpenAsk) -> None:
+        self.open.setdefault(ask.caller, {})[ask.id] = ask
+        self._by_ticket.setdefault(ask.ticket, []).append(ask)
+        if ask.waits:
+            self._awaited[ask.callee] += 1
+
+    def _remove(self, ask: OpenAsk) -> None:
+        self._stop_waiting(ask)
+        del self.open[ask.caller][ask.id]
+        if not self.open[ask.caller]:
+            del self.open[ask.caller]
+        self._by_ticket[ask.ticket].remove(ask)
+        if not self._by_ticket[ask.ticket]:
+            del self._by_ticket[ask.ticket]
+
+    def row(self) -> bytes:
+        """Return all that is not in tables."""
+        return pack([ask for asks in self.open.values() for ask in asks.values()])
+
+    def load(self, row: bytes) -> None:
+        for ask in _decode_open(row):
+            self._add(ask)
+
+
+def _described(circle: list[Party]) -> str:
+    """Describe a circle, whose last actor is the caller."""
+    chain = ", which waits for ".join(map(str, circle[:NAMED_IN_CIRCLE]))
+    rest = f", and so on, in a circle of {len(circle):,} actors" if len(circle) > NAMED_IN_CIRCLE else ""
+    return f"the actor {circle[-1]} would wait for {chain}{rest}"
