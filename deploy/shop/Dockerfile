@@ -12,7 +12,7 @@ RUN groupadd --gid 10001 shop \
  && install -d -o shop -g shop -m 0700 /data
 COPY --from=build /opt/shop /opt/shop
 WORKDIR /app
-COPY examples/shop shop
+COPY examples/tutorial shop
 RUN python -m compileall -q shop
 # The image sets no COTERIE_DATA, because clients use it too.
 ENV PATH=/opt/shop/bin:$PATH \

@@ -99,7 +99,7 @@ def test_the_image_has_the_shop_and_makes_no_client_a_replica() -> None:
     instructions = re.sub(r"#.*", "", (SHOP / "Dockerfile").read_text())
     assert "COTERIE_" not in instructions and "USER 10001:10001" in instructions
     for_a_node, for_the_shop = (set((folder / "Dockerfile.dockerignore").read_text().split()) for folder in (SHOP.parent, SHOP))
-    assert for_the_shop == for_a_node | {"!examples/shop/"}
+    assert for_the_shop == for_a_node | {"!examples/tutorial/"}
 
 
 def test_the_objects_match_the_kubernetes_schemas() -> None:

@@ -129,7 +129,7 @@ def test_the_readme_has_the_settings_that_the_page_for_django_runs() -> None:
 @pytest.mark.smoke
 def test_the_tutorial_shows_the_files_of_the_shop() -> None:
     shown = {block.title: block.text for block in blocks(ROOT / "docs/start/tutorial.md") if block.title.startswith("shop/")}
-    assert shown == {name: (ROOT / "examples" / name).read_text() for name in ("shop/app.py", "shop/test_app.py")}
+    assert shown == {f"shop/{name}": (ROOT / "examples/tutorial" / name).read_text() for name in ("app.py", "test_app.py")}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=relative_name)
