@@ -41,6 +41,7 @@ nav:
       - Actors and messages:
           - Actors: guide/actors.md
           - Keys and timers: guide/keys.md
+          - Actors that ask each other: guide/asks.md
           - The supervisor: guide/supervisor.md
           - Topics: guide/topics.md
           - Dead letters: guide/dead-letters.md

@@ -1,17 +1,18 @@
 """coterie: turn a Python service into a cluster.
 
-    from coterie import ClusterSupervisor, Config, HandlerActor, Publish, RegisterHandler
+    from coterie import ClusterActor, ClusterSupervisor, Config, RegisterHandler
 
-    class Orders(HandlerActor):
-        def handle_sync(self, topic: str, data: bytes) -> None:
-            print(topic, data)
+    class Counter(ClusterActor[int]):
+        def add(self, amount: int) -> int:
+            self.state += amount
+            return self.state
 
-    cluster = ClusterSupervisor.start(Config(node_id="n1", bootstrap=True, data_dir="/var/lib/orders"))
-    cluster.ask(RegisterHandler(Orders.start()))
-    cluster.ask(Publish("orders.created", b"42"))
-    cluster.stop()
+    node = ClusterSupervisor.start(Config.from_env())
+    node.ask(RegisterHandler(Counter, name="counter"))
+    print(node.actor_named("counter", Counter).ask(Counter.add, 2))
+    node.stop()
 
-`Cluster` offers the same operations as ordinary methods, and `AsyncCluster` as coroutines. All errors are subclasses of `CoterieError`.
+`Cluster` wraps the supervisor in methods and decorators, and `AsyncCluster` in coroutines. All errors are subclasses of `CoterieError`.
 `import coterie` is fast, because each public name is imported only when you first use it.
 """
 
