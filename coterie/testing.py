@@ -38,6 +38,7 @@ from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.messages import Applied, Published, PublishedMany, RegisterHandler
 from coterie.actors.runtime import Ref
 from coterie.actors.service.actors.local import LocalActor
+from coterie.actors.service.actors.local_actors import LocalActors
 from coterie.actors.service.actors.naming import Naming
 from coterie.actors.service.decorators import Decorators
 from coterie.actors.service.functions import Functions
@@ -57,7 +58,7 @@ from coterie.maps import Map
 from coterie.stores import Store
 from coterie.transport.addresses import parse_address
 
-__all__ = ["LocalActor", "LocalCluster", "LocalNode", "eager", "in_memory"]
+__all__ = ["LocalActor", "LocalActors", "LocalCluster", "LocalNode", "eager", "in_memory"]
 
 FREE_PORT: Final = "127.0.0.1:0"
 TIMEOUT: Final = 20.0  # seconds; long enough for a machine that runs many tests at the same time

@@ -56,7 +56,8 @@ SECTIONS = (
     Section("Logging: `coterie.logs`", "logs.configure logs.JsonFormatter logs.TextFormatter logs.BackgroundHandler logs.QuietLibraries"),
     Section(
         "Tests: `coterie.testing`",
-        "testing.in_memory testing.eager testing.wait_for_tasks testing.run_delayed_tasks testing.LocalActor testing.LocalCluster testing.LocalNode",
+        "testing.in_memory testing.eager testing.wait_for_tasks testing.run_delayed_tasks "
+        "testing.LocalActor testing.LocalActors testing.LocalCluster testing.LocalNode",
     ),
 )
 # Classes whose other members are internal, or have a page of their own.

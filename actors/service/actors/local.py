@@ -92,7 +92,7 @@ class LocalActor(Generic[S]):
         self._start(stored)
 
     def _start(self, stored: bytes | None) -> None:
-        create = partial(Instance, self._definition, stored, 1, _no_node, self._send, key=self._key)
+        create = partial(Instance, self._definition, stored, 1, no_node, self._send, key=self._key)
         self._instance: Instance = self._where_it_runs(create)
         self._run(self._instance.start)
 
@@ -223,7 +223,7 @@ async def _on_loop(function: Callable[[], object]) -> object:
     return await result if inspect.isawaitable(result) else result
 
 
-def _no_node() -> Never:
+def no_node() -> Never:
     raise InvalidRequest(
         "a LocalActor has no node, and can only publish, tell and enqueue; for other requests, register the class with a LocalCluster"
     )

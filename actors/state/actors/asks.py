@@ -174,7 +174,7 @@ class Asks:
         if ask.waits or ask.handled:
             return True
         if circle := self._path(ask.callee, ask.caller):
-            self._answer(ask, Output("error", DEADLOCK_AFTER_SENDING if is_sent else DEADLOCK, _described(circle).encode()))
+            self._answer(ask, Output("error", DEADLOCK_AFTER_SENDING if is_sent else DEADLOCK, describe_circle(circle).encode()))
             return False
         ask.waits = True
         self._awaited[ask.callee] += 1
@@ -248,7 +248,7 @@ class Asks:
             self._add(ask)
 
 
-def _described(circle: list[Party]) -> str:
+def describe_circle(circle: list[Party]) -> str:
     """Describe a circle, whose last actor is the caller."""
     chain = ", which waits for ".join(map(str, circle[:NAMED_IN_CIRCLE]))
     rest = f", and so on, in a circle of {len(circle):,} actors" if len(circle) > NAMED_IN_CIRCLE else ""

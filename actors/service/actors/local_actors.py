@@ -1,0 +1,195 @@
+"""Runs several actors together without a cluster, for tests."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, Self, cast, overload
+
+import pykka
+
+from coterie.actors.errors import AlreadyApplied, InvalidRequest, describe
+from coterie.actors.messages import Publish, RegisterHandler, StartAt
+from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime.durations import Duration, seconds
+from coterie.actors.runtime.futures import refused, succeeded
+from coterie.actors.service.actors.address import ActorAddress
+from coterie.actors.service.actors.definition import ActorClass, Offer, read_state
+from coterie.actors.service.actors.failures import error_of
+from coterie.actors.service.actors.hints import Awaited, Keeps, Key, M, M_contra, R_co, Receives, S, S_co, T
+from coterie.actors.service.actors.local import no_node
+from coterie.actors.service.actors.local_exchange import Exchange
+from coterie.actors.service.actors.names import check_actor_name
+from coterie.actors.service.actors.outputs import mail_of
+from coterie.actors.service.calls.actor_call import CURRENT_CALL
+from coterie.actors.service.calls.loop import EventLoop
+from coterie.actors.state.actors.commands import NO_OUTCOME, Output
+
+if TYPE_CHECKING:
+    from uuid import UUID
+
+    from coterie.actors.service.decorators import Decorators
+
+
+class LocalActors:
+    """Several actors that tell and ask each other, without a cluster.
+
+    Each method, and each message to an address, returns once all messages that follow from it are handled. An `ask` raises as in a
+    cluster. The error of a tell, a timer or a hook reaches the test unchanged, and nothing is retried. The end of a `with` block
+    calls `on_stop`.
+
+    Args:
+        cluster: Registers the classes that have its `@cluster.actor`, with their options. The cluster doesn't start.
+
+    Attributes:
+        published: (topic, value) of each record that the actors have published.
+        enqueued: (task, args, kwargs) of each task that they have enqueued. None of them runs.
+    """
+
+    def __init__(self, cluster: Decorators | None = None) -> None:
+        self._exchange = Exchange()
+        self._loop = EventLoop()
+        self._lock = threading.Lock()
+        self._stopped = False
+        self.published = self._exchange.published
+        self.enqueued = self._exchange.enqueued
+        if cluster is not None:
+            self._register(*cluster._functions.actors.values())
+
+    def register(
+        self,
+        cls: type[pykka.Actor],
+        *,
+        name: str | int | UUID,
+        each: Literal["cluster", "key"] | None = None,
+        start_at: StartAt | None = None,
+        topics: str | None = None,
+        type: object = None,  # noqa: A002 - as in `RegisterHandler`
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+        grace: Duration | None = None,
+        concurrency: int | None = None,
+        retries: int | None = None,
+        backoff: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> None:
+        """Register a class, and start it unless it has keys.
+
+        The arguments are those of `RegisterHandler`. `start_at`, `grace`, `concurrency`, `retries` and `backoff` are only checked.
+        """
+        self._register(
+            RegisterHandler(
+                cls,
+                name,
+                each,
+                start_at,
+                topics,
+                type=type,
+                args=args,
+                kwargs=kwargs or {},
+                grace=grace,
+                concurrency=concurrency,
+                retries=retries,
+                backoff=backoff,
+                timeout=timeout,
+            )
+        )
+
+    @overload
+    def actor_named(
+        self, name: str | int | UUID, cls: type[Keeps[M, Awaited[T], S]], *, key: Key | None = None
+    ) -> ActorAddress[M, T, S]: ...
+    @overload
+    def actor_named(self, name: str | int | UUID, cls: type[Keeps[M, T, S]], *, key: Key | None = None) -> ActorAddress[M, T, S]: ...
+    @overload
+    def actor_named(self, name: str | int | UUID, cls: type[Receives[M, T]], *, key: Key | None = None) -> ActorAddress[M, T]: ...
+    @overload
+    def actor_named(self, name: str | int | UUID, *, key: Key | None = None) -> ActorAddress[Any, Any]: ...
+
+    def actor_named(self, name: str | int | UUID, cls: type | None = None, *, key: Key | None = None) -> ActorAddress[Any, Any]:
+        """Return the address of an actor. Its `timeout` has no effect."""
+        return _LocalAddress(self, name, cls, key)
+
+    def actor_keys(self, name: str | int | UUID, prefix: str = "") -> Iterator[str]:
+        """Iterate over the stored keys of a class that begin with `prefix`."""
+        keys: list[str] = self._do(partial(self._exchange.keys_of, check_actor_name(name)))
+        return iter([key for key in keys if key.startswith(prefix)])
+
+    def publish(self, topic: str, value: object) -> None:
+        """Send a record to the actors whose `topics` match."""
+        self._do(partial(self._exchange.publish, Publish(topic, value)))
+
+    def advance(self, duration: Duration) -> None:
+        """Let time pass for all timers, and handle those that become due, in order."""
+        self._do(partial(self._exchange.advance, seconds(duration)))
+
+    def stop(self) -> None:
+        """Call each `on_stop`, and end the threads."""
+        if not self._stopped:
+            try:
+                self._do(self._exchange.close)
+            finally:
+                self._stopped = True
+                self._loop.end_thread()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *details: object) -> None:
+        self.stop()
+
+    def _register(self, *messages: RegisterHandler) -> None:
+        def register_all() -> None:  # before any starts, since `on_start` may ask the others
+            for message in messages:
+                if not (isinstance(message.ref, type) and issubclass(message.ref, pykka.Actor)):
+                    raise InvalidRequest(f"{message.ref!r:.80} is no class of an actor; derive it from ClusterActor or AsyncClusterActor")
+                offer = Offer.of(message)
+                definition = ActorClass(message.ref, message.args, message.kwargs, message.type, offer.calls)
+                if error := definition.without_first_state():
+                    raise error
+                self._exchange.register(offer, definition)
+
+        self._do(register_all)
+
+    def _do(self, step: Callable[[], object]) -> Any:
+        """Run a step on the event loop, and then all that follows from it."""
+
+        async def settled() -> object:
+            result = step()
+            if inspect.iscoroutine(result):
+                result = await result
+            await self._exchange.settle()
+            return result
+
+        if (call := CURRENT_CALL.get()) is not None and call.is_open:
+            raise InvalidRequest(f"{call.actor_class.__name__} uses the test's LocalActors in a call; use self.node.actor_named")
+        with self._lock:
+            if self._stopped:
+                raise InvalidRequest("these LocalActors have stopped; use them inside their `with` block")
+            result = self._loop.coroutines().run(settled(), lambda cancel: None)
+            errors, self._exchange.errors = self._exchange.errors, []
+        if len(errors) > 1:
+            raise BaseExceptionGroup(f"several calls have failed, first with {describe(errors[0])}", errors)
+        if errors:
+            raise errors[0]
+        return result
+
+
+class _LocalAddress(ActorAddress[M_contra, R_co, S_co]):
+    def __init__(self, actors: LocalActors, name: str | int | UUID, cls: type | None, key: Key | None) -> None:
+        super().__init__(no_node, name, cls, 1.0, key)
+        self._actors = actors
+
+    def _begin(self, content: object, asks: bool, timeout: Any = None, message_id: object = None) -> LightFuture[Output]:
+        mail = mail_of(self.name, content, self._message_id if message_id is None else message_id, self._cls, self.key)
+        outcome: Output = self._actors._do(partial(self._actors._exchange.mail, self.name, mail._replace(asks=asks))).get()
+        if not asks or outcome.kind != "error":
+            return succeeded(outcome)
+        if outcome.target == NO_OUTCOME:
+            return refused(AlreadyApplied(f"the actor {self.name!r} has handled a tell with this message_id, so there is no reply"))
+        return refused(error_of(self.name, outcome))
+
+    def state(self) -> S_co:
+        return cast(S_co, read_state(self._cls, self._actors._do(partial(self._actors._exchange.state_of, self.name, self.key))))

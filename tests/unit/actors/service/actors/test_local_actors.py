@@ -1,0 +1,231 @@
+"""Several actors run together without a cluster."""
+
+import asyncio
+import threading
+
+import pytest
+
+from coterie import (
+    AlreadyApplied,
+    AsyncClusterActor,
+    Cluster,
+    ClusterActor,
+    DeadlineExceeded,
+    Deadlock,
+    HandlerFailed,
+    InvalidRequest,
+    Publish,
+)
+from coterie.testing import LocalActors
+
+
+class SoldOut(HandlerFailed):
+    pass
+
+
+class Stock(ClusterActor[int]):
+    def add(self, count: int) -> int:
+        self.state += count
+        return self.state
+
+    def take(self) -> int:
+        if not self.state:
+            raise SoldOut(self.key)
+        self.node.tell(Publish("stock.taken", self.key))
+        return self.add(-1)
+
+    def crash(self) -> None:
+        self.state += 100
+        raise ValueError("broken")
+
+    def later(self, count: int, after: int) -> None:
+        self.timers.set(f"add {count}", Stock.announce, args=(count,), after=after)
+
+    def announce(self, count: int) -> None:
+        if count < 0:
+            raise ValueError("negative")
+        self.node.tell(Publish("due", count))
+
+    def tick(self) -> None:
+        self.timers.set("tick", Stock.add, args=(1,), every="10s")
+
+    def remove(self) -> None:
+        self.delete_key()
+
+
+class Cart(AsyncClusterActor[list[str]]):
+    def _stock(self, article):
+        return self.node.actor_named("stock", Stock, key=article)
+
+    async def buy(self, articles: list[str]) -> list[int]:
+        self.state += articles
+        self._stock("receipts").tell(Stock.add, 1)
+        return list(await asyncio.gather(*(self._stock(each).ask(Stock.take) for each in articles)))
+
+    async def tell_then_ask(self) -> int:
+        self._stock("a").tell(Stock.add, 10)
+        return await self._stock("a").ask(Stock.add, 0)
+
+    async def tell_then_continue(self) -> None:
+        self.node.actor_named("cart", Cart, key=self.key).tell(Cart.look)
+        self._stock("a").tell(Stock.add, 10)
+
+    async def look(self) -> None:
+        self.state.append(str(await self._stock("a").ask(Stock.add, 0)))
+
+    async def once(self) -> int:
+        return await self._stock("a").using(message_id="once").ask(Stock.add, 1)
+
+    async def pass_on(self, method: str, name: str) -> None:
+        address = self.node.actor_named(name, Stock, key="a")
+        address.tell(Stock.crash) if method == "tell" else await address.ask(Stock.crash)
+
+
+class Plain(ClusterActor[None]):
+    def relay(self, path: list[tuple[str, str]]) -> int:
+        return 1 + self.node.actor_named(path[0][0], key=path[0][1]).ask(Plain.relay, path[1:]) if path else 0
+
+
+class Async(AsyncClusterActor[None]):
+    async def relay(self, path: list[tuple[str, str]]) -> int:
+        return 1 + await self.node.actor_named(path[0][0], key=path[0][1]).ask(Async.relay, path[1:]) if path else 0
+
+
+@pytest.fixture
+def actors():
+    with LocalActors() as actors:
+        for cls in (Stock, Cart, Plain, Async):
+            actors.register(cls, name=cls.__name__.lower(), each="key")
+        yield actors
+
+
+def stock(actors, key):
+    return actors.actor_named("stock", Stock, key=key)
+
+
+def cart(actors):
+    return actors.actor_named("cart", Cart, key="ada")
+
+
+def test_an_ask_returns_after_the_tells_that_follow(actors):
+    for count, key in enumerate("abcde", 1):
+        stock(actors, key).tell(Stock.add, count)
+    assert cart(actors).ask(Cart.buy, list("abcdee")) == [0, 1, 2, 3, 4, 3]
+    assert stock(actors, "receipts").state() == 1
+    assert actors.published == [("stock.taken", key) for key in "abcdee"]
+
+
+def test_an_ask_commits_by_itself_but_a_tell_does_not(actors):
+    stock(actors, "a").tell(Stock.add, 1)
+    with pytest.raises(SoldOut, match="b"):
+        cart(actors).ask(Cart.buy, ["a", "b"])
+    assert (stock(actors, "a").state(), stock(actors, "receipts").state(), cart(actors).state()) == (0, 0, [])
+    assert list(actors.actor_keys("stock")) == ["a"]
+    assert list(actors.actor_keys("cart")) == []
+
+
+def test_an_ask_overtakes_only_the_tells_of_its_own_call(actors):
+    assert cart(actors).ask(Cart.tell_then_ask) == 0
+    cart(actors).ask(Cart.tell_then_continue)
+    assert cart(actors).state() == ["20"]
+
+
+def test_plain_and_async_actors_ask_each_other_until_a_circle_closes(actors):
+    path = [(name, str(key)) for key, name in enumerate(["async", "plain", "plain", "async", "async", "plain"] * 10)]
+    first = actors.actor_named("plain", Plain, key="first")
+    assert first.ask(Plain.relay, path) == 60
+    for circle in ([("plain", "first")], [("async", "x"), ("plain", "y"), ("plain", "first")]):
+        with pytest.raises(Deadlock, match="would wait for 'plain' with the key 'first'"):
+            first.ask(Plain.relay, circle)
+
+
+def test_errors_reach_the_test(actors):
+    with pytest.raises(HandlerFailed, match="HandlerFailed: the actor 'stock' failed: ValueError: broken"):
+        cart(actors).ask(Cart.pass_on, "ask", "stock")
+    with pytest.raises(ValueError, match="broken"):
+        cart(actors).ask(Cart.pass_on, "tell", "stock")
+    with pytest.raises(HandlerFailed, match="InvalidRequest: nobody has registered"):
+        cart(actors).ask(Cart.pass_on, "ask", "stokc")
+    with pytest.raises(InvalidRequest, match="nobody has registered"):
+        cart(actors).ask(Cart.pass_on, "tell", "stokc")
+    with pytest.raises(InvalidRequest, match="pass key="):
+        actors.actor_named("stock", Stock).tell(Stock.add, 1)
+    stock(actors, "a").tell(Stock.later, -1, 5)
+    with pytest.raises(ValueError, match="negative"):
+        actors.advance(5)
+    assert stock(actors, "a").state() == 0
+
+
+def test_a_message_id_counts_once_for_ten_minutes(actors):
+    assert [cart(actors).ask(Cart.once), cart(actors).ask(Cart.once)] == [1, 1]
+    told = stock(actors, "b").using(message_id="once")
+    told.tell(Stock.add, 1)
+    with pytest.raises(AlreadyApplied):
+        told.ask(Stock.add, 1)
+    actors.advance("11m")
+    assert told.ask(Stock.add, 1) == 2
+
+
+def test_all_timers_follow_one_clock(actors):
+    for key, count, after in [("a", 3, 30), ("b", 1, 5), ("a", 2, 20), ("b", 1, 10), ("b", 4, 31)]:
+        stock(actors, key).tell(Stock.later, count, after)
+    stock(actors, "c").tell(Stock.tick)
+    actors.advance("30s")
+    assert actors.published == [("due", 1), ("due", 2), ("due", 3)]
+    assert stock(actors, "c").state() == 3
+    stock(actors, "c").tell(Stock.remove)
+    actors.advance("30s")
+    assert list(actors.actor_keys("stock")) == ["a", "b"]
+
+
+def test_an_ask_times_out_and_still_takes_effect(actors):
+    released = threading.Event()
+
+    class Slow(ClusterActor[int]):
+        def work(self) -> None:
+            self.state = int(released.wait(20))
+
+    class Impatient(ClusterActor[None]):
+        def go(self) -> None:
+            with pytest.raises(DeadlineExceeded):
+                self.node.actor_named("slow", Slow).using(timeout=0.01).ask(Slow.work)
+            released.set()
+
+    actors.register(Slow, name="slow")
+    actors.register(Impatient, name="impatient")
+    actors.actor_named("impatient", Impatient).ask(Impatient.go)
+    assert actors.actor_named("slow", Slow).state() == 1
+
+
+def test_decorated_classes_keep_their_options_and_get_their_topics():
+    cluster = Cluster.from_env()
+    cluster.actor(name="stock", each="key")(Stock)
+    stopped = []
+
+    @cluster.task
+    def reorder(article: str) -> None: ...
+
+    @cluster.actor(name="audit", topics="stock.*", args=("seen",))
+    class Audit(ClusterActor[list[str]]):
+        def __init__(self, word):
+            super().__init__()
+            self.word = word
+
+        def on_start(self):
+            self.node.actor_named("stock", Stock, key="a").ask(Stock.add, 1)
+            self.actor_ref.tell("start")
+
+        def on_receive(self, message: str) -> None:
+            self.state.append(f"{self.word} {message}")
+            self.node.enqueue(reorder, message)
+
+        def on_stop(self):
+            stopped.append(self.word)
+
+    with LocalActors(cluster) as actors:
+        stock(actors, "a").ask(Stock.take)
+        actors.publish("stock.lost", "b")
+        actors.publish("other", "c")
+        assert actors.actor_named("audit", Audit).state() == ["seen start", "seen a", "seen b"]
+        assert actors.enqueued == [(reorder, (each,), {}) for each in ("start", "a", "b")]
+    assert stopped == ["seen"]
