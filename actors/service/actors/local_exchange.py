@@ -337,7 +337,7 @@ class Exchange:
 
     def _send(self, loop: asyncio.AbstractEventLoop, host: _Host, sent: Sent) -> None:
         outputs = outputs_of(sent, DeliveryRules())
-        shown = [] if isinstance(sent, Tell) else [copy.deepcopy(sent)]  # it may be a part of the state, which changes later
+        shown: list[Sent] = [] if isinstance(sent, Tell) else [copy.deepcopy(sent)]  # it may be a part of the state, which changes
         if host.instance is not None and host.instance.send(outputs):
             host.sent += shown
         elif host.party.key:
@@ -373,7 +373,7 @@ class Exchange:
     def _ask(self, loop: asyncio.AbstractEventLoop, host: _Host, call: ActorCall, sent: Tell) -> Asked:
         call.check_open("ask")
         asked = Asked(ask_of(sent))
-        asked.give_up = partial(loop.call_soon_threadsafe, self._resolve, host, asked)
+        asked.give_up = lambda error: loop.call_soon_threadsafe(self._resolve, host, asked, error)
         loop.call_soon_threadsafe(self._begin_ask, host, asked, context=Context())
         return asked
 
