@@ -26,7 +26,7 @@ class KnowsFormat(Protocol):
 
 
 class StateMemory:
-    """What the codec remembers of one instance's state.
+    """The codec's memory of one instance's state.
 
     Args:
         cluster: The engine. None: no node of 0.6.0 remains.

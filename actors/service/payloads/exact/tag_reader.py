@@ -97,8 +97,6 @@ class TagReader:
             return True
         if tags.VALUE in parts and any(each.cls is str for each in shape.members) and bytes(parts[tags.CLASS]) == b'"str"':
             return True
-        if tags.is_own_key(shape, read_json(parts[tags.CLASS])):
-            return False
         return any(declared(each) is None for each in tags.classes_of(shape) if each.cls is not str)
 
     def _at(self, step: str, shape: Shape, default: Container | None, data: msgspec.Raw) -> object:

@@ -47,7 +47,7 @@ class TagWriter:
     """Writes one value. Its methods return what `write` takes.
 
     Args:
-        keeps_tags: The value may contain stored JSON, so a dict with `$class` has its tag already.
+        keeps_tags: The value may contain stored JSON, so a dict with `$coterie` has its tag already.
     """
 
     def __init__(self, keeps_tags: bool = False) -> None:
@@ -61,6 +61,10 @@ class TagWriter:
     def _tag(self, name: str, rest: Mapping[str, object]) -> dict[str, object]:
         self._tags += 1
         return {tags.CLASS: name, **rest}
+
+    def _tag_fields(self, name: str, fields: Mapping[str, object]) -> dict[str, object]:
+        """Put a tag beside fields, or around them if one has a key of tags."""
+        return self._tag(name, {tags.VALUE: fields} if tags.CLASS in fields or tags.VALUE in fields else fields)
 
     def _at(self, step: str, shape: Shape, default: Container | None, value: object) -> object:
         if type(value) in _SCALARS and shape.cls is not Union:
@@ -145,8 +149,9 @@ class TagWriter:
             body = fields
         if not needs_tag:
             return body
-        is_flat = isinstance(body, dict) and not getattr(cls, "__pydantic_root_model__", False)
-        return self._tag(tags.name_of(cls), body if is_flat and isinstance(body, dict) else {tags.VALUE: body})
+        if isinstance(body, dict) and not getattr(cls, "__pydantic_root_model__", False):
+            return self._tag_fields(tags.name_of(cls), body)
+        return self._tag(tags.name_of(cls), {tags.VALUE: body})
 
     def _model(self, shape: Shape, model: object) -> object:
         """Let pydantic write all fields that need no tag."""
@@ -171,7 +176,7 @@ class TagWriter:
         """Write a typed dict, or a dict that `migrate_state` gives for an instance."""
         shapes = {field.key: field.shape for field in shape.fields.values()}
         body = {key: self._at(f".{key}", shapes.get(key, ANY), None, part) for key, part in value.items()}
-        return self._tag(tags.name_of(shape.cls), body) if needs_tag else body
+        return self._tag_fields(tags.name_of(shape.cls), body) if needs_tag else body
 
     def _container(self, member: Shape, default: Container | None, needs_tag: bool, value: Collection[object]) -> object:
         usual = expected(member, default)

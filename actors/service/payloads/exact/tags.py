@@ -1,12 +1,11 @@
 """The tags in JSON, and the classes that they name.
 
-An instance with fields has `$class` beside them. Any other tagged value is an object with `$class` and `$value`.
+An instance with fields has `$coterie` beside them. Any other tagged value is an object with `$coterie` and `$value`.
 Stored states have these forms, so they can't change.
 """
 
 from __future__ import annotations
 
-import contextlib
 import datetime as dt
 import sys
 from collections import Counter
@@ -17,9 +16,9 @@ from typing import Final
 
 from coterie.actors.service.payloads import class_name
 from coterie.actors.service.payloads.reading import read_json
-from coterie.actors.service.payloads.shapes import Shape, has_fields, is_model, is_struct, is_typed_dict, tag_of
+from coterie.actors.service.payloads.shapes import Shape, has_fields, is_model, is_struct, tag_of
 
-CLASS: Final = "$class"
+CLASS: Final = "$coterie"  # names the class. Applications use keys such as `$class` and `$type` in their own data
 VALUE: Final = "$value"
 MAXLEN: Final = "$maxlen"  # of a deque
 DECLARED: Final = "$declared"  # true: a defaultdict has the factory of its annotation, not that of its field's default
@@ -37,27 +36,6 @@ def is_tagged(data: bytes) -> bool:
 
 def count(data: bytes) -> int:
     return data.count(_MARK)
-
-
-def is_own_key(shape: Shape, name: object) -> bool:
-    """Return whether `$class` with this value is the application's data.
-
-    An unknown name is a tag, which a deploy may have outdated, unless a field has that key or no class could have the name.
-    """
-    members = classes_of(shape)
-    if not any(field.key == CLASS for each in members for field in each.fields.values()):
-        could_be_class = isinstance(name, str) and name.partition("[")[0].isidentifier()
-        if could_be_class or not any(_takes_any_key(each.cls) for each in members):
-            return False
-    with contextlib.suppress(ValueError):
-        return not named(shape, str(name))
-    return True
-
-
-def _takes_any_key(cls: type) -> bool:
-    if is_model(cls):
-        return getattr(cls, "model_config", {}).get("extra") == "allow"
-    return not is_typed_dict(cls) and issubclass(cls, Mapping)
 
 
 def name_of(cls: type) -> str:

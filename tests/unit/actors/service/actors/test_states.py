@@ -109,7 +109,7 @@ def one_of(*values):
 
 
 KEYS = [
-    (str, one_of("a", "b", "$class", "$value", "é")),
+    (str, one_of("a", "b", "$class", "$coterie", "$value", "é")),
     (int, one_of(0, 1, -7)),
     (bool, one_of(True, False)),
     (tuple[int, str], one_of((1, "a"), (2, "b"))),
@@ -325,9 +325,9 @@ def test_a_simple_state_gets_the_same_checks(caplog):
 
 
 def test_a_class_is_found_by_a_former_name_and_an_unknown_one_is_refused():
-    assert LocalActor(Planner, {"items": [{"$class": "Packet", "grams": 5}]}).state.items == [Parcel(5)]
+    assert LocalActor(Planner, {"items": [{"$coterie": "Packet", "grams": 5}]}).state.items == [Parcel(5)]
     with pytest.raises(UndecodablePayload, match=r"no class named 'Van'.*__former_names__"):
-        LocalActor(Planner, {"items": [{"$class": "Van"}]})
+        LocalActor(Planner, {"items": [{"$coterie": "Van"}]})
 
 
 def test_an_ambiguous_name_is_refused():
@@ -354,7 +354,7 @@ def test_a_migration_keeps_zones_and_subclasses():
 
 def test_a_migration_may_pass_tags_on_and_give_a_list_for_a_deque():
     codec = StateCodec(make_dataclass("Log", [("seen", dict[tuple[int, int], Shipment]), ("times", deque[datetime])]))
-    stored = b'{"seen":{"$class":"dict","$value":[[[1,2],{"$class":"Parcel","grams":3}]]}}'
+    stored = b'{"seen":{"$coterie":"dict","$value":[[[1,2],{"$coterie":"Parcel","grams":3}]]}}'
     state = codec.load(stored, lambda stored: stored | {"times": [REPEATED]})
     assert repr((state.seen, state.times)) == repr(({(1, 2): Parcel(3)}, deque([REPEATED])))
 
@@ -524,6 +524,13 @@ class Open(pydantic.BaseModel, extra="allow"):
         (Open, Open(**{"$class": "org.acme.Car"})),
         (list[dict[str, str] | int], [{"$class": "org.acme.Car"}]),
         (dict[str, str], {"$class": "str", "$value": "a"}),
+        (dict[str, str], {"$coterie": "str", "$value": "a"}),
+        (Open, Open(**{"$class": "Car"})),
+        (Open, Open(**{"$class": "Open"})),
+        (Open, Open(**{"$class": "Open", "$value": {}})),
+        (dict[str, Any], {"$class": "dict", "$value": {"a": 1}}),
+        (list[dict[str, str] | int], [{"$class": "Car"}]),
+        (list[TypedDict("Row", {"$class": str}) | int], [{"$class": "Row"}]),
     ],
 )
 def test_a_key_of_the_application_that_looks_like_a_tag_is_data(hint, state, has_format_10):
@@ -533,10 +540,20 @@ def test_a_key_of_the_application_that_looks_like_a_tag_is_data(hint, state, has
     assert codec.load(data, pytest.fail) == state
 
 
+@pytest.mark.parametrize("keys", [{"$class": "Asset"}, {"$value": 1}, {"$class": "Car", "$value": 1}, {"$coterie": "Asset"}])
+def test_a_key_of_the_application_stays_beside_a_tag(keys):
+    row = TypedDict("Row", {key: type(value) for key, value in keys.items()})
+    codec = StateCodec(list[Open | Asset | row | dict[str, Any] | datetime])
+    state = [Open(**keys), Asset(**{"$class": "Open"}), keys, REPEATED]
+    data, _ = codec.encode(state)
+    assert repr(codec.load(data, pytest.fail)) == repr(state)
+    assert repr(codec.load(codec.encode_unloaded(json.loads(data)), pytest.fail)) == repr(state)
+
+
 @pytest.mark.parametrize("name", ["Car", "Open"])
 def test_a_key_that_would_be_read_as_a_tag_is_not_stored_for_0_6(name):
     with pytest.raises(InvalidRequest, match="rename that key"):
-        StateCodec(Open).encode(Open(**{"$class": name}), StateMemory(SimpleNamespace(has_format_10=False)))
+        StateCodec(Open).encode(Open(**{"$coterie": name}), StateMemory(SimpleNamespace(has_format_10=False)))
 
 
 def test_a_failed_rollback_does_not_bring_back_the_state_of_the_class():
