@@ -17,13 +17,15 @@ from itertools import combinations
 from pathlib import PurePath
 from typing import Any, Final
 
+import msgspec
+
 from coterie.actors.errors import InvalidRequest, UndecodablePayload, describe
 from coterie.actors.runtime.arguments import if_valid
 from coterie.actors.service.payloads.comparing import Comparison, Loss, covers, refuse_masked
 from coterie.actors.service.payloads.reading import Reader, explain, read_json, reader
 from coterie.actors.service.payloads.shapes import ANY, Open, Shape, has_fields, is_model, is_pydantic, own_shape, tag_of, unfrozen
 from coterie.actors.service.payloads.shortcuts import JSON_LEAVES, is_plain, trusts_equality, with_shortcut
-from coterie.actors.service.payloads.writing import fixed_fields, set_fixed_fields, unwritable_part, write, writer
+from coterie.actors.service.payloads.writing import fixed_fields, may_have_long_number, set_fixed_fields, unwritable_part, write, writer
 from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.logs import Log
 from coterie.transport.text_files import exact_text
@@ -267,8 +269,8 @@ def _checked(shape: Shape, read: Reader, any_reader: bool = False) -> Encoder:
 
 def _untyped(value: Any) -> bytes:
     try:
-        if is_plain(value, _LEAVES):
-            return write(value)
+        if is_plain(value, _LEAVES) and not may_have_long_number(data := write(value)):
+            return data
     except (ValueError, OverflowError, RecursionError):  # `_written` names the cause
         pass
     _written(value)
@@ -286,7 +288,7 @@ def _unreadable(value: Any) -> bytes:
 def _written(value: Any) -> bytes:
     name = type(value).__name__
     try:
-        return write(value)
+        return _without_long_numbers(write(value))
     except RecursionError:
         raise InvalidRequest(f"a value of the type {name} can't be encoded as JSON: it contains itself, or is nested too deeply") from None
     except Exception as error:  # noqa: BLE001 - the application's serializers can raise anything
@@ -301,6 +303,15 @@ def _written(value: Any) -> bytes:
     raise InvalidRequest(
         f"a value of the type {name} can't be encoded as JSON: {reason}{place}; use bytes, JSON, or a dataclass, attrs, pydantic or msgspec type"
     )
+
+
+def _without_long_numbers(data: bytes) -> bytes:
+    if may_have_long_number(data):
+        try:
+            read_json(data)
+        except msgspec.ValidationError:
+            raise ValueError("it contains an integer of more than 4,300 characters, which must be stored as text") from None
+    return data
 
 
 def _refusing(check: Callable[[Any, Any], None], value: Any, other: Any) -> None:

@@ -18,19 +18,20 @@ import attrs
 import msgspec
 
 from coterie.actors.service.payloads.shapes import Shape, has_fields, is_model, is_pydantic, is_table
-from coterie.actors.service.payloads.writing import fixed_fields, writer
+from coterie.actors.service.payloads.writing import fixed_fields, may_have_long_number, writer
 from coterie.transport.interruptions import raise_if_interrupted
 
 JSON_LEAVES: Final[frozenset[type]] = frozenset({str, int, bool, type(None)})
 _EXACT: Final = (str, int, bool, dt.date, uuid.UUID, Decimal)
+_SHALLOW: Final = 64  # levels of plain data. pydantic reads about 200, including those of the models around it
 _HOOKS: Final = ("__post_init__", "__attrs_pre_init__", "__attrs_post_init__")
 _LIMITS: Final = {"gt": "{} >", "ge": "{} >=", "lt": "{} <", "le": "{} <=", "min_length": "len({}) >=", "max_length": "len({}) <="}
 _MODEL_METHODS: Final = ("model_dump_json", "model_validate_json")
 _ENCODER: Final = """
 def encode(value):
     try:
-        if {test}:
-            return write(value)
+        if {test} and not may_have_long_number(data := write(value)):
+            return data
     except Exception as error:  # `careful` finds the cause, and names the field
         raise_if_interrupted(error)
     return careful(value)
@@ -63,7 +64,8 @@ class _NoShortcut(Exception):
 
 def with_shortcut(shape: Shape, careful: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
     """Return an encoder that passes only unusual values to `careful`."""
-    source = _Source()
+    source = _Source(for_pydantic=any(is_pydantic(each.cls) for each in shape.walk()))
+    source.names.update(may_have_long_number=may_have_long_number)
     source.names.update(careful=careful, raise_if_interrupted=raise_if_interrupted, write=writer(shape.cls))
     exec(_ENCODER.format(test=source.test(shape, "value")), source.names)
     encoder: Callable[[Any], bytes] = source.names["encode"]
@@ -89,6 +91,21 @@ def is_plain(value: Any, leaves: frozenset[type] = JSON_LEAVES) -> bool:
     return True
 
 
+def _is_plain_and_shallow(value: Any, depth: int = _SHALLOW) -> bool:
+    cls = type(value)
+    if cls is dict:
+        for key in value:
+            if type(key) is not str:
+                return False
+        value = value.values()
+    elif cls is not list:
+        return is_plain(value)
+    for part in value:  # noqa: SIM110 - a generator is slower
+        if type(part) not in JSON_LEAVES and not (depth and _is_plain_and_shallow(part, depth - 1)):
+            return False
+    return True
+
+
 def trusts_equality(shape: Shape) -> bool:
     """Return whether `==` compares every field of every class in a type."""
     return all(_compares_all(each.cls) for each in shape.walk() if has_fields(each.cls))
@@ -105,10 +122,16 @@ def _compares_all(cls: type) -> bool:
 
 
 class _Source:
-    """Writes the expression. Only the names of fields become source text."""
+    """Writes the expression. Only the names of fields become source text.
 
-    def __init__(self) -> None:
-        self.names: dict[str, Any] = {"is_plain": is_plain, "UTC": dt.UTC, "MINUTE": dt.timedelta(minutes=1)}
+    Args:
+        for_pydantic: Exclude values that pydantic writes but doesn't read.
+    """
+
+    def __init__(self, for_pydantic: bool = False) -> None:
+        self._for_pydantic = for_pydantic
+        self.names: dict[str, Any] = {"UTC": dt.UTC, "MINUTE": dt.timedelta(minutes=1)}
+        self.names["is_plain"] = _is_plain_and_shallow if for_pydantic else is_plain
         self._entered: list[Any] = []
         self._count = 0
 
@@ -148,6 +171,8 @@ class _Source:
         if cls is float:
             return f"type({value}) is float and {value} - {value} == 0 or type({value}) is int and abs({value}) < 2**53"
         exact = f"type({value}) is {self._name(cls)}"
+        if cls is Decimal and self._for_pydantic:
+            return f"{exact} and {value}.is_finite()"
         if cls in _EXACT:
             return exact
         if cls is dt.datetime:  # offsets are written in whole minutes
@@ -162,7 +187,7 @@ class _Source:
             return f"is_plain({value})"
         key, item = self._name(), self._name()
         if cls is list or (cls is tuple and shape.args and not shape.is_row):
-            if shape.args[0].hint in _EXACT:
+            if shape.args[0].hint in _EXACT and not (shape.args[0].cls is Decimal and self._for_pydantic):
                 return f"{self._name(frozenset({shape.args[0].cls}).issuperset)}(map(type, {value}))"
             return f"(not {value} or not [0 for {item} in {value} if not {self.test(shape.args[0], item)}])"
         if cls is dict and shape.args[0].hint in (str, int):

@@ -6,6 +6,7 @@ import dataclasses
 import datetime as dt
 import functools
 import ipaddress
+import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import PurePath
@@ -21,6 +22,13 @@ AS_TEXT: Final = (PurePath, ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddr
 SEQUENCES: Final = (list, tuple, set, frozenset)
 # Subclasses such as Django's SafeString and NumPy's float64. Their own conversion methods may return the same object.
 _BASES: Final[tuple[tuple[type, Callable[[Any], Any]], ...]] = ((str, str.__str__), (int, int.__int__), (float, float.__float__))
+_MANY_DIGITS: Final = re.compile(rb"\d{64}")
+_STRIDE: Final = 64  # bytes between samples. The readers take numbers of 4,300 characters, which is more than 64 samples
+
+
+def may_have_long_number(data: bytes) -> bool:
+    """Return whether JSON may have an integer that is too long for the readers."""
+    return len(data) > 64 * _STRIDE and _MANY_DIGITS.search(data[::_STRIDE]) is not None
 
 
 def plain(value: Any) -> Any:

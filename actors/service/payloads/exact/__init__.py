@@ -22,6 +22,7 @@ from coterie.actors.service.payloads.exact.tags import CLASS, count, is_tagged, 
 from coterie.actors.service.payloads.exact.untagged import shortcut, untagged_reader, untagged_writer
 from coterie.actors.service.payloads.reading import explain
 from coterie.actors.service.payloads.shapes import ANY, Shape, is_model
+from coterie.actors.service.payloads.writing import may_have_long_number
 from coterie.transport.interruptions import ignoring_errors, raise_if_interrupted
 from coterie.transport.logs import Log
 
@@ -41,7 +42,7 @@ class ExactCodec:
     """The codec of one type. Any thread may use it. Raises InvalidRequest.
 
     Args:
-        noun: What errors call a value.
+        noun: The name of a value in errors.
         limit: A value that 0.6.0 accepts gets no tags if they would exceed so many bytes.
     """
 
@@ -156,8 +157,8 @@ class ExactCodec:
         """Skip the comparison if all classes are as declared, and run no code."""
         with ignoring_errors():  # the full check names the cause
             if data and self._released and not self.uses_defaults and shortcut(self.shape)(value) and not is_tagged(data):
-                if _has_models(self.shape):
-                    self.decode(data)  # pydantic writes more than it reads, such as an infinite Decimal
+                if _has_models(self.shape) or may_have_long_number(data):
+                    self.decode(data)  # the libraries write more than they read, such as an infinite Decimal in a model
                 written = self._compared(value, data, value)  # this finds attributes that are no fields
                 if not (written.differences.loss or written.differences.has_shared_parts):
                     return written
