@@ -75,7 +75,7 @@ class Activation(Performer):
         if self._instance is None or not self._instance.send(self._outputs(sent)):
             raise InvalidRequest(
                 f"a key of {self._name!r} sends only inside a call, since another process may run it at any other time; "
-                "await the sender in the call, or set a timer"
+                "await the sender in the call, start a thread with asyncio.to_thread, or set a timer"
             )
 
     # -- threads ----------------------------------------------------------------------------------------------------------------

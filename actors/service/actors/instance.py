@@ -26,7 +26,7 @@ from coterie.actors.service.actors.node import ActorNode, AsyncActorNode, Sent, 
 from coterie.actors.service.actors.state import StateCodec, StateMemory
 from coterie.actors.service.actors.timers import Timers
 from coterie.actors.service.actors.turn import Effects
-from coterie.actors.service.calls.actor_call import CURRENT_CALL
+from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_lost_context
 from coterie.actors.service.link import Link
 from coterie.actors.state.actors.commands import Output, TimerChange, method_in, size_of
 
@@ -78,6 +78,7 @@ class Instance:
         self._state = b""  # as of the last call that succeeded
         self._stored = stored  # it may lack what loading has generated
         self._memory = memory or StateMemory()
+        self._in_call = False
         self._lacks_state = False  # since a rollback could not decode it
         name = definition.cls.__name__
         if self._codec is None and stored is not None:
@@ -133,6 +134,8 @@ class Instance:
     def send(self, outputs: list[Output]) -> bool:
         """Add outputs to the caller's call. Returns False if it is outside any."""
         call = current_call(self.actor.actor_inbox)
+        if call is None and self._in_call and not self._key:  # a key refuses it
+            warn_of_lost_context(self._definition.cls)
         return call is not None and call.add(outputs)
 
     def decode(self, data: bytes, headers: dict[str, str] | None, from_topic: bool) -> object:
@@ -205,6 +208,7 @@ class Instance:
         if self._lacks_state:  # an attribute of the class must not take its place
             self._restore()
         self.actor.record = work.record
+        self._in_call = True
         return ActorCall(self._definition.cls, self.actor.actor_inbox, self._key, work.record is not None)
 
     def _commit(self, call: ActorCall, work: Work, result: object) -> Effects:
@@ -215,6 +219,7 @@ class Instance:
         if (size := sum(map(size_of, call.outputs)) + sum(map(size_of, call.timers))) > MAX_SENT:
             raise PayloadTooLarge(f"one call has sent {size:,} bytes, and the limit is {MAX_SENT:,}; divide the work among messages")
         self.actor.record = None
+        self._in_call = False
         call.release(None)
         # Without an `on_start` of its own, a start shows nothing. The earlier code can then still load the state.
         shows = getattr(work.function, "__func__", None) is not pykka.Actor.on_start
@@ -230,6 +235,7 @@ class Instance:
 
     def _roll_back(self, call: ActorCall, error: BaseException) -> None:
         self.actor.record = None
+        self._in_call = False
         call.release(error)
         self._restore()
 

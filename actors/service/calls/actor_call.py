@@ -33,3 +33,14 @@ def warn_of_bypass(what: str, remedy: str) -> None:
     if call is not None and call.is_open and (place := (call.actor_class.__qualname__, what)) not in _warned:
         _warned.add(place)
         LOG.warning("%s uses %s, which acts at once, even if its message fails or is repeated; use %s", *place, remedy)
+
+
+def warn_of_lost_context(actor_class: type) -> None:
+    """Warn once for each class if a thread sends during a call, but outside of it."""
+    if (place := (actor_class.__qualname__, "a thread")) not in _warned:
+        _warned.add(place)
+        LOG.warning(
+            "%s sends through self.node from a thread that is not part of the running call, so that stays sent even if the call fails; "
+            "if it belongs to the call, use asyncio.to_thread in place of run_in_executor, or contextvars.copy_context().run",
+            place[0],
+        )

@@ -229,3 +229,27 @@ def test_decorated_classes_keep_their_options_and_get_their_topics():
         assert actors.actor_named("audit", Audit).state() == ["seen start", "seen a", "seen b"]
         assert actors.enqueued == [(reorder, (each,), {}) for each in ("start", "a", "b")]
     assert stopped == ["seen"]
+
+
+@pytest.mark.parametrize("verb", ["enqueue", "tell", "publish"])
+def test_a_send_from_a_thread_that_misses_the_call_warns_once(actors, caplog, verb):
+    @Cluster.from_env().task
+    def mail() -> None: ...
+
+    class Sender(AsyncClusterActor[None]):
+        async def send_and_fail(self, in_call: bool) -> None:
+            send = {
+                "enqueue": lambda: self.node.enqueue(mail),
+                "tell": lambda: self.node.actor_named("stock", Stock, key="a").tell(Stock.add, 1),
+                "publish": lambda: self.node.tell(Publish("news", 1)),
+            }[verb]
+            await (asyncio.to_thread(send) if in_call else asyncio.get_running_loop().run_in_executor(None, send))
+            raise SoldOut
+
+    Sender.__qualname__ += verb
+    actors.register(Sender, name="sender")
+    for in_call, sent, warnings in [(True, 0, 0), (False, 1, 1), (False, 2, 1)]:
+        with pytest.raises(SoldOut):
+            actors.actor_named("sender", Sender).ask(Sender.send_and_fail, in_call)
+        assert len(actors.enqueued) + len(actors.published) + stock(actors, "a").state() == sent
+        assert caplog.text.count("asyncio.to_thread") == warnings
