@@ -19,6 +19,7 @@ import yaml
 
 from coterie.transport.secret import new_secret
 from tests.guides.page import blocks
+from tests.support.manifests import app_of_image
 from tests.support.networks import Machines, missing_requirement
 from tests.support.processes.commands import CLUSTERCTL, ROOT, Program
 from tests.support.processes.nodes import node_of
@@ -48,7 +49,7 @@ class Containers:
     def start(self, name: str) -> None:
         server = json.loads(re.findall(r"^CMD (.*)$", (ROOT / "deploy/shop/Dockerfile").read_text(), re.M)[0])
         command = self.inside(name, "unshare", "--pid", "--kill-child", "--mount-proc", *SERVICES[name].get("command", server))
-        self.running[name] = Program(*command, cwd=ROOT / "examples")
+        self.running[name] = Program(*command, cwd=app_of_image(self.volume.parent))
         self.stack.callback(self.running[name].kill)
 
     def stop(self, name: str) -> None:

@@ -22,6 +22,7 @@ import yaml
 from coterie import Config
 from coterie.actors.config.hosts import parse_hosts
 from coterie.transport.secret import new_secret
+from tests.support.manifests import app_of_image
 from tests.support.networks import HOSTS, Machines, missing_requirement
 from tests.support.processes.commands import CLUSTERCTL, ROOT, Program
 from tests.support.waiting import eventually
@@ -149,7 +150,7 @@ def test_the_services_of_the_compose_file_form_a_cluster_and_survive_a_deploy(tm
             return machines.at(name, *words, **variables | ours)
 
         def start(name: str, *words: str) -> Program:
-            program = Program(*inside(name, *words), cwd=ROOT / "examples")
+            program = Program(*inside(name, *words), cwd=app_of_image(tmp_path))
             stack.callback(program.stop, deadline=WAIT)
             return program
 

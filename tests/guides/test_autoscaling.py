@@ -11,15 +11,16 @@ import yaml
 
 from tests.guides.page import blocks
 from tests.guides.shell import ROOT
+from tests.support.manifests import app_of_image
 from tests.support.processes.prometheus import MISSING
 
 
-def test_the_workers_name_the_cluster_and_a_queue_of_the_shop() -> None:
+def test_the_workers_name_the_cluster_and_a_queue_of_the_shop(tmp_path: Path) -> None:
     (manifest,) = [each for each in blocks(ROOT / "docs/operate/autoscaling.md") if each.kind == "yaml"]
     command = next(yaml.safe_load_all(manifest.text))["spec"]["template"]["spec"]["containers"][0]["command"]
     module, _, name = command[2].partition(":")
     source = f"from {module} import {name} as found; print(*{{task.options.queue for task in found._functions.tasks.values()}})"
-    queues = subprocess.check_output([sys.executable, "-B", "-c", source], cwd=ROOT / "examples", text=True)
+    queues = subprocess.check_output([sys.executable, "-B", "-c", source], cwd=app_of_image(tmp_path), text=True)
     assert command[3:] == ["--queue", queues.strip()]
     assert f'queue="{command[4]}"' in manifest.text
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shlex
+import shutil
+from pathlib import Path
 from typing import Any
 
 import click
@@ -58,3 +60,10 @@ def check_command(words: list[str], environment: dict[str, str]) -> None:
         if isinstance(parameter, click.Option) and parameter.required and parameter.envvar in ours:
             given += [parameter.opts[0], ours[str(parameter.envvar)]]
     command.make_context(words[0], given)
+
+
+def app_of_image(directory: Path) -> Path:
+    """Copy the tutorial's program into `directory`, as the shop's Dockerfile does. Returns `directory`."""
+    if not (directory / "shop").exists():
+        shutil.copytree(ROOT / "examples/tutorial", directory / "shop")
+    return directory
