@@ -1,0 +1,54 @@
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+from httpx import ASGITransport, AsyncClient
+
+from coterie.testing import in_memory
+
+from . import model
+from .app import KEPT, LONGEST, Conversation, Draft, app, cluster
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
+
+
+@pytest.fixture
+async def client() -> AsyncIterator[AsyncClient]:
+    with in_memory(cluster):
+        async with cluster, AsyncClient(transport=ASGITransport(app), base_url="http://chat") as client:
+            yield client
+
+
+async def test_the_history_can_be_read_while_an_answer_streams(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    may_finish = asyncio.Event()
+
+    async def generate(question: str) -> AsyncIterator[str]:
+        yield "Hello"
+        await may_finish.wait()
+        yield "Ada"
+
+    monkeypatch.setattr(model, "generate", generate)
+    async with cluster.listen("chat.ada", Draft) as drafts:
+        await client.post("/chats/ada", json={"question": "Hi"})
+        assert [(await anext(drafts)).exchange.answer for _ in range(2)] == ["", "Hello"]
+        assert (await client.get("/chats/ada")).json() == []
+        may_finish.set()
+        assert (await anext(drafts)).exchange.answer == "Hello Ada"
+        assert (await anext(drafts)).exchange.number == 2
+        assert (await client.get("/chats/ada")).json() == [{"number": 1, "question": "Hi", "answer": "Hello Ada"}]
+
+
+async def test_the_largest_history_fits_into_a_state(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def generate(question: str) -> AsyncIterator[str]:
+        yield question * 2
+
+    monkeypatch.setattr(model, "generate", generate)
+    conversation = cluster.actor_named("conversation", Conversation, key="ada")
+    for _ in range(KEPT + 5):
+        await conversation.ask(Conversation.answer, "\x01" * LONGEST)  # 6 bytes of JSON each
+    assert [exchange.number for exchange in await conversation.state()] == list(range(6, KEPT + 6))
