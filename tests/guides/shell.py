@@ -28,7 +28,7 @@ START_TIMEOUT: Final = 30.0
 
 # commands that keep running in the foreground, and what they print when they are ready
 SERVERS: Final = re.compile(
-    r"^(?:\w+=\S+ )*(?:(?:coterie|clusterctl) run|uvicorn|python -m uvicorn|python -m examples\.(?:three_node_service|fastapi_app|leader_job))\b(?!.* &( |$))"
+    r"^(?:\w+=\S+ )*(?:(?:coterie|clusterctl) run|uvicorn|python -m uvicorn|python -m examples\.(?:three_node_service|leader_job))\b(?!.* &( |$))"
 )
 READY_LINE: Final = re.compile(r"; SIGTERM or Ctrl|READY|[Rr]unning on|listening")
 

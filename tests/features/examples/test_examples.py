@@ -1,14 +1,11 @@
 """The small examples as a user runs them.
 
-`test_example.py` tests the guide's service, and `coterie.testing` runs the pytest example.
+`test_example.py` tests the guide's service, `test_programs.py` the four programs, and `coterie.testing` runs the pytest example.
 """
 
 from __future__ import annotations
 
-import concurrent.futures
-import contextlib
 import json
-import os
 import signal
 import sys
 import threading
@@ -18,20 +15,12 @@ import httpx
 import pytest
 
 from examples.leader_job import Ledger, Refused
-from tests.support.ports import free_address, free_port
+from tests.support.ports import free_port
 from tests.support.processes.commands import Program, clusterctl
-from tests.support.processes.nodes import node_of
 from tests.support.waiting import eventually
 
 TIMEOUT = 60.0
 NAMES = ("n1", "n2", "n3")
-
-
-def test_hello_example_prints_the_lines_of_the_guide() -> None:
-    program = Program(sys.executable, "-m", "examples.hello")
-    assert program.process.wait(60) == 0, program.text
-    program.kill()
-    assert program.lines == ["hello world", "greetings: hello, cluster", "published as number 1 of greetings"]
 
 
 def test_print_line_does_not_mix_the_lines_of_threads() -> None:
@@ -45,87 +34,6 @@ def test_print_line_does_not_mix_the_lines_of_threads() -> None:
     assert program.process.wait(60) == 0, program.text
     program.kill()
     assert program.lines == ["a whole line"] * 4000
-
-
-# -- FastAPI ----------------------------------------------------------------------------------------------------------------------
-
-
-# With the default timeouts, the leader of two voters steps down when a busy machine delays its follower for half a second.
-PATIENT_UVICORN = """
-import functools, coterie, uvicorn
-coterie.Config = functools.partial(coterie.Config, lease_timeout=4, heartbeat_timeout=4, election_timeout=4)
-uvicorn.main()
-"""
-
-
-def test_fastapi_example_joins_the_cluster_and_serves_requests_while_publishing(monkeypatch: pytest.MonkeyPatch) -> None:
-    http, gossip = [free_port(), free_port()], [free_port(), free_port()]
-    raft, mgmt = [free_port(), free_port()], [free_port(), free_port()]
-    programs = []
-    try:
-        for number in (0, 1):
-            for name, value in {
-                "ID": f"app{number}",
-                "RAFT_ADDR": f"127.0.0.1:{raft[number]}",
-                "MEM_BIND": f"127.0.0.1:{gossip[number]}",
-                "MGMT_ADDR": f"127.0.0.1:{mgmt[number]}",
-                "BOOTSTRAP": "1" if number == 0 else "",
-                "JOIN": f"127.0.0.1:{gossip[0]}" if number else "",
-            }.items():
-                monkeypatch.setenv(f"COTERIE_{name}", value)
-            programs.append(Program(sys.executable, "-c", PATIENT_UVICORN, "examples.fastapi_app:app", "--port", str(http[number])))
-            programs[-1].wait_line("Application startup complete", TIMEOUT)
-        ran = clusterctl("join", "--id", "app1", "--raft-addr", f"127.0.0.1:{raft[1]}", "--addr", f"127.0.0.1:{mgmt[0]}")
-        assert ran.returncode == 0, ran
-        # To stay within a limit, httpx closes idle connections, even one that it has just given to another thread.
-        with httpx.Client(trust_env=False, timeout=TIMEOUT, limits=httpx.Limits(keepalive_expiry=None)) as client:
-            first, second = (f"http://127.0.0.1:{port}" for port in http)
-            with concurrent.futures.ThreadPoolExecutor(20) as pool:
-                created = list(pool.map(lambda n: client.post(f"{(first, second)[n % 2]}/orders/o{n}").json(), range(60)))
-                assert client.get(f"{first}/status").json()["leader"] == "app0"
-            assert sorted(one["seq"] for one in created) == list(range(1, 61))
-            assert client.post(f"{first}/orders/o7").json() == created[7], "a retry is not published twice"
-            in_order = [one["order"] for one in sorted(created, key=lambda one: one["seq"])]
-            for url in (first, second):
-                eventually(
-                    lambda url=url: client.get(f"{url}/orders").json() == in_order,
-                    f"{url} has all records in the same order",
-                    within=TIMEOUT,
-                )
-            assert client.post(f"{second}/reserve/7").json() == {"answer": "reserve 7"}
-            assert set(client.get(f"{second}/status").json()["members"]) == {"app0", "app1"}
-        for program in reversed(programs):
-            assert program.stop(signal.SIGINT, TIMEOUT) in (0, -signal.SIGINT), program.text
-            assert "Traceback" not in program.text, program.text
-    finally:
-        for program in programs:
-            program.kill()
-
-
-@pytest.mark.long
-def test_fastapi_example_lists_its_orders_again_after_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    addresses = {name: free_address() for name in ("RAFT_ADDR", "MEM_BIND", "MGMT_ADDR")}
-    for name, value in {"BOOTSTRAP": "1", "DATA": str(tmp_path), **addresses}.items():
-        monkeypatch.setenv(f"COTERIE_{name}", value)
-    orders: list[str] = []
-    for start in range(2):
-        port = free_port()
-        program = Program(sys.executable, "-m", "uvicorn", "examples.fastapi_app:app", "--port", str(port))
-        try:
-            program.wait_line("Uvicorn running on", TIMEOUT)
-            with httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=TIMEOUT) as client:
-                eventually(lambda: client.get("/orders").json() == orders, "the earlier orders are listed", within=TIMEOUT)
-                for number in range(3):
-                    orders.append(f"o{start}-{number}")
-                    eventually(lambda: client.post(f"/orders/{orders[-1]}").is_success, "the order is accepted", within=TIMEOUT)
-                eventually(lambda: client.get("/orders").json() == orders, "the new orders follow them", within=TIMEOUT)
-            assert program.stop(signal.SIGINT, TIMEOUT) in (0, -signal.SIGINT), program.text
-            eventually(lambda: not node_of(tmp_path), "the node ends with the application", within=TIMEOUT)
-        finally:
-            program.kill()
-            if node := node_of(tmp_path):
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(node, signal.SIGKILL)
 
 
 # -- a job on the leader ----------------------------------------------------------------------------------------------------------
