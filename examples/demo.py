@@ -1,4 +1,4 @@
-"""`make demo`: a cluster of three hosts loses its leader, and an actor there keeps its state.
+"""`make demo`: three hosts lose their leader, and actors keep their states and timers.
 
 The demonstration starts examples/demo_host.py three times, and connects to them as a client. It checks each result before it prints it.
 """
@@ -25,12 +25,13 @@ from typing import TypeVar
 from rich.console import Console
 
 from coterie import Cluster, CoterieError, Publish, Status
-from examples.demo_host import LAST_ORDER, Billing, GetLedger, Ledger, Order, report
+from examples.demo_host import LAST_ORDER, Billing, Cart, GetLedger, Ledger, Order, report
 
 TIMEOUT = 60.0  # seconds; starting three processes can take long on a busy machine
 NAMES = ("n1", "n2", "n3")
 PORTS_PER_NODE = 5
 PRICE = 250  # cents for each order
+CARTS = 30
 
 T = TypeVar("T")
 
@@ -171,6 +172,30 @@ def check_ledger(client: Cluster, hosts: list[Host], orders: int) -> None:
     print_result(f"Billing on {host.name} answers: {ledger.orders} orders, {ledger.cents:,} cents.")
 
 
+def fill_carts(client: Cluster) -> dict[str, str]:
+    """Put an article into each cart, and return the host that has run each key."""
+    keys = [f"customer-{number}" for number in range(CARTS)]
+    replies = {key: client.actor_named("cart", Cart, key=key).submit(Cart.add, f"book for {key}") for key in keys}
+    hosts = {key: reply.get() for key, reply in replies.items()}
+    for name in NAMES:
+        print_result(f"{name} has run {list(hosts.values()).count(name)} of them.")
+    return hosts
+
+
+def check_carts(client: Cluster, filled_by: dict[str, str], dead: Host) -> None:
+    """Check that each cart has kept its article, and that its timer has fired once."""
+    moved = 0
+    for key, host in filled_by.items():
+        cart = client.actor_named("cart", Cart, key=key)
+        wait_until(lambda: cart.state().reminded_by, f"the timer of {key} has fired")  # noqa: B023 - called at once
+        basket = cart.state()
+        if basket.articles != [f"book for {key}"] or len(basket.reminded_by) != 1:
+            raise Failed(f"the cart of {key} should have one article and one reminder, but has {basket}")
+        moved += host == dead.name and basket.reminded_by != [dead.name]
+    print_result(f"All {CARTS} carts have their article, and each timer has fired once.")
+    print_result(f"{moved} timers that {dead.name} had set have fired on other hosts.")
+
+
 def run(client: Cluster, hosts: list[Host]) -> None:
     def leader(other_than: str = "") -> str:
         return wait_until(lambda: {client.ref.ask(Status(local=True)).leader_id} - {"", other_than}, "a leader is elected").pop()
@@ -199,7 +224,10 @@ def run(client: Cluster, hosts: list[Host]) -> None:
     wait_until(lambda: leader() == dead.name, f"{dead.name} leads")
     survivors = [host for host in hosts if host is not dead]
     interrupted = dead.printed("STARTED")[-1]
-    print_step(f"4. Kill the leader, {dead.name}, which runs Billing. Publish {half} more orders.")
+    print_step(f"4. Fill {CARTS} carts. Each is a key of the actor Cart, and sets a timer.")
+    filled_by = fill_carts(client)
+
+    print_step(f"5. Kill the leader, {dead.name}, which runs Billing. Publish {half} more orders.")
     killed_at = time.monotonic()
     dead.kill()
     successor = leader(other_than=dead.name)
@@ -209,15 +237,18 @@ def run(client: Cluster, hosts: list[Host]) -> None:
         check_orders(host, LAST_ORDER)
     check_ledger(client, survivors, LAST_ORDER)
 
+    print_step("6. Wait for the timers of the carts.")
+    check_carts(client, filled_by, dead)
+
     def finishers() -> list[str]:
         return [host.name for host in survivors if interrupted in host.printed("FINISHED")]
 
-    print_step(f"5. Wait for {interrupted}, which was running on {dead.name}.")
+    print_step(f"7. Wait for {interrupted}, which was running on {dead.name}.")
     attempts = {name: each.result(timeout=TIMEOUT) for name, each in reports.items()}
     wait_until(finishers, f"another host has finished {interrupted}")
     print_result(f"{finishers()[0]} has finished it, in attempt {attempts[interrupted]}.")
 
-    print_step(f"6. Restart {dead.name}, which catches up.")
+    print_step(f"8. Restart {dead.name}, which catches up.")
     dead.start()
     check_orders(dead, LAST_ORDER)
 
@@ -247,7 +278,7 @@ def main() -> int:
             return 1
         finally:
             stop_all(hosts)
-    print_step("No order, state or task was lost. The hosts' code is in examples/demo_host.py.")
+    print_step("No order, state, timer or task was lost. See examples/demo_host.py for the code.")
     return 0
 
 

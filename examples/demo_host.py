@@ -1,13 +1,14 @@
-"""One host of `make demo`: a node, two actors that get orders, and a task.
+"""One host of `make demo`: a node, two actors that get orders, carts, and a task.
 
 examples/demo.py starts this program three times, and reads the lines that it prints.
 """
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import pykka
 
@@ -49,6 +50,25 @@ class Billing(ClusterActor[Ledger]):
         return self.state
 
 
+@dataclass
+class Basket:
+    articles: list[str] = field(default_factory=list)
+    reminded_by: list[str] = field(default_factory=list)  # a host for each time that the timer has fired
+
+
+class Cart(ClusterActor[Basket]):
+    """One for each key, on any host. The cluster stores its timer with its state."""
+
+    def add(self, article: str) -> str:
+        """Add an article, and return the name of this host."""
+        self.state.articles.append(article)
+        self.timers.set("reminder", Cart.remind, after="8s")
+        return os.environ["COTERIE_ID"]
+
+    def remind(self) -> None:
+        self.state.reminded_by.append(os.environ["COTERIE_ID"])
+
+
 class Warehouse(pykka.ThreadingActor):
     """A plain pykka actor on each host, which knows nothing of the cluster."""
 
@@ -78,6 +98,7 @@ def main() -> None:
         with cluster:
             cluster.ref.ask(RegisterHandler(warehouse, name="warehouse", topics="orders.*", type=Order, start_at="oldest"))
             cluster.ref.ask(RegisterHandler(Billing, name="billing", topics="orders.*"))
+            cluster.ref.ask(RegisterHandler(Cart, name="cart", each="key"))
             print_line("READY")
             stopping.wait()
             complete.set()  # an interrupted demonstration must not wait for its reports
