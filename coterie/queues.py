@@ -106,7 +106,7 @@ class Queue:
         Args:
             data: Up to 16 MiB.
             id: Makes `put` safe to repeat, until a minute after the message is acknowledged.
-            label: What operators see beside the name of the queue.
+            label: The text that operators see beside the name of the queue.
             priority: From -100 to 100. A message with a higher one is delivered first.
             run_after: The moment before which it is not delivered, with a time zone.
             expires: The time after which it is dropped if it still waits.

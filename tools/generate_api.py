@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import attrs
 
 import coterie
+from coterie.actors.service.actors.node import ActorNode, InnerAddress
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs/reference/api.md"
@@ -74,6 +75,8 @@ ONLY = {
 CREATED = re.compile(
     r"maps\.(Map|View|Watch|AsyncMap)|locks\..*|queues\..*|ClusterActor|.*Address|Task|TaskResult|Run|EventStream|ClusterSupervisor|SupervisorRef|testing\.LocalNode"
 )
+# An actor reaches these objects through `self.node`, and never imports their classes.
+INSIDE_AN_ACTOR = {"self.node": ActorNode, "self.node.actor_named(…)": InnerAddress}
 DIFFERENT = "ref start view watch lock"  # for asyncio, these members need a text of their own
 LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
 
@@ -133,9 +136,9 @@ def parameters(function: ast.FunctionDef) -> list[str]:
     def written(argument: ast.arg, default: ast.expr | None = None, stars: str = "") -> str:
         return parameter(stars + argument.arg, argument.annotation, default and ast.unparse(default))
 
-    found = [
-        written(argument, default) for argument, default in zip(positional, defaults, strict=True) if argument.arg not in ("self", "cls")
-    ]
+    found = [written(argument, default) for argument, default in zip(positional, defaults, strict=True)]
+    if positional and positional[0].arg in ("self", "cls") and positional[0].annotation is None:
+        del found[0]
     if given.vararg or given.kwonlyargs:
         found.append(written(given.vararg, stars="*") if given.vararg else "*")
     found += map(written, given.kwonlyargs, given.kw_defaults)
@@ -241,6 +244,10 @@ def describe(name: str) -> Iterator[str]:
         text += f"\n\nA subclass of {' and '.join(f'`{base}`' for base in bases)}."
     yield entry(f"### `{short}`", class_signature(name, value), text.strip())
     yield from describe_members(name, value)
+    if name == "ClusterActor":
+        for path, kind in INSIDE_AN_ACTOR.items():
+            for member, function in members(path, kind):
+                yield entry(f"#### `{path}.{member}`", function_signature(member, function), markdown(function.__doc__))
 
 
 def describe_members(name: str, kind: type) -> Iterator[str]:

@@ -502,7 +502,7 @@ class Applied:
 
     Attributes:
         index: The number of the command, counting from 1. It is the same on every node.
-        result: What `handle_apply` returned. b"" if it returned None.
+        result: The value that `handle_apply` returned. b"" if it returned None.
     """
 
     index: int

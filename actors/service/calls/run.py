@@ -101,7 +101,7 @@ class Run:
         Args:
             done: How much of the work is done, in any unit.
             total: How much there is in all. None: unknown.
-            text: What the task does now. The cluster keeps the first 255 characters.
+            text: The task's current step. The cluster keeps the first 255 characters.
 
         Raises:
             InvalidRequest: `done` or `total` is not a finite number of at least 0, or `text` is not a string.
