@@ -139,6 +139,7 @@ def parameters(function: ast.FunctionDef) -> list[str]:
     found = [written(argument, default) for argument, default in zip(positional, defaults, strict=True)]
     if positional and positional[0].arg in ("self", "cls") and positional[0].annotation is None:
         del found[0]
+    found = [text for text in found if text != "cls: None = None"]  # it only catches a decorator without parentheses
     if given.vararg or given.kwonlyargs:
         found.append(written(given.vararg, stars="*") if given.vararg else "*")
     found += map(written, given.kwonlyargs, given.kw_defaults)
