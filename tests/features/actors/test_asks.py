@@ -301,3 +301,21 @@ def test_chains_go_on_although_too_many_calls_wait(cluster, run, monkeypatch):
     replies = [cluster.actor_named("links", Link, key=number).submit(Link.follow, 10) for number in range(30)]
     assert [each.get() for each in replies] == [10] * 30
     assert max(most) == 1
+
+
+def test_the_asks_of_on_start_do_not_count_among_those_of_a_message(start, inner):
+    class Starter(Script):
+        def on_start(self):
+            inner(self, "stock").ask(Stock.take, "start")
+
+    def script(actor):
+        taken = inner(actor, "stock").ask(Stock.take, "book")
+        if actor.record.attempt == 1:
+            raise ValueError("not yet")
+        return taken
+
+    stock = start(Stock, "stock")
+    cart = start(Starter, "cart", script)
+    cart.tell(Script.play)
+    cart.ask(Script.ping)
+    assert (cart.state(), stock.state()["book"]) == (["1"], 1)
