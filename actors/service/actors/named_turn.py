@@ -49,6 +49,7 @@ class NamedTurn(Turn):
         super().__init__(start, node, rules, ports, admit, Answers(record.name, ports))
         self._topics = topics
         self.obstacle = ""
+        self._starting = True  # until the first call has ended
         self._condition: Condition | None = None  # None until the first call has ended or hangs
         self._last = record.handled  # the latest handled message of the mailbox
         self._fetching = False
@@ -64,6 +65,10 @@ class NamedTurn(Turn):
 
     def _handled(self, message: Message) -> None:
         self._last = message.seq
+
+    def _end_call(self) -> None:
+        self._starting = False
+        super()._end_call()
 
     def _report(self, condition: Condition) -> None:
         if condition != self._condition:
@@ -91,6 +96,8 @@ class NamedTurn(Turn):
 
     @property
     def _needs_messages(self) -> bool:
+        if self._starting:  # the first message would be blamed if `on_start` killed the process
+            return False
         if self._messages or self._fetching or self._closing or not self._moved:
             return False
         # The node continues after the stored positions.

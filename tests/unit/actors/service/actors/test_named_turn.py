@@ -4,10 +4,12 @@ import pytest
 
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.asks import Asked
 from coterie.actors.service.actors.named_turn import NamedTurn
+from coterie.actors.service.actors.suspects import at_once
 from coterie.actors.service.actors.turn import Effects
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import ActorRecord, Message, Page, Tick, TimerChange
+from coterie.actors.state.actors.commands import SUSPICIOUS, ActorRecord, Ask, Mail, Message, Output, Page, Tick, TimerChange
 from coterie.actors.state.commands import Done, encode_result
 from coterie.actors.state.messages import DeliveryRules, StateRead
 from coterie.actors.state.tables import pack
@@ -35,3 +37,32 @@ def test_a_timer_may_arrive_before_the_answer_to_the_checkpoint_that_has_set_it(
     answers["mail"].set(pack(Page([tick])))
     assert not answers["checkpoint"].done
     assert turn.has_message == arrives
+
+
+def test_no_message_is_a_suspect_while_on_start_goes_on_after_an_ask():
+    def answer(message):
+        future = LightFuture()
+        if not isinstance(message, StateRead):
+            future.set(Applied(7, encode_result(Done(7))))
+        elif message.op == "mail":
+            future.set(pack(Page([Message(9, 0, "", 1, 0.0, b"1", None)])))
+        else:
+            future.set(pack({asked.ask.id: Output("reply", "", b"1")}))
+        return future
+
+    def flush():
+        for _ in range(5):
+            turn.flush()
+
+    suspects = []
+    ports = HolderPorts(lambda: 0.0, answer, lambda future, then: then(future))
+    record = ActorRecord("a", 5, fruitless=SUSPICIOUS)
+    turn = NamedTurn(record, 6, "", "n1", DeliveryRules(), ports, lambda deaths: suspects.append(deaths) or at_once(deaths))
+    asked = Asked(Ask(b"", "", 0, b"", "b", Mail(b"1")))
+    turn.begin()
+    turn.ask(asked, has_message=False)
+    flush()
+    assert (asked.reply.get(timeout=0).data, suspects) == (b"1", [])  # the process may die now
+    turn.succeeded(Effects())
+    flush()
+    assert (suspects, turn.has_message) == ([0], True)
