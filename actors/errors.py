@@ -168,7 +168,7 @@ class Deadlock(HandlerFailed):
     The message names them. Unless the actor catches it, its callers get it too.
 
     Attributes:
-        sent: Whether the callee still handles the message. That needs an earlier wait for the same ask, which has timed out.
+        sent: Whether the callee still handles the message, because it was sent before the circle closed.
     """
 
     def __init__(self, *args: object, sent: bool = False) -> None:

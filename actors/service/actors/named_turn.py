@@ -10,7 +10,7 @@ from typing import Final
 from coterie.actors.errors import DiskFull, describe
 from coterie.actors.messages import Consistency, Request
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.asks import Answers
+from coterie.actors.service.actors.asks import Answers, Asked
 from coterie.actors.service.actors.suspects import Admission, at_once
 from coterie.actors.service.actors.turn import OVERDRAFT, RETRY_PAUSE, TIMEOUT, Batch, Start, Turn
 from coterie.actors.service.holder import HolderPorts
@@ -82,6 +82,10 @@ class NamedTurn(Turn):
         retry_at = math.inf if self._retry_at == -math.inf else self._retry_at
         fetch_at = self._fetch_at if self._needs_messages else math.inf
         return min(retry_at, self._hung_at, self._resend_at, self.store_at, fetch_at, self._answers.wake_at, self.abandon_at)
+
+    def ask(self, asked: Asked, has_message: bool) -> None:
+        asked.ask = asked.ask._replace(starts=self._starting)
+        super().ask(asked, has_message)
 
     def resume(self) -> None:
         if self._called_at is not None:  # waiting for another actor is no hang

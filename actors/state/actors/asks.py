@@ -60,6 +60,7 @@ class OpenAsk(msgspec.Struct, array_like=True, eq=False):
     since: float
     handled: bool = False  # its reply is still in the outbox
     waits: bool = False  # it is an edge. That outlasts the caller's turn, because the message will wait again
+    starts: bool = False  # as in `Ask`
 
 
 class Answer(NamedTuple):
@@ -157,6 +158,7 @@ class Asks:
         callee = Party(ask.actor, key_in(mail.headers))
         origin = Origin(ask.topic, ask.seq, token)
         new = OpenAsk(caller, ask.id, origin, ask.digest, callee, method_in(mail.headers), ticket, exchange.clock.time)
+        new.starts = ask.starts
         self._add(new)
         if refusal := exchange.refusal_for(ask.actor, mail.headers):
             self._answer(new, Output("error", REFUSED, refusal.encode()))
@@ -173,13 +175,25 @@ class Asks:
         """Make an ask an edge, unless it would close a circle."""
         if ask.waits or ask.handled:
             return True
-        if circle := self._path(ask.callee, ask.caller):
-            self._answer(ask, Output("error", DEADLOCK_AFTER_SENDING if is_sent else DEADLOCK, describe_circle(circle).encode()))
-            return False
+        while circle := self._path(ask.callee, ask.caller):
+            # A failed start would close the same circle in each new turn, while the others wait for ever.
+            if not (ask.starts and self._break_elsewhere(circle)):
+                self._answer(ask, Output("error", DEADLOCK_AFTER_SENDING if is_sent else DEADLOCK, describe_circle(circle).encode()))
+                return False
         ask.waits = True
         self._awaited[ask.callee] += 1
         self._exchange.hurry(ask.callee)
         return True
+
+    def _break_elsewhere(self, circle: list[Party]) -> bool:
+        """End the last wait in a circle that belongs to no start, if there is one."""
+        for place in range(len(circle) - 1, 0, -1):
+            asks = [ask for ask in self.edges(circle[place - 1]) if ask.callee == circle[place]]
+            if not any(ask.starts for ask in asks):
+                for ask in asks:
+                    self._answer(ask, Output("error", DEADLOCK_AFTER_SENDING, describe_circle(circle[place:] + circle[:place]).encode()))
+                return True
+        return False
 
     def _stop_waiting(self, ask: OpenAsk) -> None:
         if ask.waits:

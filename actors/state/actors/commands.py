@@ -77,6 +77,7 @@ class Ask(NamedTuple):
     digest: Ticket  # of the arguments
     actor: Name
     mail: Mail
+    starts: bool = False  # it comes from `on_start` of a named actor
 
 
 class Message(NamedTuple):

@@ -319,3 +319,26 @@ def test_the_asks_of_on_start_do_not_count_among_those_of_a_message(start, inner
     cart.tell(Script.play)
     cart.ask(Script.ping)
     assert (cart.state(), stock.state()["book"]) == (["1"], 1)
+
+
+def test_a_named_actor_starts_although_it_asks_one_that_waits_for_it(cluster, run, name):
+    class Starter(Script):
+        def on_start(self):
+            assert asked.wait(TIMEOUT)
+            self.node.actor_named(name("first"), Script).ask(Script.ping)
+
+    async def script(actor):
+        waiting = asyncio.ensure_future(actor.node.actor_named(name("second"), Script).ask(Script.ping))
+        await asyncio.sleep(0)
+        await actor.node.actor_named(name("stock"), Stock).ask(Stock.take, "so that the first ask is stored")
+        asked.set()
+        return await waiting
+
+    asked = threading.Event()
+    run(Stock, name("stock"))
+    run(Starter, name("second"), args=(None,))
+    run(AsyncScript, name("first"), args=(script,))
+    with pytest.raises(Deadlock, match="will be handled") as raised:
+        cluster.actor_named(name("first"), AsyncScript).ask(AsyncScript.play)
+    assert raised.value.sent
+    assert cluster.actor_named(name("second"), Script).ask(Script.ping) == "pong"
