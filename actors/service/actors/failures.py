@@ -16,7 +16,7 @@ from uuid import UUID
 
 import msgspec
 
-from coterie.actors.errors import Deadlock, HandlerFailed, describe
+from coterie.actors.errors import Deadlock, HandlerFailed, describe, meaning
 from coterie.actors.state.actors.commands import Output
 from coterie.transport.interruptions import ignoring_errors
 
@@ -60,6 +60,8 @@ def reply_for(error: BaseException) -> Output:
     details = _Details()
     with ignoring_errors():  # the application's class may misbehave
         details.traceback = _shortened("".join(traceback.format_exception(error)))
+    if isinstance(meant := meaning(error), Deadlock):
+        error = meant
     if is_answer(error) or isinstance(error, Deadlock):
         below = [each for each in type(error).__mro__ if issubclass(each, HandlerFailed) and each is not HandlerFailed]
         details.classes = [(each.__module__, each.__qualname__) for each in below]

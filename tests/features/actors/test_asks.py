@@ -342,3 +342,12 @@ def test_a_named_actor_starts_although_it_asks_one_that_waits_for_it(cluster, ru
         cluster.actor_named(name("first"), AsyncScript).ask(AsyncScript.play)
     assert raised.value.sent
     assert cluster.actor_named(name("second"), Script).ask(Script.ping) == "pong"
+
+
+def test_a_deadlock_in_a_task_group_reaches_the_caller(start, inner):
+    async def script(actor):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(inner(actor, "own", AsyncScript).ask(AsyncScript.ping))
+
+    with pytest.raises(Deadlock, match="nothing was sent"):
+        start(AsyncScript, "own", script).ask(AsyncScript.play)
