@@ -412,7 +412,8 @@ class Turn:
         if self._waits is not None and asked in self._waits:
             self._drop(self._waits, asked)
             self._waits.freed += size_of(asked.ask.mail) if isinstance(outcome, Output) else 0
-            if isinstance(outcome, BaseException) and not any(each.ask.id == asked.ask.id for each in self._waits if asked.ask.mail.ticket):
+            twins = (each for each in self._waits if each.ask.id == asked.ask.id)  # they have the same `message_id`
+            if isinstance(outcome, BaseException) and not (asked.ask.mail.ticket and any(twins)):
                 self._open().withdrawn.append(asked.ask.id)
             if self._waits:
                 asked.resolve(outcome)
