@@ -88,7 +88,7 @@ class Activation(Performer):
                     with self._starting(message), FreshConnections(shared=True):
                         instance = self._create()
                         if self._has_hook("on_start"):
-                            self._change(self._turn.add, instance.call(instance.start)[1])
+                            self._change(self._turn.started, instance.call(instance.start)[1])
                     self._stop(self._take_outdated())
                 if self._instance is not None:
                     self._handle_stored(self._instance, message)
@@ -111,7 +111,7 @@ class Activation(Performer):
                     with self._starting(message):
                         instance = self._create()
                         if self._has_hook("on_start"):
-                            self._change(self._turn.add, (await self._acall(instance, instance.start))[1])
+                            self._change(self._turn.started, (await self._acall(instance, instance.start))[1])
                     await self._astop(self._take_outdated())
                 if self._instance is not None:
                     await self._ahandle_stored(self._instance, message)

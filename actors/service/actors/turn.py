@@ -219,13 +219,24 @@ class Turn:
     def abandon_call(self) -> None:
         """End a call, if there is one, that has neither succeeded nor failed."""
         self._called_at = self._current = None
+        self._end_asks()
+        self.send_alone([])
+
+    def started(self, effects: Effects) -> None:
+        """End the `on_start` of a key, which runs after `take`.
+
+        Only some attempts at a message begin with one, so its asks must not count among those of the message.
+        """
+        self.add(effects)
+        self._end_asks()
+
+    def _end_asks(self) -> None:
         if self._waits is not None:
             self._end_waits(
                 InvalidRequest("the call that made this ask has ended, and the ask may or may not take effect; await it in the call")
             )
             self._open().growth -= self._waits.freed
             self._waits = None
-        self.send_alone([])
 
     def send_alone(self, outputs: list[Output]) -> None:
         """Store outputs that belong to no call. They don't overtake the current one."""

@@ -276,6 +276,23 @@ def test_on_start_may_ask(start, inner):
     assert start(Starter, "cart", lambda actor: actor.number).ask(Script.play) == "1"
 
 
+def test_an_ask_in_on_start_does_not_count_among_those_of_a_message(start, inner):
+    class Starter(Script):
+        def on_start(self):
+            inner(self, "stock").ask(Stock.take, "start")
+
+    def script(actor):
+        inner(actor, "stock").ask(Stock.take, "book")
+        if actor.record.attempt == 1:
+            raise ValueError("again")
+
+    stock = start(Stock, "stock")
+    cart = start(Starter, "cart", script)
+    cart.tell(Script.play)
+    cart.ask(Script.ping)
+    assert stock.state()["book"] == 1
+
+
 def test_chains_go_on_although_too_many_calls_wait(cluster, run, monkeypatch):
     class Link(ClusterActor[None]):
         def follow(self, depth: int) -> int:
