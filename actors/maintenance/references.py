@@ -16,6 +16,7 @@ from coterie.actors.buffer.format import KEY_SHARED, block_key, unpack_document,
 from coterie.actors.disk.lmdb_env import META, unpack_sealed, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.maintenance.findings import Reporter
+from coterie.actors.state.actors.asks import ANSWERS
 from coterie.actors.state.actors.key_rows import HEADS, LINES, mail_key, row_key
 from coterie.actors.state.actors.timers import DUE, TIMERS, Due, due_key, timer_key
 from coterie.actors.state.stores.entries import ttl_class
@@ -143,6 +144,9 @@ class References:
                 yield b"S" + prefix_of(key)[1:], None
                 if ticket := unpack(body)[1]:
                     yield b"T" + ticket, None
+            case b"Q":
+                ANSWERS.decode(body)
+                yield b"S" + prefix_of(key)[1:], None
             case b"X":
                 yield b"T" + unpack(body)[1], None
 

@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from coterie.actors.maintenance.salvage.asks import OldAsks
 from coterie.actors.maintenance.salvage.keys import OldKeys
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.salvage.part import Part, Remains
@@ -54,6 +55,7 @@ class Actors(Part):
         self._receivers: set[str] = set()  # of those
         self._timers = {name: OldTimers(old, state.actors, name) for name in state.actors}
         self._keys = {name: OldKeys(old, state, name, self._timers[name]) for name in state.actors.keyed}
+        self._asks = OldAsks(old, state.actors)
         self._miscounted: set[str] = set()  # the actors whose mailboxes may have had other messages
 
     def load(self) -> Iterator[None]:
@@ -97,6 +99,9 @@ class Actors(Part):
                 self._receipts.add(outgoing.output.ticket)
             yield
         yield from self._load_receipts()
+        yield from self._asks.load(set(self._orphans))
+        for name in self._asks.doubtful_callees.intersection(self._keys):  # an awaited key passes others
+            self._keys[name].grants_are_exact = False
 
     def _add_mail(self, actor: ActorRecord, message: Message, ticket: bytes, keep: int) -> None:
         self._actors.load("actor_row", [b"M" + text_key(actor.name), number_key(message.seq), (message, ticket, keep)])
@@ -143,6 +148,7 @@ class Actors(Part):
             yield
 
     def screen(self, command: Command) -> Command:
+        self._asks.screen(command)
         if isinstance(command, SentOutbox):
             self._fill_tells(command)
         elif isinstance(command, FireTimers):
@@ -162,6 +168,8 @@ class Actors(Part):
                 self._miscounted.add(tell.actor)
             else:
                 output = Output("tell", tell.actor, self._filler, ticket=tell.ticket, keep=tell.keep)
+                if tell.ticket in self._asks.cut_off:  # unlike a tell, it never becomes a dead letter
+                    output = output._replace(kind="ask")
                 self._actors.outbox.replace(number_key(tell.row), NO_OUTPUT._replace(output=output))
                 self._receivers.add(tell.actor)
 
@@ -206,6 +214,7 @@ class Actors(Part):
                 self._receipts.tickets.remove(ticket)
             else:
                 self._receipts.settle(ticket, KEEP, NO_ANSWER)
+        yield from self._asks.finish(NO_ANSWER)
         for number, name in self._outputs.items():
             text = "a record, message, task or reply is lost" if number > self._actors.sent else "a message, task or reply may be lost"
             yield Loss("outbox", name, str(number), text)

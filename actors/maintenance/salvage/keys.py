@@ -13,8 +13,22 @@ from typing import Final
 from coterie.actors.maintenance.salvage.losses import Loss
 from coterie.actors.maintenance.salvage.part import Remains, first_texts
 from coterie.actors.maintenance.salvage.timers import OldTimers, message_of
+from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import NO_STATE, STATE_IS_LOST, KeyStep, KeySteps, Message, Waiting, size_of
-from coterie.actors.state.actors.key_rows import COMMON, HEADS, LINES, LONGEST_ROW_KEY, MAIL, STATES, STUCK, Head, InLine, mail_key, row_key
+from coterie.actors.state.actors.key_rows import (
+    AWAITED,
+    COMMON,
+    HEADS,
+    LINES,
+    LONGEST_ROW_KEY,
+    MAIL,
+    STATES,
+    STUCK,
+    Head,
+    InLine,
+    mail_key,
+    row_key,
+)
 from coterie.actors.state.actors.timers import Due, Timer
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import number_key, text_key
@@ -37,6 +51,7 @@ class OldKeys:
         self._digest = text_key(name)
         self._revision = state.revision
         self._receipts = state.actors.receipts
+        self._asks = state.actors.asks
         self._keys = state.actors.keyed[name]
         self._rows = self._keys.rows
         self._timers = timers
@@ -177,7 +192,7 @@ class OldKeys:
         if has_place and not head.waiting:
             head.received = 1
         elif head.waiting and not has_place:
-            head.line = COMMON
+            head.line = AWAITED if self._asks.is_awaited(Party(self._name, head.key)) else COMMON
             head.place = self._rows.next_number()
         if head.waiting:  # only the head knew which workers had declined it
             self.grants_are_exact = False
