@@ -133,6 +133,39 @@ TRACING.finished.drain(30)
         (span,) = [each for each in spans.read(tmp_path) if (each["name"], each["parent"]) == (f"actor {name}", span["id"])]
 
 
+def test_a_trace_follows_a_chain_of_asks(tmp_path):
+    lines = f"""
+from tests.support.processes import spans
+from coterie import AsyncClusterActor
+from coterie.actors.tracing import TRACING
+
+class Price(AsyncClusterActor[None]):
+    async def look_up(self) -> int:
+        return sum(await self.node.actor_named("sum").ask(7))
+
+class Stock(ClusterActor[None]):
+    def take(self) -> int:
+        return self.node.actor_named("price", Price).ask(Price.look_up)
+
+class Cart(ClusterActor[None]):
+    def pay(self) -> int:
+        return self.node.actor_named("stock", Stock, key="pen").ask(Stock.take)
+
+os.environ[spans.VARIABLE] = {str(tmp_path)!r}
+tracer = spans.trace_to_files("n1")
+node.ask(RegisterHandler(Price, name="price"))
+node.ask(RegisterHandler(Stock, name="stock", each="key"))
+node.ask(RegisterHandler(Cart, name="cart"))
+with tracer.start_as_current_span("request"):
+    assert node.actor_named("cart", Cart).ask(Cart.pay) == 7
+TRACING.finished.drain(30)
+"""
+    run(tmp_path / "a", free_address(), REGISTER + lines)
+    (span,) = spans.read(tmp_path, "app")
+    for name in ("cart", "stock", "price", "sum"):
+        (span,) = [each for each in spans.read(tmp_path) if (each["name"], each["parent"]) == (f"actor {name}", span["id"])]
+
+
 @pytest.mark.parametrize("end", ["", "while True: time.sleep(0.1)"])
 def test_the_program_ends_by_itself_or_at_the_first_ctrl_c(tmp_path, end):
     source = PROGRAM + REGISTER + "signal.signal(signal.SIGINT, signal.default_int_handler); print(total.ask(1), flush=True)\n" + end
