@@ -86,7 +86,7 @@ def key_document(answer: bytes) -> Document:
     report = decode_key(answer)
     if report.refusal:
         raise InvalidRequest(report.refusal.replace("pass key=… to actor_named", "name the key (coterie actors … --key)"))
-    return (_summary(report) if report.head is not None else {"key": None}) | _contents(report)
+    return (_summary(report) if report.head is not None else {"key": None, "waitsFor": _callees(report)}) | _contents(report)
 
 
 @named("actor", "prefix", "after", "limit", "stuck", "whole", name="actor")
@@ -121,7 +121,12 @@ def _summary(report: KeyReport) -> Document:
         "failures": head.failures,
         "retryAt": head.retry_at / 1000 or None,
         "reason": head.error or None,  # `error` marks a refusal
+        "waitsFor": _callees(report),
     }
+
+
+def _callees(report: KeyReport) -> list[Document]:
+    return [{"actor": each.actor, "key": each.key or None, "method": each.method or None, "since": each.since} for each in report.callees]
 
 
 def _contents(report: KeyReport) -> Document:

@@ -323,7 +323,7 @@ class ActorStatus:
         missed: Records that retention has removed before the actor got them.
         gap: Describes the latest of those.
         problems: The kinds of its present warnings: failed, stopped, retrying, hung, absent, blocked, full, gap, stuck_keys, hung_keys,
-            behind, late, letters.
+            asking, behind, late, letters.
         keys: Keys that have a state, timers or waiting messages. None unless it is a class with keys, like the next two.
         active_keys: Keys that a process is handling now.
         stuck_keys: Keys whose next message keeps failing, or whose state no process can read.
@@ -332,6 +332,9 @@ class ActorStatus:
         timers: Number of its timers.
         timer_delay: Seconds for which a timer has been due, without having reached its mailbox.
         dead_letters: Its dead letters that nobody has requeued or dismissed.
+        waits_for: The names of up to 16 actors whose replies it waits for, the longest wait first.
+        oldest_ask: Seconds since it made the oldest of those asks. None if it waits for no actor.
+        asking_keys: Keys that wait for another actor. None unless it is a class with keys.
     """
 
     name: str
@@ -354,6 +357,9 @@ class ActorStatus:
     timers: int = 0
     timer_delay: float = 0.0
     dead_letters: int = 0
+    waits_for: tuple[str, ...] = ()
+    oldest_ask: float | None = None
+    asking_keys: int | None = None
 
 
 @attrs.define(frozen=True)

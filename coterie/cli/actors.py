@@ -39,7 +39,8 @@ _ESCAPE: Final = re.compile(r"\\\\|\\u([0-9a-f]{4})")
 def actors(target: Target, output: str | None) -> None:
     """Show the actors of a cluster, and act on them.
 
-    For each actor, shows its host, its waiting messages, the size of its state, and its last error. A class with keys has one row.
+    For each actor, shows its host, its waiting messages, the size of its state, the actors that it waits for, and its last error.
+    A class with keys has one row.
     """
     found = fetch_status(target.require_http(AVAILABLE)).get("Actors")
     if found is None:
@@ -50,7 +51,7 @@ def actors(target: Target, output: str | None) -> None:
 @actors.command("keys", epilog=examples("actors keys", "cart", "cart --stuck", "cart --prefix eu/ --limit 1000"))
 @NAME
 @PREFIX
-@flag("stuck", "Only the keys that keep failing, hang, or have a state that no process can read.", variable=False, is_flag=True)
+@flag("stuck", "Only the keys that keep failing, hang, wait long for an actor, or have an unreadable state.", variable=False, is_flag=True)
 @flag("after", "Continue after this key.", variable=False, default="", metavar="KEY")
 @flag("limit", "Maximum number of keys to show.", variable=False, type=click.IntRange(min=1), default=100, show_default=True, metavar="N")
 @target_options("15s")
@@ -72,7 +73,7 @@ def list_keys(target: Target, name: str, prefix: str, stuck: bool, after: str, l
 @target_options("15s")
 @OUTPUT
 def show(target: Target, name: str, key: str | None, output: str | None) -> None:
-    """Show one key with its timers, or the timers of a named actor.
+    """Show the timers of a key or a named actor, and the asks that it waits for.
 
     Exit code 1: the key has no state, timers or waiting messages.
     """
@@ -81,7 +82,7 @@ def show(target: Target, name: str, key: str | None, output: str | None) -> None
         raise CommandError(f"actor {name}: this key has no state, timers or waiting messages; see `coterie actors keys`", REFUSED)
     answer["timers"] = sorted(_timers(target, name, answer), key=lambda timer: (timer["due"], timer["name"]))
     del answer["nextTimer"]
-    print_answer(answer if key is not None else {"timers": answer["timers"]}, "key_view", output)
+    print_answer(answer if key is not None else {field: answer[field] for field in ("timers", "waitsFor")}, "key_view", output)
 
 
 def _timers(target: Target, name: str, answer: Document) -> Iterator[Document]:

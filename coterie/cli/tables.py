@@ -177,6 +177,11 @@ def _actor_totals(actor: Document) -> str:
     parts = []
     if actor.get("Keys") is not None:
         parts.append(f"keys: {actor['Keys']:,} stored, {actor['ActiveKeys']:,} active, {actor['StuckKeys']:,} stuck")
+    if actor.get("WaitsFor"):
+        asking = (
+            "waits" if actor["AskingKeys"] is None else "1 key waits" if actor["AskingKeys"] == 1 else f"{actor['AskingKeys']:,} keys wait"
+        )
+        parts.append(f"{asking} for {', '.join(actor['WaitsFor'])}; oldest ask: {_span(actor['OldestAsk'])}")
     if actor.get("Timers"):
         parts.append(f"timers: {actor['Timers']:,}" + (f", {_span(actor['TimerDelay'])} late" if actor["TimerDelay"] >= 1 else ""))
     if (actor.get("OldestWait") or 0) >= 1:
@@ -198,7 +203,7 @@ def keys_view(document: Document) -> RenderableType:
     lines: list[RenderableType] = []
     for key in document["keys"]:
         size = "-" if key["stateBytes"] is None else _size(key["stateBytes"])
-        condition = _key_condition(key)
+        condition = "\n".join([_key_condition(key), *(f"waits for {each}" for each in _callees(key))])
         table.add_row(*map(Text, (key["key"], size, str(key["timerCount"]), str(key["waiting"]), condition)))
         facts = f"state {size}, timers {key['timerCount']}, waiting {key['waiting']}\n{condition}"
         lines += [Text(key["key"], "bold"), Padding(Text(facts), (0, 0, 0, 2))]
@@ -216,6 +221,15 @@ def _key_condition(key: Document) -> str:
     return f"{condition}: {key['reason']}" if key["reason"] else condition
 
 
+def _callees(document: Document) -> list[str]:
+    """Describe the asks for which a key or a named actor waits."""
+    lines = []
+    for each in document["waitsFor"]:
+        key = "" if each["key"] is None else f", key {each['key']}"
+        lines.append(f"{each['actor']}{key}, method {each['method'] or 'on_receive'}, since {_moment(each['since'])}")
+    return lines
+
+
 def key_view(document: Document) -> RenderableType:
     """Format the document of `coterie actors show`."""
     table = _table("timer", "due", "every", "calls", "data")
@@ -227,12 +241,13 @@ def key_view(document: Document) -> RenderableType:
         every = f"{timer['every']:.10g} s" if timer["every"] else ""
         table.add_row(*map(Text, (timer["name"], due, every, timer["method"] or "on_receive", _preview(data))))
     timers = table if document["timers"] else Text("no timers")
+    waits = tuple(("waits for", each) for each in _callees(document))
     if "key" not in document:
-        return timers
+        return Group(_facts(waits), Text(), timers) if waits else timers
     state = "-" if document["data"] is None else f"{_preview(base64.b64decode(document['data']))} ({_size(document['stateBytes'])})"
     state = "destroyed by damage on a disk" if "lost" in document else state
     facts = ("key", document["key"]), ("condition", _key_condition(document)), ("waiting", document["waiting"]), ("state", state)
-    return Group(_facts(facts), Text(), timers)
+    return Group(_facts((*facts, *waits)), Text(), timers)
 
 
 def jobs_view(document: Document) -> RenderableType:

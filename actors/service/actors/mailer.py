@@ -277,8 +277,13 @@ def _explain(cause: _Cause, answer: LightFuture) -> None:
 
 
 def _explain_key(cause: _Cause, answer: LightFuture) -> None:
-    head = decode_key(answer.get()).head if answer.error is None else None
-    cause.text = f": this key is stuck: {head.error}" if head is not None and head.error else ""
+    report = decode_key(answer.get()) if answer.error is None else None
+    if report is not None and report.head is not None and report.head.error:
+        cause.text = f": this key is stuck: {report.head.error}"
+    elif report is not None and report.callees:
+        cause.text = f": this key waits for the actor {report.callees[0].actor!r}"
+    else:
+        cause.text = ""
 
 
 def _late(call: Call, cause: str = "") -> BaseException:

@@ -73,6 +73,26 @@ ANSWERS: Final = Kind[Answer](b"Q", pack, msgspec.msgpack.Decoder(Answer).decode
 _decode_open: Final = msgspec.msgpack.Decoder(list[OpenAsk]).decode
 
 
+class Waiters:
+    """An index of the edges that leave one actor, for the status. No rule reads it."""
+
+    def __init__(self) -> None:
+        self.keys: Counter[str] = Counter()  # the edges of each key that has some
+        self.by_callee: dict[str, dict[OpenAsk, None]] = {}  # by its name, oldest first. No inner dictionary is empty
+
+    def add(self, ask: OpenAsk) -> None:
+        self.keys[ask.caller.key] += 1
+        self.by_callee.setdefault(ask.callee.actor, {})[ask] = None
+
+    def remove(self, ask: OpenAsk) -> None:
+        self.keys[ask.caller.key] -= 1
+        if not self.keys[ask.caller.key]:
+            del self.keys[ask.caller.key]
+        del self.by_callee[ask.callee.actor][ask]
+        if not self.by_callee[ask.callee.actor]:
+            del self.by_callee[ask.callee.actor]
+
+
 class Exchange(Protocol):
     """The part of the `ActorTable` that asks need."""
 
@@ -90,7 +110,7 @@ class Asks:
 
     Attributes:
         open: {caller: {id: ask}}, oldest first. No inner dictionary is empty.
-        answers: By the name of the caller.
+        answers, waiters: By the name of the caller.
     """
 
     def __init__(self, tables: Tables, exchange: Exchange, changed: Callable[[Settled], object]) -> None:
@@ -99,11 +119,13 @@ class Asks:
         self._changed = changed
         self.open: dict[Party, dict[bytes, OpenAsk]] = {}
         self.answers: dict[str, Table[Answer]] = {}
+        self.waiters: dict[str, Waiters] = {}
         self._by_ticket: dict[bytes, list[OpenAsk]] = {}  # callers share a ticket if they give the same `message_id`
         self._awaited: Counter[Party] = Counter()  # the edges that lead to each callee
 
     def add_actor(self, name: str) -> None:
         self.answers[name] = self._tables.open(ANSWERS, text_key(name))
+        self.waiters[name] = Waiters()
 
     # -- reads ------------------------------------------------------------------------------------------------------------------
 
@@ -182,6 +204,7 @@ class Asks:
                 return False
         ask.waits = True
         self._awaited[ask.callee] += 1
+        self.waiters[ask.caller.actor].add(ask)
         self._exchange.hurry(ask.callee)
         return True
 
@@ -198,6 +221,7 @@ class Asks:
     def _stop_waiting(self, ask: OpenAsk) -> None:
         if ask.waits:
             ask.waits = False
+            self.waiters[ask.caller.actor].remove(ask)
             self._awaited[ask.callee] -= 1
             if not self._awaited[ask.callee]:
                 del self._awaited[ask.callee]
@@ -258,8 +282,11 @@ class Asks:
         return pack([ask for asks in self.open.values() for ask in asks.values()])
 
     def load(self, row: bytes) -> None:
-        for ask in _decode_open(row):
+        asks = _decode_open(row)
+        for ask in asks:
             self._add(ask)
+        for ask in sorted((ask for ask in asks if ask.waits), key=lambda ask: ask.since):
+            self.waiters[ask.caller.actor].add(ask)
 
 
 def describe_circle(circle: list[Party]) -> str:

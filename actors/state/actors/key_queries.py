@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterator
-from itertools import groupby
+from itertools import groupby, islice
 from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
 
+from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import OVERHEAD, unknown_actor, wrong_address
 from coterie.actors.state.actors.grants import Grant
 from coterie.actors.state.actors.key_rows import Head, row_key
@@ -20,13 +21,23 @@ from coterie.actors.state.tables import text_key
 QUERIES: Final = ("key", "key_page")
 MAX_PAGE: Final = 1000  # keys that one read looks at
 MAX_TIMERS: Final = 1000  # in one report
-HUNG: Final = 30.0  # seconds after which a key that has kept its grant counts as hanging
+MAX_CALLEES: Final = 16  # in one report, or one row of the status
+HUNG: Final = 30.0  # seconds after which the status reports a key that has kept its grant, or an ask
 
 Which = Literal["stored", "stuck", "all"]  # "all" includes the keys that have only mail so far, and "stuck" those that hang
 
 
+class Callee(NamedTuple):
+    """An actor or a key whose reply another one waits for."""
+
+    actor: str
+    key: str
+    method: str  # "": `on_receive`
+    since: float
+
+
 class KeyReport(NamedTuple):
-    """One key. A named actor has only its timers here."""
+    """One key. A named actor has only its timers and callees here."""
 
     head: Head | None = None  # None: the key has no rows
     state: bytes | None = None
@@ -36,6 +47,7 @@ class KeyReport(NamedTuple):
     refusal: str = ""
     unknown: bool = False  # nobody has registered the actor
     next_timer: str = ""  # the `after` for its further timers. "": there are none
+    callees: tuple[Callee, ...] = ()
 
 
 class KeyPage(NamedTuple):
@@ -69,7 +81,13 @@ def _key(table: ActorTable, name: str, key: str, with_timers: bool, after: str) 
         return KeyReport(refusal=refusal)
     head = table.keyed[name].rows.find(key) if key else None
     report = KeyReport() if head is None else _report(table.keyed[name], head, True)
+    report = report._replace(callees=_callees(table, name, key))
     return _with_timers(report, table.timers[name], key, after) if with_timers else report
+
+
+def _callees(table: ActorTable, name: str, key: str) -> tuple[Callee, ...]:
+    asks = islice(table.asks.edges(Party(name, key)), MAX_CALLEES)
+    return tuple(Callee(ask.callee.actor, ask.callee.key, ask.method, ask.since) for ask in asks)
 
 
 def _report(keys: Keys, head: Head, with_state: bool) -> KeyReport:
@@ -105,16 +123,17 @@ def _page(table: ActorTable, wall: float, name: str, prefix: str, after: str, mo
     heads = _stuck(keys, prefix, after, wall) if which == "stuck" else keys.rows.listed(prefix, after, False)
     for seen, head in enumerate(heads, 1):
         if head.key.startswith(prefix) and (which != "stored" or head.version or head.timers):
-            report = _report(keys, head, whole)
+            report = _report(keys, head, whole)._replace(callees=_callees(table, name, head.key))
             found.append(_with_timers(report, keys.timers, head.key) if whole and head.timers else report)
             size += len(head.error) + len(report.state or b"") + sum(map(_size_of, found[-1].timers))
+            size += sum(OVERHEAD + len(each.actor) + len(each.key) for each in report.callees)
         if seen == most or size >= PAGE_BYTES:
             return KeyPage(found, head.key)
     return KeyPage(found)
 
 
 def _stuck(keys: Keys, prefix: str, after: str, wall: float) -> Iterator[Head]:
-    """Yield the keys that have an error or that hang, in the order of their rows."""
+    """Yield the keys that have an error or an old grant, in the order of their rows."""
     old = (key for key, grant in keys.grants.items() if grant.since + HUNG <= wall and key.startswith(prefix))
     hung = map(keys.rows.head, sorted((key for key in old if row_key(key) > row_key(after)), key=row_key))
     merged = heapq.merge(keys.rows.listed(prefix, after, True), hung, key=lambda head: row_key(head.key))

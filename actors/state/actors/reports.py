@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import islice
+from collections.abc import Container, Iterator, Mapping, Sequence
+from itertools import filterfalse, islice
 from typing import Final, NamedTuple
 
 import attrs
@@ -17,8 +17,9 @@ from coterie.actors.buffer.patterns import PatternIndex
 from coterie.actors.messages import ActorStatus
 from coterie.actors.messages.status import ACTOR_ERROR
 from coterie.actors.runtime.durations import brief_duration
+from coterie.actors.state.actors.asks import Waiters
 from coterie.actors.state.actors.commands import KEYS, ActorRecord, SendMail, lost_to_damage
-from coterie.actors.state.actors.key_queries import HUNG
+from coterie.actors.state.actors.key_queries import HUNG, MAX_CALLEES
 from coterie.actors.state.actors.keys import Keys
 from coterie.actors.state.actors.table import DELETED
 from coterie.actors.state.actors.timers import NEVER
@@ -42,7 +43,7 @@ _LIMITS: Final = SendMail("", [])
 
 
 class OldestGrant(NamedTuple):
-    """The grant that a worker has held longest."""
+    """The grant that a worker has held longest, among keys that wait for no actor."""
 
     node: str
     lock: str
@@ -62,6 +63,14 @@ class KeyFacts(NamedTuple):
     grants: tuple[OldestGrant, ...] = ()
 
 
+class AskFacts(NamedTuple):
+    """The asks for which a named actor waits, or the keys of a class."""
+
+    callees: tuple[str, ...] = ()  # the longest wait first
+    since: float | None = None  # of that wait
+    callers: int = 0
+
+
 class ActorFacts(NamedTuple):
     """A copy of what the shared state knows about a name. Any thread may read it."""
 
@@ -75,6 +84,7 @@ class ActorFacts(NamedTuple):
     timers: int = 0
     next_due: int = NEVER  # milliseconds
     letters: int = 0
+    asks: AskFacts = AskFacts()
 
     def stored(self, key: str) -> int:
         return number(self.positions[key].value) if key in self.positions else 0
@@ -133,24 +143,33 @@ def _facts(state: SharedState, name: str) -> ActorFacts:
     processes = len({(each.node, each.process) for each in offers})
     if name not in table:
         return ActorFacts(name, None, table.holder(name), processes, {})
+    waiters = table.asks.waiters[name]
+    # An edge outlasts its caller's process. Without one, the callee is not what holds the actor up.
+    runs = table.runs(table[name]) if keys is None else bool(processes)
     return ActorFacts(
         name=name,
         record=copy.copy(table[name]),
         holder=table.holder(name),
         processes=processes,
         positions=dict(state.maps.get(PREFIX + name, {})),
-        keys=None if keys is None else _key_facts(keys),
+        keys=None if keys is None else _key_facts(keys, waiters.keys),
         oldest_mail=table.oldest_mail(name) if keys is None else _oldest_key_mail(keys),
         timers=len(table.timers[name].rows),
         next_due=table.timers[name].next_due,
         letters=table.letters[name].number if name in table.letters else 0,
+        asks=_ask_facts(waiters) if runs else AskFacts(),
     )
 
 
-def _key_facts(keys: Keys) -> KeyFacts:
+def _ask_facts(waiters: Waiters) -> AskFacts:
+    oldest = sorted((next(iter(asks)).since, callee) for callee, asks in waiters.by_callee.items())
+    return AskFacts(tuple(callee for _, callee in oldest[:MAX_CALLEES]), oldest[0][0] if oldest else None, len(waiters.keys))
+
+
+def _key_facts(keys: Keys, asking: Container[str]) -> KeyFacts:
     rows = keys.rows
     stuck = rows.stuck.first()
-    oldest = (grant for held in keys.grants.held.values() for grant in islice(held.values(), 1))
+    oldest = (held[key] for held in keys.grants.held.values() for key in islice(filterfalse(asking.__contains__, held), 1))
     has_no_mail_room = len(rows.mail) >= _LIMITS.class_most or rows.counters.mail_bytes >= _LIMITS.class_bytes
     return KeyFacts(
         stored=len(rows.heads),
@@ -227,7 +246,9 @@ class ActorMonitor:
             if facts.keys is None:
                 row, problems = self._of_named(row, facts, record, backlog, now, wall, hosts)
             else:
-                row, problems = self._of_keys(row, facts.keys, now, hosts)
+                row, problems = self._of_keys(row, facts.keys, facts.asks, now, hosts)
+            if row.oldest_ask is not None and min(self._lasted(now, "asking", row.name), row.oldest_ask) >= HUNG:
+                problems["asking"] = _why_asking(row)
             # After an outage, timers are late for a moment.
             is_late = row.timer_delay > ON_TIME and self._lasted(now, "late", row.name) >= PATIENCE and row.timer_delay >= PATIENCE
             problems |= _shared_problems(row, is_late, is_explained=not problems.keys() <= {"gap"})
@@ -248,7 +269,8 @@ class ActorMonitor:
         waiting = record.received - record.handled + backlog.waiting[facts.name]
         token = facts.holder.token if facts.holder is not None else 0
         progress = record.handled + backlog.passed[facts.name]
-        stalled = (self._lasted(now, "waiting", facts.name, token, progress) if waiting else 0.0) >= PATIENCE
+        could_go_on = bool(waiting) and not facts.asks.callees
+        stalled = could_go_on and self._lasted(now, "waiting", facts.name, token, progress) >= PATIENCE
         row = attrs.evolve(
             row,
             kind="function" if facts.is_function else "class",
@@ -262,7 +284,7 @@ class ActorMonitor:
         )
         return row, dict(_problems(row, record, stalled, wall, hosts))
 
-    def _of_keys(self, row: ActorStatus, keys: KeyFacts, now: float, hosts: Hosts) -> tuple[ActorStatus, dict[str, str]]:
+    def _of_keys(self, row: ActorStatus, keys: KeyFacts, asks: AskFacts, now: float, hosts: Hosts) -> tuple[ActorStatus, dict[str, str]]:
         row = attrs.evolve(
             row,
             kind="keys",
@@ -272,6 +294,7 @@ class ActorMonitor:
             keys=keys.stored,
             active_keys=keys.active,
             stuck_keys=keys.stuck,
+            asking_keys=asks.callers,
         )
         hung = [grant for grant in keys.grants if self._lasted(now, "granted", grant.lock, grant.number) >= HUNG]
         is_absent = bool(keys.waiting) and not row.processes and self._lasted(now, "absent", row.name) >= PATIENCE
@@ -293,6 +316,8 @@ def _row(facts: ActorFacts, record: ActorRecord, wall: float) -> ActorStatus:
         timers=facts.timers,
         timer_delay=max(0.0, wall - facts.next_due / 1000),
         dead_letters=facts.letters,
+        waits_for=facts.asks.callees,
+        oldest_ask=None if facts.asks.since is None else max(0.0, wall - facts.asks.since),
     )
 
 
@@ -372,6 +397,15 @@ def _shared_problems(actor: ActorStatus, is_late: bool, is_explained: bool) -> I
     if actor.dead_letters:
         remedy = f"see `coterie dead-letters`, then requeue them, or run `coterie actors dismiss {as_argument(actor.name)}`"
         yield "letters", f"has dead letters ({actor.dead_letters:,}); {remedy}"
+
+
+def _why_asking(actor: ActorStatus) -> str:
+    name = as_argument(actor.name)
+    wait = f"has waited for the actor {actor.waits_for[0]!r} for {brief_duration(actor.oldest_ask or 0)}"
+    remedy = "and find out why that actor doesn't answer"
+    if actor.kind == "keys":
+        return f"has a key that {wait}; see `coterie actors keys --stuck {name}`, {remedy}"
+    return f"{wait}; see `coterie actors show {name}`, {remedy}"
 
 
 def _why_hung(actor: ActorStatus, record: ActorRecord, hosts: Hosts) -> str:

@@ -598,7 +598,7 @@ class ActorTable(dict[str, ActorRecord]):
         self._states.remove(text_key(name))
         self.timers.pop(name).clear("")
         self.asks.forget(Party(name, ""), lambda origin: True)
-        del self.asks.answers[name]
+        del self.asks.answers[name], self.asks.waiters[name]
         self.keyed.pop(name, None)
         self.letters.pop(name, None)
         if self.has_format_10:

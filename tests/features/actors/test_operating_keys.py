@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie import ActorStatus, Cluster, ClusterActor, Config, RejectRecord
+from coterie import ActorStatus, Cluster, ClusterActor, Config, DeadlineExceeded, RejectRecord
 from coterie.actors.state.actors.commands import NO_STATE, ChangeKey
 from coterie.actors.state.messages import request
 from coterie.testing import LocalCluster, LocalNode
@@ -235,3 +235,39 @@ def test_a_state_that_damage_has_destroyed_is_not_shown_as_a_value(node: LocalNo
     assert "destroyed the state" in run(node, "actors", "state", "cart", "--key", "ada", code=1)
     assert "destroyed by damage" in run(node, "actors", "show", "cart", "--key", "ada", "--output", "table")
     assert json.loads(run(node, "actors", "export", "cart")) == {"key": "ada", "lost": True, "timers": []}
+
+
+class Buyer(ClusterActor[None]):
+    def buy(self) -> None:
+        self.node.actor_named("slow", Cart, key=ODD).ask(Cart.wait)
+
+
+@pytest.mark.parametrize("key", [None, "ada"], ids=["named", "key"])
+def test_a_long_ask_names_its_callee_and_only_the_callee_hangs(node: LocalNode, monkeypatch: pytest.MonkeyPatch, key: str | None) -> None:
+    for constant in ("reports.HUNG", "reports.PATIENCE", "key_queries.HUNG"):
+        monkeypatch.setattr(f"coterie.actors.state.actors.{constant}", 0)
+    gate = threading.Event()
+    node.register(Cart, name="slow", each="key", args=(gate,))
+    node.register(Buyer, name="buyer", **({"each": "key"} if key else {}))
+    buyer = node.actor_named("buyer", Buyer, key=key)
+    try:
+        buyer.tell(Buyer.buy)
+        found = eventually(lambda: (found := row(node, "buyer")).waits_for and found)
+        assert (found.problems, found.waits_for, found.asking_keys) == (("asking",), ("slow",), 1 if key else None)
+        assert row(node, "slow").problems == ("hung_keys",)
+        assert "ada" not in (status := call(node, "status")[1]) and "a b&c" not in status
+        assert ("1 key waits for slow" if key else "buyer waits for slow") in " ".join(run(node, "actors", "--output", "table").split())
+
+        (warning,) = [each for each in node.status().warnings if "for the actor 'slow'" in each]
+        find = warning.split("`")[1].split()[1:]
+        answer = json.loads(run(node, *find))
+        (callee,) = (answer["keys"][0] if key else answer)["waitsFor"]
+        assert (callee["actor"], callee["key"], callee["method"]) == ("slow", ODD, "wait")
+        table = " ".join(run(node, *find, "--output", "table").split())
+        assert "waits for slow, key a b&c" in table and "\x1b" not in table
+        if key:
+            with pytest.raises(DeadlineExceeded, match="this key waits for the actor 'slow'"):
+                buyer.using(timeout=3).ask(Buyer.buy)
+    finally:
+        gate.set()
+    eventually(lambda: (found := row(node, "buyer")).waiting == 0 and (found.waits_for, found.oldest_ask) == ((), None))

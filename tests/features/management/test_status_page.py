@@ -168,6 +168,7 @@ def test_the_page_begins_with_a_stuck_actor_and_a_phone_shows_its_error(browser:
     cluster = FakeCluster()
     error = "ValueError: the amount of this order is negative, so nobody can pay it"
     totals = {"keys": 1_200_000, "active_keys": 16, "stuck_keys": 2, "oldest_wait": 400.0, "timers": 1_100_000, "dead_letters": 1}
+    totals |= {"waits_for": ("stock", "<b>"), "oldest_ask": 3.0, "asking_keys": 12}
     cart = ActorStatus("cart", "keys", "", "running", 3, "", 12_345, 1 << 28, error, 1.0, problems=("stuck_keys", "letters"), **totals)
     cluster.answers[Status] = attrs.evolve(STATUS, actors=(ActorStatus("billing", "class", "n1", "running", 1, "", 0, 21), cart))
     cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
@@ -177,6 +178,7 @@ def test_the_page_begins_with_a_stuck_actor_and_a_phone_shows_its_error(browser:
         browser.wait_for("The actor cart has 2 stuck keys and has 1 dead letter.", "#verdict")
         assert browser.run("[!!$('quorum').querySelector('.warn'), !!$('quorum').querySelector('.good')]") == [True, False]
         assert "1,200,000 keys, 16 active, 2 stuck, 1,100,000 timers, oldest wait 7" in browser.text("#actors")
+        assert "12 keys wait for stock and <b>, oldest ask 3" in browser.text("#actors")
         assert error in browser.text("#actors")
         assert browser.run("[...$('actors').querySelectorAll('small')].every(line => line.scrollHeight <= line.clientHeight)")
         assert browser.run("document.documentElement.scrollWidth") == 390

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.actors.state.actors.commands import ActorRecord
-from coterie.actors.state.actors.reports import ActorFacts, ActorMonitor, ActorReport, Hosts, KeyFacts, OldestGrant, backlog_of
+from coterie.actors.state.actors.reports import ActorFacts, ActorMonitor, ActorReport, AskFacts, Hosts, KeyFacts, OldestGrant, backlog_of
 from coterie.actors.state.locks import LockRequest
 from coterie.cli.output import OK, REFUSED, status_code
 
@@ -86,3 +86,17 @@ def test_keys_without_a_process_warn_only_while_messages_wait() -> None:
     monitor = ActorMonitor()
     seen = [problems(monitor, now, 0, keys=KeyFacts(waiting=waiting)) for now, waiting in ((0, 0), (100, 1), (130, 2))]
     assert seen == [(), (), ("absent",)]
+
+
+def test_a_long_ask_is_no_hang_and_its_time_does_not_count_afterwards() -> None:
+    def seen(now: float, asks: AskFacts) -> ActorReport:
+        record = ActorRecord("a", 1, token=7, state_bytes=2, received=1)
+        facts = [ActorFacts("a", record, LockRequest("n1", "p", 1, 10.0, 1, 7), 1, {}, asks=asks)]
+        return monitor.report(facts, backlog_of(facts, {}), now, now)
+
+    monitor = ActorMonitor()
+    early, _, late = (seen(now, AskFacts(("stock",), 0.0, 1)) for now in (0, 29, 30))
+    assert (early.warnings, early.actors[0].waits_for) == ((), ("stock",))
+    assert (late.actors[0].problems, late.actors[0].condition) == (("asking",), "running")
+    assert "has waited for the actor 'stock' for 30 s" in late.warnings[0]
+    assert [seen(now, AskFacts()).actors[0].problems for now in (31, 60, 61)] == [(), (), ("hung",)]
