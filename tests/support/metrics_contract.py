@@ -236,7 +236,9 @@ def full() -> Metrics:
     metrics.certificates.labels("node").set(1.0)
     metrics.certificate_starts.labels("node").set(0.0)
     metrics.tasks.show(TaskReport((TaskQueueStatus("mail", workers=1, progress=0.5),), {"mail": {"started": 1}}, processes={"default": 1}))
-    metrics.named_actors.show((ActorStatus("billing", host="n1", condition="hung", waiting=1, problems=("hung",), keys=1),))
+    metrics.named_actors.show(
+        (ActorStatus("billing", host="n1", condition="hung", waiting=1, last_error_at=1.0, problems=("hung",), keys=1),)
+    )
     metrics.jobs.show((JobStatus("report"),))
     metrics.inboxes.sample([("events", FakeActor())])
     return metrics

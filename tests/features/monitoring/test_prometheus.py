@@ -26,6 +26,7 @@ import pytest
 
 from coterie import Cluster, HandlerActor, RegisterHandler, RejectRecord, StorageError
 from coterie.actors.state.commands import Acquire, RegisterJob, UnregisterJob
+from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.messages import request
 from coterie.actors.state.tasks.commands import Enqueue
 from tests.support.authority import HOUR, Authority
@@ -56,6 +57,7 @@ REASON = missing_requirement()
 needs_prometheus = pytest.mark.skipif(bool(MISSING), reason=MISSING)
 # these depend on the speed of the machine that runs the tests
 SLOW_MACHINE = {"CoterieCommitSlow", "CoterieFsyncSlow", "CoterieGossipUnhealthy"}
+ENDED_FIT = SetLimits().ended_bytes // 1_000_000  # results of a megabyte that the cluster keeps, or failed tasks
 KNOWN = {*CONTRACT, *OURS, *PROCESS}
 
 
@@ -162,7 +164,7 @@ class Watched:
         keys = {"tls_ca": certs / "ca.pem", "tls_cert": certs / "n1.pem", "tls_key": certs / "n1-key.pem"}
         self.secured = ProcessCluster(directory / "tls", 1, tls_enable=True, **{name: str(path) for name, path in keys.items()}).nodes[0]
         self.targets = directory / "targets.json"
-        self.settings = ALONE | {"data_dir": directory / "service", "mgmt_addr": free_address()}
+        self.settings = ALONE | {"data_dir": directory / "service", "mgmt_addr": free_address(), "backlog_size": 320 << 20}
         self.worker = Cluster(**self.settings)
         self.prometheus: Prometheus
 
@@ -416,11 +418,11 @@ def test_alerts_for_workers_of_two_versions_and_large_results(watched: Watched) 
     for puppet, retries in ((old, 1), (new, 2)):
         puppet.work("changed", slots=0, retries=retries)
 
-    @watched.worker.task(keep="30s")
+    @watched.worker.task(keep="5m")
     def renders() -> bytes:
         return bytes(1_000_000)
 
-    for _ in range(70):
+    for _ in range(ENDED_FIT + 3):
         renders.enqueue()
     yield
     old.die()
@@ -470,8 +472,11 @@ def test_alerts_for_too_many_tasks(watched: Watched) -> Iterator[None]:
     def rejects(data: bytes) -> None:
         raise RejectRecord("never")
 
-    for delay in [0] * 70 + [3600] * 270:
-        rejects.using(delay=delay).enqueue(bytes(1_000_000))
+    for _ in range(ENDED_FIT + 3):
+        rejects.enqueue(bytes(1_000_000))
+    eventually(lambda: "failed and dropped" in " ".join(watched.worker.status().warnings), "they have left the backlog", within=120)
+    for _ in range(270):
+        rejects.using(delay=3600).enqueue(bytes(1_000_000))
     yield
     warnings = " ".join(watched.worker.status().warnings)
     assert "the task queue is 80 % full" in warnings and "task 'rejects': 3 failed and dropped" in warnings
