@@ -6,7 +6,7 @@ import inspect
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, Self, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, cast, overload
 
 import pykka
 
@@ -30,7 +30,16 @@ from coterie.actors.state.actors.commands import NO_OUTCOME, Output
 if TYPE_CHECKING:
     from uuid import UUID
 
-    from coterie.actors.service.decorators import Decorators
+
+class _Functions(Protocol):
+    actors: dict[str, RegisterHandler]
+
+
+class AnyCluster(Protocol):
+    """An object with `@cluster.actor`, such as a `Cluster` or an `AsyncCluster`."""
+
+    @property
+    def _functions(self) -> _Functions: ...
 
 
 class LocalActors:
@@ -48,7 +57,7 @@ class LocalActors:
         enqueued: (task, args, kwargs) of each task that they have enqueued. None of them runs.
     """
 
-    def __init__(self, cluster: Decorators | None = None) -> None:
+    def __init__(self, cluster: AnyCluster | None = None) -> None:
         self._exchange = Exchange()
         self._loop = EventLoop()
         self._lock = threading.Lock()
