@@ -43,7 +43,7 @@ class Aborted(BaseException):
 
 
 class Abandoned(Aborted):
-    """The call waits for another actor, but its turn is over or its process is stopping."""
+    """Ends a call that waits, because its turn is over or its process is stopping."""
 
 
 @attrs.define(eq=False)

@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
-from types import SimpleNamespace
-from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_origin
 
 import attrs
 import pykka
 
-from coterie.actors.errors import InvalidRequest, UndecodablePayload
+from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import RegisterHandler, StartAt
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.service.actors.actor import AsyncClusterActor, StatefulActor
 from coterie.actors.service.actors.codec import ANY_JSON, Classes
-from coterie.actors.service.actors.methods import MethodCall, check_handler, method_of
+from coterie.actors.service.actors.methods import check_handler
 from coterie.actors.service.actors.names import check_actor_name
+from coterie.actors.service.actors.replies import receive_annotation, replies_of
 from coterie.actors.service.actors.state import StateCodec
-from coterie.actors.state.actors.commands import Output, RegisterActor
+from coterie.actors.state.actors.commands import RegisterActor
 from coterie.actors.state.messages import DeliveryRules
 
 GRACE: Final = 10.0  # seconds
@@ -75,7 +75,7 @@ class ActorClass:
         except TypeError as error:
             raise InvalidRequest(f"the constructor of {cls.__name__} can't be called: {error}; correct args=… or kwargs=…") from None
         parameters = list(inspect.signature(cls.on_receive).parameters)
-        self.messages = Classes(_annotation(cls, parameters[:2][-1]) if takes is None else takes)
+        self.messages = Classes(receive_annotation(cls, parameters[:2][-1]) if takes is None else takes)
         self.state = _state_codec(cls) if issubclass(cls, StatefulActor) else None
 
     def without_first_state(self) -> InvalidRequest | None:
@@ -175,44 +175,6 @@ def read_state(cls: type | None, stored: bytes | None) -> Any:
 @lru_cache(maxsize=1024)
 def _state_codec(cls: type) -> StateCodec:
     return StateCodec(_checked_state_type(cls))
-
-
-def replies_of(cls: object) -> Classes:
-    """Return the types of a class's replies. Raises InvalidRequest."""
-    if not (isinstance(cls, type) and callable(getattr(cls, "on_receive", None))):
-        raise InvalidRequest(f"{cls!r:.80} is not the class of an actor; pass the class that has on_receive")
-    return _replies_of(cls)
-
-
-@lru_cache(maxsize=1024)  # callers may look an address up for each message
-def _replies_of(cls: type[pykka.Actor]) -> Classes:
-    return Classes(_annotation(cls, "return"))
-
-
-def reply_decoder(actor: str, cls: type | None, content: object) -> Callable[[Output], Any]:
-    """Return the decoder of the reply to a message or a call. Raises InvalidRequest."""
-    replies = method_of(cls, content.method).replies if isinstance(content, MethodCall) else replies_of(pykka.Actor if cls is None else cls)
-    return partial(_decode_reply, actor, replies)
-
-
-def _decode_reply(actor: str, replies: Classes, reply: Output) -> object:
-    try:
-        return replies.decode_reply(reply.data, reply.headers)
-    except UndecodablePayload as error:
-        raise UndecodablePayload(f"the actor {actor!r} has handled the message, but its reply doesn't fit: {error}") from None
-
-
-def _annotation(cls: type[pykka.Actor], name: str) -> object:
-    nested = {key: each for base in reversed(cls.__mro__) for key, each in vars(base).items() if isinstance(each, type)}
-    method = inspect.unwrap(cls.on_receive)
-    try:
-        one = SimpleNamespace(__annotations__={name: inspect.get_annotations(method).get(name, Any)})  # `type=` may replace the other
-        return get_type_hints(one, getattr(method, "__globals__", {}), nested, include_extras=True)[name]
-    except (NameError, AttributeError, TypeError, SyntaxError) as error:
-        raise InvalidRequest(
-            f"an annotation of {cls.__name__}.on_receive can't be resolved: {error}; "
-            "define or import its classes at the top level of the module, outside `if TYPE_CHECKING`"
-        ) from None
 
 
 def _checked_state_type(cls: type) -> object:

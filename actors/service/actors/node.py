@@ -18,10 +18,10 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.actors.asks import Asked
-from coterie.actors.service.actors.definition import reply_decoder
 from coterie.actors.service.actors.hints import Awaited, Key, M, M_contra, P, R_co, Receives, T
 from coterie.actors.service.actors.methods import read_call
 from coterie.actors.service.actors.names import check_key
+from coterie.actors.service.actors.replies import reply_decoder
 from coterie.actors.service.link import Link, R
 from coterie.actors.state.actors.commands import Output
 from coterie.actors.state.tasks.commands import Enqueue
@@ -90,7 +90,7 @@ class _Node:
 
 
 class ActorNode(_Node):
-    """`ClusterActor.node`. Its tells and tasks leave when the current message is stored."""
+    """`ClusterActor.node`. Its tells and tasks commit with the current message."""
 
     @overload
     def ask(self, message: Request[R], *, block: Literal[True] = True, timeout: float | None = None) -> R: ...

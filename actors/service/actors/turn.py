@@ -397,7 +397,7 @@ class Turn:
         return self._held is not None and isinstance(self._held[1], BaseException)
 
     def ask(self, asked: Asked, has_message: bool) -> None:
-        """Store an ask soon, with all earlier effects. Raises InvalidRequest or PayloadTooLarge."""
+        """Store an ask soon, with all earlier effects. Raises as `Waits.add` does."""
         if self.lost or self._abandoned:
             self._abandoned = True
             asked.resolve(Abandoned(self.lost or "its process is stopping"))

@@ -1,0 +1,55 @@
+"""Finds the types of an actor's replies in its annotations, for it and its callers."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import lru_cache, partial
+from types import SimpleNamespace
+from typing import Any, get_type_hints
+
+import pykka
+
+from coterie.actors.errors import InvalidRequest, UndecodablePayload
+from coterie.actors.service.actors.codec import Classes
+from coterie.actors.service.actors.methods import MethodCall, method_of
+from coterie.actors.state.actors.commands import Output
+
+
+def replies_of(cls: object) -> Classes:
+    """Return the types of a class's replies. Raises InvalidRequest."""
+    if not (isinstance(cls, type) and callable(getattr(cls, "on_receive", None))):
+        raise InvalidRequest(f"{cls!r:.80} is not the class of an actor; pass the class that has on_receive")
+    return _replies_of(cls)
+
+
+@lru_cache(maxsize=1024)  # callers may look an address up for each message
+def _replies_of(cls: type[pykka.Actor]) -> Classes:
+    return Classes(receive_annotation(cls, "return"))
+
+
+def reply_decoder(actor: str, cls: type | None, content: object) -> Callable[[Output], Any]:
+    """Return the decoder of the reply to a message or a call. Raises InvalidRequest."""
+    replies = method_of(cls, content.method).replies if isinstance(content, MethodCall) else replies_of(pykka.Actor if cls is None else cls)
+    return partial(_decode_reply, actor, replies)
+
+
+def _decode_reply(actor: str, replies: Classes, reply: Output) -> object:
+    try:
+        return replies.decode_reply(reply.data, reply.headers)
+    except UndecodablePayload as error:
+        raise UndecodablePayload(f"the actor {actor!r} has handled the message, but its reply doesn't fit: {error}") from None
+
+
+def receive_annotation(cls: type[pykka.Actor], name: str) -> object:
+    """Resolve one annotation of `on_receive`. Raises InvalidRequest."""
+    nested = {key: each for base in reversed(cls.__mro__) for key, each in vars(base).items() if isinstance(each, type)}
+    method = inspect.unwrap(cls.on_receive)
+    try:
+        one = SimpleNamespace(__annotations__={name: inspect.get_annotations(method).get(name, Any)})  # `type=` may replace the other
+        return get_type_hints(one, getattr(method, "__globals__", {}), nested, include_extras=True)[name]
+    except (NameError, AttributeError, TypeError, SyntaxError) as error:
+        raise InvalidRequest(
+            f"an annotation of {cls.__name__}.on_receive can't be resolved: {error}; "
+            "define or import its classes at the top level of the module, outside `if TYPE_CHECKING`"
+        ) from None
