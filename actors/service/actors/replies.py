@@ -1,4 +1,4 @@
-"""Finds the types of an actor's replies in its annotations, for it and its callers."""
+"""Finds the types of an actor's replies in its annotations."""
 
 from __future__ import annotations
 
