@@ -93,9 +93,9 @@ class Waits(dict[Asked, None]):
         if ask.mail.ticket and ask.seq:
             asked.ask = ask._replace(id=text_key(*call, ask.mail.ticket.hex()), digest=b"")
         else:
-            kind = (*call, ask.actor, key_in(ask.mail.headers), _label(ask))  # a key's `on_start` shares this object with a message
+            kind = (ask.actor, key_in(ask.mail.headers), _label(ask))
             self._counts[kind] += 1
-            asked.ask = ask._replace(id=text_key(*kind, str(self._counts[kind])))
+            asked.ask = ask._replace(id=text_key(*call, *kind, str(self._counts[kind])))
         self[asked] = None
 
     def remove(self, asked: Asked) -> None:
