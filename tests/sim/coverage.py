@@ -250,6 +250,24 @@ KEYS = {
     "faults": ("processes killed", "processes paused", "nodes cut off", "locks broken", "leaderships lost", "forwards late"),
     "storage": ("commits", "crashes during a commit", "tables loaded", "snapshots with rows"),
 }
+ASKS = {
+    "asks": (
+        "asks of keys",
+        "asks of named actors",
+        "asks at once",
+        "asks timed out",
+        "asks cancelled",
+        "ids of several callers",
+        "messages that end while they wait",
+    ),
+    "outcomes": ("replies", "replies behind a publish", "errors as replies", "wrong addresses", "deadlocks after sending"),
+    "starts": ("asks in on_start", "circles that spare a start"),
+    "repeats": ("calls failed", "asks made again", "outcomes given again", "changed arguments", "waits that a new turn continues"),
+    "circles": ("circles of one", "circles of two", "longer circles", "circles of one chain", "circles of unrelated messages"),
+    "slots": ("offers only to awaited keys",),
+    "faults": ("stops", "processes killed", "processes paused", "nodes cut off", "locks broken", "leaderships lost"),
+    "storage": ("commits", "crashes during a commit", "tables loaded", "snapshots with open asks"),
+}
 ACTORS = {
     "turns": ("turns begun", "turns lost", "turns handed over", "failed starts", "checkpoints stored", "checkpoints without the turn"),
     "calls": ("messages handled", "records handled", "timers fired", "calls failed", "calls discarded"),
@@ -268,6 +286,7 @@ def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
         "tasks": TASKS,
         "actors": ACTORS,
         "keys": KEYS,
+        "asks": ASKS,
         "founding": FOUNDING,
         "joining": JOINING,
         "cache": CACHE,

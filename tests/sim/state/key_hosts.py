@@ -21,6 +21,7 @@ from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.shared.lock_requests import LockItem
 from coterie.actors.state.actors.commands import KEYS, RegisterActor
 from coterie.actors.state.messages import outcomes_of
+from coterie.actors.state.positions import PREFIX
 from tests.sim.state.actor_hosts import PAUSE, Host, PlannedError
 from tests.sim.state.actor_rules import RULES
 from tests.sim.state.key_rules import KEYED, NAMED, Decision, Place, Setting
@@ -122,12 +123,13 @@ class KeyHost:
     has_format_10 = True
     admit = staticmethod(at_once)
 
-    def __init__(self, process: KeyProcess) -> None:
+    def __init__(self, process: KeyProcess, name: str = KEYED) -> None:
+        self._name = name
         self._process = process
         self._world = process.world
         self._kernel = process.kernel
         self._thread = process.socket
-        self._runner: KeyRunner | None = None
+        self._runner: Any = None
         self._item: Any = None
         self.link = SimpleNamespace(node=process.node.id, ask=process.ask)
 
@@ -138,7 +140,7 @@ class KeyHost:
             else:
                 self._thread.after(PAUSE, self.register)
 
-        self._thread.when_done(self._process.command(RegisterActor(KEYED, keyed=True)), registered)
+        self._thread.when_done(self._process.command(RegisterActor(self._name, keyed=self._name == KEYED)), registered)
 
     def _ask_keeper(self, method: Callable[..., object]) -> LightFuture:
         reply = LightFuture()
@@ -147,7 +149,8 @@ class KeyHost:
 
     def _queue(self) -> None:
         number = self._world.number()
-        self._item = LockItem(f"{KEYS}{number}", self._process.id, number, None, self._kernel.random.choice(self._world.ttls), clock.now)
+        name = f"{KEYS}{number}" if self._name == KEYED else PREFIX + self._name
+        self._item = LockItem(name, self._process.id, number, None, self._kernel.random.choice(self._world.ttls), clock.now)
         self._thread.when_done(self._ask_keeper(self._process.keeper.requests.take), self._start)
 
     def _start(self, answer: LightFuture) -> None:
@@ -158,10 +161,16 @@ class KeyHost:
             return
         self._world.truth.began(process, item)
         process.working[item] = None
+        self._run(_Lock(item, self))
+
+    def _run(self, lock: Any) -> None:
         offer: Any = SimpleNamespace(name=KEYED, concurrency=self._kernel.random.choice((1, 2, 4)), grace=1.0)
-        lock: Any = _Lock(item, self)
-        runner = self._runner = KeyRunner(offer, self._world.versions[process.is_new], self, lock, RULES)
+        runner = KeyRunner(offer, self._world.versions[self._process.is_new], self, lock, RULES)
         runner._place = self
+        self._watch(runner)
+
+    def _watch(self, runner: Any) -> None:
+        self._runner = runner
         self._thread.when_done(runner.over, lambda _: self._end())
         runner.start()
 
@@ -203,8 +212,8 @@ class KeyHost:
         process = self._process
         process.working.pop(self._item, None)
         self._ask_keeper(process.keeper.requests.leave)
-        process.key_host = KeyHost(process)
-        self._thread.after(PAUSE, process.key_host._queue)
+        following = process.hosts[self._name] = type(self)(process, self._name)
+        self._thread.after(PAUSE, following._queue)
 
 
 class _Lock:
@@ -234,11 +243,18 @@ class KeyProcess(Process):
         self.threads.append(self._calling)
         self._mailer = Mailer(HolderPorts(clock.now, self.ask, self._calling.when_done))
         self._mailer.expected += KEYED, NAMED
-        self.key_host = KeyHost(self)
-        self.key_host.register()
-        self.hosts = {actor: NamedHost(self, actor) for actor in self.world.patterns if self.world.healing or self.kernel.chance(0.6)}
-        for host in self.hosts.values():
-            host.register()
+        self.hosts: dict[str, Any] = {}
+        self._add_hosts()
+
+    def _add_hosts(self) -> None:
+        self._add(KEYED, KeyHost)
+        for name in self.world.patterns:
+            if self.world.healing or self.kernel.chance(0.6):
+                self._add(name, NamedHost)
+
+    def _add(self, name: str, host: Callable[[Any, str], Any]) -> None:
+        self.hosts[name] = host(self, name)
+        self.hosts[name].register()
 
     def _flush(self) -> float | None:
         self._mailer.flush()
@@ -258,6 +274,5 @@ class KeyProcess(Process):
         self._calling.post(lambda: self._mailer.add(Call(name, mail, clock.now() + timeout, reply)))
 
     def hand_over(self) -> None:
-        self.socket.post(self.key_host.leave)
         for host in self.hosts.values():
-            host.thread.post(host.leave)
+            (self.socket if isinstance(host, KeyHost) else host.thread).post(host.leave)

@@ -14,6 +14,7 @@ from coterie.actors.errors import AlreadyApplied, DeadlineExceeded, HandlerFaile
 from coterie.actors.service.actors.turn import DEATHS
 from coterie.actors.state.actors.commands import ChangeKey, Checkpoint, Delivery, KeySteps, Message, Tick
 from coterie.actors.state.commands import decode
+from coterie.actors.state.state import SharedState
 from coterie.proto.command import STATE_TOPIC, decode_command
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import KEY_HEADER, decode_timed
@@ -85,6 +86,14 @@ def value_of(data: bytes) -> int:
     return int(json.loads(data))
 
 
+def mailbox_of(state: SharedState, place: Place) -> list[Message]:
+    name, key = place
+    if not key:
+        return [waiting.message for _, waiting in state.actors._mailboxes[name].items()]
+    rows = state.actors.keyed[name].rows
+    return [] if (head := rows.find(key)) is None else [waiting.message for waiting in rows.messages(head)]
+
+
 class KeyTruth(Truth):
     """The committed history of all keys, and of the named actor.
 
@@ -126,7 +135,7 @@ class KeyTruth(Truth):
             return
         encoded = decode_command(record)
         command = decode(encoded.op, encoded.data, self.state.format)
-        mailboxes = {place: self._mailbox(place) for place in self._world.places if place[0] in self.state.actors}
+        mailboxes = {place: mailbox_of(self.state, place) for place in self._world.places if place[0] in self.state.actors}
         for place, waiting in mailboxes.items():
             self._follow(place, {message.seq for message in waiting}, command)
         arrivals = [(place, each) for place, waiting in mailboxes.items() for each in waiting if each.seq > self.keys[place].received]
@@ -139,14 +148,6 @@ class KeyTruth(Truth):
             self._kernel.require(list(key.mailbox) == waiting, f"order: the mailbox of {place} has changed to {waiting}")
             self._compare(place)
         self._follow_grants(encoded.op)
-
-    def _mailbox(self, place: Place) -> list[Message]:
-        actors = self.state.actors
-        name, key = place
-        if not key:
-            return [waiting.message for _, waiting in actors._mailboxes[name].items()]
-        rows = actors.keyed[name].rows
-        return [] if (head := rows.find(key)) is None else [waiting.message for waiting in rows.messages(head)]
 
     def _compare(self, place: Place) -> None:
         actors = self.state.actors

@@ -17,6 +17,7 @@ from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAU
 from tests.sim.state.key_hosts import KeyProcess, NamedActor, NewActor, OldActor
 from tests.sim.state.key_rules import KEYED, NAMED, KeyTruth, Place
 from tests.sim.state.node import StateNode
+from tests.sim.state.world import FAULT_SECONDS
 
 # A run draws some of these, so that a few keys reach what usually takes thousands, or longer than a lease lasts here.
 SMALL_LIMITS = (
@@ -59,6 +60,9 @@ class KeyWorld(ActorWorld):
         self.versions = [ActorClass(cls, (self, KEYED)) for cls in (OldActor, NewActor)]
         self.places = [(KEYED, key) for key in "pqrs"[: choice((1, 2, 4))]] + [(name, "") for name in self.patterns]
         self.upgraded = choice((0.0, 0.5, 1.0))
+        self._rolls_back = seed % 12 == 9
+        if self._rolls_back:
+            self.upgraded = 1.0
         self.sent: dict[int, Place] = {}
         self.truth: KeyTruth = KeyTruth(self)
         self.chaos = KeyFaults(self)
@@ -71,6 +75,17 @@ class KeyWorld(ActorWorld):
                 if self.kernel.chance(0.4):
                     stack.enter_context(mock.patch.object(*limit))
             super().run()
+
+    def _begin(self) -> None:
+        super()._begin()
+        if self._rolls_back:
+            self.kernel.after(FAULT_SECONDS / 2, self._roll_back)
+
+    def _roll_back(self) -> None:
+        """Replace all processes with old ones, so that none can read some states."""
+        self.upgraded = 0.0
+        for process in self.processes():
+            self.chaos.replace(process, True)
 
     def target(self) -> Place:
         return self.kernel.random.choice([place for place in self.places if place[0] in self.truth.state.actors] or self.places)
@@ -89,7 +104,7 @@ class KeyWorld(ActorWorld):
         for _ in range(kernel.random.choice((1, 1, 4))):
             value = self.number()
             place = self.sent[value] = self.target()
-            is_new = bool(place[1]) and kernel.chance(0.2)  # the old version doesn't know text
+            is_new = bool(place[1]) and kernel.chance(0.7 if self._rolls_back else 0.2)  # the old version doesn't know text
             process.call(place, str(value) if is_new else value, kernel.chance(0.5))
 
     def _unfinished(self) -> str:

@@ -5,9 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+
+from coterie.actors.buffer.storage import MemoryStorage
+from coterie.actors.state.actors import key_queries
 from coterie.actors.state.actors.commands import (
     KEYS,
     Delivery,
+    FireTimers,
     KeyStep,
     KeySteps,
     Mail,
@@ -17,9 +22,12 @@ from coterie.actors.state.actors.commands import (
 )
 from coterie.actors.state.actors.key_rows import Head
 from coterie.actors.state.actors.keys import Keys
-from coterie.actors.state.commands import Acquire, BreakLock, Command
+from coterie.actors.state.commands import Acquire, BreakLock, Command, decode_result, encode
+from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.state import SharedState
 from coterie.proto.record_batch import KEY_HEADER
+
+START = 1_700_000_000_000  # milliseconds
 
 
 def timer(name: str, data: bytes = b"ring", **when: Any) -> TimerChange:
@@ -85,3 +93,49 @@ class Carts:
         """Let an idle key handle a new message."""
         self.send(key)
         self.handle(key, *timers, state=state)
+
+
+class Replica(Carts):
+    """Each command is one entry. `rows` says what happens to the state after it."""
+
+    def __init__(self, rows="overlay"):
+        self.state = SharedState()
+        self.now = START
+        self._rows = rows
+        self._storage = MemoryStorage()
+        self._apply(SetLimits())
+        super().__init__(lambda: self.state, self._apply)
+
+    def _apply(self, command):
+        state = self.state
+        state.actors.clock.entry = state.index + 1
+        state.actors.clock.time = self.now / 1000
+        result = decode_result(state.apply(state.index + 1, *encode(command)))
+        if self._rows == "snapshot":
+            self.state = SharedState.restored(state.snapshot())
+        elif self._rows == "restart" or (self._rows == "mixed" and state.index % 3 == 0):
+            chunks, changes = state.begin_commit()
+            self._storage.change(changes)
+            state.end_commit(self._storage)
+            if self._rows == "restart":
+                self.state = SharedState.restored(chunks, self._storage)
+        return result
+
+    def fire(self, after, **options):
+        self.now += after
+        self.do(FireTimers(**options))
+
+    def listed(self, which="stored", prefix="", after="", most=1000):
+        page = key_queries.answer(self.state.actors, "key_page", msgspec.msgpack.encode(("cart", prefix, after, most, which, False)))
+        return [each.head.key for each in page.keys], page.next
+
+    def due(self, key):
+        return {each.name: each.due - START for each in self.keys.timers.of(key)}
+
+    def letters(self):
+        return [each.output for each in self.state.actors.outbox if each.output.target == "letters"]
+
+    @property
+    def rows(self):
+        keys = self.keys
+        return sum(map(len, (*keys.rows.all_tables(), keys.timers.rows, keys.timers.due)))

@@ -2,18 +2,14 @@
 
 import random
 
-import msgspec
 import pytest
 
-from coterie.actors.buffer.storage import MemoryStorage
 from coterie.actors.service.actors.turn import seq_of
-from coterie.actors.state.actors import key_queries
 from coterie.actors.state.actors.commands import (
     KEYS,
     ChangeKey,
     Checkpoint,
     DeleteActor,
-    FireTimers,
     KeySteps,
     Mail,
     Output,
@@ -24,60 +20,11 @@ from coterie.actors.state.actors.commands import (
     size_of,
 )
 from coterie.actors.state.actors.keys import DELETE_STEP
-from coterie.actors.state.commands import NOTHING, Acquire, Counted, Declined, Done, Refused, SkipRevisions, Taken, decode_result, encode
-from coterie.actors.state.limits import SetLimits
+from coterie.actors.state.commands import NOTHING, Acquire, Counted, Declined, Done, Refused, SkipRevisions, Taken
 from coterie.actors.state.positions import PREFIX
 from coterie.actors.state.state import SharedState
 from coterie.proto.record_batch import KEY_HEADER
-from tests.support.cores.keys import Carts, timer
-
-START = 1_700_000_000_000  # milliseconds
-
-
-class Replica(Carts):
-    """Each command is one entry. `rows` says what happens to the state after it."""
-
-    def __init__(self, rows="overlay"):
-        self.state = SharedState()
-        self.now = START
-        self._rows = rows
-        self._storage = MemoryStorage()
-        self._apply(SetLimits())
-        super().__init__(lambda: self.state, self._apply)
-
-    def _apply(self, command):
-        state = self.state
-        state.actors.clock.entry = state.index + 1
-        state.actors.clock.time = self.now / 1000
-        result = decode_result(state.apply(state.index + 1, *encode(command)))
-        if self._rows == "snapshot":
-            self.state = SharedState.restored(state.snapshot())
-        elif self._rows == "restart" or (self._rows == "mixed" and state.index % 3 == 0):
-            chunks, changes = state.begin_commit()
-            self._storage.change(changes)
-            state.end_commit(self._storage)
-            if self._rows == "restart":
-                self.state = SharedState.restored(chunks, self._storage)
-        return result
-
-    def fire(self, after, **options):
-        self.now += after
-        self.do(FireTimers(**options))
-
-    def listed(self, which="stored", prefix="", after="", most=1000):
-        page = key_queries.answer(self.state.actors, "key_page", msgspec.msgpack.encode(("cart", prefix, after, most, which, False)))
-        return [each.head.key for each in page.keys], page.next
-
-    def due(self, key):
-        return {each.name: each.due - START for each in self.keys.timers.of(key)}
-
-    def letters(self):
-        return [each.output for each in self.state.actors.outbox if each.output.target == "letters"]
-
-    @property
-    def rows(self):
-        keys = self.keys
-        return sum(map(len, (*keys.rows.all_tables(), keys.timers.rows, keys.timers.due)))
+from tests.support.cores.keys import START, Replica, timer
 
 
 @pytest.fixture(params=["overlay", "restart"])

@@ -1,0 +1,177 @@
+"""The processes of the `asks` world, with the real `KeyRunner` and `Runner`.
+
+Their actors are coroutines, which run as asyncio's real tasks on a simulated event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+from coterie.actors.errors import DeadlineExceeded, Deadlock
+from coterie.actors.messages import Publish
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.actor import AsyncClusterActor
+from coterie.actors.service.actors.key_places import Tasks
+from coterie.actors.service.actors.key_runner import KeyRunner
+from coterie.actors.service.actors.runner import Grant, Runner
+from coterie.actors.state.actors.commands import decode_actor
+from coterie.actors.state.messages import StateRead
+from coterie.proto.packing import pack
+from tests.sim.state.actor_hosts import PlannedError
+from tests.sim.state.actor_rules import RULES
+from tests.sim.state.ask_rules import Question, value_in
+from tests.sim.state.event_loop import Loop
+from tests.sim.state.key_hosts import KeyHost, KeyProcess
+from tests.sim.state.key_rules import KEYED, Place
+
+GRACE = 3.0  # seconds. It exceeds `LEAVING_WAIT`, so a stop abandons the calls that wait
+
+
+class Asker(AsyncClusterActor[list[int]]):
+    """Asks what the plan of its message says. Its state is the list of its calls."""
+
+    def __init__(self, world: Any, name: str) -> None:
+        super().__init__()
+        self._world = world
+        self._name = name
+
+    @property
+    def _place(self) -> Place:
+        return self._name, getattr(self, "key", "")
+
+    async def on_start(self) -> None:
+        world = self._world
+        if not world.healing and world.kernel.chance(0.15):
+            await self._follow(world.number())
+
+    async def on_receive(self, message: int | str) -> int:
+        world = self._world
+        call = world.number()
+        world.truth.calls[call] = value_in(message)
+        self.state.append(call)
+        await self._follow(value_in(message))
+        if world.kernel.chance(world.publishing):  # the reply and later asks then wait in the outbox
+            self.node.tell(Publish("news", call))
+        return call
+
+    async def _follow(self, value: int) -> None:
+        world = self._world
+        kernel = world.kernel
+        plan = world.plan_of(self._place, value)
+        kernel.note(self._name, "call", (self._place[1], self.token, value, plan))
+        for questions in plan:
+            kernel.seen["asks at once"] += len(questions) > 1
+            ended = LightFuture()
+            asks = [self._ask(question, ended) for question in questions]
+            try:
+                if len(asks) == 1:
+                    await asks[0]
+                else:
+                    await asyncio.gather(*asks)
+            finally:
+                ended.set(None)
+            self._perhaps_fail()
+        await asyncio.sleep(kernel.between(0.0, kernel.random.choice((0.005,) * 14 + (0.3,) * 5 + (3.0,))))
+        self._perhaps_fail()
+
+    def _perhaps_fail(self) -> None:
+        if self._world.kernel.chance(self._world.failing / 2):
+            self._world.kernel.seen["calls failed"] += 1
+            raise PlannedError
+
+    async def _ask(self, question: Question, ended: LightFuture) -> None:
+        world = self._world
+        kernel = world.kernel
+        name, key = question.callee
+        message = f"{question.value} {world.number()}" if question.changes else question.value
+        address = self.node.actor_named(name, key=key or None).using(message_id=str(question.value) if question.has_id else None)
+        timeout = kernel.random.choice((0.003, 0.02, 0.1, 1.0)) if kernel.chance(world.impatient) else None
+        cancels = kernel.chance(0.3)
+        try:
+            async with asyncio.timeout(timeout if cancels else None):
+                outcome = await address.using(timeout=None if cancels else timeout).ask(message)
+        except (DeadlineExceeded, TimeoutError):
+            kernel.seen["asks cancelled" if cancels else "asks timed out"] += 1
+            return
+        except Exception as error:  # noqa: BLE001 - the rules judge it
+            outcome = error
+        if ended.done:  # another ask has ended the call
+            return
+        # Outside of this call, which would take a violation for its own failure.
+        kernel.after(0.0, partial(world.truth.got, self._place, question, message, outcome))
+        if isinstance(outcome, Exception) and kernel.chance(0.3 if isinstance(outcome, Deadlock) else 0.1):
+            raise outcome
+
+
+class _Tasks(Tasks):
+    def __init__(self, loop: Loop) -> None:
+        self._simulated = loop
+
+    def start(self) -> None:
+        """Do nothing, since the loop needs no thread."""
+
+    close = start
+
+    def run(self, job: Callable[[], Coroutine]) -> None:
+        self._simulated.start(job())
+
+
+class _Runner(Runner):
+    """Has no thread that watches its loop."""
+
+    def start(self) -> None:
+        item = self._grant.item
+        self._change(self._turn.begin)
+        item.gone.on_done(lambda: self._change(self._turn.lose, item.why))
+        self._engine.event_loop.start(self._watch())
+
+    async def _watch(self) -> None:
+        await self._alive()
+        self.leave()
+        self._end()
+
+
+class AskHost(KeyHost):
+    """Has the keys of the class, or a named actor, under one lock."""
+
+    loop = SimpleNamespace(coroutines=lambda: SimpleNamespace(is_closing=lambda: False))
+
+    @property
+    def event_loop(self) -> Loop:
+        return self._process.loop
+
+    def _run(self, lock: Any) -> None:
+        offer: Any = SimpleNamespace(name=self._name, concurrency=self._world.concurrency, grace=GRACE, topics="")
+        definition = self._world.classes[self._name]
+
+        def has_read(answer: LightFuture) -> None:
+            if answer.error is None:
+                self._watch(_Runner(offer, definition, self, Grant(lock, *decode_actor(answer.get()), RULES)))
+            else:
+                self._end()
+
+        if self._name == KEYED:
+            runner = KeyRunner(offer, definition, self, lock, RULES)
+            runner._place = _Tasks(self.event_loop)
+            self._watch(runner)
+        else:
+            self._thread.when_done(self._process.ask(StateRead("actor", pack([self._name]))), has_read)
+
+
+class AskProcess(KeyProcess):
+    """A process that has the class with keys, and some of the named actors."""
+
+    def _add_hosts(self) -> None:
+        self.loop = Loop(self.socket)
+        self._mailer.expected += self.world.patterns
+        for name in self.world.classes:
+            if name == KEYED or self.world.healing or self.kernel.chance(0.7):
+                self._add(name, AskHost)
+
+    def hand_over(self) -> None:
+        self.kernel.seen["stops"] += 1
+        super().hand_over()

@@ -1,0 +1,295 @@
+"""Checks the promises of asks after each command, and at each outcome.
+
+The model of who waits for whom follows only the commands in the log. It never reads the edges that the rules keep.
+Each message has a unique value, and keeps it when its ask is made again. So a second arrival is a repeated effect.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict, deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from coterie.actors.errors import Deadlock, HandlerFailed, InvalidRequest
+from coterie.actors.state.actors.asks import Asks, Party
+from coterie.actors.state.actors.commands import (
+    DEADLOCK,
+    DEADLOCK_AFTER_SENDING,
+    Ask,
+    Checkpoint,
+    KeyStep,
+    KeySteps,
+    Message,
+    Output,
+    key_in,
+)
+from coterie.actors.state.commands import decode
+from coterie.actors.state.state import SharedState
+from coterie.proto.command import decode_command
+from coterie.proto.raft_messages import COMMAND, LogEntry
+from tests.sim.state.key_rules import KEYED, Place, mailbox_of
+from tests.sim.state.node import records_of
+from tests.sim.state.truth import Truth
+
+SNAPSHOT_EVERY = 40  # commands
+
+
+class Question(NamedTuple):
+    """An ask that each attempt of a call makes."""
+
+    number: int
+    callee: Place
+    value: int  # of its message. Only questions with an id share one
+    has_id: bool
+    changes: bool  # each attempt has other arguments
+    follows: tuple[int, ...]  # the values of earlier questions without an id, for which the call no longer waits
+
+
+@dataclass(eq=False)
+class Wait:
+    """The model of a stored ask."""
+
+    callee: Place
+    value: int
+    data: bytes  # of its first attempt
+    seq: int  # of the caller's message, or 0
+    token: int
+    waits: bool = False
+    is_deadlock: bool = False
+
+
+def value_in(message: int | str) -> int:
+    return int(str(message).split()[0])
+
+
+def _value_of(message: Any) -> int:
+    return value_in(json.loads(message.data))
+
+
+class AskTruth(Truth):
+    """The committed history of all asks.
+
+    Attributes:
+        calls: {call: the value of its message}, also for calls that were never stored.
+        questions: Those without an id, by value.
+    """
+
+    def __init__(self, world: Any) -> None:
+        super().__init__(world)
+        self.calls: dict[int, int] = {}
+        self.questions: dict[int, Question] = {}
+        self._mailboxes: defaultdict[Place, deque[Message]] = defaultdict(deque)
+        self._received: defaultdict[Place, int] = defaultdict(int)
+        self._waits: defaultdict[Place, dict[bytes, Wait]] = defaultdict(dict)  # by caller and id
+        self._asked: dict[int, bytes] = {}  # {value: the data of its first stored ask}
+        self._sent: set[int] = set()  # by a stored ask that has closed no circle
+        self._arrived: set[int] = set()
+        self._handled: set[int] = set()
+        self._effects: dict[int, int] = {}  # {value: its stored call}
+        self._deadlocks: set[tuple[Place, int]] = set()  # by caller and value
+        self._current: dict[bytes, tuple[Party, bytes]] = {}  # the caller and the first digest of each current ask
+        self._refused: deque[set[bytes]] = deque()  # after each ask of the command, the ids that have a deadlock
+        self._outcomes: dict[int, str] = {}  # the first one, by the number of the question
+
+    # -- the log ------------------------------------------------------------------------------------------------------------------
+
+    def entry_committed(self, entry: LogEntry) -> None:
+        if entry.index > self._entries and entry.kind == COMMAND:
+            self.committed(entry.index, records_of(entry.data))
+
+    def _apply(self, record: bytes, new: bool) -> None:
+        seen = self._kernel.seen
+        actors = self.state.actors
+        encoded = decode_command(record)
+        command = decode(encoded.op, encoded.data, self.state.format)
+        grants = actors.keyed[KEYED].grants if KEYED in actors else {}
+        before = [(grant, grant.step) for grant in grants.values()]
+        actors.asks.ask = self._observe
+        super()._apply(record, new)
+        if isinstance(command, Checkpoint) and actors[command.actor].revision == self.commands:
+            place = command.actor, ""
+            self._step(place, command, sum(each.seq <= command.handled for each in self._mailboxes[place]), command.token)
+        elif isinstance(command, KeySteps):
+            seen["offers only to awaited keys"] += command.only_awaited
+            stored = {(grant.key, grant.number, grant.step): grant.token for grant, step in before if grant.step > step}
+            for step in command.steps:
+                if token := stored.get((step.key, step.grant, step.number)):
+                    self._step((KEYED, step.key), step, step.handled, token)
+        for place in self._world.places:
+            if place[0] in actors:
+                turn = grants.get(place[1]) if place[1] else actors.holder(place[0])
+                self._end_starts(place, turn.token if turn else 0)
+                self._take_arrivals(place)
+        self._current = {ask_id: each for ask_id, each in self._current.items() if ask_id in self._waits[each[0]]}
+        if actors.asks.open and self.commands % SNAPSHOT_EVERY == 0:  # the nodes, which rarely load one, must end with the same state
+            seen["snapshots with open asks"] += 1
+            self.state = SharedState.restored(self.state.snapshot())
+
+    def _observe(self, caller: Party, token: int, ask: Ask) -> Output | None:
+        """Let the rules take an ask, and note the deadlocks, which a later step of the command may erase."""
+        asks = self.state.actors.asks
+        output = Asks.ask(asks, caller, token, ask)
+        self._current.setdefault(ask.id, (caller, ask.digest))
+        outcomes = {ask_id: asks.outcome(party, ask_id, digest) for ask_id, (party, digest) in self._current.items()}
+        answers = {ask_id: outcome for ask_id, outcome in outcomes.items() if outcome is not None}
+        self._refused.append({ask_id for ask_id, answer in answers.items() if answer.target in (DEADLOCK, DEADLOCK_AFTER_SENDING)})
+        return output
+
+    def _step(self, place: Place, step: KeyStep | Checkpoint, handled: int, token: int) -> None:
+        kernel = self._kernel
+        for call in json.loads(step.state or b"[]"):
+            value = self.calls[call]
+            kernel.require(self._effects.setdefault(value, call) == call, f"once: {value} has a second effect in {place}")
+        for _ in range(handled):
+            message = self._mailboxes[place].popleft()
+            kernel.seen["messages handled"] += 1
+            self._handled.add(_value_of(message))
+            kernel.seen["messages that end while they wait"] += any(each.seq == message.seq for each in self._edges(place))
+            self._waits[place] = {ask: wait for ask, wait in self._waits[place].items() if wait.seq != message.seq}
+        kernel.seen["replies behind a publish"] += bool(step.replies and step.outputs)
+        if isinstance(step, KeyStep) and step.ending:
+            self._end_starts(place, 0)
+        for ask_id in step.withdrawn:
+            if (wait := self._waits[place].get(ask_id)) is not None:
+                wait.waits = False
+        for ask in step.asks:
+            self._ask(place, ask, token)
+
+    def _end_starts(self, place: Place, token: int) -> None:
+        """End the waits of `on_start` in earlier turns."""
+        self._waits[place] = {ask: wait for ask, wait in self._waits[place].items() if wait.seq or wait.token == token}
+
+    def _take_arrivals(self, place: Place) -> None:
+        for message in mailbox_of(self.state, place):
+            if message.seq > self._received[place]:
+                value = _value_of(message)
+                self._kernel.require(value not in self._arrived, f"once: {value} reaches {place} again")
+                is_sent = value in self._sent or value in self._world.sent
+                self._kernel.require(is_sent, f"once: {value} reaches {place}, but no stored ask has sent it")
+                self._arrived.add(value)
+                self._received[place] = message.seq
+                self._mailboxes[place].append(message)
+
+    # -- circles ------------------------------------------------------------------------------------------------------------------
+
+    def _edges(self, caller: Place) -> list[Wait]:
+        return [wait for wait in self._waits[caller].values() if wait.waits and wait.value not in self._handled]
+
+    def _circles(self, chain: list[Wait], goal: Place) -> Iterator[list[Wait]]:
+        """Yield each way in which a chain of waits continues to an actor."""
+        if chain[-1].callee == goal:
+            yield chain
+            return
+        for wait in self._edges(chain[-1].callee):
+            yield from self._circles([*chain, wait], goal)
+
+    def _ask(self, caller: Place, ask: Ask, token: int) -> None:
+        kernel = self._kernel
+        value = _value_of(ask.mail)
+        refused = self._refused.popleft()
+        question = self.questions.get(value)
+        if question is not None and (left := [each for each in self._edges(caller) if each.value in question.follows]):
+            kernel.fail(f"deadlock: {caller} has gone on to {value}, but has not withdrawn {left}")
+        is_again = ask.id in self._waits[caller]
+        kernel.seen["asks of keys" if caller[1] else "asks of named actors"] += 1
+        kernel.seen["asks in on_start"] += not ask.seq
+        kernel.seen["ids of several callers"] += not is_again and value in self._asked and question is None
+        self._asked.setdefault(value, ask.mail.data)
+        wait = self._waits[caller].setdefault(ask.id, Wait((ask.actor, key_in(ask.mail.headers)), value, ask.mail.data, ask.seq, token))
+        kernel.seen["asks made again"] += is_again
+        kernel.seen["waits that a new turn continues"] += wait.token != token and wait in self._edges(caller)
+        if question is not None and wait.data != ask.mail.data:
+            wait.waits = False
+            return
+        if wait.callee not in self._world.places:
+            return
+        wait.waits = not wait.is_deadlock
+        self._break_circles(caller, wait, refused)
+        if wait.waits:
+            self._sent.add(value)
+
+    def _break_circles(self, caller: Place, new: Wait, refused: set[bytes]) -> None:
+        """Check that the asks which have got a `Deadlock` were in circles, and that none is left."""
+        kernel = self._kernel
+        circles = list(self._circles([new], caller)) if new in self._edges(caller) else []
+        for place, waits in self._waits.items():
+            for wait in (wait for ask_id, wait in waits.items() if ask_id in refused and not wait.is_deadlock):
+                own = [circle for circle in circles if wait in circle]
+                kernel.require(bool(own), f"deadlock: {place} gets one for {wait}, which is in no circle")
+                kernel.require(wait is new or not new.seq, f"deadlock: {wait} gets one in place of {new}, which belongs to no start")
+                kernel.seen["circles that spare a start"] += wait is not new
+                wait.is_deadlock = True
+                wait.waits = False
+                self._deadlocks.add((place, wait.value))
+                self._count(own[0])
+        for circle in circles:
+            kernel.require(any(wait.is_deadlock for wait in circle), f"circle: {caller} waits in the circle {circle}")
+
+    def _count(self, circle: list[Wait]) -> None:
+        seen = self._kernel.seen
+        seen[("circles of one", "circles of two", "longer circles")[min(len(circle), 3) - 1]] += 1
+        if len(circle) > 1:
+            origins = {self._world.origins[wait.value] for wait in circle}
+            seen["circles of one chain" if len(origins) == 1 else "circles of unrelated messages"] += 1
+
+    # -- callers ------------------------------------------------------------------------------------------------------------------
+
+    def got(self, caller: Place, question: Question, message: int | str, outcome: object) -> None:
+        """Check what an actor's ask has returned or raised."""
+        kernel = self._kernel
+        value = question.value
+        kernel.note(caller[0], "outcome", (caller[1], message, outcome))
+        kernel.require(value in self._asked, f"reply: {value} gets {outcome!r}, but its ask is not stored")
+        if not question.has_id and json.loads(self._asked[value]) != message:
+            kernel.seen["changed arguments"] += 1
+            kernel.require(isinstance(outcome, InvalidRequest), f"reply: {message!r} has other arguments, but gets {outcome!r}")
+            return
+        kernel.seen["outcomes given again"] += question.number in self._outcomes
+        first = self._outcomes.setdefault(question.number, repr(outcome))
+        kernel.require(first == repr(outcome), f"once: {value} gets {outcome!r} after {first}")
+        if question.callee not in self._world.places:
+            kernel.seen["wrong addresses"] += 1
+            kernel.require(isinstance(outcome, InvalidRequest), f"reply: {question} has a wrong address, but gets {outcome!r}")
+        elif isinstance(outcome, Deadlock) and (caller, value) in self._deadlocks:
+            kernel.seen["deadlocks after sending"] += outcome.sent
+            is_true = question.has_id or outcome.sent == (value in self._sent)
+            kernel.require(is_true, f"reply: the deadlock of {value} has sent={outcome.sent}")
+        else:
+            self._check_reply(value, outcome)
+
+    def _check_reply(self, value: int, outcome: object) -> None:
+        kernel = self._kernel
+        if isinstance(outcome, HandlerFailed):
+            kernel.seen["errors as replies"] += 1
+            rule = "deadlock" if isinstance(outcome, Deadlock) else "reply"  # a callee passes its own on
+            kernel.require(value in self._handled - self._effects.keys(), f"{rule}: {value} gets {outcome!r}, but has not failed")
+        else:
+            kernel.seen["replies"] += 1
+            kernel.require(self._effects.get(value) == outcome, f"reply: {value} gets {outcome!r}, which is not its stored call")
+
+    def answered(self, process: str, place: Place, value: int, asks: bool, answer: Any) -> None:
+        """Check the end of an `ask` from outside. The `keys` world checks its other endings."""
+        if asks and (answer.error is None or isinstance(answer.error, HandlerFailed)):
+            self._check_reply(value, answer.error or int(answer.get().data))
+
+    # -- the end ------------------------------------------------------------------------------------------------------------------
+
+    def unfinished(self) -> str:
+        """Return what must still happen, or ""."""
+        actors = self.state.actors
+        for place, mailbox in self._mailboxes.items():
+            if mailbox:
+                return f"{place} has not handled {mailbox[0]}, and waits for {self._edges(place)}"
+        if lost := self._sent - self._arrived:
+            return f"{lost} have not arrived"
+        if idle := [name for name in self._world.patterns if not actors.runs(actors[name])]:
+            return f"{idle} don't run"
+        if actors.asks.open or any(map(len, actors.asks.answers.values())):
+            return f"asks or answers are left: {actors.asks.open}"
+        return "the outbox has rows" if actors.outbox else ""
+
+    def finish(self) -> None:
+        left = [place for place in self._world.places if self.state.actors.asks.is_awaited(Party(*place))]
+        self._kernel.require(not left, f"rows: {left} still count as awaited")

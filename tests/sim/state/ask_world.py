@@ -1,0 +1,106 @@
+"""The `asks` world: keys and named actors that ask each other, under the faults of `keys`.
+
+Each message has a plan, which all its attempts follow. They differ in their timeouts, their failures and some arguments.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import ExitStack
+from unittest import mock
+
+from coterie.actors.service.actors import key_worker
+from coterie.actors.service.actors.definition import ActorClass
+from tests.sim.state.ask_hosts import Asker, AskProcess
+from tests.sim.state.ask_rules import AskTruth, Question
+from tests.sim.state.key_rules import KEYED, Place
+from tests.sim.state.key_world import KeyWorld, size_of
+from tests.sim.state.machine import simulated
+from tests.sim.state.node import StateNode
+
+DEEPEST = 4  # asks in one chain
+
+
+class AskWorld(KeyWorld):
+    """One run.
+
+    Attributes:
+        impatient: The share of asks with a timeout.
+        publishing: The share of calls that publish.
+        origins: {value of an ask: the message with which its chain has begun}.
+    """
+
+    def __init__(self, seed: int, nodes: int = 3, faults: Collection[str] = ()) -> None:
+        super().__init__(seed, nodes, faults)
+        choice = self.kernel.random.choice
+        self.patterns = dict.fromkeys("ab"[: choice((0, 1, 1, 2))], "")
+        self.classes = {name: ActorClass(Asker, (self, name)) for name in (KEYED, *self.patterns)}
+        self.places = [(KEYED, key) for key in "pqrstuvw"[: choice((3, 5, 8))]] + [(name, "") for name in self.patterns]
+        self.concurrency = choice((1, 1, 4))
+        self.impatient = choice((0.0, 0.2, 0.5))
+        self.publishing = choice((0.0, 0.2, 0.6))
+        self.origins: dict[int, int] = {}
+        self._depths: dict[int, int] = {}
+        self._plans: dict[int, list[list[Question]]] = {}
+        self._with_id: list[Question] = []
+        self.truth: AskTruth = AskTruth(self)
+
+    def run(self) -> None:
+        with ExitStack() as stack:
+            stack.callback(self._close_loops)
+            if self.kernel.chance(0.5):  # one call that waits is then too many
+                stack.enter_context(mock.patch.multiple(key_worker, MIN_ASKING=1, ASKING_PER_CALL=0))
+            super().run()
+
+    def _close_loops(self) -> None:
+        with simulated(self.kernel, self.time, self.begun, self.warnings):
+            for process in self.all_processes.values():
+                process.loop.close()
+
+    def new_process(self, node: StateNode, name: str) -> AskProcess:
+        return AskProcess(node, name)
+
+    def plan_of(self, caller: Place, value: int) -> list[list[Question]]:
+        """Return the asks for a message. Those of one list are made at once."""
+        if value not in self._plans:
+            choice = self.kernel.random.choice
+            depth = self._depths.get(value, 0)
+            plan = self._plans[value] = []
+            for _ in range(0 if depth == DEEPEST else choice((0, 0, 0, 1, 1, 2) if depth else (1, 1, 2))):
+                follows = tuple(each.value for questions in plan for each in questions if not each.has_id)
+                plan.append([self._question(caller, value, follows) for _ in range(choice((1, 1, 1, 1, 2, 3)))])
+        return self._plans[value]
+
+    def _question(self, caller: Place, asker: int, follows: tuple[int, ...]) -> Question:
+        kernel = self.kernel
+        value = self.number()
+        if self._with_id and kernel.chance(0.1):
+            return kernel.random.choice(self._with_id[-2:])._replace(number=value)
+        callee = (KEYED, "") if kernel.chance(0.02) else self.target()
+        if callee == caller and kernel.chance(0.8):
+            callee = kernel.random.choice([place for place in self.places if place[0] == KEYED and place != caller])
+        question = Question(value, callee, value, kernel.chance(0.15), kernel.chance(0.2), follows)
+        self.origins[value] = self.origins.get(asker, asker)
+        self._depths[value] = self._depths.get(asker, 0) + 1
+        if question.has_id:
+            self._with_id.append(question)
+        else:
+            self.truth.questions[value] = question
+        return question
+
+    def _client(self) -> None:
+        kernel = self.kernel
+        if self.healing:
+            return
+        kernel.after(kernel.between(0.0, 2.0), self._client)
+        for _ in range(kernel.random.choice((1, 1, 3)) if self.processes() else 0):
+            value = self.number()
+            place = self.sent[value] = self.target()
+            kernel.random.choice(self.processes()).call(place, value, kernel.chance(0.3))
+
+
+def run(seed: int, nodes: int = 0, faults: Collection[str] = ()) -> AskWorld:
+    """Run one seed; raises InvariantViolated if a guarantee is violated."""
+    world = AskWorld(seed, nodes or size_of(seed), faults)
+    world.run()
+    return world
