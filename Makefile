@@ -29,7 +29,7 @@ OWN_RULES := sim histories scenarios guides features/broadcasts/test_channels.py
 	unit/test_docs.py unit/test_layout.py
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts quick rest alone lowest lowest-install peers integration long sim chaos chaos-actors chaos-tasks chaos-celery chaos-full chaos-damage chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts quick rest alone lowest lowest-install peers integration long sim chaos chaos-actors chaos-examples chaos-tasks chaos-celery chaos-full chaos-damage chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and the quick tests (creates the environment first)"
@@ -43,6 +43,7 @@ help:
 	@echo "make sim        deterministic simulation of clusters with faults (SEEDS=2000)"
 	@echo "make chaos      faults of processes, disks and the network on real nodes under load (ROUNDS=100)"
 	@echo "make chaos-actors  three actors, and then 10,000 keys, pass money while their hosts are killed, paused, cut off and deployed (needs root)"
+	@echo "make chaos-examples  the shop, the chat, the fleet and the saga run from a wheel, through the loss of a host and a deploy"
 	@echo "make chaos-tasks  20,000 tasks while workers, nodes and hosts are killed and paused"
 	@echo "make chaos-celery  10,000 tasks of Celery while workers and nodes are killed; then full disks, no quorum and one sick host (needs root)"
 	@echo "make chaos-full  three nodes with a million messages lose their leader and a disk; full nodes of 0.4.0 to 0.6.0 are upgraded"
@@ -135,6 +136,9 @@ chaos: install
 chaos-actors: install
 	$(BIN)/python -m tests.chaos.bank
 	$(BIN)/python -m tests.chaos.ledger
+
+chaos-examples: install
+	$(BIN)/python -m tests.chaos.examples
 
 chaos-tasks: install
 	$(BIN)/python -m tests.chaos.tasks

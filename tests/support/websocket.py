@@ -1,4 +1,4 @@
-"""A blocking WebSocket client for short texts. It costs a benchmark little processor time."""
+"""A blocking WebSocket client that sends short texts. It costs a benchmark little processor time."""
 
 from __future__ import annotations
 
@@ -38,8 +38,10 @@ class WebSocket:
 
     def receive(self) -> str:
         while len(head := self._stream.read(2)) == 2 and head[0] in (TEXT, PING):
-            assert head[1] <= MAX_LENGTH
-            data = self._stream.read(head[1])
+            length = head[1] if head[1] <= MAX_LENGTH else int.from_bytes(self._stream.read(2 if head[1] == MAX_LENGTH + 1 else 8))
+            data = self._stream.read(length)
+            if len(data) < max(length, head[1]):  # the frame is cut off
+                break
             if head[0] == TEXT:
                 return data.decode()
             self._write(PONG, data)

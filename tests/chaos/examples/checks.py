@@ -1,0 +1,63 @@
+"""The rules of the four programs. Each function compares what users were told with the states and the topics."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from typing import Any
+
+from examples.chat.app import KEPT
+from examples.chat.model import VERDICTS
+from examples.saga.app import Balance, Progress
+from examples.shop.app import Shelf
+
+Json = dict[str, Any]
+
+
+def check_shop(delivered: dict[str, int], receipts: list[Json], shelves: dict[str, Shelf], orders: list[Json]) -> None:
+    """Each delivered article is available or in one order. Call it after all reservations have expired."""
+    published = sorted(orders, key=lambda order: order["customer"])
+    assert published == sorted(receipts, key=lambda order: order["customer"]), "the orders differ from the customers' receipts"
+    sold: Counter[str] = Counter()
+    for order in orders:
+        sold.update(order["articles"])
+    for article, count in delivered.items():
+        expected = Shelf(count - sold[article], {}, sold[article])
+        assert expected.available >= 0, f"{article} is oversold"
+        assert shelves[article] == expected, f"the shelf of {article} is {shelves[article]}, not {expected}"
+
+
+def check_chat(asked: dict[str, list[str]], seen: list[tuple[str, Json]], histories: dict[str, list[Json]], records: list[Json]) -> None:
+    """Each question has one whole answer, in order, and no reader has seen another one in a history."""
+    archive = defaultdict(list)
+    for record in records:
+        ((key, exchange),) = record.items()
+        archive[key].append(exchange)
+    for key, questions in asked.items():
+        found = [(exchange["number"], exchange["question"]) for exchange in archive[key]]
+        assert found == list(enumerate(questions, 1)), f"the questions of {key} are {found}"
+        assert histories[key] == archive[key][-KEPT:], f"the history of {key} differs from its records"
+        for exchange in archive[key]:
+            whole = re.fullmatch(rf"Process \d+ has read “{re.escape(exchange['question'])}”\. (.*)", exchange["answer"])
+            assert whole and whole[1] in VERDICTS, f"{key} has a broken answer: {exchange}"
+    for key, exchange in seen:
+        assert exchange in archive[key], f"a reader of {key} has seen {exchange}"
+
+
+def check_fleet(silent: set[str], late: set[str], alarms: list[Json]) -> None:
+    """Each silent device has one alarm. A device whose second report may have come too late has at most one, and no other has any."""
+    counts = Counter(alarm["device"] for alarm in alarms)
+    assert not (missing := silent - set(counts)), f"silent devices have no alarm: {sorted(missing)[:10]}"
+    assert not (wrong := set(counts) - silent - late), f"punctual devices have an alarm: {sorted(wrong)[:10]}"
+    assert not (repeated := [device for device, count in counts.items() if count > 1]), f"repeated alarms: {repeated[:10]}"
+
+
+def check_saga(placed: dict[str, int], dispatched: set[str], states: dict[str, tuple[Progress, Balance]], outcomes: list[Json]) -> None:
+    """Each order is charged once. It is shipped if the warehouse was allowed to send it, and otherwise refunded once."""
+    expected = {order: "shipped" if order in dispatched else "refunded" for order in placed}
+    published = Counter(pair for outcome in outcomes for pair in outcome.items())
+    wanted = Counter(expected.items())
+    assert published == wanted, f"the outcomes lack {wanted - published}, and have {published - wanted} too many"
+    for order, cents in placed.items():
+        balance = Balance(cents, 0 if order in dispatched else cents)
+        assert states[order] == (Progress(expected[order], cents), balance), f"the order {order} has ended as {states[order]}"

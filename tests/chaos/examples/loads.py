@@ -1,0 +1,327 @@
+"""The users of the four programs. They repeat each request until its outcome is known, and note what they were told."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import queue
+import random
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, Final, TypeVar
+
+from coterie import Cluster, Indeterminate, NoQuorum, Overloaded, Record
+from examples.fleet.app import Device, Health
+from examples.saga.app import Order, Payment, Shipment
+from examples.shop.app import Shelf
+from tests.chaos.examples.checks import Json, check_chat, check_fleet, check_saga, check_shop
+from tests.chaos.examples.hosts import PATIENCE, Hosts
+from tests.support.waiting import eventually
+from tests.support.websocket import WebSocket
+
+T = TypeVar("T")
+
+DAY: Final = 86_400.0  # seconds; a timer that never fires in the campaign
+
+
+def insist(call: Callable[..., T], *args: object) -> T:
+    """Repeat a call until its outcome is known."""
+
+    def attempt() -> tuple[T] | None:
+        with contextlib.suppress(Indeterminate, NoQuorum, Overloaded):
+            return (call(*args),)
+        return None
+
+    return eventually(attempt, f"{call} answers", PATIENCE)[0]
+
+
+def read_all(read: Callable[[str], T], keys: list[str]) -> dict[str, T]:
+    with ThreadPoolExecutor(32) as pool:
+        return dict(zip(keys, pool.map(lambda key: insist(read, key), keys), strict=True))
+
+
+class Load:
+    """Users in threads, each of which makes one visit after the other.
+
+    Attributes:
+        visits: The numbers of those that have ended.
+    """
+
+    users = 6
+
+    def __init__(self, hosts: Hosts, client: Cluster, seed: int) -> None:
+        self.hosts = hosts
+        self.client = client
+        self.seed = seed
+        self.visits: list[int] = []
+        self.stopping = threading.Event()
+        self._numbers = itertools.count()
+        self._pool = ThreadPoolExecutor(100)
+        self._running: list[Future[None]] = []
+
+    def start(self) -> None:
+        for user in range(self.users):
+            self.spawn(self._use, user)
+
+    def spawn(self, work: Callable[[int], None], user: int) -> None:
+        self._running.append(self._pool.submit(work, user))
+
+    def _use(self, user: int) -> None:
+        while not self.stopping.is_set():
+            number = next(self._numbers)
+            self.visit(user, number, random.Random(f"{self.seed}/{number}"))
+            self.visits.append(number)
+
+    def raise_errors(self) -> None:
+        for future in self._running:
+            if future.done():
+                future.result()
+
+    def begin_round(self, share: float) -> int:
+        """Return the count of visits at which the round's fault begins.
+
+        Args:
+            share: The part of the campaign that is over after this round.
+        """
+        return len(self.visits) + 1
+
+    def end_of_round(self) -> int:
+        """Return the count of visits at which the round ends. Call it after the fault."""
+        return len(self.visits) + 2 * self.users
+
+    def stop(self) -> None:
+        self.stopping.set()
+        self._pool.shutdown()
+        self.raise_errors()
+
+    def visit(self, user: int, number: int, rng: random.Random) -> None:
+        raise NotImplementedError
+
+    def check(self) -> dict[str, int]:
+        """Wait for the last timers, and apply the program's rules. Returns the figures."""
+        raise NotImplementedError
+
+    def records(self, topic: str) -> list[Json]:
+        arrived: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
+
+        @self.client.on(topic, each="process", start="oldest", name=f"read-{topic}")
+        def collect(data: bytes, record: Record) -> None:
+            arrived.put((record.seq, data))
+
+        end = insist(self.client.publish, topic, {}).seq
+        found: dict[int, bytes] = {}  # by sequence number, since a function may get a record twice
+        while end not in found:
+            seq, data = arrived.get(timeout=PATIENCE)
+            found[seq] = data
+        return [value for data in found.values() if (value := json.loads(data))]
+
+
+class Shop(Load):
+    ARTICLES: Final = ("book", "pen", "ink", "lamp")
+
+    def __init__(self, hosts: Hosts, client: Cluster, seed: int) -> None:
+        super().__init__(hosts, client, seed)
+        self.deliveries: list[tuple[str, int]] = []
+        self.receipts: list[Json] = []
+        self.outbid: list[str] = []
+
+    def _restock(self, article: str, count: int, request_id: str) -> None:
+        assert self.hosts.request("shop", "POST", f"/stock/{article}?count={count}", request_id=request_id)[0] == 204
+        self.deliveries.append((article, count))
+
+    def _put(self, customer: str, article: str, count: int) -> bool:
+        return self.hosts.request("shop", "PUT", f"/carts/{customer}/{article}?count={count}")[0] == 200
+
+    def _check_out(self, customer: str) -> bool:
+        status, order = self.hosts.request("shop", "POST", f"/carts/{customer}/checkout", request_id="checkout")
+        if status == 200:
+            self.receipts.append(order)
+        return status == 200
+
+    def _shelf(self, article: str) -> Shelf:
+        return Shelf(**self.hosts.request("shop", "GET", f"/stock/{article}")[1])
+
+    def visit(self, user: int, number: int, rng: random.Random) -> None:
+        customer = f"customer-{number}"
+        first, second = rng.sample(self.ARTICLES, 2)
+        self._restock(first, 3, customer)
+        has_first = self._put(customer, first, rng.randint(1, 3))
+        if number % 4 == 0 and has_first:
+            self._lose_second_article(customer, f"rarity-{number}")
+            return
+        self._put(customer, second, rng.randint(1, 3))
+        time.sleep(rng.uniform(0, 1.5))  # a reservation lasts one second
+        if rng.random() < 0.8:
+            self._check_out(customer)
+
+    def _lose_second_article(self, customer: str, rarity: str) -> None:
+        self._restock(rarity, 1, customer)
+        assert self._put(customer, rarity, 1)
+        rival = f"rival-of-{customer}"
+        eventually(lambda: self._put(rival, rarity, 1), f"the reservation of {rarity} expires", PATIENCE)
+        assert self._check_out(rival)
+        assert not self._check_out(customer), f"{rarity} is sold twice"
+        self.outbid.append(customer)
+
+    def check(self) -> dict[str, int]:
+        delivered: dict[str, int] = defaultdict(int)
+        for article, count in self.deliveries:
+            delivered[article] += count
+        for article in delivered:
+            eventually(lambda article=article: not self._shelf(article).reserved, f"the reservations of {article} expire", PATIENCE)
+        shelves = read_all(self._shelf, list(delivered))
+        check_shop(delivered, self.receipts, shelves, self.records("orders"))
+        assert self.receipts and self.outbid, "the load has lacked a sale or a failed checkout"
+        return {
+            "delivered": sum(delivered.values()),
+            "sold": sum(shelf.sold for shelf in shelves.values()),
+            "available": sum(shelf.available for shelf in shelves.values()),
+            "orders": len(self.receipts),
+            "checkouts that lost their second article": len(self.outbid),
+        }
+
+
+class Chat(Load):
+    """Each user has a conversation, and follows it on a WebSocket of any host."""
+
+    def __init__(self, hosts: Hosts, client: Cluster, seed: int) -> None:
+        super().__init__(hosts, client, seed)
+        self.asked: dict[str, list[str]] = {str(user): [] for user in range(self.users)}
+        self.shown: dict[str, list[Json]] = {key: [] for key in self.asked}  # the latest history on each socket
+        self.seen: set[tuple[str, str]] = set()  # the exchanges in all those histories, as JSON
+        self.drafts: set[tuple[str, int, int]] = set()  # the key, the number and the token
+
+    def start(self) -> None:
+        super().start()
+        for user in range(self.users):
+            self.spawn(self._follow, user)
+
+    def _follow(self, user: int) -> None:
+        key = str(user)
+        while not self.stopping.wait(0.1):
+            with contextlib.suppress(OSError), WebSocket(self.hosts.port_of("chat"), f"/chats/{key}", timeout=10) as socket:
+                while not self.stopping.is_set():
+                    self._receive(key, json.loads(socket.receive()))
+
+    def _receive(self, key: str, update: dict[str, Any]) -> None:
+        if "history" in update:
+            self.shown[key] = update["history"]
+            self.seen.update((key, json.dumps(exchange)) for exchange in update["history"])
+        elif update["exchange"]["answer"]:
+            self.drafts.add((key, update["exchange"]["number"], update["token"]))
+
+    def visit(self, user: int, number: int, rng: random.Random) -> None:
+        key = str(user)
+        question = f"Is <b>{number}</b> prime?"
+        assert self.hosts.request("chat", "POST", f"/chats/{key}", {"question": question}, request_id=str(number))[0] == 202
+        self.asked[key].append(question)
+        eventually(lambda: self.stopping.is_set() or self._is_answered(key, self.shown[key]), f"{key} sees its answer", PATIENCE)
+
+    def _is_answered(self, key: str, history: list[Json]) -> bool:
+        return any(exchange["question"] == self.asked[key][-1] for exchange in history)
+
+    def _history(self, key: str) -> list[Json]:
+        return list(self.hosts.request("chat", "GET", f"/chats/{key}")[1])
+
+    def check(self) -> dict[str, int]:
+        eventually(lambda: all(self._is_answered(key, self._history(key)) for key in self.asked), "all answers end", PATIENCE)
+        histories = read_all(self._history, list(self.asked))
+        check_chat(self.asked, [(key, json.loads(exchange)) for key, exchange in self.seen], histories, self.records("exchanges"))
+        streamed = {(key, number) for key, number, _ in self.drafts}
+        assert streamed, "no word has reached a WebSocket"
+        return {
+            "conversations": len(self.asked),
+            "exchanges": sum(map(len, self.asked.values())),
+            "answers that a reader saw begin again": len(self.drafts) - len(streamed),
+        }
+
+
+class Fleet(Load):
+    """Each device promises its second report within `PERIOD`. Every tenth one stays silent, and the others then promise a day."""
+
+    PERIOD: Final = 20.0
+    users = 48
+
+    def __init__(self, hosts: Hosts, client: Cluster, seed: int, devices: int) -> None:
+        super().__init__(hosts, client, seed)
+        self.devices = devices
+        self.allowed = 0
+        self.silent: set[str] = set()
+        self.late: set[str] = set()  # on a very slow machine, the second report may really miss its time
+
+    def begin_round(self, share: float) -> int:
+        before = self.allowed
+        self.allowed = round(self.devices * share)
+        return before + (self.allowed - before) // 4
+
+    def end_of_round(self) -> int:
+        return self.allowed
+
+    def _report(self, number: int, battery: int, next_within: float) -> None:
+        device = self.client.actor_named("device", Device, key=number).using(message_id=str(battery), timeout=60)
+        insist(device.tell, Device.report, battery, next_within)
+
+    def visit(self, user: int, number: int, rng: random.Random) -> None:
+        while number >= self.allowed:
+            if self.stopping.wait(0.2):
+                return
+        began = time.monotonic()
+        self._report(number, 90, self.PERIOD)
+        if number % 10 == 0:
+            self.silent.add(str(number))
+            return
+        self._report(number, 80, DAY)
+        if time.monotonic() - began >= self.PERIOD:
+            self.late.add(str(number))
+
+    def _health(self, key: str) -> Health:
+        return self.client.actor_named("device", Device, key=key).state()
+
+    def check(self) -> dict[str, int]:
+        waiting = [str(number) for number in range(self.devices)]
+
+        def have_settled() -> bool:
+            states = read_all(self._health, waiting)
+            waiting[:] = [key for key, health in states.items() if health != (Health(90, True) if key in self.silent else Health(80))]
+            return not waiting
+
+        eventually(have_settled, "all reports are handled, and all silent devices are known", PATIENCE, longest_pause=2.0)
+        # Any timer that a second report has failed to replace is due before this one.
+        self._report(self.devices, 90, self.PERIOD)
+        eventually(lambda: insist(self._health, str(self.devices)).silent, "the last timer fires", PATIENCE)
+        alarms = [alarm for alarm in self.records("alarms") if alarm["device"] != str(self.devices)]
+        check_fleet(self.silent, self.late, alarms)
+        return {"devices": self.devices, "silent": len(self.silent), "alarms": len(alarms), "reports that may be late": len(self.late)}
+
+
+class Saga(Load):
+    """The warehouse has time for a third of the orders, races with the deadline of another third, and forgets the rest."""
+
+    def __init__(self, hosts: Hosts, client: Cluster, seed: int) -> None:
+        super().__init__(hosts, client, seed)
+        self.placed: dict[str, int] = {}
+        self.dispatched: set[str] = set()
+
+    def visit(self, user: int, number: int, rng: random.Random) -> None:
+        key = str(number)
+        warehouse = ("punctual", "racing", "forgetful")[number % 3]
+        self.placed[key] = rng.randint(1, 10_000)
+        order = self.client.actor_named("order", Order, key=key)
+        insist(order.ask, Order.place, self.placed[key], DAY if warehouse == "punctual" else 1.0)
+        time.sleep(rng.uniform(0.7, 1.3))
+        if warehouse != "forgetful" and insist(self.client.actor_named("shipment", Shipment, key=key).ask, Shipment.dispatch):
+            self.dispatched.add(key)
+
+    def check(self) -> dict[str, int]:
+        def read(key: str) -> tuple[Any, Any]:
+            order = self.client.actor_named("order", Order, key=key)
+            progress = eventually(lambda: (state := order.state()).status != "paid" and state, f"the order {key} ends", PATIENCE)
+            return progress, self.client.actor_named("payment", Payment, key=key).state()
+
+        states = read_all(read, list(self.placed))
+        check_saga(self.placed, self.dispatched, states, self.records("outcomes"))
+        return {"orders": len(self.placed), "shipped": len(self.dispatched), "refunded": len(self.placed) - len(self.dispatched)}
