@@ -51,8 +51,19 @@ class _Details(msgspec.Struct, omit_defaults=True):
 
 
 def is_answer(error: BaseException) -> bool:
-    """Return whether the application has defined this error for its callers."""
-    return isinstance(error, HandlerFailed) and type(error) not in (HandlerFailed, Deadlock)
+    """Return whether the application has defined this error for its callers.
+
+    A group, as `asyncio.TaskGroup` raises it, is an answer if all its errors are.
+    """
+    return all(isinstance(each, HandlerFailed) and type(each) not in (HandlerFailed, Deadlock) for each in _ungrouped(error))
+
+
+def _ungrouped(error: BaseException) -> Iterator[BaseException]:
+    if isinstance(error, HandlerFailed) or not isinstance(error, BaseExceptionGroup):
+        yield error
+    else:
+        for each in error.exceptions:
+            yield from _ungrouped(each)
 
 
 def reply_for(error: BaseException) -> Output:
@@ -62,6 +73,8 @@ def reply_for(error: BaseException) -> Output:
         details.traceback = _shortened("".join(traceback.format_exception(error)))
     if isinstance(meant := meaning(error), Deadlock):
         error = meant
+    elif is_answer(error):
+        error = next(_ungrouped(error))
     if is_answer(error) or isinstance(error, Deadlock):
         below = [each for each in type(error).__mro__ if issubclass(each, HandlerFailed) and each is not HandlerFailed]
         details.classes = [(each.__module__, each.__qualname__) for each in below]

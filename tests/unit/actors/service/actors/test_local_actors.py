@@ -253,3 +253,30 @@ def test_a_send_from_a_thread_that_misses_the_call_warns_once(actors, caplog, ve
             actors.actor_named("sender", Sender).ask(Sender.send_and_fail, in_call)
         assert len(actors.enqueued) + len(actors.published) + stock(actors, "a").state() == sent
         assert caplog.text.count("asyncio.to_thread") == warnings
+
+
+class GroupCart(AsyncClusterActor[None]):
+    async def buy(self, articles: list[str]) -> None:
+        async with asyncio.TaskGroup() as group:
+            for each in articles:
+                group.create_task(self.node.actor_named("stock", Stock, key=each).ask(Stock.take))
+
+    async def fail(self, with_bug: bool) -> None:
+        raise ExceptionGroup("outer", [ExceptionGroup("inner", [SoldOut("a")]), ValueError("bug") if with_bug else SoldOut("b")])
+
+
+def test_an_own_error_arrives_as_itself_through_task_groups(actors):
+    actors.register(GroupCart, name="group")
+    cart = actors.actor_named("group", GroupCart)
+    for call in [(GroupCart.buy, ["a", "b"]), (GroupCart.fail, False)]:
+        with pytest.raises(SoldOut) as raised:
+            cart.ask(*call)
+        assert raised.value.args == ("a",)
+        assert "ExceptionGroup" in str(raised.value.__cause__)
+
+
+def test_an_own_error_hides_no_other_error_of_its_group(actors):
+    actors.register(GroupCart, name="group")
+    with pytest.raises(HandlerFailed, match="ValueError: bug") as raised:
+        actors.actor_named("group", GroupCart).ask(GroupCart.fail, True)
+    assert type(raised.value) is HandlerFailed
