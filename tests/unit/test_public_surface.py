@@ -170,6 +170,10 @@ class Stock(AsyncClusterActor[Counter[str]]):
     def size(self) -> int:
         return len(self.state)
 
+    def number(self) -> int:
+        print(self.record.sequence)  # wrong
+        return self.record.seq
+
 class Echo(AsyncClusterActor[None]):
     async def on_receive(self, message: str) -> bytes:
         return message.encode()

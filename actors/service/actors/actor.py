@@ -24,7 +24,7 @@ class StatefulActor(Generic[S]):
 
     state: S
     token: int
-    record: Record | None
+    record: Record | Any  # `Any` stands for None, so that a method may read `self.record.seq` without a check
     key: str
     timers: Timers
 
