@@ -137,7 +137,7 @@ class Turn:
         self._answers = answers
         self._waits: Waits | None = None  # of the current call, once it has asked
         self._calls = 0  # that have asked
-        self._held: tuple[Asked, Output | BaseException] | None = None  # the outcome with which that call continues
+        self._held: dict[Asked, Output | BaseException] = {}  # the outcomes with which that call continues
         self._waits_since = math.inf
         self._abandoned = False  # the current call has no effect, even if it catches `Abandoned`
 
@@ -287,7 +287,7 @@ class Turn:
 
     def _allow(self, admission: Admission, stored: bool) -> None:
         self._allowed |= stored and admission is self._admission
-        if self._held is not None:
+        if self._held:
             self._waits_changed()
 
     def _withdraw(self) -> None:
@@ -385,16 +385,17 @@ class Turn:
     @property
     def waits(self) -> bool:
         """Whether the call waits for another actor, or may not yet go on with its answer."""
-        return bool(self._waits) or self._held is not None
+        return bool(self._waits or self._held)
 
     @property
     def may_resume(self) -> bool:
-        return self._held is not None and (self._allowed or not self._careful or self._current is None)
+        """Whether to call `resume`. A suspect must first announce its attempt again."""
+        return bool(self._held) and (self._allowed or not self._careful or self._current is None)
 
     @property
     def has_given_up(self) -> bool:
         """Whether the call continues because of its own timeout or cancellation."""
-        return self._held is not None and isinstance(self._held[1], BaseException)
+        return any(isinstance(outcome, BaseException) for outcome in self._held.values())
 
     def ask(self, asked: Asked, has_message: bool) -> None:
         """Store an ask soon, with all earlier effects. Raises as `Waits.add` does."""
@@ -416,7 +417,9 @@ class Turn:
         self._waits_since = min(self._waits_since, self._ports.now())
         if self._admission is not None:  # the callee may be the deadly one, and need an admission itself
             self._withdraw()
-        self.resume()
+        if self.may_resume:
+            self.resume()
+        self._waits_changed()
 
     def stop_waiting(self, asked: Asked, outcome: Output | BaseException) -> None:
         """End a wait with the cluster's answer, or with the caller's own error."""
@@ -426,20 +429,19 @@ class Turn:
             twins = (each for each in self._waits if each.ask.id == asked.ask.id)  # they have the same `message_id`
             if isinstance(outcome, BaseException) and not (asked.ask.mail.ticket and any(twins)):
                 self._open().withdrawn.append(asked.ask.id)
-            if self._waits:
-                asked.resolve(outcome)
-                return
-            self._held = asked, outcome
+            self._held[asked] = outcome
             self._ask_admission()
+            if self._waits and self.may_resume:  # only the last outcome needs a free call
+                self.resume()
             self._waits_changed()
-        elif self._held is not None and self._held[0] is asked and self.may_resume:
+        elif asked in self._held and self.may_resume:
             self.resume()
 
     def resume(self) -> None:
-        """Let the call continue with its latest outcome."""
-        held, self._held = self._held, None
-        if held is not None:
-            held[0].resolve(held[1])
+        """Let the call continue with its latest outcomes."""
+        held, self._held = self._held, {}
+        for asked, outcome in held.items():
+            asked.resolve(outcome)
         if not self._waits:
             self._waits_since = math.inf
         self._waits_changed()
@@ -462,8 +464,8 @@ class Turn:
         for asked in tuple(waits):
             self._drop(waits, asked)
             asked.resolve(error)
-        if self._held is not None and isinstance(error, Abandoned):
-            self._held = self._held[0], error
+        if isinstance(error, Abandoned):
+            self._held = dict.fromkeys(self._held, error)
         self.resume()
 
     @property
@@ -523,7 +525,7 @@ class Turn:
         if self._batch is None or self._storing is not None or self.lost:
             return math.inf
         more_follow = self._called_at is not None or (self.accepts and self.has_message)
-        is_urgent = self._batch.asks or self._batch.withdrawn or self._held is not None
+        is_urgent = self._batch.asks or self._batch.withdrawn or self._held
         return self._batch.since + BATCH_TIME if more_follow and not is_urgent else -math.inf
 
     def _begin_storing(self) -> Batch:

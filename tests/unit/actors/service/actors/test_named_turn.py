@@ -66,3 +66,40 @@ def test_no_message_is_a_suspect_while_on_start_goes_on_after_an_ask():
     turn.succeeded(Effects())
     flush()
     assert (suspects, turn.has_message) == ([0], True)
+
+
+def test_a_suspect_gets_no_answer_while_its_attempt_is_withdrawn():
+    def answer(message):
+        future = LightFuture()
+        if not isinstance(message, StateRead):
+            future.set(Applied(7, encode_result(Done(7))))
+        elif message.op == "mail":
+            future.set(pack(Page([Message(9, 0, "", 1, 0.0, b"1", None)])))
+        else:
+            reads.append(future)
+        return future
+
+    def flush():
+        for _ in range(5):
+            turn.flush()
+
+    def reply_to(asked):
+        reads.pop().set(pack({asked.ask.id: Output("reply", "", b"1")}))
+        flush()
+
+    reads, suspects = [], []
+    ports = HolderPorts(lambda: 0.0, answer, lambda future, then: future.on_done(lambda: then(future)))
+    record = ActorRecord("a", 5, fruitless=SUSPICIOUS)
+    turn = NamedTurn(record, 6, "", "n1", DeliveryRules(), ports, lambda deaths: suspects.append(deaths) or at_once(deaths))
+    turn.begin()
+    turn.succeeded(Effects())
+    flush()
+    turn.take()
+    both = [Asked(Ask(b"", "", 0, b"", callee, Mail(b"1"))) for callee in "bc"]
+    for asked in both:
+        turn.ask(asked, has_message=True)
+    flush()
+    reply_to(both[0])
+    assert ([asked.reply.done for asked in both], suspects) == ([False, False], [0])  # it could kill the process unblamed
+    reply_to(both[1])
+    assert ([asked.reply.done for asked in both], suspects) == ([True, True], [0, 0])
