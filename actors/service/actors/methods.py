@@ -34,8 +34,8 @@ class MethodCall(NamedTuple):
 class _Arguments(TaskCodec):
     """Encodes a call as that of a task, but takes all the types of a state."""
 
-    def _typed(self, annotation: object) -> _Codec:
-        exact = ExactCodec(annotation, "argument")
+    def _typed(self, annotation: object, parameter: str) -> _Codec:
+        exact = ExactCodec(annotation, "argument", place=f"the parameter {parameter!r} of {self._name}")
         return _Codec(exact.encode, exact.decode)
 
 

@@ -98,6 +98,7 @@ class TaskCodec:
     """
 
     def __init__(self, name: str, function: Callable[..., object], names: Mapping[str, object], noun: str = "task") -> None:
+        self._name = name
         self._subject = f"{noun} {name!r}"
         self._function, self._annotations = function, Annotations(function, names)
         self._signature = signature_of(function)
@@ -110,7 +111,7 @@ class TaskCodec:
         self._trusted = functools.cache(lambda: wrappers.passing(function) == "same")  # whether the parameters say what a caller passes
         self._codecs = {PLAIN: _codec(Parameter.empty), RAW: _codec(bytes)}
 
-    def _typed(self, annotation: object) -> _Codec:
+    def _typed(self, annotation: object, parameter: str) -> _Codec:
         """Return the codec of a declared type. Raises InvalidRequest."""
         return _released(annotation)
 
@@ -124,7 +125,7 @@ class TaskCodec:
             hint, strict = self._hint(whole)
             if member and (hint := _members(hint).get(member)) is None:
                 raise InvalidRequest(f"its annotation has no member {member}")
-            codec = _codec(hint, strict, self._typed)
+            codec = _codec(hint, strict, functools.partial(self._typed, parameter=whole))
             if _is_loose(hint):
                 codec = _warning_once(codec, self._where("result" if whole == RESULT else f"argument {whole!r}"))
             self._codecs[parameter] = codec

@@ -44,12 +44,14 @@ class ExactCodec:
     Args:
         noun: The name of a value in errors.
         limit: A value that 0.6.0 accepts gets no tags if they would exceed so many bytes.
+        place: Where a warning says that the value is. The default is its type.
     """
 
-    def __init__(self, hint: object, noun: str, limit: int = sys.maxsize) -> None:
+    def __init__(self, hint: object, noun: str, limit: int = sys.maxsize, place: str = "") -> None:
         self.shape = ANY if hint is None else Shape(hint)
         self._noun = noun
         self._limit = limit
+        self._place = place
         self._is_raw = hint is bytes
         self._warned: set[str] = set()
         self._released: Callable[[object], bytes] | None = None
@@ -111,7 +113,7 @@ class ExactCodec:
         for path, text in written.differences.conversions.items():
             if path not in self._warned and len(self._warned) < _MAX_WARNINGS:
                 self._warned.add(path)
-                _log.warning("in %s, %s %s", self.shape, path, text)
+                _log.warning("in %s, %s %s", self._place or self.shape, path, text)
         return written
 
     def _best(self, value: object, for_0_6: bool, outlasts_code: bool) -> Written:

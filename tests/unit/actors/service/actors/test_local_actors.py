@@ -280,3 +280,13 @@ def test_an_own_error_hides_no_other_error_of_its_group(actors):
     with pytest.raises(HandlerFailed, match="ValueError: bug") as raised:
         actors.actor_named("group", GroupCart).ask(GroupCart.fail, True)
     assert type(raised.value) is HandlerFailed
+
+
+def test_the_warning_of_a_converted_argument_names_its_method_and_parameter(actors, caplog):
+    class Auction(ClusterActor[float]):
+        def begin(self, seconds: float) -> float:
+            return seconds
+
+    actors.register(Auction, name="auction")
+    assert repr(actors.actor_named("auction", Auction).ask(Auction.begin, 8)) == "8.0"
+    assert "in the parameter 'seconds' of Auction.begin, argument is a int" in caplog.text
