@@ -221,7 +221,11 @@ JOINING: Final = {
     "platform": ("replicas replaced", "clusters grown", "outages", "restarts", "newcomers lost", "newcomers throttled"),
     "steps": tuple(f"faults when {step}" for step in ("started", "added", "alone with the healthy voters", "promoted")),
 }
-RARE: Final = {"publish": frozenset({"servers rolled back"}), "founding": frozenset({"waits for a lost founder"})}
+RARE: Final = {
+    "publish": frozenset({"servers rolled back"}),
+    "founding": frozenset({"waits for a lost founder"}),
+    "asks": frozenset({"circles that spare a start"}),
+}
 
 
 CACHE: Final = {

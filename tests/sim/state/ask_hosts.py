@@ -45,7 +45,7 @@ class Asker(AsyncClusterActor[list[int]]):
 
     async def on_start(self) -> None:
         world = self._world
-        if not world.healing and world.kernel.chance(0.15):
+        if not world.healing and world.kernel.chance(0.15 if self._place[1] else 0.7):  # named actors start rarely
             await self._follow(world.number())
 
     async def on_receive(self, message: int | str) -> int:

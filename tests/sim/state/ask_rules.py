@@ -89,8 +89,8 @@ class AskTruth(Truth):
         self._handled: set[int] = set()
         self._effects: dict[int, int] = {}  # {value: its stored call}
         self._deadlocks: set[tuple[Place, int]] = set()  # by caller and value
-        self._current: dict[bytes, tuple[Party, bytes]] = {}  # the caller and the first digest of each current ask
-        self._refused: deque[set[bytes]] = deque()  # after each ask of the command, the ids that have a deadlock
+        self._current: dict[tuple[Party, bytes], bytes] = {}  # the first digest of each current ask, by caller and id
+        self._refused: deque[set[tuple[Place, bytes]]] = deque()  # after each ask of the command, those that have a deadlock
         self._outcomes: dict[int, str] = {}  # the first one, by the number of the question
 
     # -- the log ------------------------------------------------------------------------------------------------------------------
@@ -122,7 +122,7 @@ class AskTruth(Truth):
                 turn = grants.get(place[1]) if place[1] else actors.holder(place[0])
                 self._end_starts(place, turn.token if turn else 0)
                 self._take_arrivals(place)
-        self._current = {ask_id: each for ask_id, each in self._current.items() if ask_id in self._waits[each[0]]}
+        self._current = {(party, ask): digest for (party, ask), digest in self._current.items() if ask in self._waits[party]}
         if actors.asks.open and self.commands % SNAPSHOT_EVERY == 0:  # the nodes, which rarely load one, must end with the same state
             seen["snapshots with open asks"] += 1
             self.state = SharedState.restored(self.state.snapshot())
@@ -131,10 +131,10 @@ class AskTruth(Truth):
         """Let the rules take an ask, and note the deadlocks, which a later step of the command may erase."""
         asks = self.state.actors.asks
         output = Asks.ask(asks, caller, token, ask)
-        self._current.setdefault(ask.id, (caller, ask.digest))
-        outcomes = {ask_id: asks.outcome(party, ask_id, digest) for ask_id, (party, digest) in self._current.items()}
-        answers = {ask_id: outcome for ask_id, outcome in outcomes.items() if outcome is not None}
-        self._refused.append({ask_id for ask_id, answer in answers.items() if answer.target in (DEADLOCK, DEADLOCK_AFTER_SENDING)})
+        self._current.setdefault((caller, ask.id), ask.digest)
+        outcomes = {each: asks.outcome(*each, digest) for each, digest in self._current.items()}
+        answers = {each: outcome for each, outcome in outcomes.items() if outcome is not None}
+        self._refused.append({each for each, answer in answers.items() if answer.target in (DEADLOCK, DEADLOCK_AFTER_SENDING)})
         return output
 
     def _step(self, place: Place, step: KeyStep | Checkpoint, handled: int, token: int) -> None:
@@ -210,12 +210,12 @@ class AskTruth(Truth):
         if wait.waits:
             self._sent.add(value)
 
-    def _break_circles(self, caller: Place, new: Wait, refused: set[bytes]) -> None:
+    def _break_circles(self, caller: Place, new: Wait, refused: set[tuple[Place, bytes]]) -> None:
         """Check that the asks which have got a `Deadlock` were in circles, and that none is left."""
         kernel = self._kernel
         circles = list(self._circles([new], caller)) if new in self._edges(caller) else []
         for place, waits in self._waits.items():
-            for wait in (wait for ask_id, wait in waits.items() if ask_id in refused and not wait.is_deadlock):
+            for wait in (wait for ask_id, wait in waits.items() if (place, ask_id) in refused and not wait.is_deadlock):
                 own = [circle for circle in circles if wait in circle]
                 kernel.require(bool(own), f"deadlock: {place} gets one for {wait}, which is in no circle")
                 kernel.require(wait is new or not new.seq, f"deadlock: {wait} gets one in place of {new}, which belongs to no start")
