@@ -96,6 +96,7 @@ class KeyWorker:
         self._running: set[KeyTurn] = set()
         self._asking: dict[KeyTurn, None] = {}  # those of them that wait for other actors, longest first
         self._answered: dict[KeyTurn, float] = {}  # those of these that need a free call to continue, with the end of their patience
+        self._holding: dict[KeyTurn, float] = {}  # the suspects that have only some of their outcomes, with their `announce_at`
 
         self._open: dict[KeyTurn, None] = {}  # they have effects that are in no step yet
         self._unsent: list[_Unsent] = []
@@ -171,6 +172,10 @@ class KeyWorker:
         elif turn not in self._asking:
             self._asking[turn] = None
             self._returns = 0
+        if turn.announce_at < math.inf:
+            self._holding[turn] = turn.announce_at
+        else:
+            self._holding.pop(turn, None)
         if not turn.may_resume:
             self._answered.pop(turn, None)
         elif turn.has_given_up:
@@ -179,6 +184,9 @@ class KeyWorker:
             self._answered.setdefault(turn, self._ports.now() + RESUME_PATIENCE)
 
     def _continue_calls(self, now: float) -> None:
+        for turn in [turn for turn, when in self._holding.items() if now >= when]:
+            del self._holding[turn]
+            turn.flush()
         while self._answered and (self._free_calls > 0 or now >= next(iter(self._answered.values()))):
             next(iter(self._answered)).resume()
         while self._asking and now >= (longest := next(iter(self._asking))).abandon_at:
@@ -216,6 +224,7 @@ class KeyWorker:
             self._ready[0][0] if self._ready else math.inf,
             self._answers.wake_at,
             next(iter(self._answered.values()), math.inf),
+            min(self._holding.values(), default=math.inf),
             next(iter(self._asking)).abandon_at if self._asking else math.inf,
         )
 

@@ -81,7 +81,8 @@ class NamedTurn(Turn):
             return math.inf
         retry_at = math.inf if self._retry_at == -math.inf else self._retry_at
         fetch_at = self._fetch_at if self._needs_messages else math.inf
-        return min(retry_at, self._hung_at, self._resend_at, self.store_at, fetch_at, self._answers.wake_at, self.abandon_at)
+        asks_at = min(self._answers.wake_at, self.abandon_at, self.announce_at)
+        return min(retry_at, self._hung_at, self._resend_at, self.store_at, fetch_at, asks_at)
 
     def ask(self, asked: Asked, has_message: bool) -> None:
         asked.ask = asked.ask._replace(starts=self._starting)

@@ -44,6 +44,7 @@ DEATHS: Final = 5  # turns that must end at one message before it fails. Fewer c
 LONGEST_RETRY: Final = 600.0  # seconds up to which the pause between attempts doubles
 OVERDRAFT: Final = 64 << 10  # bytes that a turn may add to a full disk beyond those that it frees, so that it can begin
 LEAVING_WAIT: Final = 2.0  # seconds for which a call still waits for other actors once its turn is closing. They may be stopping too
+HOLD_TIME: Final = 2.0  # seconds for which a suspect's outcomes wait for those of its other asks, which may never come
 _NOT_IN_LETTERS: Final = (PREFIX, ORDER_HEADER, TIMER_HEADER, NUMBER_HEADER)
 
 
@@ -138,6 +139,7 @@ class Turn:
         self._waits: Waits | None = None  # of the current call, once it has asked
         self._calls = 0  # that have asked
         self._held: dict[Asked, Output | BaseException] = {}  # the outcomes with which that call continues
+        self._held_since = math.inf
         self._waits_since = math.inf
         self._abandoned = False  # the current call has no effect, even if it catches `Abandoned`
 
@@ -276,7 +278,7 @@ class Turn:
     def _ask_admission(self) -> None:
         """Ask to run the first message, if it is a suspect."""
         is_next = self._careful and self._messages and self._retry_at == -math.inf
-        if is_next and self._admission is None and not self._closing and not self._waits:
+        if is_next and self._admission is None and not self._closing and (not self._waits or self._ports.now() >= self.announce_at):
             self._admission = self._admit(self._deaths)
             self._ports.when_done(self._admission.granted, partial(self._admitted, self._admission))
 
@@ -393,6 +395,12 @@ class Turn:
         return bool(self._held) and (self._allowed or not self._careful or self._current is None)
 
     @property
+    def announce_at(self) -> float:
+        """When to call `flush`, so that a suspect continues with some outcomes."""
+        is_withdrawn = self._careful and self._current is not None and self._admission is None
+        return self._held_since + HOLD_TIME if is_withdrawn and not self.ending else math.inf
+
+    @property
     def has_given_up(self) -> bool:
         """Whether the call continues because of its own timeout or cancellation."""
         return any(isinstance(outcome, BaseException) for outcome in self._held.values())
@@ -430,6 +438,7 @@ class Turn:
             if isinstance(outcome, BaseException) and not (asked.ask.mail.ticket and any(twins)):
                 self._open().withdrawn.append(asked.ask.id)
             self._held[asked] = outcome
+            self._held_since = min(self._held_since, self._ports.now())
             self._ask_admission()
             if self._waits and self.may_resume:  # only the last outcome needs a free call
                 self.resume()
@@ -440,6 +449,7 @@ class Turn:
     def resume(self) -> None:
         """Let the call continue with its latest outcomes."""
         held, self._held = self._held, {}
+        self._held_since = math.inf
         for asked, outcome in held.items():
             asked.resolve(outcome)
         if not self._waits:

@@ -68,7 +68,8 @@ def test_no_message_is_a_suspect_while_on_start_goes_on_after_an_ask():
     assert (suspects, turn.has_message) == ([0], True)
 
 
-def test_a_suspect_gets_no_answer_while_its_attempt_is_withdrawn():
+@pytest.mark.parametrize("both_answer", [True, False])
+def test_a_suspect_gets_no_answer_while_its_attempt_is_withdrawn(both_answer):
     def answer(message):
         future = LightFuture()
         if not isinstance(message, StateRead):
@@ -87,8 +88,8 @@ def test_a_suspect_gets_no_answer_while_its_attempt_is_withdrawn():
         reads.pop().set(pack({asked.ask.id: Output("reply", "", b"1")}))
         flush()
 
-    reads, suspects = [], []
-    ports = HolderPorts(lambda: 0.0, answer, lambda future, then: future.on_done(lambda: then(future)))
+    reads, suspects, times = [], [], [0.0]
+    ports = HolderPorts(lambda: times[-1], answer, lambda future, then: future.on_done(lambda: then(future)))
     record = ActorRecord("a", 5, fruitless=SUSPICIOUS)
     turn = NamedTurn(record, 6, "", "n1", DeliveryRules(), ports, lambda deaths: suspects.append(deaths) or at_once(deaths))
     turn.begin()
@@ -101,5 +102,11 @@ def test_a_suspect_gets_no_answer_while_its_attempt_is_withdrawn():
     flush()
     reply_to(both[0])
     assert ([asked.reply.done for asked in both], suspects) == ([False, False], [0])  # it could kill the process unblamed
-    reply_to(both[1])
-    assert ([asked.reply.done for asked in both], suspects) == ([True, True], [0, 0])
+    if both_answer:
+        reply_to(both[1])
+    else:  # the call may need only the first answer
+        assert turn.wake_at < 10
+        times.append(turn.wake_at)
+        flush()
+    assert ([asked.reply.done for asked in both], suspects) == ([True, both_answer], [0, 0])
+    assert turn.wake_at > times[-1]

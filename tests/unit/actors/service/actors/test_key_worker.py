@@ -1,0 +1,49 @@
+"""The worker for the keys of a class, with a node that answers on demand."""
+
+from coterie.actors.messages import Applied
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.asks import Asked
+from coterie.actors.service.actors.key_worker import KeyWorker, Terms
+from coterie.actors.service.holder import HolderPorts
+from coterie.actors.state.actors.commands import SUSPICIOUS, Ask, Deliveries, Delivery, Mail, Message, Output
+from coterie.actors.state.commands import Done, encode_result
+from coterie.actors.state.messages import DeliveryRules, StateRead
+from coterie.actors.state.tables import pack
+
+
+def test_a_suspect_gets_one_answer_although_another_never_comes():
+    def answer(message):
+        future = LightFuture()
+        if isinstance(message, StateRead):
+            reads[message.op] = future
+        else:
+            future.set(Applied(7, encode_result(Done(7))))
+        return future
+
+    def flush():
+        for _ in range(5):
+            worker.flush()
+
+    reads, times = {}, [0.0]
+    ports = HolderPorts(lambda: times[-1], answer, lambda future, then: future.on_done(lambda: then(future)))
+    worker = KeyWorker(Terms("a", "lock", 5, 1), "n1", DeliveryRules(), ports, lambda key, version: False)
+    flush()
+    grant = Delivery("k", 1, 6, 0, 0, None, [Message(9, 0, "", 1, 0.0, b"1", None)], fruitless=SUSPICIOUS)
+    reads["grants"].set(pack(Deliveries([grant], 1)))
+    flush()
+    times.append(1.0)
+    flush()
+    turn = worker.take()
+    turn.take()
+    both = [Asked(Ask(b"", "", 0, b"", callee, Mail(b"1"))) for callee in "bc"]
+    for asked in both:
+        turn.ask(asked, has_message=True)
+    flush()
+    reads["answers"].set(pack({both[0].ask.id: Output("reply", "", b"1")}))
+    flush()
+    assert not both[0].reply.done
+    assert worker.wake_at < 10
+    times.append(worker.wake_at)
+    flush()
+    assert [asked.reply.done for asked in both] == [True, False]
+    assert worker.wake_at > times[-1]
