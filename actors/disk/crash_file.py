@@ -37,12 +37,14 @@ class CrashFile:
                 self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
                 faulthandler.enable(self._descriptor)
 
-    def close(self) -> None:
+    def close(self, disk_answers: bool = True) -> None:
+        """Stop recording, and remove the empty file, unless that would hang."""
         if self._descriptor is None:
             return
         faulthandler.disable()
         with contextlib.suppress(OSError):
-            if os.path.samestat(self._path.stat(), os.fstat(self._descriptor)):  # the directory may be another node's by now
+            # The directory may be another node's by now.
+            if disk_answers and os.path.samestat(self._path.stat(), os.fstat(self._descriptor)):
                 self._path.unlink()
         os.close(self._descriptor)
         self._descriptor = None

@@ -274,7 +274,7 @@ class Components:
             self._log.error("the last process of this node crashed, so its files are checked first: %s", self.crash)
             self._try(partial(note_crash, directory.path, buffer_path), "noting the crash")
         file.watch()
-        self._closing.append(file.close)
+        self._closing.append(lambda: file.close(disk_answers=all(store.released for store in self.stores.values())))
 
     def _save_cache(self) -> None:
         if not self.saves_cache or self._saved_cache is None or self._cache_actor is None or not self.stores["raft"].released:
