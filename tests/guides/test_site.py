@@ -31,5 +31,5 @@ def test_the_site_builds_without_a_warning(tmp_path: Path) -> None:
     assert "WARNING" not in ran.stderr, ran.stderr
     pages = {page.relative_to(ROOT / "docs").with_suffix(".html") for page in (ROOT / "docs").rglob("*.md")}
     assert pages <= {page.relative_to(tmp_path / "site") for page in (tmp_path / "site").rglob("*.html")}
-    persian = (tmp_path / "site/fa/by-hand.html").read_text()
+    persian = (tmp_path / "site/reference/by-hand-fa.html").read_text()
     assert '<div dir="rtl" lang="fa">' in persian
