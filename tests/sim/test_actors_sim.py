@@ -24,6 +24,7 @@ def test_actors_keep_their_rules_under_faults():
 
 
 @pytest.mark.parametrize("bug", BROKEN, ids=lambda bug: bug.__name__)
+@pytest.mark.ci
 def test_the_simulator_finds_each_planted_bug(bug):
     rule, faults = BROKEN[bug]
     play = partial(run, faults=faults)

@@ -42,6 +42,7 @@ def test_forty_seeds_cover_almost_all_features_of_the_simulator() -> None:
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("bug", sorted(BUGS)[:: round(1 / SHARE)])
+@pytest.mark.ci
 def test_scenarios_or_the_simulator_find_each_planted_bug(bug: str) -> None:
     """Try the scenarios first, because they are fast."""
     with planted(bug):

@@ -48,6 +48,7 @@ def test_the_shared_state_keeps_its_promises_under_faults(twenties):
 
 
 @pytest.mark.parametrize("bug", PROMISES | PROMISES_TO_CLIENTS, ids=lambda bug: bug.__name__)
+@pytest.mark.ci
 def test_the_simulator_finds_each_planted_bug(bug):
     play, promise = (run, PROMISES[bug]) if bug in PROMISES else (clients.run, PROMISES_TO_CLIENTS[bug])
     play = partial(play, focus=FOCUS.get(bug, ()))

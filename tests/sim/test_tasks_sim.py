@@ -38,6 +38,7 @@ def test_tasks_keep_their_promises_whatever_their_functions_do():
 
 
 @pytest.mark.parametrize("bug", BROKEN, ids=lambda bug: bug.__name__)
+@pytest.mark.ci
 def test_the_simulator_finds_each_planted_bug(bug):
     promise, focus = BROKEN[bug]
     play = partial(run, focus=focus)
