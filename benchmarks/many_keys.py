@@ -23,7 +23,7 @@ from benchmarks.key_app import Device
 from benchmarks.keys import MESSAGES, ROUNDS, THREADS, start_worker
 from benchmarks.rows import Row, absolute, info, ratio, report
 from coterie import Cluster
-from coterie.actors.service.actors.methods import MethodCall, encode_content
+from coterie.actors.service.actors.encoding.methods import MethodCall, encode_content
 from coterie.actors.state.actors.commands import KEYS as WORKER_LOCKS
 from coterie.actors.state.actors.commands import MAX_MAIL, KeyStep, KeySteps, Mail, SendMail, TimerChange
 from coterie.actors.state.commands import Done, decode_result, encode

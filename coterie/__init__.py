@@ -50,7 +50,7 @@ _NAMES = {
         "TaskQueueStatus TopicStatus TransferLeadership Write"
     ),
     "coterie.actors.service.actors.actor": "AsyncClusterActor ClusterActor",
-    "coterie.actors.service.actors.address": "ActorAddress AsyncActorAddress",
+    "coterie.actors.service.actors.calling.address": "ActorAddress AsyncActorAddress",
     "coterie.actors.service.supervisor": "ClusterSupervisor SupervisorRef",
     "coterie.aio": "AsyncCluster",
     "coterie.cluster": "Cluster",

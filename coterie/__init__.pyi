@@ -87,8 +87,8 @@ from coterie.actors.messages import TransferLeadership as TransferLeadership
 from coterie.actors.messages import Write as Write
 from coterie.actors.service.actors.actor import AsyncClusterActor as AsyncClusterActor
 from coterie.actors.service.actors.actor import ClusterActor as ClusterActor
-from coterie.actors.service.actors.address import ActorAddress as ActorAddress
-from coterie.actors.service.actors.address import AsyncActorAddress as AsyncActorAddress
+from coterie.actors.service.actors.calling.address import ActorAddress as ActorAddress
+from coterie.actors.service.actors.calling.address import AsyncActorAddress as AsyncActorAddress
 from coterie.actors.service.calls.run import Run as Run
 from coterie.actors.service.calls.run import current_run as current_run
 from coterie.actors.service.supervisor import ClusterSupervisor as ClusterSupervisor

@@ -47,7 +47,7 @@ from coterie.actors.messages import (
 )
 from coterie.actors.runtime import LightFuture, gather, run_in_thread
 from coterie.actors.runtime.durations import Duration
-from coterie.actors.service.actors.naming import AsyncNaming
+from coterie.actors.service.actors.calling.naming import AsyncNaming
 from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.futures import AsyncStream, resolved
 from coterie.actors.service.link import Link, R, child_role

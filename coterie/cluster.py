@@ -44,7 +44,7 @@ from coterie.actors.runtime import preloading
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.forks import ProcessLock
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.actors.naming import Naming
+from coterie.actors.service.actors.calling.naming import Naming
 from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.link import Link, first_call
 from coterie.actors.service.link.connector import Connector

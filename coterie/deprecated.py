@@ -36,12 +36,19 @@ NAMES: Final = {
 }
 _MODULES: Final = frozenset(path.rpartition(".")[0] for path in NAMES)
 
-# {module up to 0.6.0: present module}, for the modules that pickles name. They give no warning, because no program has written them.
+# {earlier module: present module}, for the modules that pickles name. They give no warning, because no program has written them.
 MOVED: Final = {
     f"coterie.actors.service.{earlier}": f"coterie.actors.service.{present}"
     for earlier, present in (
+        ("actors.address", "actors.calling.address"),
+        ("actors.failures", "actors.encoding.failures"),
+        ("actors.local", "actors.testing.local_actor"),
+        ("actors.local_actors", "actors.testing.local_actors"),
+        ("actors.methods", "actors.encoding.methods"),
+        ("actors.node", "actors.inside.node"),
+        ("actors.timers", "actors.inside.timers"),
         ("receivers.classes.actor", "actors.actor"),
-        ("receivers.classes.address", "actors.address"),
+        ("receivers.classes.address", "actors.calling.address"),
         ("runners.children.application", "tasks.children.application"),
         ("runners.children.messages", "tasks.children.messages"),
         ("runners.children.telemetry", "tasks.children.telemetry"),

@@ -37,9 +37,9 @@ from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.messages import Applied, Published, PublishedMany, RegisterHandler
 from coterie.actors.runtime import Ref, frozen_time
-from coterie.actors.service.actors.local import LocalActor
-from coterie.actors.service.actors.local_actors import LocalActors
-from coterie.actors.service.actors.naming import Naming
+from coterie.actors.service.actors.calling.naming import Naming
+from coterie.actors.service.actors.testing.local_actor import LocalActor
+from coterie.actors.service.actors.testing.local_actors import LocalActors
 from coterie.actors.service.decorators import Decorators
 from coterie.actors.service.functions import Functions
 from coterie.actors.service.link import Link

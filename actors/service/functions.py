@@ -179,8 +179,8 @@ class Functions:
     def _declare(self, messages: Iterable[RegisterHandler]) -> None:
         for message in messages:
             with IMPORTING:
+                from coterie.actors.service.actors.calling.sending import declare
                 from coterie.actors.service.actors.definition import Offer
-                from coterie.actors.service.actors.sending import declare
 
             assert self._ref is not None
             declare(self._ref, Offer.of(message).command)

@@ -30,8 +30,8 @@ from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
     from coterie.actors.handler_messages import HandlerMessage
-    from coterie.actors.service.actors.engine import Engine
     from coterie.actors.service.actors.host import ClassHost
+    from coterie.actors.service.actors.running.engine import Engine
     from coterie.actors.service.shared.keeper import Locks
     from coterie.actors.service.topics.function import TopicFunction
     from coterie.actors.service.topics.plain_actors import ActorFunction
@@ -161,8 +161,8 @@ class Registration:
     def _add_class(self, message: RegisterHandler, ref: Link, peers: LightFuture[None]) -> ClassHost:
         with IMPORTING:
             from coterie.actors.service.actors.definition import ActorClass, Offer
-            from coterie.actors.service.actors.engine import Engine
             from coterie.actors.service.actors.host import ClassHost
+            from coterie.actors.service.actors.running.engine import Engine
 
         self._check_name(message.name, f"the class {message.ref.__qualname__}")
         offer = Offer.of(message)

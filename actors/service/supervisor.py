@@ -26,7 +26,7 @@ from coterie.actors.runtime import LightFuture, Ref, forks, gather, green, run_i
 from coterie.actors.runtime.futures import refused
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.runtime.outage import Outage
-from coterie.actors.service.actors.naming import Naming
+from coterie.actors.service.actors.calling.naming import Naming
 from coterie.actors.service.calls.actor_call import warn_of_bypass
 from coterie.actors.service.functions import Functions
 from coterie.actors.service.link import Link, R

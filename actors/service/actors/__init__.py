@@ -1,5 +1,5 @@
 """The application's actors: their classes, calls, state, turns and addresses.
 
-A `host` waits for the turn, and a `runner` then gives the `instance` a thread or a coroutine. `turn` decides what is handled and stored.
-One `engine` keeps the time for all of them. On the other side, an `address` passes each message to the `mailer`.
+A `host` waits for the turn. `turns` then decides what is handled and stored, and `running` calls the instance, which uses `inside`.
+`calling` is the other side, which sends messages. The page on the architecture has a glossary.
 """

@@ -10,11 +10,11 @@ import pykka
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.handler import Record
-from coterie.actors.service.actors.call import GuardedState, Inbox, open_call
+from coterie.actors.service.actors.inside.call import GuardedState, Inbox, open_call
 
 if TYPE_CHECKING:
-    from coterie.actors.service.actors.node import ActorNode, AsyncActorNode
-    from coterie.actors.service.actors.timers import Timers
+    from coterie.actors.service.actors.inside.node import ActorNode, AsyncActorNode
+    from coterie.actors.service.actors.inside.timers import Timers
 
 S = TypeVar("S")
 

@@ -14,11 +14,11 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import RegisterHandler, StartAt
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.service.actors.actor import AsyncClusterActor, StatefulActor
-from coterie.actors.service.actors.codec import ANY_JSON, Classes
-from coterie.actors.service.actors.methods import check_handler
-from coterie.actors.service.actors.names import check_actor_name
-from coterie.actors.service.actors.replies import receive_annotation, replies_of
-from coterie.actors.service.actors.state import StateCodec
+from coterie.actors.service.actors.encoding.codec import ANY_JSON, Classes
+from coterie.actors.service.actors.encoding.methods import check_handler
+from coterie.actors.service.actors.encoding.names import check_actor_name
+from coterie.actors.service.actors.encoding.replies import receive_annotation, replies_of
+from coterie.actors.service.actors.encoding.state import StateCodec
 from coterie.actors.state.actors.commands import RegisterActor
 from coterie.actors.state.messages import DeliveryRules
 

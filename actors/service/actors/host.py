@@ -19,12 +19,12 @@ from coterie.actors.handler import HandlerActor
 from coterie.actors.handler_messages import GetTurn
 from coterie.actors.messages import RegisterHandler, Request
 from coterie.actors.runtime import LightFuture, clock
+from coterie.actors.service.actors.calling.sending import expect, hold_back
 from coterie.actors.service.actors.definition import ActorClass, Offer
-from coterie.actors.service.actors.engine import Engine
-from coterie.actors.service.actors.key_runner import KeyRunner
-from coterie.actors.service.actors.performer import LOG
-from coterie.actors.service.actors.runner import Grant, Runner
-from coterie.actors.service.actors.sending import expect, hold_back
+from coterie.actors.service.actors.running.engine import Engine
+from coterie.actors.service.actors.running.key_runner import KeyRunner
+from coterie.actors.service.actors.running.named_runner import Grant, Runner
+from coterie.actors.service.actors.running.performer import LOG
 from coterie.actors.service.shared.keeper import LeaveLock, Take, TaskLock
 from coterie.actors.service.topics.cluster_wide import POLL_PAUSE, RETRY_PAUSE, TTL
 from coterie.actors.state.actors.commands import KEYS, ActorRecord, decode_actor

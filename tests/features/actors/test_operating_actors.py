@@ -166,7 +166,7 @@ def test_the_status_says_why_a_function_with_the_name_gets_no_records(cluster: L
 
 
 def test_the_command_in_the_warning_frees_a_hung_actor(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.actors.service.actors.named_turn.HUNG", 0.1)
+    monkeypatch.setattr("coterie.actors.service.actors.turns.named_turn.HUNG", 0.1)
     free = threading.Event()
 
     class Slow(pykka.ThreadingActor):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from coterie.actors.messages import Publish
-from coterie.actors.service.actors.turn import Turn
+from coterie.actors.service.actors.turns.turn import Turn
 from coterie.actors.state.actors.commands import Output
 from coterie.actors.state.actors.outbox import OutboxSender
 from coterie.actors.state.actors.table import ActorTable, Outgoing

@@ -13,10 +13,10 @@ from coterie.actors.handler import Record
 from coterie.actors.messages import Publish
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.service.actors.actor import ClusterActor
-from coterie.actors.service.actors.instance import Instance, Work
-from coterie.actors.service.actors.mailer import Call, Mailer
-from coterie.actors.service.actors.named_turn import NamedTurn
-from coterie.actors.service.actors.outputs import mail_of, outputs_of
+from coterie.actors.service.actors.calling.mailer import Call, Mailer
+from coterie.actors.service.actors.encoding.outputs import mail_of, outputs_of
+from coterie.actors.service.actors.running.instance import Instance, Work
+from coterie.actors.service.actors.turns.named_turn import NamedTurn
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.shared.lock_requests import LockItem
 from coterie.actors.state.actors.commands import RegisterActor, decode_actor

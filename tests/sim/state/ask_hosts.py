@@ -15,9 +15,9 @@ from coterie.actors.errors import DeadlineExceeded, Deadlock
 from coterie.actors.messages import Publish
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.actor import AsyncClusterActor
-from coterie.actors.service.actors.key_places import Tasks
-from coterie.actors.service.actors.key_runner import KeyRunner
-from coterie.actors.service.actors.runner import Grant, Runner
+from coterie.actors.service.actors.running.key_places import Tasks
+from coterie.actors.service.actors.running.key_runner import KeyRunner
+from coterie.actors.service.actors.running.named_runner import Grant, Runner
 from coterie.actors.state.actors.commands import decode_actor
 from coterie.actors.state.messages import StateRead
 from coterie.proto.packing import pack

@@ -9,8 +9,8 @@ from collections.abc import Collection
 from contextlib import ExitStack
 from unittest import mock
 
-from coterie.actors.service.actors import key_worker
 from coterie.actors.service.actors.definition import ActorClass
+from coterie.actors.service.actors.turns import key_worker
 from tests.sim.state.ask_hosts import Asker, AskProcess
 from tests.sim.state.ask_rules import AskTruth, Question
 from tests.sim.state.key_rules import KEYED, Place

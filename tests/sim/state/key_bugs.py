@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from coterie.actors.service.actors.activation import Activation
-from coterie.actors.service.actors.changed_timers import ChangedTimers
+from coterie.actors.service.actors.running.activation import Activation
+from coterie.actors.service.actors.turns.changed_timers import ChangedTimers
 from coterie.actors.state.actors.grants import Grants
 from coterie.actors.state.actors.timers import Due, Timers
 from tests.sim.state.bugs import Patch

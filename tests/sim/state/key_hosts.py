@@ -11,12 +11,12 @@ from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from coterie.actors.runtime import LightFuture, clock
-from coterie.actors.service.actors.activation import Activation
 from coterie.actors.service.actors.actor import ClusterActor
-from coterie.actors.service.actors.key_runner import KeyRunner
-from coterie.actors.service.actors.mailer import Call, Mailer
-from coterie.actors.service.actors.outputs import mail_of
-from coterie.actors.service.actors.suspects import at_once
+from coterie.actors.service.actors.calling.mailer import Call, Mailer
+from coterie.actors.service.actors.encoding.outputs import mail_of
+from coterie.actors.service.actors.running.activation import Activation
+from coterie.actors.service.actors.running.key_runner import KeyRunner
+from coterie.actors.service.actors.turns.suspects import at_once
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.shared.lock_requests import LockItem
 from coterie.actors.state.actors.commands import KEYS, RegisterActor

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from coterie.actors.errors import AlreadyApplied, DeadlineExceeded, HandlerFailed, Indeterminate
-from coterie.actors.service.actors.turn import DEATHS
+from coterie.actors.service.actors.turns.turn import DEATHS
 from coterie.actors.state.actors.commands import ChangeKey, Checkpoint, Delivery, KeySteps, Message, Tick
 from coterie.actors.state.commands import decode
 from coterie.actors.state.state import SharedState

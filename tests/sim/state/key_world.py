@@ -9,8 +9,9 @@ from collections.abc import Collection
 from contextlib import ExitStack
 from unittest import mock
 
-from coterie.actors.service.actors import key_runner, key_worker, named_turn
 from coterie.actors.service.actors.definition import ActorClass
+from coterie.actors.service.actors.running import key_runner
+from coterie.actors.service.actors.turns import key_worker, named_turn
 from coterie.actors.state.actors import keys, upkeep
 from coterie.actors.state.actors.commands import ChangeKey
 from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS, ActorFaults, ActorWorld

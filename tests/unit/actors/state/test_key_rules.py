@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from coterie.actors.service.actors.turn import seq_of
+from coterie.actors.service.actors.turns.turn import seq_of
 from coterie.actors.state.actors.commands import (
     KEYS,
     ChangeKey,

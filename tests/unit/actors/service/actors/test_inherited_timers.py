@@ -2,8 +2,8 @@
 
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.named_turn import NamedTurn
-from coterie.actors.service.actors.turn import Effects
+from coterie.actors.service.actors.turns.named_turn import NamedTurn
+from coterie.actors.service.actors.turns.turn import Effects
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import Checkpoint, FireTimers, Mail, RegisterActor, SendMail, TimerChange
 from coterie.actors.state.commands import Acquire, BreakLock, Done, decode_result, encode, encode_result

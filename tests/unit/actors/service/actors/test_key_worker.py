@@ -2,8 +2,8 @@
 
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.asks import Asked
-from coterie.actors.service.actors.key_worker import KeyWorker, Terms
+from coterie.actors.service.actors.turns.asks import Asked
+from coterie.actors.service.actors.turns.key_worker import KeyWorker, Terms
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import SUSPICIOUS, Ask, Deliveries, Delivery, Mail, Message, Output
 from coterie.actors.state.commands import Done, encode_result

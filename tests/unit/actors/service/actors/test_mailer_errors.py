@@ -4,8 +4,8 @@ import pytest
 
 from coterie import NoQuorum, NotLeader
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.mailer import Call, Mailer
-from coterie.actors.service.actors.outputs import mail_of
+from coterie.actors.service.actors.calling.mailer import Call, Mailer
+from coterie.actors.service.actors.encoding.outputs import mail_of
 from coterie.actors.service.holder import HolderPorts
 
 

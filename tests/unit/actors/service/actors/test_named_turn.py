@@ -6,10 +6,10 @@ import pytest
 
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.asks import Asked
-from coterie.actors.service.actors.named_turn import NamedTurn
-from coterie.actors.service.actors.suspects import at_once
-from coterie.actors.service.actors.turn import Effects
+from coterie.actors.service.actors.turns.asks import Asked
+from coterie.actors.service.actors.turns.named_turn import NamedTurn
+from coterie.actors.service.actors.turns.suspects import at_once
+from coterie.actors.service.actors.turns.turn import Effects
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import SUSPICIOUS, ActorRecord, Ask, Mail, Message, Output, Page, Tick, TimerChange
 from coterie.actors.state.commands import Done, encode_result

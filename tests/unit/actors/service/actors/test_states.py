@@ -26,10 +26,10 @@ from typing_extensions import TypeAliasType
 
 from coterie import ClusterActor, InvalidRequest, UndecodablePayload
 from coterie.actors.service import payloads
-from coterie.actors.service.actors.codec import Classes
 from coterie.actors.service.actors.definition import ActorClass
-from coterie.actors.service.actors.instance import Instance, Work
-from coterie.actors.service.actors.state import StateCodec, StateMemory
+from coterie.actors.service.actors.encoding.codec import Classes
+from coterie.actors.service.actors.encoding.state import StateCodec, StateMemory
+from coterie.actors.service.actors.running.instance import Instance, Work
 from coterie.cli.actors import state_as_json, state_from_json
 from coterie.testing import LocalActor
 

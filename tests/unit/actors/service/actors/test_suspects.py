@@ -1,6 +1,6 @@
 """Suspects of a death run in ever smaller groups, and at last alone."""
 
-from coterie.actors.service.actors.suspects import PATIENCE, Admission, Suspects
+from coterie.actors.service.actors.turns.suspects import PATIENCE, Admission, Suspects
 
 
 def admitted(suspects, *deaths):

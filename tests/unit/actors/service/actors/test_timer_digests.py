@@ -9,8 +9,8 @@ from pydantic import BaseModel
 
 from coterie import ClusterActor
 from coterie.actors.service.actors.definition import ActorClass
-from coterie.actors.service.actors.instance import Instance
-from coterie.actors.service.actors.timers import Timers
+from coterie.actors.service.actors.inside.timers import Timers
+from coterie.actors.service.actors.running.instance import Instance
 
 
 @dataclass

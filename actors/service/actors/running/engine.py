@@ -18,7 +18,7 @@ import pykka
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import Applied, Request
 from coterie.actors.runtime import Actor, LightFuture, clock
-from coterie.actors.service.actors.suspects import Admission, Suspects
+from coterie.actors.service.actors.turns.suspects import Admission, Suspects
 from coterie.actors.service.calls.loop import EventLoop
 from coterie.actors.service.link import Link
 from coterie.actors.service.shared.keeper import Locks

@@ -27,15 +27,14 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.handler import Record
 from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.asks import Asked
-from coterie.actors.service.actors.call import ActorCall, fail
 from coterie.actors.service.actors.definition import ActorClass, Offer
-from coterie.actors.service.actors.failures import reply_for
-from coterie.actors.service.actors.instance import Instance, Work
-from coterie.actors.service.actors.local import no_node
-from coterie.actors.service.actors.node import Enqueued, Sent, Tell
-from coterie.actors.service.actors.outputs import ask_of, outputs_of
-from coterie.actors.service.actors.turn import Effects
+from coterie.actors.service.actors.encoding.failures import reply_for
+from coterie.actors.service.actors.encoding.outputs import Enqueued, Sent, Tell, ask_of, outputs_of
+from coterie.actors.service.actors.inside.call import ActorCall, fail
+from coterie.actors.service.actors.running.instance import Instance, Work
+from coterie.actors.service.actors.testing.local_actor import no_node
+from coterie.actors.service.actors.turns.asks import Asked
+from coterie.actors.service.actors.turns.turn import Effects
 from coterie.actors.state.actors.asks import Party, describe_circle
 from coterie.actors.state.actors.commands import (
     DEADLOCK,

@@ -28,7 +28,7 @@ from coterie.actors.errors import (
 )
 from coterie.actors.messages import Consistency
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.failures import error_of
+from coterie.actors.service.actors.encoding.failures import error_of
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import (
     ID_TIME,

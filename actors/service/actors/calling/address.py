@@ -17,14 +17,14 @@ from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.futures import gather, then
 from coterie.actors.service.actors.actor import AsyncClusterActor
+from coterie.actors.service.actors.calling.mailer import Call
+from coterie.actors.service.actors.calling.sending import is_declared, submit
 from coterie.actors.service.actors.definition import read_state
+from coterie.actors.service.actors.encoding.methods import read_call
+from coterie.actors.service.actors.encoding.names import check_actor_name, check_key
+from coterie.actors.service.actors.encoding.outputs import mail_of
+from coterie.actors.service.actors.encoding.replies import replies_of, reply_decoder
 from coterie.actors.service.actors.hints import Awaited, Key, M_contra, P, R_co, S_co, T
-from coterie.actors.service.actors.mailer import Call
-from coterie.actors.service.actors.methods import read_call
-from coterie.actors.service.actors.names import check_actor_name, check_key
-from coterie.actors.service.actors.outputs import mail_of
-from coterie.actors.service.actors.replies import replies_of, reply_decoder
-from coterie.actors.service.actors.sending import is_declared, submit
 from coterie.actors.service.calls.actor_call import warn_of_bypass
 from coterie.actors.service.link import Link, first_call
 from coterie.actors.service.tasks import deferred

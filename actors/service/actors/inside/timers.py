@@ -14,8 +14,8 @@ from coterie.actors.messages.fields import as_actor_name
 from coterie.actors.replication.publish_checks import check_name
 from coterie.actors.runtime import frozen_time
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
-from coterie.actors.service.actors.digests import digest_of
-from coterie.actors.service.actors.methods import MethodCall, encode_content
+from coterie.actors.service.actors.encoding.digests import digest_of
+from coterie.actors.service.actors.encoding.methods import MethodCall, encode_content
 from coterie.actors.state.actors.commands import TimerChange
 from coterie.proto.packing import pack
 

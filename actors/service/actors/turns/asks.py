@@ -12,7 +12,7 @@ import attrs
 
 from coterie.actors.errors import AlreadyApplied, Deadlock, InvalidRequest, PayloadTooLarge
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.failures import error_of
+from coterie.actors.service.actors.encoding.failures import error_of
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import (
     CHANGED,

@@ -11,8 +11,8 @@ from typing import Any, get_type_hints
 import pykka
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
-from coterie.actors.service.actors.codec import Classes
-from coterie.actors.service.actors.methods import MethodCall, method_of
+from coterie.actors.service.actors.encoding.codec import Classes
+from coterie.actors.service.actors.encoding.methods import MethodCall, method_of
 from coterie.actors.state.actors.commands import Output
 
 

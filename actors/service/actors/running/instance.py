@@ -17,15 +17,16 @@ from coterie.actors.errors import InvalidRequest, PayloadTooLarge, RejectRecord,
 from coterie.actors.handler import Record
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.actors.actor import StatefulActor
-from coterie.actors.service.actors.asks import Asked
-from coterie.actors.service.actors.call import ActorCall, current_call, open_call
-from coterie.actors.service.actors.codec import Classes
 from coterie.actors.service.actors.definition import ActorClass
-from coterie.actors.service.actors.methods import MethodCall, method_named, never_awaited
-from coterie.actors.service.actors.node import ActorNode, AsyncActorNode, Sent, Tell
-from coterie.actors.service.actors.state import StateCodec, StateMemory
-from coterie.actors.service.actors.timers import Timers
-from coterie.actors.service.actors.turn import Effects
+from coterie.actors.service.actors.encoding.codec import Classes
+from coterie.actors.service.actors.encoding.methods import MethodCall, method_named, never_awaited
+from coterie.actors.service.actors.encoding.outputs import Sent, Tell
+from coterie.actors.service.actors.encoding.state import StateCodec, StateMemory
+from coterie.actors.service.actors.inside.call import ActorCall, current_call, open_call
+from coterie.actors.service.actors.inside.node import ActorNode, AsyncActorNode
+from coterie.actors.service.actors.inside.timers import Timers
+from coterie.actors.service.actors.turns.asks import Asked
+from coterie.actors.service.actors.turns.turn import Effects
 from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_lost_context
 from coterie.actors.service.link import Link
 from coterie.actors.state.actors.commands import Output, TimerChange, method_in, size_of

@@ -12,7 +12,7 @@ from typing import Final
 import pykka
 
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock, forks
-from coterie.actors.service.actors.mailer import Call, Mailer
+from coterie.actors.service.actors.calling.mailer import Call, Mailer
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.link import Link
 from coterie.actors.state.actors.commands import RegisterActor

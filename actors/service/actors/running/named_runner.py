@@ -20,16 +20,16 @@ from pykka.messages import _ActorStop
 from coterie.actors.errors import HandlerFailed, Indeterminate, describe
 from coterie.actors.runtime import LightFuture, clock, forks
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
-from coterie.actors.service.actors.asks import Abandoned, Aborted
-from coterie.actors.service.actors.call import Envelope, fail
 from coterie.actors.service.actors.definition import ActorClass, Offer
-from coterie.actors.service.actors.engine import Engine
-from coterie.actors.service.actors.instance import Instance, Work
-from coterie.actors.service.actors.named_turn import NamedTurn
-from coterie.actors.service.actors.node import Sent
-from coterie.actors.service.actors.performer import LOG, Performer
-from coterie.actors.service.actors.state import StateMemory
-from coterie.actors.service.actors.turn import Effects
+from coterie.actors.service.actors.encoding.outputs import Sent
+from coterie.actors.service.actors.encoding.state import StateMemory
+from coterie.actors.service.actors.inside.call import Envelope, fail
+from coterie.actors.service.actors.running.engine import Engine
+from coterie.actors.service.actors.running.instance import Instance, Work
+from coterie.actors.service.actors.running.performer import LOG, Performer
+from coterie.actors.service.actors.turns.asks import Abandoned, Aborted
+from coterie.actors.service.actors.turns.named_turn import NamedTurn
+from coterie.actors.service.actors.turns.turn import Effects
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.shared.keeper import Confirm, TaskLock
 from coterie.actors.state.actors.commands import ActorRecord, Condition, Message

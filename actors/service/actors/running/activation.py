@@ -13,14 +13,14 @@ import pykka
 from coterie.actors.errors import InvalidRequest, RejectRecord, describe
 from coterie.actors.handler import Record
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
-from coterie.actors.service.actors.asks import Abandoned, Aborted
 from coterie.actors.service.actors.definition import ActorClass
-from coterie.actors.service.actors.engine import Engine
-from coterie.actors.service.actors.instance import Instance, UnreadableState, Work
-from coterie.actors.service.actors.key_turn import KeyTurn
-from coterie.actors.service.actors.node import Sent
-from coterie.actors.service.actors.performer import Performer
-from coterie.actors.service.actors.state import StateMemory
+from coterie.actors.service.actors.encoding.outputs import Sent
+from coterie.actors.service.actors.encoding.state import StateMemory
+from coterie.actors.service.actors.running.engine import Engine
+from coterie.actors.service.actors.running.instance import Instance, UnreadableState, Work
+from coterie.actors.service.actors.running.performer import Performer
+from coterie.actors.service.actors.turns.asks import Abandoned, Aborted
+from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.state.actors.commands import Message
 from coterie.actors.state.messages import DeliveryRules
 from coterie.transport.limits import Repeats

@@ -4,23 +4,47 @@ from __future__ import annotations
 
 import reprlib
 import time
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
+from uuid import UUID
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, describe
 from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.messages.fields import as_id, is_one_record
 from coterie.actors.replication.publish_checks import check_name, check_topic, enriched, too_large
 from coterie.actors.service import payloads
-from coterie.actors.service.actors.digests import digest_of
-from coterie.actors.service.actors.methods import encode_content
-from coterie.actors.service.actors.names import check_actor_name
-from coterie.actors.service.actors.node import Enqueued, Sent, Tell
+from coterie.actors.service.actors.encoding.digests import digest_of
+from coterie.actors.service.actors.encoding.methods import encode_content
+from coterie.actors.service.actors.encoding.names import check_actor_name
 from coterie.actors.state import commands
 from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, MAILBOX, MAX_DATA, Ask, Mail, Output, ticket_of
 from coterie.actors.state.messages import DeliveryRules
+from coterie.actors.state.tasks.commands import Enqueue
 from coterie.actors.tracing import current_context, headers_of
 from coterie.proto.dead_letter import PARTIAL, letter_headers
 from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER, MAX_NAME
+
+
+class Tell(NamedTuple):
+    """A message or a `MethodCall` that an actor has sent to the actor `name`."""
+
+    name: str
+    message: object
+    message_id: str | UUID | None = None
+    cls: type | None = None
+    key: str = ""
+
+
+class Enqueued(NamedTuple):
+    """A task that an actor has enqueued."""
+
+    command: Enqueue
+    task: Callable[..., object]
+    args: tuple[object, ...]
+    kwargs: dict[str, object]
+
+
+Sent = Publish | PublishMany | Tell | Enqueued
 
 
 def mail_of(name: str, content: object, message_id: object, cls: type | None = None, key: str = "") -> Mail:

@@ -16,14 +16,14 @@ import pykka
 
 from coterie.actors.errors import describe
 from coterie.actors.runtime import LightFuture, clock
-from coterie.actors.service.actors.activation import Activation, KeyClass
-from coterie.actors.service.actors.asks import Aborted
 from coterie.actors.service.actors.definition import ActorClass, Offer
-from coterie.actors.service.actors.engine import Engine
-from coterie.actors.service.actors.key_places import Tasks, Threads
-from coterie.actors.service.actors.key_turn import KeyTurn
-from coterie.actors.service.actors.key_worker import TAKEN, KeyWorker, Terms
-from coterie.actors.service.actors.performer import LOG
+from coterie.actors.service.actors.running.activation import Activation, KeyClass
+from coterie.actors.service.actors.running.engine import Engine
+from coterie.actors.service.actors.running.key_places import Tasks, Threads
+from coterie.actors.service.actors.running.performer import LOG
+from coterie.actors.service.actors.turns.asks import Aborted
+from coterie.actors.service.actors.turns.key_turn import KeyTurn
+from coterie.actors.service.actors.turns.key_worker import TAKEN, KeyWorker, Terms
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.shared.keeper import Confirm, TaskLock
 from coterie.actors.state.messages import DeliveryRules

@@ -10,7 +10,7 @@ from coterie.actors.runtime.imports import IMPORTING
 if TYPE_CHECKING:
     from uuid import UUID
 
-    from coterie.actors.service.actors.address import ActorAddress, AsyncActorAddress, KeyPages
+    from coterie.actors.service.actors.calling.address import ActorAddress, AsyncActorAddress, KeyPages
     from coterie.actors.service.actors.hints import Awaited, Keeps, Key, M, Receives, S, T
     from coterie.actors.service.link import Link
 
@@ -23,7 +23,7 @@ class _Caller:
 
     def _key_pages(self, name: str | int | UUID, prefix: str) -> KeyPages:
         with IMPORTING:
-            from coterie.actors.service.actors.address import KeyPages
+            from coterie.actors.service.actors.calling.address import KeyPages
         link, timeout = self._route_to_actors()
         return KeyPages(link, name, prefix, timeout)
 
@@ -52,7 +52,7 @@ class Naming(_Caller):
             key: For a class with `each="key"`: text of up to 1 KiB. A whole number or a UUID stands for its text.
         """
         with IMPORTING:
-            from coterie.actors.service.actors.address import ActorAddress
+            from coterie.actors.service.actors.calling.address import ActorAddress
         link, timeout = self._route_to_actors()
         return ActorAddress(link, name, cls, timeout, key)
 
@@ -81,7 +81,7 @@ class AsyncNaming(_Caller):
     def actor_named(self, name: str | int | UUID, cls: type | None = None, *, key: Key | None = None) -> AsyncActorAddress[Any, Any]:
         """Return the address of an actor. See `SupervisorRef.actor_named`."""
         with IMPORTING:
-            from coterie.actors.service.actors.address import AsyncActorAddress
+            from coterie.actors.service.actors.calling.address import AsyncActorAddress
         link, timeout = self._route_to_actors()
         return AsyncActorAddress(link, name, cls, timeout, key)
 

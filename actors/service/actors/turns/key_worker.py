@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 
 from coterie.actors.errors import DiskFull, describe
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.asks import Answers
-from coterie.actors.service.actors.key_turn import KeyTurn
-from coterie.actors.service.actors.suspects import Admission, at_once
-from coterie.actors.service.actors.turn import BATCH_BYTES, OVERDRAFT, RETRY_PAUSE, TIMEOUT
+from coterie.actors.service.actors.turns.asks import Answers
+from coterie.actors.service.actors.turns.key_turn import KeyTurn
+from coterie.actors.service.actors.turns.suspects import Admission, at_once
+from coterie.actors.service.actors.turns.turn import BATCH_BYTES, OVERDRAFT, RETRY_PAUSE, TIMEOUT
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import MAX_STEPS, Delivery, KeyStep, KeySteps, decode_deliveries, size_of
 from coterie.actors.state.actors.key_queries import decode_key

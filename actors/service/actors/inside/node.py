@@ -6,7 +6,7 @@ import contextlib
 import copy
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, NamedTuple, Self, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, overload
 
 import pykka
 
@@ -17,42 +17,20 @@ from coterie.actors.replication.publish_checks import check_timeout
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.actors.asks import Asked
+from coterie.actors.service.actors.encoding.methods import read_call
+from coterie.actors.service.actors.encoding.names import check_key
+from coterie.actors.service.actors.encoding.outputs import Enqueued, Sent, Tell
+from coterie.actors.service.actors.encoding.replies import reply_decoder
 from coterie.actors.service.actors.hints import Awaited, Key, M, M_contra, P, R_co, Receives, T
-from coterie.actors.service.actors.methods import read_call
-from coterie.actors.service.actors.names import check_key
-from coterie.actors.service.actors.replies import reply_decoder
+from coterie.actors.service.actors.turns.asks import Asked
 from coterie.actors.service.link import Link, R
 from coterie.actors.state.actors.commands import Output
-from coterie.actors.state.tasks.commands import Enqueue
 
 if TYPE_CHECKING:
     from uuid import UUID
 
     from coterie.actors.service.tasks.task import Task
     from coterie.actors.service.tasks.task_results import TaskResult
-
-
-class Tell(NamedTuple):
-    """A message or a `MethodCall` that an actor has sent to the actor `name`."""
-
-    name: str
-    message: object
-    message_id: str | UUID | None = None
-    cls: type | None = None
-    key: str = ""
-
-
-class Enqueued(NamedTuple):
-    """A task that an actor has enqueued."""
-
-    command: Enqueue
-    task: Callable[..., object]
-    args: tuple[object, ...]
-    kwargs: dict[str, object]
-
-
-Sent = Publish | PublishMany | Tell | Enqueued
 
 
 class _Node:

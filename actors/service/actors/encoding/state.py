@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.service import payloads
-from coterie.actors.service.actors.codec import ANY_JSON, limited
+from coterie.actors.service.actors.encoding.codec import ANY_JSON, limited
 from coterie.actors.service.payloads.exact import ExactCodec
 from coterie.actors.service.payloads.exact.containers import declared
 from coterie.actors.service.payloads.exact.differences import Snapshot

@@ -16,10 +16,10 @@ import attrs
 
 from coterie.actors.errors import Deadlock, InvalidRequest, RejectRecord, describe, meaning
 from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
-from coterie.actors.service.actors.asks import Abandoned, Answers, Asked, Waits
-from coterie.actors.service.actors.changed_timers import ChangedTimers, Revision
-from coterie.actors.service.actors.failures import is_answer, reply_for
-from coterie.actors.service.actors.suspects import Admission, Suspicion
+from coterie.actors.service.actors.encoding.failures import is_answer, reply_for
+from coterie.actors.service.actors.turns.asks import Abandoned, Answers, Asked, Waits
+from coterie.actors.service.actors.turns.changed_timers import ChangedTimers, Revision
+from coterie.actors.service.actors.turns.suspects import Admission, Suspicion
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import (
     MAILBOX,

@@ -15,14 +15,14 @@ from coterie.actors.messages import Publish, RegisterHandler, StartAt
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.runtime.futures import refused, succeeded
-from coterie.actors.service.actors.address import ActorAddress
+from coterie.actors.service.actors.calling.address import ActorAddress
 from coterie.actors.service.actors.definition import ActorClass, Offer, read_state
-from coterie.actors.service.actors.failures import error_of
+from coterie.actors.service.actors.encoding.failures import error_of
+from coterie.actors.service.actors.encoding.names import check_actor_name
+from coterie.actors.service.actors.encoding.outputs import mail_of
 from coterie.actors.service.actors.hints import Awaited, Keeps, Key, M, M_contra, R_co, Receives, S, S_co, T
-from coterie.actors.service.actors.local import no_node
-from coterie.actors.service.actors.local_exchange import Exchange
-from coterie.actors.service.actors.names import check_actor_name
-from coterie.actors.service.actors.outputs import mail_of
+from coterie.actors.service.actors.testing.local_actor import no_node
+from coterie.actors.service.actors.testing.local_exchange import Exchange
 from coterie.actors.service.calls.actor_call import CURRENT_CALL
 from coterie.actors.service.calls.loop import EventLoop
 from coterie.actors.state.actors.commands import NO_OUTCOME, Output

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 import pykka
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.service.actors.codec import Classes, Encoded, encode_message, limited
+from coterie.actors.service.actors.encoding.codec import Classes, Encoded, encode_message, limited
 from coterie.actors.service.calls.annotations import RESULT, Annotations
 from coterie.actors.service.payloads.exact import ExactCodec
 from coterie.actors.service.tasks.task_codec import TaskCodec, _Codec

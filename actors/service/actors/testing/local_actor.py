@@ -18,14 +18,13 @@ from coterie.actors.messages import PublishMany
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.actors.actor import S, StatefulActor
 from coterie.actors.service.actors.definition import ActorClass
+from coterie.actors.service.actors.encoding.methods import encode_content, read_call
+from coterie.actors.service.actors.encoding.names import check_key
+from coterie.actors.service.actors.encoding.outputs import Enqueued, Sent, Tell, outputs_of
+from coterie.actors.service.actors.encoding.state import encode_given
 from coterie.actors.service.actors.hints import Awaited, Key, P, T
-from coterie.actors.service.actors.instance import Instance, Work
-from coterie.actors.service.actors.methods import encode_content, read_call
-from coterie.actors.service.actors.names import check_key
-from coterie.actors.service.actors.node import Enqueued, Sent, Tell
-from coterie.actors.service.actors.outputs import outputs_of
-from coterie.actors.service.actors.state import encode_given
-from coterie.actors.service.actors.turn import Effects
+from coterie.actors.service.actors.running.instance import Instance, Work
+from coterie.actors.service.actors.turns.turn import Effects
 from coterie.actors.service.calls.loop import EventLoop
 from coterie.actors.state.actors.commands import MAILBOX, TimerChange
 from coterie.actors.state.messages import DeliveryRules

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Final
 
-from coterie.actors.service.actors.methods import MethodCall
+from coterie.actors.service.actors.encoding.methods import MethodCall
 from coterie.actors.service.payloads.shapes import has_fields
 from coterie.actors.service.payloads.writing import parts, write
 from coterie.proto.packing import pack

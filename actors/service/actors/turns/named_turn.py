@@ -10,9 +10,9 @@ from typing import Final
 from coterie.actors.errors import DiskFull, describe
 from coterie.actors.messages import Consistency, Request
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.asks import Answers, Asked
-from coterie.actors.service.actors.suspects import Admission, at_once
-from coterie.actors.service.actors.turn import OVERDRAFT, RETRY_PAUSE, TIMEOUT, Batch, Start, Turn
+from coterie.actors.service.actors.turns.asks import Answers, Asked
+from coterie.actors.service.actors.turns.suspects import Admission, at_once
+from coterie.actors.service.actors.turns.turn import OVERDRAFT, RETRY_PAUSE, TIMEOUT, Batch, Start, Turn
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import ActorRecord, Checkpoint, Condition, Message, Tick, decode_actor, decode_page
 from coterie.actors.state.commands import Done, Refused, decode_result

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from coterie.actors.service.actors.asks import Answers
-from coterie.actors.service.actors.suspects import Admission
-from coterie.actors.service.actors.turn import BATCH_TIME, Batch, Effects, Start, Turn
+from coterie.actors.service.actors.turns.asks import Answers
+from coterie.actors.service.actors.turns.suspects import Admission
+from coterie.actors.service.actors.turns.turn import BATCH_TIME, Batch, Effects, Start, Turn
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import Delivery, Ending, KeyStep, Message
 from coterie.actors.state.messages import DeliveryRules

@@ -20,15 +20,14 @@ from coterie.actors.messages import DeadLetter
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.service.actors.asks import Aborted, Asked
-from coterie.actors.service.actors.call import ActorCall
-from coterie.actors.service.actors.engine import Engine
-from coterie.actors.service.actors.failures import is_answer
-from coterie.actors.service.actors.instance import Instance, Work
-from coterie.actors.service.actors.methods import MethodCall
-from coterie.actors.service.actors.node import Enqueued, Sent, Tell
-from coterie.actors.service.actors.outputs import ask_of, letters_of, outputs_of
-from coterie.actors.service.actors.turn import RETRY_PAUSE, Effects, Turn, seq_of
+from coterie.actors.service.actors.encoding.failures import is_answer
+from coterie.actors.service.actors.encoding.methods import MethodCall
+from coterie.actors.service.actors.encoding.outputs import Enqueued, Sent, Tell, ask_of, letters_of, outputs_of
+from coterie.actors.service.actors.inside.call import ActorCall
+from coterie.actors.service.actors.running.engine import Engine
+from coterie.actors.service.actors.running.instance import Instance, Work
+from coterie.actors.service.actors.turns.asks import Aborted, Asked
+from coterie.actors.service.actors.turns.turn import RETRY_PAUSE, Effects, Turn, seq_of
 from coterie.actors.service.topics.function import SCOPES
 from coterie.actors.state.actors.commands import MAILBOX, Message, Output
 from coterie.actors.state.messages import DeliveryRules

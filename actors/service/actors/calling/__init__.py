@@ -1,0 +1,1 @@
+"""The caller's side: addresses, and the mailer that sends their messages."""

@@ -1,0 +1,1 @@
+"""Runs the application's code: instances, and their threads or coroutines."""

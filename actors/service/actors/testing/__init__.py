@@ -1,0 +1,1 @@
+"""The test helpers, which run actors without a cluster."""

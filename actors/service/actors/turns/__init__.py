@@ -1,0 +1,1 @@
+"""Decides which message runs next, and which effects are stored when. Pure code."""
