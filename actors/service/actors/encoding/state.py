@@ -22,6 +22,10 @@ from coterie.actors.state.actors.commands import MAX_DATA, NO_STATE, STATE_IS_LO
 from coterie.proto.tagged_json import TAG_KEY, is_unmarked
 
 
+class NoFirstState(InvalidRequest):
+    """Neither the type nor the constructor gives a state, and none is stored."""
+
+
 class KnowsFormat(Protocol):
     has_format_10: bool
 
@@ -66,7 +70,7 @@ class StateCodec:
         try:
             return self._shape.cls()
         except (TypeError, ValueError) as error:
-            raise InvalidRequest(
+            raise NoFirstState(
                 f"{self._shape}() gives no first state: {error}; give each field a default, or set self.state in the constructor"
             ) from None
 
