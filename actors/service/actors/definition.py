@@ -15,6 +15,7 @@ from coterie.actors.messages import RegisterHandler, StartAt
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.service.actors.actor import AsyncClusterActor, StatefulActor
 from coterie.actors.service.actors.encoding.codec import ANY_JSON, Classes
+from coterie.actors.service.actors.encoding.incoming import MessageReader
 from coterie.actors.service.actors.encoding.methods import check_handler
 from coterie.actors.service.actors.encoding.names import check_actor_name
 from coterie.actors.service.actors.encoding.replies import receive_annotation, replies_of
@@ -76,6 +77,7 @@ class ActorClass:
             raise InvalidRequest(f"the constructor of {cls.__name__} can't be called: {error}; correct args=… or kwargs=…") from None
         parameters = list(inspect.signature(cls.on_receive).parameters)
         self.messages = Classes(receive_annotation(cls, parameters[:2][-1]) if takes is None else takes)
+        self.reader = MessageReader(cls, self.messages, self.replies)
         self.state = _state_codec(cls) if issubclass(cls, StatefulActor) else None
 
     def without_first_state(self) -> InvalidRequest | None:
@@ -89,10 +91,6 @@ class ActorClass:
         except Exception:  # noqa: BLE001 - a default may raise only here or now. An instance that needs it reports that
             return None
         return None
-
-    @property
-    def receives(self) -> bool:
-        return self.cls.on_receive is not pykka.Actor.on_receive
 
 
 class Offer(NamedTuple):

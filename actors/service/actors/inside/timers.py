@@ -15,6 +15,7 @@ from coterie.actors.replication.publish_checks import check_name
 from coterie.actors.runtime import frozen_time
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
 from coterie.actors.service.actors.encoding.digests import digest_of
+from coterie.actors.service.actors.encoding.incoming import MessageReader
 from coterie.actors.service.actors.encoding.methods import MethodCall, encode_content
 from coterie.actors.state.actors.commands import TimerChange
 from coterie.proto.packing import pack
@@ -28,11 +29,8 @@ SHORTEST_PERIOD: Final = 0.01  # seconds
 class Timers:
     """The timers of one actor or key. A change commits with the current message."""
 
-    def __init__(
-        self, cls: type, decode: Callable[[bytes, dict[str, str] | None], object], change: Callable[[TimerChange], object]
-    ) -> None:
-        self._cls = cls
-        self._decode = decode
+    def __init__(self, reader: MessageReader, change: Callable[[TimerChange], object]) -> None:
+        self._reader = reader
         self._change = change
 
     def set(
@@ -64,9 +62,9 @@ class Timers:
         text = _checked_name(name)
         if sum(each is not None for each in (after, at, every)) != 1:
             raise InvalidRequest(f"the timer {text!r} needs exactly one of after=…, at=… and every=…")
-        data, headers = encode_content(self._cls, _content(text, message, args, kwargs))
+        data, headers = encode_content(self._reader.cls, _content(text, message, args, kwargs))
         try:
-            content = self._decode(data, headers)
+            content = self._reader.read(data, headers).content
         except RejectRecord as error:
             raise InvalidRequest(f"the timer {text!r} could never be handled: {error}") from None
         change = TimerChange(text, data, headers)

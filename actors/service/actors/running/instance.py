@@ -13,13 +13,13 @@ from typing import Any, Final, NamedTuple
 
 import pykka
 
-from coterie.actors.errors import InvalidRequest, PayloadTooLarge, RejectRecord, UndecodablePayload, describe
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload, describe
 from coterie.actors.handler import Record
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.actors.actor import StatefulActor
 from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.encoding.codec import Classes
-from coterie.actors.service.actors.encoding.methods import MethodCall, method_named, never_awaited
+from coterie.actors.service.actors.encoding.methods import MethodCall, never_awaited
 from coterie.actors.service.actors.encoding.outputs import Sent, Tell
 from coterie.actors.service.actors.encoding.state import StateCodec, StateMemory
 from coterie.actors.service.actors.inside.call import ActorCall, current_call, open_call
@@ -29,7 +29,7 @@ from coterie.actors.service.actors.turns.asks import Asked
 from coterie.actors.service.actors.turns.turn import Effects
 from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_lost_context
 from coterie.actors.service.link import Link
-from coterie.actors.state.actors.commands import Output, TimerChange, method_in, size_of
+from coterie.actors.state.actors.commands import Output, TimerChange, size_of
 
 MAX_SENT: Final = 12 << 20  # bytes that one call may send. With the rest of its checkpoint, they must fit into one request
 
@@ -39,11 +39,13 @@ class Work(NamedTuple):
 
     Attributes:
         replies: The types of its reply. None: nobody waits for one.
+        unknown: The fields of its message that the classes of this process lack, such as "Item.gift".
     """
 
     function: Callable[[], object]
     record: Record | None = None
     replies: Classes | None = None
+    unknown: tuple[str, ...] = ()
 
 
 class UnreadableState(UndecodablePayload):
@@ -92,7 +94,7 @@ class Instance:
             self.actor.node = (AsyncActorNode if definition.is_async else ActorNode)(link, send, self._ask_actor)
             self.actor.token = token
             self.actor.actor_inbox.refuses = bool(key)
-            self._default("timers", Timers(definition.cls, partial(self.decode, from_topic=False), self._change_timer))
+            self._default("timers", Timers(definition.reader, self._change_timer))
             if key:
                 self._default("key", key)
 
@@ -139,27 +141,12 @@ class Instance:
             warn_of_lost_context(self._definition.cls)
         return call is not None and call.add(outputs)
 
-    def decode(self, data: bytes, headers: dict[str, str] | None, from_topic: bool) -> object:
-        """Return the value or the `MethodCall` that was sent. Raises RejectRecord."""
-        definition = self._definition
-        name = definition.cls.__name__
-        try:
-            if not from_topic and (called := method_in(headers)):
-                method = method_named(definition.cls, called)
-                return MethodCall(method.function, *method.arguments.decode(data))
-            if not definition.receives:
-                raise RejectRecord(f"{name} takes no messages; define on_receive, or call one of its methods")
-            return definition.messages.decode(data, headers, from_topic)
-        except (UndecodablePayload, InvalidRequest) as error:
-            raise RejectRecord(f"the message doesn't fit {name}: {error}") from None
-
     def work_for(self, data: bytes, headers: dict[str, str] | None, from_topic: bool, record: Record, asks: bool) -> Work:
         """Return the call that handles a message. Raises RejectRecord."""
-        content = self.decode(data, headers, from_topic)
-        if not isinstance(content, MethodCall):
-            return Work(partial(self.actor.on_receive, content), record, self._definition.replies if asks else None)
-        replies = method_named(self._definition.cls, method_in(headers)).replies if asks else None
-        return Work(partial(content.method, self.actor, *content.args, **content.kwargs), record, replies)
+        content, replies, unknown = self._definition.reader.read(data, headers, from_topic, asks)
+        if isinstance(content, MethodCall):
+            return Work(partial(content.method, self.actor, *content.args, **content.kwargs), record, replies, unknown)
+        return Work(partial(self.actor.on_receive, content), record, replies, unknown)
 
     # -- calls. Each returns its result and its effects. If it raises, it has none -----------------------------------------------
 

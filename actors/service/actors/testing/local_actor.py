@@ -201,7 +201,7 @@ class LocalActor(Generic[S]):
         due = change.at / 1000 - self._began if change.at else self._passed + (change.after or change.every) / 1000
         if before is not None and every and every == before.every:
             due = before.due
-        self.timers[change.name] = LocalTimer(self._instance.decode(change.data, change.headers, False), due, every)
+        self.timers[change.name] = LocalTimer(self._definition.reader.read(change.data, change.headers).content, due, every)
 
     def _where_it_runs(self, function: Callable[[], object]) -> Any:
         if not self._definition.is_async:

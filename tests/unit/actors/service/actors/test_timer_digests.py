@@ -1,7 +1,6 @@
 """The digest of a periodic timer, which decides whether its waiting tick still arrives."""
 
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,7 +9,6 @@ from pydantic import BaseModel
 from coterie import ClusterActor
 from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.inside.timers import Timers
-from coterie.actors.service.actors.running.instance import Instance
 
 
 @dataclass
@@ -30,9 +28,8 @@ class Poller(ClusterActor[None]):
 
 
 def digest(message, *args):
-    instance = Instance(ActorClass(Poller, (), None, None), None, 1, None, None)
     changes = []
-    Timers(Poller, partial(instance.decode, from_topic=False), changes.append).set("tick", message, args, every="1d")
+    Timers(ActorClass(Poller).reader, changes.append).set("tick", message, args, every="1d")
     return changes[0].digest
 
 

@@ -1,0 +1,47 @@
+"""Decodes the messages of one class of actors. It needs no instance."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import pykka
+
+from coterie.actors.errors import InvalidRequest, RejectRecord, UndecodablePayload
+from coterie.actors.service.actors.encoding.codec import Classes
+from coterie.actors.service.actors.encoding.methods import MethodCall, method_named
+from coterie.actors.state.actors.commands import method_in
+
+
+class Incoming(NamedTuple):
+    """A decoded message.
+
+    Attributes:
+        content: The value or the `MethodCall` that was sent.
+        replies: The types of its reply. None: nobody waits for one.
+        unknown: Its fields that the classes of this process lack, such as "Item.gift".
+    """
+
+    content: object
+    replies: Classes | None
+    unknown: tuple[str, ...] = ()
+
+
+class MessageReader(NamedTuple):
+    """Reads messages for a class, given the types that its `on_receive` takes and returns."""
+
+    cls: type[pykka.Actor]
+    messages: Classes
+    replies: Classes
+
+    def read(self, data: bytes, headers: dict[str, str] | None, from_topic: bool = False, asks: bool = False) -> Incoming:
+        """Decode a message. Raises RejectRecord, or InvalidRequest for the type of its reply."""
+        try:
+            if from_topic or not (called := method_in(headers)):
+                if self.cls.on_receive is pykka.Actor.on_receive:
+                    raise RejectRecord(f"{self.cls.__name__} takes no messages; define on_receive, or call one of its methods")
+                return Incoming(self.messages.decode(data, headers, from_topic), self.replies if asks else None)
+            method = method_named(self.cls, called)
+            call = MethodCall(method.function, *method.arguments.decode(data))
+        except (UndecodablePayload, InvalidRequest) as error:
+            raise RejectRecord(f"the message doesn't fit {self.cls.__name__}: {error}") from None
+        return Incoming(call, method.replies if asks else None)
