@@ -25,7 +25,7 @@ import msgpack
 
 from coterie.proto.errors import WireError, brief
 
-FORMAT: Final = 10  # the newest format that this version can read; every node reports it to the leader
+FORMAT: Final = 11  # the newest format that this version can read; every node reports it to the leader
 TIMED: Final = 2  # the first format with the log time
 TOPICS: Final = 3  # entries of this format are topic commands (`topic_command`), not batches
 SHARED: Final = 4  # entries with commands for the shared state
@@ -35,6 +35,7 @@ RULES: Final = 7  # the commands from `set_task_policy` on, likewise
 TABLES: Final = 8  # the commands from `set_limits` on, likewise
 ACTORS: Final = 9  # the commands of actors, likewise
 CALLS: Final = 10  # the methods, tasks, keys and timers of actors, likewise
+DEPLOYS: Final = 11  # the stored retries of actors, and receipts that know their method, likewise
 RESERVED_TOPICS: Final = ("coterie.commands", "coterie.state")  # the channels of `command`
 MAX_NAME: Final = 255  # bytes of UTF-8 in a topic, and in a message id
 MAX_RECORDS: Final = 65_536  # records in a batch; this also limits the memory that the decoder reserves for a list

@@ -85,7 +85,7 @@ from coterie.actors.disk import lmdb_search
 from coterie.actors.disk.lmdb_env import META, Layout, LmdbEnvironment, LmdbStore, seal
 from coterie.actors.errors import DiskFull
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
-from coterie.proto.record_batch import CALLS, SHARED, TIMED, TOPICS
+from coterie.proto.record_batch import DEPLOYS, SHARED, TIMED, TOPICS
 
 if TYPE_CHECKING:
     from coterie.actors.disk.lmdb_env import Database, Transaction
@@ -97,7 +97,7 @@ MOST_RECENT: Final = 1024  # topics whose position stays in memory after a write
 LAYOUT: Final = Layout(
     kind="coterie replication buffer",
     format=1,
-    newest=CALLS,
+    newest=DEPLOYS,
     databases=("topics", "batches", "dedupe"),
     later=("blocks", "results"),
     optional=("shared", *ROW_TABLES),

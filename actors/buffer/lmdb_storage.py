@@ -22,7 +22,7 @@ from coterie.actors.buffer.storage import Row, first_rows
 from coterie.actors.disk import lmdb_search
 from coterie.actors.disk.lmdb_env import META, LmdbEnvironment, seal, unseal
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
-from coterie.proto.record_batch import ACTORS, CALLS, TABLES
+from coterie.proto.record_batch import ACTORS, CALLS, DEPLOYS, TABLES
 
 if TYPE_CHECKING:
     from coterie.actors.disk.lmdb_env import Transaction
@@ -134,9 +134,15 @@ class RowTables:
         put_rows(transaction.cursor(db=database), [(key, value) for key, value in new.changes if value is not None])
         head = pack_state_with_rows(new.head, RowsHead(table, self._count(transaction, table)))
         transaction.put(KEY_SHARED, seal(KEY_SHARED, head), db=meta)
-        lowest = transaction.cursor(db=database)
-        letter = bytes(lowest.key()[:1]) if lowest.first() else b""  # only the tables of actors have capitals, and "A" marks format 10
-        self._environment.raise_format(transaction, CALLS if letter == b"A" else ACTORS if letter.isupper() else TABLES)
+        self._environment.raise_format(transaction, self._format_of(transaction, table))
+
+    def _format_of(self, transaction: Transaction, table: str) -> int:
+        """Return the format that the rows need. Their lowest keys tell it."""
+        cursor = transaction.cursor(db=self._environment.database(table))
+        letter = bytes(cursor.key()[:1]) if cursor.first() else b""
+        if letter != b"A":  # that table has one row for each format from 10 on
+            return ACTORS if letter.isupper() else TABLES  # only the tables of actors have capitals
+        return DEPLOYS if cursor.next() and cursor.key()[:1] == b"A" else CALLS
 
     def sweep(self) -> None:
         """Delete the rows that are neither current nor open. Raises DiskFull."""

@@ -16,7 +16,7 @@ from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import RosterMember
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.replication.messages import Topology
-from coterie.proto.record_batch import ACTORS, CALLS, FORMAT, POLICIES, RULES, TABLES
+from coterie.proto.record_batch import ACTORS, CALLS, DEPLOYS, FORMAT, POLICIES, RULES, TABLES
 from coterie.transport.addresses import Address, NodeAddress, host_of, parse_address
 from coterie.transport.errors import AddressError
 
@@ -111,6 +111,7 @@ def topology(
         without_tables=frozenset(m.id for m in others if _lacks(TABLES, m.meta)),
         without_actors=frozenset(m.id for m in others if _lacks(ACTORS, m.meta)),
         without_calls=frozenset(m.id for m in others if _lacks(CALLS, m.meta)),
+        without_deploys=frozenset(m.id for m in others if _lacks(DEPLOYS, m.meta)),
         without_cache=frozenset(m.id for m in others if META_GRPC in m.meta and META_CACHE not in m.meta),
         voters=tuple(_voter(server, membership) for server in raft.servers if server.suffrage == "voter"),
         makes={m.id: META_GRPC in m.meta for m in membership.members if m.state != "left" and (META_GRPC in m.meta or is_foreign(m.meta))},

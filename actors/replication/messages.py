@@ -271,6 +271,7 @@ class Topology:
         without_tables: The same for version 0.4.0 or earlier.
         without_actors: The same for version 0.5.0 or earlier.
         without_calls: The same for version 0.6.0 or earlier.
+        without_deploys: The same for version 0.7.0 or earlier.
         without_cache: Those of the same members whose version has neither the cache nor broadcasts. It includes `behind`.
         voters: The rows of the quorum's servers in the roster. If gossip does not know a server, its `meta` is None and its `addr` is the
             Raft address.
@@ -302,6 +303,7 @@ class Topology:
     without_tables: frozenset[str] = frozenset()
     without_actors: frozenset[str] = frozenset()
     without_calls: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)
+    without_deploys: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)
     joining: bool = False
 
     @property

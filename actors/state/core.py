@@ -39,7 +39,7 @@ from coterie.actors.runtime.futures import succeeded
 from coterie.actors.state import queries
 from coterie.actors.state.actors import node as actor_node
 from coterie.actors.state.actors import reports as actor_reports
-from coterie.actors.state.actors.commands import ACTOR_OPS, KEYS, BeginFormat10
+from coterie.actors.state.actors.commands import ACTOR_OPS, KEYS, BeginFormat
 from coterie.actors.state.clients import Clients
 from coterie.actors.state.commands import ACQUIRING, ADDING, GATED, GROWING, LOCKING, WINDOWED, Command, decode, encode, format_needed
 from coterie.actors.state.formats import TaskFormat
@@ -84,7 +84,7 @@ from coterie.actors.state.tasks.node import TaskNode
 from coterie.actors.state.watches import StateWatches
 from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.errors import WireError
-from coterie.proto.record_batch import ACTORS, CALLS, RULES, TABLES, Record
+from coterie.proto.record_batch import ACTORS, DEPLOYS, RULES, TABLES, Record
 
 PROPOSAL_TIMEOUT: Final = 5.0  # seconds for the node's own commands; it proposes them again if they have had no effect
 MAX_BULK_READS: Final = 1024  # reads of whole maps that may wait for the thread that answers them
@@ -255,7 +255,7 @@ class StateCore:
 
     def _command(self, message: StateCommand, reply: LightFuture) -> None:
         request = _request(message, reply)
-        if self.state.format < CALLS and self.progress.error is None and not request.ops.isdisjoint(ACTOR_OPS):
+        if self.state.format < DEPLOYS and self.progress.error is None and not request.ops.isdisjoint(ACTOR_OPS):
             needs = max(ACTORS, *(format_of(data) for op, data in request.commands if op in ACTOR_OPS))
             if needs > self.state.format:
                 self._format.hold(message, reply, needs, check_timeout(message.timeout, self._timeout))
@@ -302,9 +302,8 @@ class StateCore:
         """Propose a command of the node itself."""
         reply = LightFuture()
         try:
-            if format_needed(command) > self.state.format and not isinstance(
-                command, BeginFormat10
-            ):  # a node of an earlier version would stop at it
+            # A node of an earlier version would stop at it.
+            if format_needed(command) > self.state.format and not isinstance(command, BeginFormat):
                 raise InvalidRequest(f"{type(command).__name__} needs a format of the log that has not begun")
             message = StateCommand(*encode(command), session=session, number=1 if session else None, timeout=PROPOSAL_TIMEOUT)
             self._admit(message, reply, of_node=True)

@@ -2,8 +2,8 @@
 
 All nodes must apply each command by the same rules. So new rules begin at one command, which the leader proposes when they are wanted
 and no member runs an earlier version: `UpgradeTasks` for format 6, `SetTaskPolicy` for 7, and `SetLimits` for 8.
-Format 9 changes no rule, so it begins with the first actor, whose own node checks the versions. So does format 10 with the first
-command that needs it, unless the leader has begun it earlier with `BeginFormat10`.
+Format 9 changes no rule, so it begins with the first actor, whose own node checks the versions. So do formats 10 and 11 with the
+first command that needs them, unless the leader has begun them earlier with a `BeginFormat`.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ import attrs
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, VersionMismatch
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.actors.commands import BeginFormat10
+from coterie.actors.state.actors.commands import BeginFormat, BeginFormat10, BeginFormat11
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.messages import StateCommand
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks.commands import AdvanceTasks, SetTaskPolicy, UpgradeTasks
-from coterie.proto.record_batch import ACTORS, CALLS, RULES, TABLES
+from coterie.proto.record_batch import ACTORS, CALLS, DEPLOYS, RULES, TABLES
 
 PAUSE: Final = 0.5  # seconds between two attempts to begin the format
 PATIENCE: Final = 2.0  # seconds for which the first commands of a cluster wait for the format, although they don't need it
@@ -36,6 +36,7 @@ FEATURES: Final = {
     8: "a store's touch and incr, and locks with a timeout",
     9: "actors that the cluster runs",
     10: "the methods of actors, their keys, their timers and their tasks",
+    11: "format 11 for actors",
 }
 
 
@@ -86,7 +87,7 @@ class TaskFormat:
         return unknown if self.state.tasks.used else unknown - topology.silent
 
     @property
-    def _upgrade(self) -> UpgradeTasks | SetTaskPolicy | SetLimits | BeginFormat10 | None:
+    def _upgrade(self) -> UpgradeTasks | SetTaskPolicy | SetLimits | BeginFormat | None:
         """The command that this node should propose now."""
         tasks = self.state.tasks
         topology = self._topology
@@ -94,6 +95,8 @@ class TaskFormat:
             return None
         if self.state.format >= RULES and tasks.policy != POLICY:
             return POLICY
+        if ACTORS <= self.state.format < DEPLOYS and not (topology.without_calls or topology.without_deploys or self._unknown):
+            return BeginFormat11()
         if self.state.format == ACTORS and not (topology.without_calls or self._unknown):
             return BeginFormat10()
         if self.state.format >= TABLES:
@@ -155,6 +158,7 @@ class TaskFormat:
             TABLES: topology.without_tables,
             ACTORS: topology.without_actors,
             CALLS: topology.without_calls,
+            DEPLOYS: topology.without_calls | topology.without_deploys,
         }
         behind = lacking.get(held.needs, topology.behind)
         begun = self.state.format >= max(6, held.needs)

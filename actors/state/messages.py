@@ -93,7 +93,20 @@ class BatchOfFormat10(BatchOfFormat7):
     """A `StateBatch` that needs format 10. Version 0.6.0 doesn't know it."""
 
 
-_BATCHES: Final = {5: TaskBatch, 6: NewTaskBatch, 7: BatchOfFormat7, 8: BatchOfFormat8, 9: BatchOfFormat9, 10: BatchOfFormat10}
+@attrs.define(slots=True)
+class BatchOfFormat11(BatchOfFormat7):
+    """A `StateBatch` that needs format 11. Version 0.7.0 doesn't know it."""
+
+
+_BATCHES: Final = {
+    5: TaskBatch,
+    6: NewTaskBatch,
+    7: BatchOfFormat7,
+    8: BatchOfFormat8,
+    9: BatchOfFormat9,
+    10: BatchOfFormat10,
+    11: BatchOfFormat11,
+}
 STATE_COMMANDS: Final = (StateCommand, StateBatch, *_BATCHES.values())
 
 
@@ -154,7 +167,7 @@ def check_size(message: StateCommand, size: int) -> None:
 def format_of(data: bytes) -> int:
     """Return the format of the log that an encoded command needs, at least 5."""
     version = data[3:4] if data[:1] == b"\xdc" else data[1:2]  # an array of 16 values has a longer head
-    return {b"\x02": 6, b"\x03": 7, b"\x04": 8, b"\x05": 9, b"\x06": 10}.get(version, 5)
+    return {b"\x02": 6, b"\x03": 7, b"\x04": 8, b"\x05": 9, b"\x06": 10, b"\x07": 11}.get(version, 5)
 
 
 def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None) -> StateCommand:

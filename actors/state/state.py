@@ -18,6 +18,7 @@ from coterie.actors.errors import InvalidRequest, StorageError
 from coterie.actors.state.actors.commands import (
     ACTOR_OPS,
     BeginFormat10,
+    BeginFormat11,
     ChangeKey,
     Checkpoint,
     DeleteActor,
@@ -95,7 +96,7 @@ from coterie.actors.state.tasks.store import TASK_ROWS
 from coterie.actors.state.tasks.table import TaskTable
 from coterie.proto.command import UnknownCommand
 from coterie.proto.command_state import MAX_CHUNK
-from coterie.proto.record_batch import ACTORS, CALLS, RULES, TABLES
+from coterie.proto.record_batch import ACTORS, CALLS, DEPLOYS, RULES, TABLES
 
 SNAPSHOT: Final = 1  # version of the snapshot's format; a later one may append values to rows that earlier versions can ignore
 CHUNK_BYTES: Final = 1 << 20
@@ -112,7 +113,7 @@ class SharedState:
         skipped: See `commands.SkipRevisions`.
         epoch: See `commands.SkipTo`.
         term: The term of the leader that times the leases.
-        format: The format of the log that the commands have begun: 5 to 10.
+        format: The format of the log that the commands have begun: 5 to 11.
         tables: The rows of stores, and of tasks that don't run. From format 8 on, the node commits them to its disk.
         tasks: They follow the rules of `format`. Only this class chooses between those.
         changes: What the commands have changed, in order. The caller must empty the list.
@@ -151,6 +152,7 @@ class SharedState:
             BreakLock: self._break_lock,
             MovePositions: self.actors.move,
             BeginFormat10: lambda command, index: Done(index),
+            BeginFormat11: lambda command, index: Done(index),
             RegisterActor: self._register_actor,
             SendMail: self.actors.send,
             Checkpoint: self.actors.checkpoint,
@@ -237,9 +239,9 @@ class SharedState:
         except InvalidRequest as error:
             result: Result = Refused(str(error))
         else:
-            if op in ACTOR_OPS and self.format < CALLS <= format_of(data):
-                self.format = CALLS
-                self.actors.begin_format_10()
+            if self.format < DEPLOYS and op in ACTOR_OPS and (needed := format_of(data)) > self.actors.format:
+                self.format = needed
+                self.actors.begin_format(needed)
             self.actors.clock.revision = index + self.skipped
             self.actors.clock.skipped = self.skipped
             result = self._commands[type(command)](command, index + self.skipped)
@@ -466,7 +468,7 @@ class SharedState:
             self._set_limits(of_row(SetLimits, row), self.revision)
         elif kind in ACTOR_ROWS:
             self.actors.load(kind, row)
-            self.format = CALLS if self.actors.has_format_10 else ACTORS
+            self.format = self.actors.format
         elif kind in TASK_ROWS:
             self.tasks.load(kind, row)
             if kind == "task_format":

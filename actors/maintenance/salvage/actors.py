@@ -35,7 +35,7 @@ from coterie.actors.state.actors.table import Outgoing
 from coterie.actors.state.commands import Command
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import number_key, text_key, unpack
-from coterie.proto.record_batch import NUMBER_HEADER
+from coterie.proto.record_batch import ACTORS, NUMBER_HEADER
 
 NO_OUTPUT: Final = Outgoing(Output("reply", "", b""), "", "", "")
 NO_ANSWER: Final = Output("error", "", b"damage on a disk has destroyed the message or its reply")
@@ -60,8 +60,7 @@ class Actors(Part):
 
     def load(self) -> Iterator[None]:
         old = self._old
-        if self._actors.has_format_10:
-            self._actors.mark_format_10()
+        self._actors.mark_formats(after=ACTORS)
         for actor in self._actors.values():
             digest = text_key(actor.name)
             body = old.get(b"S" + digest)

@@ -1,4 +1,4 @@
-"""The commands of actors, and the values in them. They need format 9 or 10.
+"""The commands of actors, and the values in them. They need format 9, 10 or 11.
 
 The annotations are the checks: a command that doesn't fit them is refused on every node. `table` applies the commands.
 """
@@ -13,10 +13,10 @@ from msgspec import Meta
 
 from coterie.actors.errors import InvalidRequest
 from coterie.proto.command import UnknownCommand
-from coterie.proto.record_batch import ACTORS, CALLS, CLASS_HEADER, KEY_HEADER, MAX_NAME, TIMER_HEADER
+from coterie.proto.record_batch import ACTORS, CALLS, CLASS_HEADER, DEPLOYS, KEY_HEADER, MAX_NAME, TIMER_HEADER
 from coterie.transport.escaping import as_argument
 
-VERSIONS: Final = {9: 5, 10: 6}  # {the format of the log that a command needs: its version}
+VERSIONS: Final = {9: 5, 10: 6, 11: 7}  # {the format of the log that a command needs: its version}
 METHOD: Final = "()"  # follows the name of a called method, in place of a message's class
 MAILBOX: Final = "coterie.actor/"  # before an actor's name, where a record or a dead letter needs a topic
 KEYS: Final = "coterie.keys/"  # begins the lock with which a process offers slots for keys
@@ -28,6 +28,7 @@ MAX_OUTPUTS: Final = 1 << 17  # in one command
 MAX_KEY: Final = 1024  # bytes of a key in UTF-8
 MAX_STEPS: Final = 4096  # in one command
 MAX_ASKS: Final = 20_000  # of one call
+MAX_METHODS: Final = 256  # in `KeySteps.waiting_methods`
 SUSPICIOUS: Final = 2  # turns without progress, after which a message may be what ends them
 OVERHEAD: Final = 128  # bytes that a message or an output counts besides its data and headers
 
@@ -161,6 +162,15 @@ class Attempt(NamedTuple):
     number: Number  # of turns in a row that have reached this message. 0: its coroutine waits for another actor
 
 
+class Retry(NamedTuple):
+    """The first message of a named actor has failed, and will run again."""
+
+    topic: Text
+    seq: Number
+    failures: Number
+    pause: Number  # milliseconds
+
+
 class Delivery(NamedTuple):
     """A grant on its way to a worker. See `key_rows.Head` and `grants.Grant`."""
 
@@ -223,6 +233,10 @@ class ActorRecord(msgspec.Struct, array_like=True):
     fruitless: int = 0  # turns that have begun since a message was last handled
     attempt: Attempt | None = None
     lost: str = ""  # what damage on a disk has destroyed. No instance runs until an operator replaces the state
+    # From format 11 on. Processes of 0.7.0 skip further fields of a `Struct`, but refuse those of a `NamedTuple`.
+    retry: Retry | None = None
+    retry_at: float = 0.0  # when its pause ends. After a wrong clock, that may be further away than the whole pause
+    needs_state: bool = False  # as in the latest `Checkpoint` or `KeySteps`
 
 
 class RegisterActor(NamedTuple):
@@ -274,6 +288,9 @@ class Checkpoint(NamedTuple):
     most_timers: Number = 100_000
     withdrawn: tuple[Ticket, ...] = ()  # the ids of asks for which it has stopped waiting
     asks: tuple[Ask, ...] = ()  # of the call that follows these messages
+    # From format 11 on:
+    retry: Retry | None = None  # each checkpoint repeats it while that message is the first
+    needs_state: bool = False  # the class can have a state, but has no first one
 
 
 class KeyStep(NamedTuple):
@@ -311,6 +328,10 @@ class KeySteps(NamedTuple):
     reply_bytes: Number = 256 << 20
     most_timers: Number = 100_000  # of one key
     only_awaited: bool = False  # the slots are for keys that another actor waits for
+    # From format 11 on:
+    # Values of `CLASS_HEADER`, or "" for plain data. If there are any, the slots are also for keys whose first message is none of them.
+    waiting_methods: Annotated[tuple[str, ...], Meta(max_length=MAX_METHODS)] = ()
+    needs_state: bool = False  # as in `Checkpoint`
 
 
 class RecallKeys(NamedTuple):
@@ -383,11 +404,21 @@ class BeginFormat10(NamedTuple):
     """Begin format 10. The leader proposes this once all members can read it."""
 
 
+class BeginFormat11(NamedTuple):
+    """Begin format 11, likewise. It includes format 10."""
+
+
+BeginFormat = BeginFormat10 | BeginFormat11
 _OF_FORMAT_10 = BeginFormat10 | KeySteps | RecallKeys | FireTimers | ChangeKey | DismissLetters
 _FIELDS_IN_9: Final[dict[type, int]] = {RegisterActor: 3, SendMail: 4, Checkpoint: 16}
-ActorCommand = _OF_FORMAT_10 | RegisterActor | SendMail | Checkpoint | SentOutbox | ReplaceState | DeleteActor
+# To add a field to one of these, append it with a default. Any other value then needs format 11.
+_FIELDS_IN_10: Final[dict[type[Any], int]] = {Checkpoint: 20, KeyStep: 15, KeySteps: 9}
+_LATER_DEFAULTS: Final = {kind: tuple(map(kind._field_defaults.get, kind._fields[count:])) for kind, count in _FIELDS_IN_10.items()}
+_RECORD_FIELDS_IN_10: Final = ActorRecord.__struct_fields__.index("retry")
+ActorCommand = BeginFormat11 | _OF_FORMAT_10 | RegisterActor | SendMail | Checkpoint | SentOutbox | ReplaceState | DeleteActor
 ACTOR_OPS: Final[dict[str, type[Any]]] = {
     "begin_format_10": BeginFormat10,
+    "begin_format_11": BeginFormat11,
     "register_actor": RegisterActor,
     "send_mail": SendMail,
     "checkpoint": Checkpoint,
@@ -428,6 +459,8 @@ def is_of_format_10(item: Mail | Output) -> bool:
 
 def format_for_actor(command: tuple[object, ...]) -> int:
     """Return the first format of the log in which a command has the right effect."""
+    if _needs_format_11(command):
+        return DEPLOYS
     if isinstance(command, SendMail):
         return CALLS if any(map(is_of_format_10, command.mail)) else ACTORS
     if isinstance(command, Checkpoint):
@@ -439,10 +472,28 @@ def _has_new_fields(command: Checkpoint) -> bool:
     return bool(command.timers or command.withdrawn or command.asks)
 
 
+def _needs_format_11(command: tuple[object, ...]) -> bool:
+    for part in (command, *command.steps) if isinstance(command, KeySteps) else (command,):
+        kind = type(part)
+        if kind in _FIELDS_IN_10 and part[_FIELDS_IN_10[kind] :] != _LATER_DEFAULTS[kind]:
+            return True
+    return isinstance(command, BeginFormat11)
+
+
 def encode_for_actor(command: tuple[object, ...]) -> bytes:
+    """Encode a command in the earliest format that can express it."""
     form = format_for_actor(command)
-    fields = command if form == CALLS else command[: _FIELDS_IN_9.get(type(command))]
+    counts = {ACTORS: _FIELDS_IN_9, CALLS: _FIELDS_IN_10}.get(form, {})
+    fields = list(command[: counts.get(type(command))])
+    if isinstance(command, KeySteps):
+        count = counts.get(KeyStep)
+        fields[KeySteps._fields.index("steps")] = [step[:count] for step in command.steps]
     return msgspec.msgpack.encode((VERSIONS[form], msgspec.msgpack.encode(fields)))
+
+
+def fields_in(form: int, actor: ActorRecord) -> tuple[object, ...]:
+    """Return the fields that a snapshot has, on nodes of all versions alike."""
+    return msgspec.structs.astuple(actor)[: None if form >= DEPLOYS else _RECORD_FIELDS_IN_10]
 
 
 def decode_for_actor(op: str, data: bytes) -> ActorCommand:
@@ -451,17 +502,21 @@ def decode_for_actor(op: str, data: bytes) -> ActorCommand:
         version, fields = _VERSIONED.decode(data)
         if version in VERSIONS.values():
             command: ActorCommand = _DECODERS[op].decode(fields)
-            if version == VERSIONS[CALLS] or _is_known_in_9(command):
+            if _is_known_in(version, command):
                 return command
     except (msgspec.DecodeError, ValueError) as error:
         raise InvalidRequest(f"{op}: the data is not a command: {error}") from None
-    if version > VERSIONS[CALLS]:
-        raise UnknownCommand(f"shared state: format {version} of {op!r}; this version knows {VERSIONS[CALLS]}")
+    if version > VERSIONS[DEPLOYS]:
+        raise UnknownCommand(f"shared state: format {version} of {op!r}; this version knows {VERSIONS[DEPLOYS]}")
     raise InvalidRequest(f"{op}: the data is not a command: it has the format {version}")
 
 
-def _is_known_in_9(command: ActorCommand) -> bool:
-    """Return whether a node of version 0.6.0 decodes a command too."""
+def _is_known_in(version: int, command: ActorCommand) -> bool:
+    """Return whether all nodes that know a version decode this command."""
+    if version < VERSIONS[DEPLOYS] and _needs_format_11(command):
+        return False
+    if version >= VERSIONS[CALLS]:
+        return True
     if isinstance(command, Checkpoint):
         return not _has_new_fields(command) and all(output.kind not in ("enqueue", "ask") for output in command.outputs)
     return isinstance(command, SendMail) or format_for_actor(command) == ACTORS

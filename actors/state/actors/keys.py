@@ -138,6 +138,7 @@ class Keys:
             worker = grants.add_worker(Worker(command.lock, holder.node, holder.process, self.rows.next_number()))
         grants.offer(worker, command.slots)
         worker.only_awaited = command.only_awaited
+        self.record.needs_state = command.needs_state
         self.record.node = holder.node
         self.record.stored_at = self._clock.time
         refused = []

@@ -40,6 +40,7 @@ from coterie.actors.state.actors.commands import (
     SentOutbox,
     TimerChange,
     Waiting,
+    fields_in,
     key_in,
     size_of,
     unknown_actor,
@@ -55,9 +56,9 @@ from coterie.actors.state.maps import MapTable
 from coterie.actors.state.positions import NEXT, PREFIX
 from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
 from coterie.proto.dead_letter import PARTIAL, letter_headers
-from coterie.proto.record_batch import CALLS, KEY_HEADER, NUMBER_HEADER, RESERVED_TOPICS, TIMER_HEADER, is_name
+from coterie.proto.record_batch import ACTORS, CALLS, DEPLOYS, KEY_HEADER, NUMBER_HEADER, RESERVED_TOPICS, TIMER_HEADER, is_name
 
-ACTOR_ROWS: Final = frozenset({"actors", "actors_10", "actor", "actor_keys", "actor_asks", "actor_row"})
+ACTOR_ROWS: Final = frozenset({"actors", "actors_10", "actors_11", "actor", "actor_keys", "actor_asks", "actor_row"})
 PAGE_MESSAGES: Final = 1024
 PAGE_BYTES: Final = 1 << 20  # a page ends with the message that exceeds this
 DELETED: Final = "deleted"  # a key in the map of positions
@@ -87,7 +88,7 @@ class MailArrived(NamedTuple):
 
 ActorChange = MailArrived | Settled | SentOutbox | KeysGranted
 
-_MARK: Final = Kind[int](b"A")  # one row, by which the storage knows format 10
+_MARK: Final = Kind[int](b"A")  # a row for each format from 10 on, by which the storage knows it
 _STATES: Final = Kind[bytes](b"S")  # {actor: its state, or b""}
 _MAIL: Final = Kind[Waiting](b"M", pack, msgspec.msgpack.Decoder(Waiting).decode)  # by number, for each actor
 _OUTBOX: Final = Kind[Outgoing](b"O", pack, msgspec.msgpack.Decoder(Outgoing).decode)  # by number
@@ -109,7 +110,7 @@ class ActorTable(dict[str, ActorRecord]):
         self._tables = tables
         self._changed = changed
         self._enqueue = enqueue
-        self.has_format_10 = False
+        self.format = ACTORS  # of the log. Each rule that has changed since then asks for it
         self._mark = tables.open(_MARK)
         self._states = tables.open(_STATES)
         self._mailboxes: dict[str, Table[Waiting]] = {}
@@ -181,14 +182,16 @@ class ActorTable(dict[str, ActorRecord]):
 
     # -- commands of processes --------------------------------------------------------------------------------------------------
 
-    def mark_format_10(self) -> None:
-        """Write the row that marks the format, and change nothing else."""
-        self._mark.add(b"", CALLS)
+    def mark_formats(self, after: int) -> None:
+        """Write the rows that mark the later formats, and change nothing else."""
+        for form in range(after + 1, self.format + 1):
+            self._mark.add(b"" if form == CALLS else bytes([form]), form)
 
-    def begin_format_10(self) -> None:
-        self.has_format_10 = True
-        self.mark_format_10()
-        if any(name.startswith(PREFIX) and DELETED in entries for name, entries in self._maps.items()):
+    def begin_format(self, form: int) -> None:
+        before = self.format
+        self.format = form
+        self.mark_formats(before)
+        if before < CALLS and any(name.startswith(PREFIX) and DELETED in entries for name, entries in self._maps.items()):
             self.numbered = 1 << 32  # format 9 has not counted the messages of deleted actors
 
     def register(self, command: RegisterActor, index: int) -> Result:
@@ -239,7 +242,7 @@ class ActorTable(dict[str, ActorRecord]):
         return Declined(declined) if declined else Done(index)
 
     def _misaddressed(self, name: str, headers: dict[str, str] | None) -> str:
-        return wrong_address(name, name in self.keyed, key_in(headers)) if self.has_format_10 else ""
+        return wrong_address(name, name in self.keyed, key_in(headers)) if self.format >= CALLS else ""
 
     def _next_seq(self, actor: ActorRecord) -> int:
         """Return the number of an actor's next message."""
@@ -264,7 +267,7 @@ class ActorTable(dict[str, ActorRecord]):
             actor.waiting_since = self.time
         actor.received += 1
         headers = mail.headers
-        if self.clock.skipped and self.has_format_10:  # the cluster before the restore has used this number
+        if self.clock.skipped and self.format >= CALLS:  # the cluster before the restore has used this number
             headers = (headers or {}) | {NUMBER_HEADER: str(actor.received + self.clock.skipped)}
         message = Message(self.entry, order, "", actor.received, self.time, mail.data, headers, mail.asks)
         actor.mail_bytes += size_of(message)
@@ -321,6 +324,10 @@ class ActorTable(dict[str, ActorRecord]):
         moved = command.handled > actor.handled or bool(command.positions)
         actor.fruitless = 0 if moved else actor.fruitless + (command.token != actor.token)
         actor.attempt = command.attempt
+        actor.needs_state = command.needs_state
+        if command.retry != actor.retry:  # a new turn repeats it, which must not prolong the pause
+            actor.retry = command.retry
+            actor.retry_at = self.time + command.retry.pause / 1000 if command.retry else 0.0
         actor.revision = index
         actor.token = command.token
         actor.follows = command.follows
@@ -474,7 +481,7 @@ class ActorTable(dict[str, ActorRecord]):
 
     def _count_letter(self, name: str, step: int) -> None:
         before = self.letters.pop(name, Letters(0, 0.0))
-        if self.has_format_10 and name in self and before.number + step > 0:
+        if self.format >= CALLS and name in self and before.number + step > 0:
             self.letters[name] = Letters(before.number + step, self.time if step > 0 else before.time)
 
     def emit(self, actor: ActorRecord, output: Output, letters: str) -> None:
@@ -539,12 +546,15 @@ class ActorTable(dict[str, ActorRecord]):
             return Refused(f"the actor {actor.name!r} has an instance for each key; name the key whose state to replace")
         if self.runs(actor):
             return Refused(f"the actor {actor.name!r} runs on {actor.node!r}; stop the processes that have it, and then replace its state")
-        if self.has_format_10 and actor.state_bytes is None:  # a class that is no ClusterActor could never start again
+        # A class that is no ClusterActor could never start again.
+        if self.format >= CALLS and actor.state_bytes is None and not actor.needs_state:
             return Refused(f"the actor {actor.name!r} has no state to replace; only a ClusterActor that has started has one")
         self._store(actor, command.state)
         actor.revision = index  # an instance that is starting has loaded the old state, and must store nothing
         actor.token = 0
         actor.gave_up = None
+        actor.retry = None
+        actor.retry_at = 0.0
         actor.lost = ""
         return Done(index)
 
@@ -554,7 +564,9 @@ class ActorTable(dict[str, ActorRecord]):
             return Refused(refusal)
         keys = self.keyed[name]
         head = keys.rows.find(command.key)
-        if command.state is not None and (head is None or not head.version):
+        if command.state is not None and keys.record.needs_state:  # no message can give it one
+            head = head or keys.rows.create(command.key)
+        elif command.state is not None and (head is None or not head.version):
             return Refused(f"this key of the actor {name!r} has no state; check the key, or send it a message")
         if head is None:
             return NOTHING
@@ -601,7 +613,7 @@ class ActorTable(dict[str, ActorRecord]):
         del self.asks.answers[name], self.asks.waiters[name]
         self.keyed.pop(name, None)
         self.letters.pop(name, None)
-        if self.has_format_10:
+        if self.format >= CALLS:
             self.numbered = max(self.numbered, actor.received)
         del self[name], self._mailboxes[name]
         # The positions stay, because a node that follows them would store them again.
@@ -611,13 +623,12 @@ class ActorTable(dict[str, ActorRecord]):
     # -- snapshots --------------------------------------------------------------------------------------------------------------
 
     def rows_beside_tables(self) -> list[tuple[Any, ...]]:
-        newer = (
-            [("actors_10", self.numbered, pack(sorted(self.letters.items())))] if self.has_format_10 else []
-        )  # earlier versions refuse it
         return [
             ("actors", self.sent, pack(self.receipts.counters)),
-            *newer,
-            *(("actor", pack(actor)) for actor in self.values()),
+            # Earlier versions refuse these two.
+            *([("actors_10", self.numbered, pack(sorted(self.letters.items())))] if self.format >= CALLS else []),
+            *([("actors_11",)] if self.format >= DEPLOYS else []),
+            *(("actor", pack(fields_in(self.format, actor))) for actor in self.values()),
             *(("actor_keys", name, keys.row()) for name, keys in self.keyed.items()),
             *([("actor_asks", self.asks.row())] if self.asks.open else []),
         ]
@@ -644,9 +655,11 @@ class ActorTable(dict[str, ActorRecord]):
             self.sent = row[0]
             self.receipts.counters = msgspec.msgpack.decode(row[1], type=Counters)
         elif kind == "actors_10":
-            self.has_format_10 = True
+            self.format = CALLS
             self.numbered = row[0]
             self.letters = dict(msgspec.msgpack.decode(row[1], type=list[tuple[str, Letters]]))
+        elif kind == "actors_11":
+            self.format = DEPLOYS
         elif kind == "actor":
             self._add(msgspec.msgpack.decode(row[0], type=ActorRecord))
         elif kind == "actor_keys":

@@ -12,6 +12,7 @@ from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.actors.timers import NEVER
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
+from coterie.proto.record_batch import CALLS
 
 FIRE_PAUSE: Final = 0.005  # seconds between two commands that fire timers, so that each has several
 RETRY_PAUSE: Final = 0.2  # seconds
@@ -33,7 +34,7 @@ class TimerFiring:
         self._leads = topology.leads
 
     def wake_at(self, table: ActorTable) -> float:
-        if not self._leads or not table.has_format_10:
+        if not self._leads or table.format < CALLS:
             return math.inf
         if table.timers_from != self._planned[0]:
             self._plan(table.timers_from, self._ports.now())

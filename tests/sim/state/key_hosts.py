@@ -121,6 +121,7 @@ class KeyHost:
     """
 
     has_format_10 = True
+    has_format_11 = True
     admit = staticmethod(at_once)
 
     def __init__(self, process: KeyProcess, name: str = KEYED) -> None:

@@ -22,13 +22,13 @@ from coterie.actors.service.actors.turns.suspects import Admission, Suspects
 from coterie.actors.service.calls.loop import EventLoop
 from coterie.actors.service.link import Link
 from coterie.actors.service.shared.keeper import Locks
-from coterie.actors.state.actors.commands import BeginFormat10
+from coterie.actors.state.actors.commands import BeginFormat, BeginFormat10, BeginFormat11
 from coterie.actors.state.messages import StateRead, request
 from coterie.proto.packing import pack
-from coterie.proto.record_batch import ACTORS, CALLS
+from coterie.proto.record_batch import ACTORS, CALLS, DEPLOYS
 
-FORMAT_PAUSE: Final = 1.0  # seconds between two reads of the format, while nodes of 0.6.0 remain
-FORMAT_PATIENCE: Final = 5.0  # seconds
+FORMAT_PAUSE: Final = 1.0  # seconds between two reads of the format, while nodes of earlier versions remain
+FORMAT_TIMEOUT: Final = 5.0  # seconds
 
 T = TypeVar("T")
 
@@ -41,7 +41,7 @@ class Step(NamedTuple):
 
 
 def _format_query() -> StateRead:
-    return StateRead("format", pack(()), FORMAT_PATIENCE, "local")
+    return StateRead("format", pack(()), FORMAT_TIMEOUT, "local")
 
 
 class Engine(Actor[Step]):
@@ -55,6 +55,7 @@ class Engine(Actor[Step]):
         self.locks = locks
         self.loop = loop
         self.has_format_10 = False  # then no node of 0.6.0 remains. It never changes back
+        self.has_format_11 = False  # likewise for 0.7.0
         self._watches_format = False
         self._suspects = Suspects()
         self._steps: list[tuple[float, int, Step]] = []  # a heap
@@ -77,26 +78,34 @@ class Engine(Actor[Step]):
         return admission
 
     def learn_format(self) -> LightFuture[None]:
-        """Bring `has_format_10` up to date, and keep it so. Call it in this thread.
+        """Bring the `has_format_…` up to date, and keep them so. Call it in this thread.
 
         The future fails if the node doesn't answer.
         """
         known: LightFuture[None] = LightFuture()
-        if self.has_format_10:
+        if self.has_format_11:
             known.set(None)
             return known
 
         def on_read(read: LightFuture[bytes]) -> None:
-            if read.error is not None and not isinstance(read.error, InvalidRequest):  # a node of 0.6.0 refuses the query
+            # A node of 0.6.0 refuses the query.
+            if read.error is not None and not isinstance(read.error, InvalidRequest) and not self.has_format_10:
                 known.fail(read.error)
-            elif self._note_format(read) == ACTORS:  # in a new cluster, the leader may be slower than the first call
-                self._ask(request(BeginFormat10(), FORMAT_PATIENCE), on_begun)
+            elif ACTORS <= self._note_format(read) < DEPLOYS:  # in a new cluster, the leader may be slower than the first call
+                begin(BeginFormat11())
             else:
                 known.set(None)
 
-        def on_begun(begun: LightFuture[Applied]) -> None:
+        def begin(command: BeginFormat) -> None:
+            self._ask(request(command, FORMAT_TIMEOUT), partial(on_begun, isinstance(command, BeginFormat11)))
+
+        def on_begun(is_11: bool, begun: LightFuture[Applied]) -> None:
             self.has_format_10 |= begun.error is None
-            known.set(None)
+            self.has_format_11 |= begun.error is None and is_11
+            if is_11 and not self.has_format_10:
+                begin(BeginFormat10())
+            else:
+                known.set(None)
 
         self._ask(_format_query(), on_read)
         if not self._watches_format:
@@ -107,7 +116,7 @@ class Engine(Actor[Step]):
     def _watch_format(self) -> None:
         def on_read(read: LightFuture[bytes]) -> None:
             self._note_format(read)
-            if not self.has_format_10:
+            if not self.has_format_11:
                 self._watch_format()
 
         self.at(clock.now() + FORMAT_PAUSE, lambda: self._ask(_format_query(), on_read))
@@ -115,6 +124,7 @@ class Engine(Actor[Step]):
     def _note_format(self, read: LightFuture[bytes]) -> int:
         form: int = 0 if read.error is not None else msgpack.unpackb(read.get())
         self.has_format_10 |= form >= CALLS
+        self.has_format_11 |= form >= DEPLOYS
         return form
 
     def _ask(self, message: Request[T], then: Callable[[LightFuture[T]], None]) -> None:

@@ -12,12 +12,14 @@ from coterie.actors.state.actors.commands import (
     MAX_MAIL,
     VERSIONS,
     BeginFormat10,
+    BeginFormat11,
     Checkpoint,
     DeleteActor,
     Mail,
     Output,
     RegisterActor,
     ReplaceState,
+    Retry,
     SendMail,
     SentOutbox,
     size_of,
@@ -306,10 +308,10 @@ def test_malformed_data_is_refused_and_a_later_version_needs_an_upgrade(replica,
     for data in (b"", b"\xc1", msgspec.msgpack.encode((VERSIONS[9], b"\x90")), msgspec.msgpack.encode((VERSIONS[9] - 1, b""))):
         assert "not a command" in replica.apply(op, data).text
     with pytest.raises(UnknownCommand):
-        replica.apply(op, msgspec.msgpack.encode((VERSIONS[10] + 1, b"")))
+        replica.apply(op, msgspec.msgpack.encode((VERSIONS[11] + 1, b"")))
 
 
-# -- formats 9 and 10
+# -- formats 9 to 11
 
 
 @pytest.mark.parametrize("leader", ["n1", "n2"])
@@ -360,9 +362,49 @@ def test_a_call_of_a_method_waits_for_the_last_member_of_format_9(leader):
     with pytest.raises(VersionMismatch, match=r"methods of actors.*n3"):
         node.do(call)
     assert (node.state.format, node.state.actors["a"].received) == (9, 0)
-    node.ask(Topology(1, leader, leader == "n1"))
+    node.ask(Topology(1, leader, leader == "n1", without_deploys=frozenset({"n3"})))
     node.do(call)
     assert (node.state.format, node.state.actors["a"].received) == (10, 1)
+
+
+def test_the_leader_begins_format_11_when_the_last_member_can_read_it():
+    node = Driven("n1")
+    node.apply(SetLimits())
+    node.ask(Topology(1, "n1", True, without_deploys=frozenset({"n3"})))
+    node.do(RegisterActor("a", keyed=True))
+    with pytest.raises(VersionMismatch, match=r"format 11.*n3"):
+        node.do(Replica().checkpoint(needs_state=True))
+    node.run(2.0)
+    assert node.state.format == 10
+    node.ask(Topology(1, "n1", True))
+    node.run(2.0)
+    assert node.state.format == 11
+
+
+def test_a_pause_outlasts_turns_until_the_state_is_replaced(replica):
+    retry = Retry("", 1, 2, 30_000)
+    replica.store(retry=retry, state=b"1")
+    end = replica.time + 30
+    replica.time += 10
+    replica.end_turn()
+    replica.reload_commit()
+    replica.take_turn()
+    replica.store(retry=retry)
+    assert (replica.actors["a"].retry, replica.actors["a"].retry_at) == (retry, end)
+    replica.store(retry=retry._replace(failures=3))
+    assert replica.actors["a"].retry_at == end + 10
+    replica.end_turn()
+    replica.do(ReplaceState("a", b"2"))
+    assert (replica.actors["a"].retry, replica.actors["a"].retry_at) == (None, 0)
+
+
+def test_only_a_class_that_needs_a_first_state_gets_one(replica):
+    replica.do(BeginFormat11())
+    replica.store(condition="failed")
+    assert "has no state to replace" in replica.do(ReplaceState("a", b"1")).text
+    replica.store(condition="failed", needs_state=True)
+    replica.do(ReplaceState("a", b"1"))
+    assert replica.actors.state_of("a") == b"1"
 
 
 # -- snapshots
@@ -394,12 +436,13 @@ def test_a_loaded_state_continues_like_the_original(reload):
 
 
 @pytest.mark.parametrize("reload", [Replica.reload_snapshot, Replica.reload_commit])
-def test_a_loaded_state_keeps_format_10(reload):
+@pytest.mark.parametrize(("begin", "form"), [(BeginFormat10(), 10), (BeginFormat11(), 11)])
+def test_a_loaded_state_keeps_its_format(reload, begin, form):
     replica = busy_replica()
-    replica.do(BeginFormat10())
+    replica.do(begin)
     digest = replica.state.digest()
     reload(replica)
-    assert (replica.state.format, replica.state.digest()) == (10, digest)
+    assert (replica.state.format, replica.state.digest()) == (form, digest)
 
 
 def test_later_commands_do_not_change_a_snapshot():
