@@ -45,6 +45,7 @@ Call = tuple[tuple[object, ...], dict[str, object]]
 class _Codec(NamedTuple):
     encode: Callable[[object], bytes]
     decode: Callable[[bytes], object]
+    unknown_fields: Callable[[bytes, object], Iterable[str]] | None = None  # names what a decoded value has lost of its data
 
 
 class _Value(NamedTuple):
@@ -272,35 +273,39 @@ class TaskCodec:
 
     # -- the worker's side ------------------------------------------------------------------------------------------------------
 
-    def decode(self, data: bytes) -> Call:
+    def decode(self, data: bytes, unknown: set[str] | None = None) -> Call:
         """Return the positional and the keyword arguments.
+
+        Args:
+            unknown: Gets the names of the fields that were dropped, if the codecs of `_typed` look for them.
 
         Raises:
             UndecodablePayload: They don't fit this version of the function.
         """
         pairs = msgpack.unpackb(data, object_pairs_hook=tuple)
         if pairs and pairs[0][0] == EXACT:
-            return self._exactly(pairs[0][1])
+            return self._exactly(pairs[0][1], unknown)
         named = dict(pairs)
         if len(pairs) > len(named) and pairs[0][1][0] == EXACT:
-            return self._exactly(pairs[0][1][1])
-        given = {name: self._argument(name, value) for name, value in named.items()}
+            return self._exactly(pairs[0][1][1], unknown)
+        given = {name: self._argument(name, value, unknown) for name, value in named.items()}
         if len(pairs) > len(given):
             return self._as_called(given, *pairs[0][1])
         if len(given) in self._counts and list(given) == self._positional[: len(given)]:
             return tuple(given.values()), {}
         return self._by_name(given)
 
-    def _exactly(self, encoded: list[_Value]) -> Call:
-        values = [(keyword, self._decoded(parameter, each)) for keyword, parameter, each in encoded]
+    def _exactly(self, encoded: list[_Value], unknown: set[str] | None) -> Call:
+        values = [(keyword, self._decoded(parameter, each, unknown)) for keyword, parameter, each in encoded]
         return tuple(value for keyword, value in values if keyword is None), {key: value for key, value in values if key is not None}
 
-    def _argument(self, name: str, encoded: Any) -> object:
+    def _argument(self, name: str, encoded: Any, unknown: set[str] | None) -> object:
         kind = Parameter.VAR_POSITIONAL if type(encoded) is list else Parameter.VAR_KEYWORD if type(encoded) is tuple else None
         parameter = self._parameter(name)
         if kind is not (parameter.kind if parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD) else None):
             raise self._other_version(f"has another kind of parameter {name!r}")
-        return _each(parameter, functools.partial(self._decoded, name), dict(encoded) if kind is Parameter.VAR_KEYWORD else encoded)
+        decode = functools.partial(self._decoded, name, unknown=unknown)
+        return _each(parameter, decode, dict(encoded) if kind is Parameter.VAR_KEYWORD else encoded)
 
     def _parameter(self, name: str) -> Parameter:
         if name not in self._parameters:
@@ -310,15 +315,19 @@ class TaskCodec:
     def _other_version(self, what: str) -> UndecodablePayload:
         return UndecodablePayload(f"this version of the function {name_of(self._function)} {what}; deploy workers before their callers")
 
-    def _decoded(self, parameter: str, data: bytes) -> object:
+    def _decoded(self, parameter: str, data: bytes, unknown: set[str] | None) -> object:
         if parameter not in self._codecs:
             self._parameter(re.split(r"[.|]", parameter)[0])
         try:
-            return self._codec(parameter).decode(data)
+            codec = self._codec(parameter)
+            value = codec.decode(data)
         except (UndecodablePayload, InvalidRequest) as error:
             raise UndecodablePayload(
                 f"the argument {parameter!r} of {name_of(self._function)} doesn't fit its annotation: {error}"
             ) from None
+        if unknown is not None and codec.unknown_fields is not None:
+            unknown.update(codec.unknown_fields(data, value))
+        return value
 
     def _as_called(self, given: dict[str, Any], count: int, keywords: list[str]) -> Call:
         """Rebuild a call with `count` positional arguments. One that is absent was None."""
@@ -427,7 +436,7 @@ def _warning_once(codec: _Codec, where: str) -> _Codec:
                 LOG.warning("%s: its contents arrive as plain JSON, such as text for a date or a key; annotate their types", where)
         return data
 
-    return _Codec(encode, codec.decode)
+    return codec._replace(encode=encode)
 
 
 def _accepts(signature: inspect.Signature, count: int) -> bool:

@@ -13,6 +13,7 @@ from coterie.actors.service.payloads.exact import ExactCodec
 from coterie.actors.service.payloads.exact.tags import lost_paths
 from coterie.actors.service.payloads.reading import read_json
 from coterie.actors.service.payloads.shapes import Shape, has_fields
+from coterie.actors.service.payloads.unknown_fields import unknown_fields
 from coterie.actors.service.payloads.writing import write
 from coterie.actors.state.actors.commands import MAX_DATA
 from coterie.proto.record_batch import CLASS_HEADER
@@ -104,8 +105,9 @@ class Classes:
     def __init__(self, hint: object, method: str = "on_receive") -> None:
         self._method = method
         self._hint = hint
+        self.warned: dict[str, object] = {}  # by the unknown fields of replies
         self._exact_codec: ExactCodec | None = None
-        shape = Shape(hint)
+        self._shape = shape = Shape(hint)
         self._members = [] if shape.cls is object else [_Member(each) for each in shape.members]
         self._by_name: dict[str, list[_Member]] = {}
         for member in self._members:
@@ -134,6 +136,12 @@ class Classes:
         if not (members := self._taking(name)):
             raise UndecodablePayload(f"its class is {name!r:.80}, but {self._method} lists {self}; add the class to that annotation")
         return self._only_fitting(members, data)
+
+    def unknown_fields(self, data: bytes, headers: dict[str, str] | None, value: object) -> tuple[str, ...]:
+        """Name the fields that decoding has dropped on the way to `value`."""
+        named = self._taking(name) if headers and (name := headers.get(CLASS_HEADER)) else []
+        exact = headers.get(EXACT_HEADER, "").encode() if headers else b""
+        return unknown_fields(named[0].shape if len(named) == 1 else self._shape, exact or data, value)
 
     def _taking(self, name: str) -> list[_Member]:
         if name.startswith("["):

@@ -39,9 +39,11 @@ class MessageReader(NamedTuple):
             if from_topic or not (called := method_in(headers)):
                 if self.cls.on_receive is pykka.Actor.on_receive:
                     raise RejectRecord(f"{self.cls.__name__} takes no messages; define on_receive, or call one of its methods")
-                return Incoming(self.messages.decode(data, headers, from_topic), self.replies if asks else None)
+                value = self.messages.decode(data, headers, from_topic)
+                return Incoming(value, self.replies if asks else None, self.messages.unknown_fields(data, headers, value))
+            unknown: set[str] = set()
             method = method_named(self.cls, called)
-            call = MethodCall(method.function, *method.arguments.decode(data))
+            call = MethodCall(method.function, *method.arguments.decode(data, unknown))
         except (UndecodablePayload, InvalidRequest) as error:
             raise RejectRecord(f"the message doesn't fit {self.cls.__name__}: {error}") from None
-        return Incoming(call, method.replies if asks else None)
+        return Incoming(call, method.replies if asks else None, tuple(sorted(unknown)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from types import FunctionType, MethodType
 from typing import Final, NamedTuple
 
@@ -14,6 +14,7 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.service.actors.encoding.codec import Classes, Encoded, encode_message, limited
 from coterie.actors.service.calls.annotations import RESULT, Annotations
 from coterie.actors.service.payloads.exact import ExactCodec
+from coterie.actors.service.payloads.unknown_fields import unknown_fields
 from coterie.actors.service.tasks.task_codec import TaskCodec, _Codec
 from coterie.actors.state.actors.commands import METHOD
 from coterie.proto.record_batch import CLASS_HEADER
@@ -36,7 +37,7 @@ class _Arguments(TaskCodec):
 
     def _typed(self, annotation: object, parameter: str) -> _Codec:
         exact = ExactCodec(annotation, "argument", place=f"the parameter {parameter!r} of {self._name}")
-        return _Codec(exact.encode, exact.decode)
+        return _Codec(exact.encode, exact.decode, partial(unknown_fields, exact.shape))
 
 
 class Method:

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 from functools import lru_cache, partial
 from types import SimpleNamespace
-from typing import Any, get_type_hints
+from typing import Any, Final, get_type_hints
 
 import pykka
 
@@ -14,6 +14,9 @@ from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.service.actors.encoding.codec import Classes
 from coterie.actors.service.actors.encoding.methods import MethodCall, method_of
 from coterie.actors.state.actors.commands import Output
+from coterie.transport.logs import Log
+
+_log: Final = Log("coterie.payloads")
 
 
 def replies_of(cls: object) -> Classes:
@@ -36,9 +39,13 @@ def reply_decoder(actor: str, cls: type | None, content: object) -> Callable[[Ou
 
 def _decode_reply(actor: str, replies: Classes, reply: Output) -> object:
     try:
-        return replies.decode_reply(reply.data, reply.headers)
+        value = replies.decode_reply(reply.data, reply.headers)
     except UndecodablePayload as error:
         raise UndecodablePayload(f"the actor {actor!r} has handled the message, but its reply doesn't fit: {error}") from None
+    for field in replies.unknown_fields(reply.data, reply.headers, value):
+        if replies.warned.setdefault(field, mark := object()) is mark:  # atomic, so one of several threads warns
+            _log.warning("a reply of the actor %r has the field %s, which this process lacks and drops; add it to the class", actor, field)
+    return value
 
 
 def receive_annotation(cls: type[pykka.Actor], name: str) -> object:
