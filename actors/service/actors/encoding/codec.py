@@ -105,7 +105,6 @@ class Classes:
     def __init__(self, hint: object, method: str = "on_receive") -> None:
         self._method = method
         self._hint = hint
-        self.warned: dict[str, object] = {}  # by the unknown fields of replies
         self._exact_codec: ExactCodec | None = None
         self._shape = shape = Shape(hint)
         self._members = [] if shape.cls is object else [_Member(each) for each in shape.members]

@@ -17,6 +17,7 @@ from coterie.actors.state.actors.commands import Output
 from coterie.transport.logs import Log
 
 _log: Final = Log("coterie.payloads")
+_warned: Final[dict[str, object]] = {}  # by unknown field. A class has few such names
 
 
 def replies_of(cls: object) -> Classes:
@@ -43,7 +44,7 @@ def _decode_reply(actor: str, replies: Classes, reply: Output) -> object:
     except UndecodablePayload as error:
         raise UndecodablePayload(f"the actor {actor!r} has handled the message, but its reply doesn't fit: {error}") from None
     for field in replies.unknown_fields(reply.data, reply.headers, value):
-        if replies.warned.setdefault(field, mark := object()) is mark:  # atomic, so one of several threads warns
+        if _warned.setdefault(field, mark := object()) is mark:  # atomic, so one of several threads warns
             _log.warning("a reply of the actor %r has the field %s, which this process lacks and drops; add it to the class", actor, field)
     return value
 

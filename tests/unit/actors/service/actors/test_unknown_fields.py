@@ -80,7 +80,8 @@ def call(hint, *args, **kwargs):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("place", PLACES | TAGGED_PLACES)
-def test_a_new_field_is_named_wherever_it_is(kind, place, caplog):
+def test_a_new_field_is_named_wherever_it_is(kind, place, caplog, monkeypatch):
+    monkeypatch.setattr("coterie.actors.service.actors.encoding.replies._warned", {})  # as in a new process
     before, after = KINDS[kind]("Item", sku=str), KINDS[kind]("Item", sku=str, gift=bool)
     old, _ = (PLACES | TAGGED_PLACES)[place](before, before(sku="a"))
     new, value = (PLACES | TAGGED_PLACES)[place](after, after(sku="a", gift=True))
