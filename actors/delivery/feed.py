@@ -23,7 +23,7 @@ from coterie.actors.disk.lmdb_env import Damaged
 from coterie.actors.messages import ReplicationGap
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.actors.commands import Message, Page, decode_page, size_of
-from coterie.actors.state.actors.table import PAGE_BYTES, PAGE_MESSAGES
+from coterie.actors.state.actors.mailbox import PAGE_BYTES, PAGE_MESSAGES
 from coterie.actors.state.messages import FetchMessages, StateRead
 from coterie.actors.state.tables import pack
 from coterie.proto.record_batch import ORDER_HEADER

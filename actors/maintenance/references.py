@@ -185,7 +185,7 @@ def _targets_of_keys(key: bytes, body: bytes) -> Iterator[tuple[bytes, bytes | N
             yield (b"H" + actor + row_key(timer.key) if timer.key else b"S" + actor), None
             if not timer.seq:
                 due = Due(timer.filed, timer.key, timer.name)
-                yield b"D" + actor + due_key(due), pack(due)
+                yield b"D" + actor + due_key(due), DUE.encode(due)
             elif not timer.key:
                 yield b"M" + actor + number_key(timer.seq), None
         case b"D":

@@ -323,7 +323,7 @@ class ActorStatus:
         missed: Records that retention has removed before the actor got them.
         gap: Describes the latest of those.
         problems: The kinds of its present warnings: failed, stopped, retrying, hung, absent, blocked, full, gap, stuck_keys, hung_keys,
-            asking, behind, late, letters.
+            asking, behind, late, letters, large, dropped.
         keys: Keys that have a state, timers or waiting messages. None unless it is a class with keys, like the next two.
         active_keys: Keys that a process is handling now.
         stuck_keys: Keys whose next message keeps failing, or whose state no process can read.

@@ -503,9 +503,15 @@ class Counted(_Result, frozen=True, tag=7, omit_defaults=True):
 
 
 class Declined(_Result, frozen=True, tag=8):
-    """The mailbox was full for the messages at these places. It has the others."""
+    """The mailbox has not taken the messages at these places. It has the others.
+
+    Attributes:
+        places: It was full, unless `reused` has the place too.
+        reused: {place: why}, if another method has used the `message_id`. Version 0.7.0 reads only `places`, so that has the asks too.
+    """
 
     places: list[int]
+    reused: dict[int, str] = {}
 
 
 Result = Counted | Declined | Done | Conflict | Refused | Granted | Queued | Taken | Registered
@@ -593,6 +599,8 @@ def decode(op: str, data: bytes, form: int = 8) -> Command:
 
 
 def encode_result(result: Result) -> bytes:
+    if type(result) is Declined and not result.reused:  # sessions store results, so all versions must give the same bytes
+        return msgspec.msgpack.encode((Declined.__struct_config__.tag, result.places))
     return msgspec.msgpack.encode(result)
 
 

@@ -28,6 +28,7 @@ from coterie.actors.state.actors.commands import (
     RecallKeys,
     RegisterActor,
     ReplaceState,
+    ReviewActors,
     SendMail,
     SentOutbox,
 )
@@ -162,6 +163,7 @@ class SharedState:
             KeySteps: self.actors.key_steps,
             RecallKeys: self.actors.recall_keys,
             FireTimers: self.actors.fire_timers,
+            ReviewActors: self.actors.review,
             ChangeKey: self.actors.change_key,
             DismissLetters: self.actors.dismiss_letters,
             RegisterJob: self.jobs.register_job,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import heapq
 import json
 import re
 from collections.abc import Iterator
@@ -49,21 +50,25 @@ def actors(target: Target, output: str | None) -> None:
     print_answer({"Actors": found}, "actors_view", output)
 
 
-@actors.command("keys", epilog=examples("actors keys", "cart", "cart --stuck", "cart --prefix eu/ --limit 1000"))
+@actors.command("keys", epilog=examples("actors keys", "cart", "cart --stuck", "cart --largest", "cart --prefix eu/ --limit 1000"))
 @NAME
 @PREFIX
 @flag("stuck", "Only the keys that keep failing, hang, wait long for an actor, or have an unreadable state.", variable=False, is_flag=True)
+@flag("largest", "The keys with the largest states first. This reads through all keys.", variable=False, is_flag=True)
 @flag("after", "Continue after this key.", variable=False, default="", metavar="KEY")
 @flag("limit", "Maximum number of keys to show.", variable=False, type=click.IntRange(min=1), default=100, show_default=True, metavar="N")
 @target_options("15s")
 @OUTPUT
-def list_keys(target: Target, name: str, prefix: str, stuck: bool, after: str, limit: int, output: str | None) -> None:
+def list_keys(target: Target, name: str, prefix: str, stuck: bool, largest: bool, after: str, limit: int, output: str | None) -> None:
     """List the keys of a class that have a state, timers or waiting messages."""
     keys: list[Document] = []
     while True:
-        page = _get(target, "actor-keys", name, prefix=prefix, stuck=str(stuck), after=after, limit=str(min(PAGE, limit - len(keys))))
+        most = PAGE if largest else min(PAGE, limit - len(keys))
+        page = _get(target, "actor-keys", name, prefix=prefix, stuck=str(stuck), after=after, limit=str(most))
         keys += page["keys"]
-        if (after := page["next"]) is None or len(keys) >= limit:
+        if largest:
+            keys = heapq.nlargest(limit, keys, key=lambda key: key["stateBytes"] or 0)
+        if (after := page["next"]) is None or (len(keys) >= limit and not largest):
             break
     print_answer({"keys": keys, "next": after}, "keys_view", output)
 

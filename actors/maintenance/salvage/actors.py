@@ -27,10 +27,11 @@ from coterie.actors.state.actors.commands import (
     KeySteps,
     Message,
     Output,
+    ReviewActors,
     SentOutbox,
     size_of,
 )
-from coterie.actors.state.actors.receipts import NO_REPLY, WAITS
+from coterie.actors.state.actors.receipts import NO_REPLY, TICKETS, WAITS, number_in
 from coterie.actors.state.actors.table import Outgoing
 from coterie.actors.state.commands import Command
 from coterie.actors.state.state import SharedState
@@ -108,7 +109,7 @@ class Actors(Part):
         actor.mail_bytes += size_of(message)
 
     def _add_tick(self, actor: ActorRecord, message: Message) -> None:
-        if skipped := self._state.skipped:  # see `ActorTable._append_named`
+        if skipped := self._state.skipped:  # see `Mailbox.append`
             message = message._replace(headers=(message.headers or {}) | {NUMBER_HEADER: str(message.seq + skipped)})
         self._add_mail(actor, message, b"", 0)
 
@@ -137,26 +138,32 @@ class Actors(Part):
             receipts.tickets.add(ticket, unpack(row) if row else unlisted.get(ticket, NO_REPLY))
             yield
         for ticket, body in old.rows(b"T"):
+            stored = TICKETS.decode(body)
             if not receipts.knows(ticket):
                 receipts.add(ticket)
-                if unpack(body) == WAITS:
+                if number_in(stored) == WAITS:
                     self._orphans.append(ticket)
                 else:
                     receipts.settle(ticket, KEEP, None)
-                    receipts.tickets.replace(ticket, unpack(body))
+            receipts.tickets.replace(ticket, stored)  # with its label
             yield
 
     def screen(self, command: Command) -> Command:
         self._asks.screen(command)
         if isinstance(command, SentOutbox):
             self._fill_tells(command)
+        elif isinstance(command, ReviewActors):
+            for each in self._timers.values():
+                each.note_review()
         elif isinstance(command, FireTimers):
             self._miscounted.update(name for name, timers in self._timers.items() if timers.lost_from <= self._actors.clock.milliseconds)
         elif isinstance(command, Checkpoint) and command.actor in self._miscounted:
             if (actor := self._actors.get(command.actor)) is not None and command.handled > actor.handled:
                 raise _built_on_loss(command.actor)
-        elif isinstance(command, KeySteps) and command.steps:
-            return self._screen_steps(command)
+        elif isinstance(command, KeySteps):
+            if command.waiting_methods and command.actor in self._keys:
+                self._keys[command.actor].note_choice_by_label()
+            return self._screen_steps(command) if command.steps else command
         return command
 
     def _fill_tells(self, command: SentOutbox) -> None:

@@ -29,7 +29,7 @@ from coterie.actors.state.actors.key_rows import (
     mail_key,
     row_key,
 )
-from coterie.actors.state.actors.timers import Due, Timer
+from coterie.actors.state.actors.timers import Timer
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import number_key, text_key
 
@@ -70,12 +70,19 @@ class OldKeys:
         old = self._old
         rows = self._rows
         rows.lines.clear()
-        rows.counters.mail_bytes = rows.counters.state_bytes = 0
+        rows.counters.mail_bytes = rows.counters.state_bytes = rows.counters.large = 0
         for _, body in old.rows(self._table(HEADS.letter)):
             self._add(HEADS.decode(body), counts_timers=True)
             yield
         if missing := old.missing(self._table(HEADS.letter)):
             yield from self._load_lost_heads(missing)
+        if any(worker.waiting_methods for worker in self._keys.grants.workers.values()):
+            self.note_choice_by_label()
+
+    def note_choice_by_label(self) -> None:
+        """Note that grants depend on the labels of messages, which lost ones lack."""
+        if self.lost_mail:
+            self.grants_are_exact = False
 
     def _add(self, head: Head, counts_timers: bool) -> None:
         rows = self._rows
@@ -87,7 +94,7 @@ class OldKeys:
                 self._lost_states.append(head.key)
             rows.states.add(row, state)
             head.state_bytes = len(state)
-            rows.counters.state_bytes += len(state)
+            rows.count_state(head.key, 0, len(state))
         timers = list(self._timers.intact(head.key))
         self._timers.find_lost(head.key, head.timers - len(timers) if counts_timers else None)
         dropped = self._add_mail(head, [timer for timer in timers if timer.seq])
@@ -102,7 +109,7 @@ class OldKeys:
         if head.place:
             rows.open_line(head.line).add(number_key(head.place), InLine(head.key, head.since))
         if head.retry_at:
-            self._keys.timers.file(Due(head.retry_at, head.key, ""))
+            self._timers.add_pause(head.key, head.retry_at)
         rows.heads.add(row, head)
         rows.save(head)
 

@@ -8,7 +8,7 @@ from coterie.actors.maintenance.salvage.losses import Loss
 from coterie.actors.maintenance.salvage.part import Remains
 from coterie.actors.state.actors.commands import Message
 from coterie.actors.state.actors.table import ActorTable
-from coterie.actors.state.actors.timers import DUE, NEVER, TIMERS, Due, Timer, timer_key
+from coterie.actors.state.actors.timers import DUE, NEVER, TIMERS, Due, Timer, due_key, timer_key
 from coterie.actors.state.tables import text_key
 
 
@@ -28,6 +28,7 @@ class OldTimers:
         self._lost: list[tuple[str, str]] = []  # keys, and names or ""
         self._filed: dict[str, list[Due]] = {}  # the index rows of lost timers, by key
         self.lost_from = NEVER
+        self._lacks_pause = False
         for due in self.index() if self._unnamed else ():
             if due.name and old.get(self._prefix + timer_key(due.key, due.name)) is None:
                 self._filed.setdefault(due.key, []).append(due)
@@ -46,6 +47,17 @@ class OldTimers:
         self._new.rows.add(timer_key(timer.key, timer.name), timer)
         if not timer.seq:
             self._new.file(Due(timer.filed, timer.key, timer.name))
+
+    def add_pause(self, key: str, end: int) -> None:
+        due = Due(end, key, "")
+        body = self._old.get(DUE.letter + text_key(self._name) + due_key(due))  # only this row has the length of the pause
+        self._new.file(due if body is None else DUE.decode(body))
+        self._lacks_pause |= body is None
+
+    def note_review(self) -> None:
+        """Note a command that may have brought a lost timer or pause forward."""
+        if self.lost_from < NEVER or self._lacks_pause:
+            self.lost_from = 0
 
     def drop(self, timer: Timer) -> None:
         """Give up an intact timer, because the place of its message is unknown."""

@@ -20,12 +20,16 @@ from coterie.actors.state.actors.commands import (
     REFUSED,
     Ask,
     Output,
+    fields_in,
+    id_is_used,
     key_in,
+    label_in,
     method_in,
 )
 from coterie.actors.state.actors.grants import Clock
 from coterie.actors.state.actors.receipts import Receipts, Settled
 from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
+from coterie.proto.record_batch import DEPLOYS
 
 NAMED_IN_CIRCLE: Final = 16  # actors that the text of a deadlock names
 KEY_IN_CIRCLE: Final = 80  # characters of each key
@@ -61,6 +65,7 @@ class OpenAsk(msgspec.Struct, array_like=True, eq=False):
     handled: bool = False  # its reply is still in the outbox
     waits: bool = False  # it is an edge. That outlasts the caller's turn, because the message will wait again
     starts: bool = False  # as in `Ask`
+    label: str | None = None  # of its message. None before format 11
 
 
 class Answer(NamedTuple):
@@ -93,8 +98,8 @@ class Waiters:
             del self.by_callee[ask.callee.actor]
 
 
-class Exchange(Protocol):
-    """The part of the `ActorTable` that asks need."""
+class Directory(Protocol):
+    """The part of the `ActorTable` in which asks look up their callers and callees."""
 
     clock: Clock
     receipts: Receipts
@@ -113,9 +118,9 @@ class Asks:
         answers, waiters: By the name of the caller.
     """
 
-    def __init__(self, tables: Tables, exchange: Exchange, changed: Callable[[Settled], object]) -> None:
+    def __init__(self, tables: Tables, directory: Directory, changed: Callable[[Settled], object]) -> None:
         self._tables = tables
-        self._exchange = exchange
+        self._directory = directory
         self._changed = changed
         self.open: dict[Party, dict[bytes, OpenAsk]] = {}
         self.answers: dict[str, Table[Answer]] = {}
@@ -135,7 +140,7 @@ class Asks:
     def edges(self, caller: Party) -> Iterator[OpenAsk]:
         """Yield the asks for which a caller waits, oldest first."""
         for ask in self.open.get(caller, {}).values():
-            if ask.waits and (ask.origin.seq or ask.origin.token == self._exchange.token_of(caller)):
+            if ask.waits and (ask.origin.seq or ask.origin.token == self._directory.token_of(caller)):
                 yield ask
 
     def outcome(self, caller: Party, ask_id: bytes, digest: bytes) -> Output | None:
@@ -174,21 +179,25 @@ class Asks:
             return None
         if self._stored(caller, ask.id) is not None:
             return None
-        exchange = self._exchange
+        directory = self._directory
         mail = ask.mail
-        ticket = mail.ticket or number_key(exchange.clock.revision) + ask.id[:8]
+        ticket = mail.ticket or number_key(directory.clock.revision) + ask.id[:8]
         callee = Party(ask.actor, key_in(mail.headers))
         origin = Origin(ask.topic, ask.seq, token)
-        new = OpenAsk(caller, ask.id, origin, ask.digest, callee, method_in(mail.headers), ticket, exchange.clock.time)
+        new = OpenAsk(caller, ask.id, origin, ask.digest, callee, method_in(mail.headers), ticket, directory.clock.time)
         new.starts = ask.starts
+        label = label_in(mail.headers)
+        new.label = label if directory.clock.format >= DEPLOYS else None
         self._add(new)
-        if refusal := exchange.refusal_for(ask.actor, mail.headers):
+        if refusal := directory.refusal_for(ask.actor, mail.headers):
             self._answer(new, Output("error", REFUSED, refusal.encode()))
-        elif exchange.receipts.waits(ticket):
-            new.handled = exchange.reply_is_queued(ask.actor, ticket)
+        elif mail.ticket and (earlier := directory.receipts.other_label(ticket, label)) is not None:
+            self._answer(new, Output("error", REFUSED, id_is_used(ask.actor, earlier, label).encode()))
+        elif directory.receipts.waits(ticket):
+            new.handled = directory.reply_is_queued(ask.actor, ticket)
             self._wait(new, is_sent=True)
-        elif exchange.receipts.knows(ticket):
-            self._answer(new, exchange.receipts.reply(ticket))
+        elif directory.receipts.knows(ticket):
+            self._answer(new, directory.receipts.reply(ticket))
         elif self._wait(new, is_sent=False):
             return Output("ask", ask.actor, mail.data, mail.headers, None, ticket, mail.keep)
         return None
@@ -205,7 +214,7 @@ class Asks:
         ask.waits = True
         self._awaited[ask.callee] += 1
         self.waiters[ask.caller.actor].add(ask)
-        self._exchange.hurry(ask.callee)
+        self._directory.hurry(ask.callee)
         return True
 
     def _break_elsewhere(self, circle: list[Party]) -> bool:
@@ -244,6 +253,12 @@ class Asks:
 
     # -- callees ----------------------------------------------------------------------------------------------------------------
 
+    def arrived(self, ticket: bytes, label: str) -> None:
+        """Refuse other methods with this ticket, whose messages still wait in the outbox."""
+        for ask in tuple(self._by_ticket.get(ticket, ())):
+            if ask.label is not None and ask.label != label:
+                self._answer(ask, Output("error", REFUSED, id_is_used(ask.callee.actor, label, ask.label).encode()))
+
     def handled(self, ticket: bytes) -> None:
         """Note that a callee has gone on, although its reply may wait in the outbox."""
         for ask in self._by_ticket.get(ticket, ()):
@@ -279,7 +294,7 @@ class Asks:
 
     def row(self) -> bytes:
         """Return all that is not in tables."""
-        return pack([ask for asks in self.open.values() for ask in asks.values()])
+        return pack([fields_in(self._directory.clock.format, ask, "label") for asks in self.open.values() for ask in asks.values()])
 
     def load(self, row: bytes) -> None:
         asks = _decode_open(row)

@@ -23,6 +23,7 @@ KEYS: Final = "coterie.keys/"  # begins the lock with which a process offers slo
 
 # These limits are part of the protocol, since nodes with other limits would give other results.
 MAX_DATA: Final = 1 << 20  # bytes of a state, a message or a reply
+LARGE_STATE: Final = MAX_DATA * 4 // 5  # bytes above which the status warns
 MAX_MAIL: Final = 256  # messages in one command
 MAX_OUTPUTS: Final = 1 << 17  # in one command
 MAX_KEY: Final = 1024  # bytes of a key in UTF-8
@@ -237,6 +238,8 @@ class ActorRecord(msgspec.Struct, array_like=True):
     retry: Retry | None = None
     retry_at: float = 0.0  # when its pause ends. After a wrong clock, that may be further away than the whole pause
     needs_state: bool = False  # as in the latest `Checkpoint` or `KeySteps`
+    dropped: str = ""  # describes the latest tell whose `message_id` another method had used
+    dropped_at: float = 0.0
 
 
 class RegisterActor(NamedTuple):
@@ -348,6 +351,15 @@ class FireTimers(NamedTuple):
     most: Annotated[int, Meta(ge=1, le=1 << 16)] = 512
 
 
+class ReviewActors(NamedTuple):
+    """Continue the work that is too much for one command. The leader proposes this.
+
+    That is to correct timers after a wrong clock, to count the large states of format 10, and to look for keys that workers can take.
+    """
+
+    most: Annotated[int, Meta(ge=1, le=1 << 16)] = 1024  # rows
+
+
 class ChangeKey(NamedTuple):
     """Replace the state of a key, or delete the key. Returns Done or Refused."""
 
@@ -414,8 +426,8 @@ _FIELDS_IN_9: Final[dict[type, int]] = {RegisterActor: 3, SendMail: 4, Checkpoin
 # To add a field to one of these, append it with a default. Any other value then needs format 11.
 _FIELDS_IN_10: Final[dict[type[Any], int]] = {Checkpoint: 20, KeyStep: 15, KeySteps: 9}
 _LATER_DEFAULTS: Final = {kind: tuple(map(kind._field_defaults.get, kind._fields[count:])) for kind, count in _FIELDS_IN_10.items()}
-_RECORD_FIELDS_IN_10: Final = ActorRecord.__struct_fields__.index("retry")
-ActorCommand = BeginFormat11 | _OF_FORMAT_10 | RegisterActor | SendMail | Checkpoint | SentOutbox | ReplaceState | DeleteActor
+_OF_FORMAT_11 = BeginFormat11 | ReviewActors
+ActorCommand = _OF_FORMAT_11 | _OF_FORMAT_10 | RegisterActor | SendMail | Checkpoint | SentOutbox | ReplaceState | DeleteActor
 ACTOR_OPS: Final[dict[str, type[Any]]] = {
     "begin_format_10": BeginFormat10,
     "begin_format_11": BeginFormat11,
@@ -428,6 +440,7 @@ ACTOR_OPS: Final[dict[str, type[Any]]] = {
     "key_steps": KeySteps,
     "recall_keys": RecallKeys,
     "fire_timers": FireTimers,
+    "review_actors": ReviewActors,
     "change_key": ChangeKey,
     "dismiss_letters": DismissLetters,
 }
@@ -439,9 +452,14 @@ decode_deliveries: Final = msgspec.msgpack.Decoder(Deliveries).decode
 decode_outcomes: Final = msgspec.msgpack.Decoder(dict[bytes, Output | None]).decode
 
 
+def label_in(headers: dict[str, str] | None) -> str:
+    """Return a message's *label*: its method and "()", its class, or "" for plain data."""
+    return headers.get(CLASS_HEADER, "") if headers else ""
+
+
 def method_in(headers: dict[str, str] | None) -> str:
     """Return the name of the method that a message calls, or ""."""
-    name = headers.get(CLASS_HEADER, "") if headers else ""
+    name = label_in(headers)
     return name.removesuffix(METHOD) if name.endswith(METHOD) else ""
 
 
@@ -477,7 +495,7 @@ def _needs_format_11(command: tuple[object, ...]) -> bool:
         kind = type(part)
         if kind in _FIELDS_IN_10 and part[_FIELDS_IN_10[kind] :] != _LATER_DEFAULTS[kind]:
             return True
-    return isinstance(command, BeginFormat11)
+    return isinstance(command, _OF_FORMAT_11)
 
 
 def encode_for_actor(command: tuple[object, ...]) -> bytes:
@@ -491,9 +509,9 @@ def encode_for_actor(command: tuple[object, ...]) -> bytes:
     return msgspec.msgpack.encode((VERSIONS[form], msgspec.msgpack.encode(fields)))
 
 
-def fields_in(form: int, actor: ActorRecord) -> tuple[object, ...]:
+def fields_in(form: int, row: msgspec.Struct, first_of_11: str) -> tuple[object, ...]:
     """Return the fields that a snapshot has, on nodes of all versions alike."""
-    return msgspec.structs.astuple(actor)[: None if form >= DEPLOYS else _RECORD_FIELDS_IN_10]
+    return msgspec.structs.astuple(row)[: None if form >= DEPLOYS else row.__struct_fields__.index(first_of_11)]
 
 
 def decode_for_actor(op: str, data: bytes) -> ActorCommand:
@@ -545,6 +563,14 @@ def lost_to_damage(actor: ActorRecord) -> str:
 
 def unknown_actor(name: str) -> str:
     return f"nobody has registered an actor with the name {name!r}; check the name, or register its class first"
+
+
+def id_is_used(name: str, earlier: str, label: str) -> str:
+    """Return why a message is refused, given its label and that of the earlier one."""
+    return (
+        f"the actor {name!r} has already got {earlier or 'plain data'} with this message_id, so {label or 'plain data'} was not sent; "
+        "give each message its own message_id"
+    )
 
 
 def wrong_address(name: str, keyed: bool, key: str) -> str:

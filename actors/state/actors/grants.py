@@ -11,10 +11,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from coterie.actors.state.actors.key_rows import AWAITED, COMMON, Head, KeyRows
+from coterie.actors.state.actors.commands import label_in
+from coterie.actors.state.actors.key_rows import AWAITED, COMMON, Head, KeyRows, SideLine
 from coterie.actors.state.tables import text_key
+from coterie.proto.record_batch import ACTORS
 
-MAX_PASSED: Final = 256  # keys that one command moves from one line to those of workers
+MAX_PASSED: Final = 256  # keys that one command moves from one line to those of workers, and likewise to side lines
 
 
 class Worker(msgspec.Struct, array_like=True):
@@ -25,6 +27,11 @@ class Worker(msgspec.Struct, array_like=True):
     slots: int = 0  # the most grants that it holds. 0: it takes none for now, but keys that only it may handle wait for it
     granted: int = 0  # the number of its latest grant
     only_awaited: bool = False  # so many of its calls wait that it takes only keys that another actor waits for
+    waiting_methods: tuple[str, ...] = ()  # unless this is empty, it then also takes messages with other labels. From format 11 on
+
+    def takes(self, label: str | None) -> bool:
+        """Return whether it takes a message that no actor waits for. None: any such one."""
+        return not self.only_awaited or (bool(self.waiting_methods) and label not in self.waiting_methods)
 
 
 class Grant(msgspec.Struct, array_like=True):
@@ -50,6 +57,7 @@ class Clock(msgspec.Struct):
     time: float = 0.0  # of that entry
     revision: int = 0
     skipped: int = 0  # revisions, because of restores
+    format: int = ACTORS  # of the log
 
     @property
     def milliseconds(self) -> int:
@@ -84,10 +92,14 @@ class Grants(dict[str, Grant]):
         del self.workers[lock], self.held[lock], self._weights[lock]
 
     def offer(self, worker: Worker, slots: int) -> None:
-        counters = self._rows.counters
-        if slots and not worker.slots and counters.parked in self._rows.lines:  # it may be able to read those states
-            counters.parked = self._rows.next_number()
+        if slots and not worker.slots:  # it may be able to read the states
+            self.unpark()
         worker.slots = slots
+
+    def unpark(self) -> None:
+        """Give the parked keys a new try. Their line becomes one for any worker."""
+        if self._rows.counters.parked in self._rows.lines:
+            self._rows.counters.parked = self._rows.next_number()
 
     def add(self, grant: Grant) -> None:
         self[grant.key] = self.held[grant.lock][grant.key] = grant
@@ -100,7 +112,7 @@ class Grants(dict[str, Grant]):
 
     def place(self, head: Head) -> None:
         """Grant a key that is ready, or else let it wait in line."""
-        free = [] if head.declined or self._others_wait() else self._free(self.workers.values(), self._is_awaited(head.key))
+        free = [] if head.declined or self._others_wait() else self._willing(self._free(self.workers.values()), head)
         if free:
             self._grant(head, self._preferred(head, free))
         else:
@@ -123,36 +135,72 @@ class Grants(dict[str, Grant]):
 
     def assign(self) -> None:
         """Give the keys in lines to free slots. Those that were passed on go first."""
-        for line in sorted(self._rows.lines.keys() - {self._rows.counters.parked, AWAITED, COMMON}):
+        counters = self._rows.counters
+        counters.is_sorting = False
+        origins = (self._rows.lines.keys() - counters.side_lines.keys()) | {each.origin for each in counters.side_lines.values()}
+        for line in sorted(origins - {counters.parked, AWAITED, COMMON}):
             self._serve((line,))
-        self._serve((AWAITED, COMMON))
+        if self._rows.lines:
+            self._serve((AWAITED, COMMON))
 
-    def _serve(self, lines: tuple[int, ...]) -> None:
-        """Grant the keys of some lines in the order of their arrival."""
+    def _serve(self, origins: tuple[int, ...]) -> None:
+        """Grant the keys of some lines and their side lines in the order of their arrival."""
         rows = self._rows
         workers = list(self.workers.values())
-        takers = [worker for worker in workers if worker.line in lines] or workers
+        takers = [worker for worker in workers if worker.line in origins] or workers
+        # {line: the label of all its keys, or None}. No free worker wants a side line that this call opens.
+        labels: dict[int, str | None] = dict.fromkeys(origins)
+        labels |= {line: each.label for line, each in rows.counters.side_lines.items() if each.origin in origins}
         newest = rows.counters.numbered  # a key with a later place has had its chance in this call
-        passed = 0
-        while passed < MAX_PASSED:
-            free = {line: self._free(takers, line == AWAITED) for line in lines if line in rows.lines}
-            firsts = [head for line in free if free[line] and (head := rows.first_in(line)).place <= newest]
-            if not firsts:
-                return
-            head = min(firsts, key=lambda head: head.place)
-            line = head.line
+        passed = set_aside = 0
+        while passed < MAX_PASSED and (free := self._free(takers)) and (head := self._first_for(free, labels, newest)) is not None:
+            is_awaited = head.line == AWAITED
+            place = head.place
             rows.leave(head)
-            able = [worker for worker in workers if worker.line not in head.declined]
-            if candidates := [worker for worker in free[line] if worker in able] if able else free[line]:
-                self._grant(head, self._preferred(head, candidates))
-            else:  # a worker with `only_awaited` would never look at its own line
-                own = self._preferred(head, [worker for worker in able if worker.slots] or able).line
-                rows.join(head, AWAITED if self._is_awaited(head.key) else own)
-                passed += 1
+            if willing := free if is_awaited else self._willing(free, head, in_line=True):
+                passed += not self._grant_or_pass_on(head, willing)
+            else:  # it keeps its place, and nobody looks at it again until a worker takes its label
+                rows.join(head, rows.side_line(SideLine(origins[-1], self._label(head))), place)
+                set_aside += 1
             rows.save(head)
+            if set_aside == MAX_PASSED:
+                rows.counters.is_sorting = True
+                labels = {AWAITED: None} if AWAITED in origins else {}  # chains don't wait for the next command
 
-    def _free(self, workers: Iterable[Worker], is_awaited: bool) -> list[Worker]:
-        return [worker for worker in workers if len(self.held[worker.lock]) < worker.slots and (is_awaited or not worker.only_awaited)]
+    def _first_for(self, free: list[Worker], labels: dict[int, str | None], newest: int) -> Head | None:
+        """Return the earliest key of the lines from which these workers may take one."""
+        first = None
+        for line, label in labels.items():
+            if line in self._rows.lines and (line == AWAITED or [worker for worker in free if worker.takes(label)]):
+                head = self._rows.first_in(line)
+                if head.place <= newest and (first is None or head.place < first.place):
+                    first = head
+        return first
+
+    def _grant_or_pass_on(self, head: Head, willing: list[Worker]) -> bool:
+        """Grant a key, or return False if it must wait for a worker that hasn't declined it."""
+        able = [worker for worker in self.workers.values() if worker.line not in head.declined]
+        if candidates := [worker for worker in willing if worker in able] if able else willing:
+            self._grant(head, self._preferred(head, candidates))
+            return True
+        own = self._preferred(head, [worker for worker in able if worker.slots] or able).line
+        self._rows.join(head, AWAITED if self._is_awaited(head.key) else own)  # with `only_awaited`, it may never look at its own line
+        return False
+
+    def _free(self, workers: Iterable[Worker]) -> list[Worker]:
+        return [worker for worker in workers if len(self.held[worker.lock]) < worker.slots]
+
+    def _willing(self, workers: list[Worker], head: Head, in_line: bool = False) -> list[Worker]:
+        """Return the workers whose waiting calls don't keep them from taking a key."""
+        return [worker for worker in workers if not worker.only_awaited or self._takes_at_limit(worker, head, in_line)]
+
+    def _takes_at_limit(self, worker: Worker, head: Head, in_line: bool) -> bool:
+        if not worker.waiting_methods:  # of all lines, it looks only at `AWAITED`
+            return not in_line and self._is_awaited(head.key)
+        return self._is_awaited(head.key) or worker.takes(self._label(head))
+
+    def _label(self, head: Head) -> str:
+        return label_in(next(self._rows.messages(head)).message.headers)
 
     def _preferred(self, head: Head, workers: list[Worker]) -> Worker:
         """Choose by a rendezvous hash, so that a key usually finds its instance again."""

@@ -14,7 +14,8 @@ from coterie.actors.state.actors.commands import OVERHEAD, unknown_actor, wrong_
 from coterie.actors.state.actors.grants import Grant
 from coterie.actors.state.actors.key_rows import Head, row_key
 from coterie.actors.state.actors.keys import Keys
-from coterie.actors.state.actors.table import PAGE_BYTES, ActorTable
+from coterie.actors.state.actors.mailbox import PAGE_BYTES
+from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.actors.timers import Timer, Timers, timer_key
 from coterie.actors.state.tables import text_key
 

@@ -6,11 +6,12 @@ The state of a key lies apart from its head, so that only the node of its holder
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from coterie.actors.state.actors.commands import Attempt, Waiting, size_of
+from coterie.actors.state.actors.commands import LARGE_STATE, Attempt, Waiting, size_of
 from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
 
 LONGEST_ROW_KEY: Final = 400  # bytes of a key that stand in the key of its rows. A digest stands for the rest
@@ -52,11 +53,23 @@ class InLine(NamedTuple):
     since: float
 
 
+class SideLine(NamedTuple):
+    """Has the keys that left a line because no free worker took their first message."""
+
+    origin: int  # that line
+    label: str  # of those messages
+
+
 class Counters(msgspec.Struct, array_like=True):
     parked: int = 2  # the line of the keys whose state no present worker can read
     numbered: int = 2  # the latest number of a line, or of a place in one
     mail_bytes: int = 0
     state_bytes: int = 0
+    # From format 11 on:
+    large: int = 0  # states above `LARGE_STATE`, among the rows before `uncounted`
+    uncounted: bytes | None = b""  # None: all are counted
+    side_lines: dict[int, SideLine] = {}  # by number
+    is_sorting: bool = False  # the latest command has moved as many keys to side lines as it may
 
 
 HEADS: Final = Kind[Head](b"H", pack, msgspec.msgpack.Decoder(Head).decode)  # by `row_key`, like the next two
@@ -125,9 +138,27 @@ class KeyRows:
             self.states.remove(row_key(head.key))
         if state is not None:
             self.states.add(row_key(head.key), state)
-        self.counters.state_bytes += len(state or b"") - head.state_bytes
-        head.state_bytes = len(state or b"")
+        size = len(state or b"")
+        self.count_state(head.key, head.state_bytes, size)
+        head.state_bytes = size
         head.version = 0 if state is None else version
+
+    def count_state(self, key: str, before: int, size: int) -> None:
+        counters = self.counters
+        counters.state_bytes += size - before
+        if counters.uncounted is None or row_key(key) < counters.uncounted:
+            counters.large += (size > LARGE_STATE) - (before > LARGE_STATE)
+
+    def count_large(self, most: int) -> int:
+        """Go on counting the large states of format 10. Returns how many heads it read."""
+        counters = self.counters
+        if counters.uncounted is None or counters.state_bytes <= LARGE_STATE:
+            counters.uncounted = None
+            return 0
+        rows = list(islice(self.heads.items(counters.uncounted), most + 1))
+        counters.uncounted = rows.pop()[0] if len(rows) > most else None
+        counters.large += sum(head.state_bytes > LARGE_STATE for _, head in rows)
+        return len(rows)
 
     def set_error(self, head: Head, error: str) -> None:
         if head.error and not error:
@@ -176,6 +207,13 @@ class KeyRows:
             self.lines[line] = self._tables.open(LINES, self._name + number_key(line))
         return self.lines[line]
 
+    def side_line(self, wanted: SideLine) -> int:
+        """Return the number of a side line. A key must join it next."""
+        side_lines = self.counters.side_lines
+        line = next((line for line, each in side_lines.items() if each == wanted), 0) or self.next_number()
+        side_lines[line] = wanted
+        return line
+
     def join(self, head: Head, line: int, place: int = 0) -> None:
         head.line = line
         head.place = place or self.next_number()
@@ -187,6 +225,7 @@ class KeyRows:
             self.lines[head.line].remove(number_key(head.place))
             if not self.lines[head.line]:
                 del self.lines[head.line]
+                self.counters.side_lines.pop(head.line, None)
             head.line = COMMON
             head.place = 0
 

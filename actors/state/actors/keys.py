@@ -25,14 +25,16 @@ from coterie.actors.state.actors.commands import (
     SendMail,
     TimerChange,
     Waiting,
+    fields_in,
     size_of,
 )
 from coterie.actors.state.actors.grants import Clock, Grant, Grants, KeysGranted, Worker
 from coterie.actors.state.actors.key_rows import Counters, Head, KeyRows
+from coterie.actors.state.actors.schedule import Schedule
 from coterie.actors.state.actors.timers import Due, Timers
 from coterie.actors.state.locks import LockRequest
 from coterie.actors.state.tables import Tables, pack
-from coterie.proto.record_batch import KEY_HEADER
+from coterie.proto.record_batch import DEPLOYS, KEY_HEADER
 
 GRANT_MESSAGES: Final = 128  # that a worker gets with one grant
 GRANT_BYTES: Final = 256 << 10  # they end with the message that exceeds this
@@ -45,12 +47,12 @@ class Post(Protocol):
 
     clock: Clock
     asks: Asks
+    schedule: Schedule
 
     def emit(self, actor: ActorRecord, output: Output, letters: str) -> None: ...
     def answer(self, actor: ActorRecord, waiting: Waiting, reply: Output | None, letters: str) -> None: ...
     def discard(self, waiting: Waiting) -> None: ...
     def change_timer(self, actor: ActorRecord, key: str, change: TimerChange, may_add: bool, letters: str) -> int: ...
-    def expect_timer(self, due: int) -> None: ...
     def forget_asks(self, caller: Party, handled: int, moved: Mapping[str, int]) -> None: ...
     def change_asks(self, caller: Party, effects: KeyStep, letters: str) -> None: ...
 
@@ -69,6 +71,11 @@ class Keys:
         self._clock = post.clock
 
     # -- reads ------------------------------------------------------------------------------------------------------------------
+
+    @property
+    def needs_review(self) -> bool:
+        counters = self.rows.counters
+        return counters.is_sorting or (counters.uncounted is not None and self._clock.format >= DEPLOYS)
 
     def deliveries(self, lock: str, after: int) -> Iterator[Delivery]:
         """Yield a worker's grants whose numbers are above `after`."""
@@ -116,6 +123,19 @@ class Keys:
             return len(rows.heads) < limits.most_keys and len(self.timers.rows) < limits.most_timers
         return head.waiting < limits.most and head.mail_bytes < limits.most_bytes
 
+    def _pause(self, head: Head, pause: int) -> None:
+        head.retry_at = max(1, self._clock.milliseconds + pause)
+        self.timers.file(Due(head.retry_at, head.key, "", max(1, pause) if self._clock.format >= DEPLOYS else 0))
+        self._post.schedule.expect(head.retry_at)
+
+    def bring_forward(self, due: Due) -> None:
+        """Let a retry begin within its pause."""
+        if due.pause and due.time > self._clock.milliseconds + due.pause:
+            head = self.rows.head(due.key)
+            self.timers.unfile(due)
+            self._pause(head, due.pause)
+            self.rows.save(head)
+
     def resume(self, key: str) -> None:
         """End the pause before a retry."""
         head = self.rows.head(key)
@@ -138,6 +158,7 @@ class Keys:
             worker = grants.add_worker(Worker(command.lock, holder.node, holder.process, self.rows.next_number()))
         grants.offer(worker, command.slots)
         worker.only_awaited = command.only_awaited
+        worker.waiting_methods = command.waiting_methods
         self.record.needs_state = command.needs_state
         self.record.node = holder.node
         self.record.stored_at = self._clock.time
@@ -156,7 +177,7 @@ class Keys:
         head = rows.head(step.key)
         handled = [rows.pop(head) for _ in range(min(step.handled, head.waiting))]
         for waiting in handled:
-            head.timers += self.timers.handled(head.key, waiting.message, self._clock.milliseconds)
+            head.timers += self.timers.handled(head.key, waiting.message)
         if handled:
             head.since = self._clock.time
             self._forget_troubles(head)
@@ -206,9 +227,7 @@ class Keys:
         if parks:
             rows.join(head, rows.counters.parked)
         else:
-            head.retry_at = max(1, self._clock.milliseconds + step.pause)
-            self.timers.file(Due(head.retry_at, head.key, ""))
-            self._post.expect_timer(head.retry_at)
+            self._pause(head, step.pause)
         rows.save(head)
 
     def _erase(self, head: Head) -> None:
@@ -233,6 +252,8 @@ class Keys:
     def dismiss(self, lock: str) -> None:
         self.recall(lock, 0)
         self.grants.remove_worker(lock)
+        if self._clock.format >= DEPLOYS:  # the others may have declined a key only to leave it to this one
+            self.grants.unpark()
 
     # -- operators --------------------------------------------------------------------------------------------------------------
 
@@ -273,7 +294,8 @@ class Keys:
     def row(self) -> bytes:
         """Return all that is not in tables."""
         grants = [grant for held in self.grants.held.values() for grant in held.values()]
-        return pack((self.rows.counters, sorted(self.rows.lines), list(self.grants.workers.values()), grants))
+        workers = [fields_in(self._clock.format, worker, "waiting_methods") for worker in self.grants.workers.values()]
+        return pack((fields_in(self._clock.format, self.rows.counters, "large"), sorted(self.rows.lines), workers, grants))
 
     def load(self, lines: list[int], workers: list[Worker], grants: list[Grant]) -> None:
         for line in lines:

@@ -31,9 +31,10 @@ from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import MAX_MAIL, Deliveries, Delivery, Number, Output, SentOutbox, Ticket, size_of
 from coterie.actors.state.actors.grants import KeysGranted
 from coterie.actors.state.actors.key_rows import AWAITED
+from coterie.actors.state.actors.mailbox import PAGE_BYTES
 from coterie.actors.state.actors.outbox import OutboxSender
 from coterie.actors.state.actors.receipts import Settled
-from coterie.actors.state.actors.table import PAGE_BYTES, MailArrived
+from coterie.actors.state.actors.table import MailArrived, TellDropped
 from coterie.actors.state.actors.upkeep import SilentWorkers, TimerFiring
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
@@ -42,6 +43,7 @@ from coterie.actors.state.tables import pack
 
 QUERIES: Final = ("actor", "mail", "outcomes", "answers", "grants", *key_queries.QUERIES)
 MAX_WAITERS: Final = 65_536
+MAX_WARNINGS: Final = 1000  # different ones about dropped tells
 TICK: Final = 0.25  # least seconds between two searches for callers whose time has passed
 
 _Wait = Annotated[float, msgspec.Meta(ge=0, le=60)]
@@ -77,6 +79,7 @@ class ActorReads:
         self._by_subject: dict[str | bytes, dict[_Waiter, None]] = {}
         self._due: dict[_Waiter, None] = {}  # they may have an answer
         self._expire_at = math.inf
+        self._warned: set[str] = set()
 
     @property
     def wake_at(self) -> float:
@@ -100,6 +103,9 @@ class ActorReads:
                 self._due.update(self._by_subject.get(change[0], {}))
             elif isinstance(change, SentOutbox):
                 self.sender.applied(change)
+            elif isinstance(change, TellDropped) and change.text not in self._warned and len(self._warned) < MAX_WARNINGS:
+                self._warned.add(change.text)
+                self._ports.log.warning("%s", change.text)
 
     def check(self, now: float) -> None:
         if now >= self.sender.due_at(self._state.actors):

@@ -12,7 +12,8 @@ from typing import Final
 
 from coterie.actors.replication.messages import ProposeEntry, Topology
 from coterie.actors.state.actors.commands import Output, SentOutbox, SentTell, size_of
-from coterie.actors.state.actors.table import PAGE_BYTES, PAGE_MESSAGES, ActorTable
+from coterie.actors.state.actors.mailbox import PAGE_BYTES, PAGE_MESSAGES
+from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.commands import RETRY, encode
 from coterie.actors.state.ports import Ports
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC, encode_command

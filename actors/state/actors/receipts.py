@@ -18,7 +18,9 @@ NO_REPLY: Final = 0
 # So a wall clock that steps can't expire tickets early, and neither can the cluster's downtime.
 MAX_STEP: Final = 5000
 
-_TICKETS: Final = Kind[int](b"T")  # {ticket: `WAITS`, `NO_REPLY`, or the number of its reply}
+# {ticket: `WAITS`, `NO_REPLY`, or the number of its reply}. From format 11 on, a new one also has the label of its message.
+TicketRow = int | tuple[int, str]
+TICKETS: Final = Kind[TicketRow](b"T", pack, msgspec.msgpack.Decoder(TicketRow).decode)
 _EXPIRING: Final = Kind[tuple[int, bytes]](b"X")  # {time and ticket: both}
 _REPLIES: Final = Kind[tuple[int, Output]](b"R", pack, msgspec.msgpack.Decoder(tuple[int, Output]).decode)  # by number
 
@@ -37,11 +39,15 @@ class Counters(msgspec.Struct, array_like=True):
     budget: int = 256 << 20  # for `size`. Each checkpoint sets it, but a deletion may answer callers before the first one
 
 
+def number_in(row: TicketRow | None) -> int:
+    return row[0] if isinstance(row, tuple) else row or NO_REPLY
+
+
 class Receipts:
     """The tickets of all actors."""
 
     def __init__(self, tables: Tables) -> None:
-        self.tickets = tables.open(_TICKETS)
+        self.tickets = tables.open(TICKETS)
         self.expiring = tables.open(_EXPIRING)
         self.replies = tables.open(_REPLIES)
         self.counters = Counters()
@@ -50,31 +56,39 @@ class Receipts:
         return bool(ticket) and self.tickets.get(ticket) is not None
 
     def waits(self, ticket: bytes) -> bool:
-        return self.tickets.get(ticket) == WAITS
+        return number_in(self.tickets.get(ticket)) == WAITS
+
+    def other_label(self, ticket: bytes, label: str) -> str | None:
+        """Return the label with which a ticket was first used, if that differs."""
+        row = self.tickets.get(ticket)
+        return row[1] if isinstance(row, tuple) and row[1] != label else None
 
     def reply(self, ticket: bytes) -> Output | None:
         """Return the reply for a ticket that doesn't wait, if there still is one."""
-        row = self.replies.get(number_key(self.tickets.get(ticket) or NO_REPLY))
+        row = self.replies.get(number_key(number_in(self.tickets.get(ticket))))
         return None if row is None else row[1]
 
-    def add(self, ticket: bytes) -> None:
+    def add(self, ticket: bytes, label: str | None = None) -> None:
         if ticket:
-            self.tickets.add(ticket, WAITS)
+            self.tickets.add(ticket, WAITS if label is None else (WAITS, label))
 
     def settle(self, ticket: bytes, keep: int, reply: Output | None) -> None:
         """Note that a message is handled, and forget that after `keep` seconds."""
         counters = self.counters
         end = counters.clock + keep * 1000
         self.expiring.add(number_key(end) + ticket, (end, ticket))
-        if reply is None:
-            self.tickets.replace(ticket, NO_REPLY)
-            return
+        number = NO_REPLY if reply is None else self._add_reply(reply)
+        row = self.tickets.get(ticket)
+        self.tickets.replace(ticket, (number, row[1]) if isinstance(row, tuple) else number)
+
+    def _add_reply(self, reply: Output) -> int:
+        counters = self.counters
         while counters.size > counters.budget and (oldest := self.replies.first()) is not None:
             self._drop_reply(oldest[0])
         counters.replies += 1
         counters.size += size_of(reply)
         self.replies.add(number_key(counters.replies), (counters.replies, reply))
-        self.tickets.replace(ticket, counters.replies)
+        return counters.replies
 
     def advance(self, time: float, most: int) -> None:
         """Follow the log's time, and forget up to `most` tickets."""
@@ -87,7 +101,7 @@ class Receipts:
             if first is None or first[0] > counters.clock:
                 return
             end, ticket = first
-            if number := self.tickets[ticket]:
+            if number := number_in(self.tickets[ticket]):
                 self._drop_reply(number)
             self.tickets.remove(ticket)
             self.expiring.remove(number_key(end) + ticket)

@@ -18,7 +18,7 @@ from coterie.actors.messages import ActorStatus
 from coterie.actors.messages.status import ACTOR_ERROR
 from coterie.actors.runtime.durations import brief_duration
 from coterie.actors.state.actors.asks import Waiters
-from coterie.actors.state.actors.commands import KEYS, ActorRecord, SendMail, lost_to_damage
+from coterie.actors.state.actors.commands import KEYS, LARGE_STATE, MAX_DATA, ActorRecord, SendMail, lost_to_damage
 from coterie.actors.state.actors.key_queries import HUNG, MAX_CALLEES
 from coterie.actors.state.actors.keys import Keys
 from coterie.actors.state.actors.table import DELETED
@@ -30,10 +30,11 @@ from coterie.actors.state.state import SharedState
 from coterie.proto.command import CHANNELS
 from coterie.transport.escaping import as_argument
 
-PATIENCE: Final = 30.0  # seconds for which messages may wait without progress. A deploy or a takeover takes less
+STALLED_AFTER: Final = 30.0  # seconds for which messages may wait without progress. A deploy or a takeover takes less
 GAVE_UP_FOR: Final = 60.0  # seconds of the warning, since the next instance may start at once
 REFUSED_FOR: Final = 10.0  # seconds. A refused function tries again several times a second
 GAP_FOR: Final = 900.0  # seconds of the warning
+DROPPED_FOR: Final = 900.0  # likewise
 LONG_WAIT: Final = 300.0  # seconds for which a message may wait although its actor works, as for tasks
 ON_TIME: Final = 1.0  # seconds by which timers may be late on a busy cluster
 SAMPLE: Final = 8  # keys of each line, of each worker and of the stuck ones, among which we look for the oldest message
@@ -61,6 +62,8 @@ class KeyFacts(NamedTuple):
     is_full: bool = False
     error: str = ""  # of one stuck key
     grants: tuple[OldestGrant, ...] = ()
+    large: int = 0  # states
+    at_limit: int = 0  # workers in which as many calls wait as may
 
 
 class AskFacts(NamedTuple):
@@ -69,6 +72,7 @@ class AskFacts(NamedTuple):
     callees: tuple[str, ...] = ()  # the longest wait first
     since: float | None = None  # of that wait
     callers: int = 0
+    busiest: str = ""  # the callee with the most asks
 
 
 class ActorFacts(NamedTuple):
@@ -163,7 +167,8 @@ def _facts(state: SharedState, name: str) -> ActorFacts:
 
 def _ask_facts(waiters: Waiters) -> AskFacts:
     oldest = sorted((next(iter(asks)).since, callee) for callee, asks in waiters.by_callee.items())
-    return AskFacts(tuple(callee for _, callee in oldest[:MAX_CALLEES]), oldest[0][0] if oldest else None, len(waiters.keys))
+    busiest = max(waiters.by_callee, key=lambda callee: len(waiters.by_callee[callee]), default="")
+    return AskFacts(tuple(callee for _, callee in oldest[:MAX_CALLEES]), oldest[0][0] if oldest else None, len(waiters.keys), busiest)
 
 
 def _key_facts(keys: Keys, asking: Container[str]) -> KeyFacts:
@@ -180,6 +185,8 @@ def _key_facts(keys: Keys, asking: Container[str]) -> KeyFacts:
         is_full=has_no_mail_room or len(rows.heads) >= _LIMITS.most_keys or len(keys.timers.rows) >= _LIMITS.most_timers,
         error="" if stuck is None else rows.head(stuck).error,
         grants=tuple(OldestGrant(keys.grants.workers[each.lock].node, each.lock, each.number) for each in oldest),
+        large=rows.counters.large,
+        at_limit=sum(worker.only_awaited for worker in keys.grants.workers.values()),
     )
 
 
@@ -249,9 +256,14 @@ class ActorMonitor:
                 row, problems = self._of_keys(row, facts.keys, facts.asks, now, hosts)
             if row.oldest_ask is not None and min(self._lasted(now, "asking", row.name), row.oldest_ask) >= HUNG:
                 problems["asking"] = _why_asking(row)
+            if facts.keys is not None and facts.keys.at_limit and facts.asks.callees:
+                problems["asking"] = _why_at_limit(facts.keys, facts.asks)
             # After an outage, timers are late for a moment.
-            is_late = row.timer_delay > ON_TIME and self._lasted(now, "late", row.name) >= PATIENCE and row.timer_delay >= PATIENCE
+            is_late = (
+                row.timer_delay > ON_TIME and self._lasted(now, "late", row.name) >= STALLED_AFTER and row.timer_delay >= STALLED_AFTER
+            )
             problems |= _shared_problems(row, is_late, is_explained=not problems.keys() <= {"gap"})
+            problems |= _risks(record, facts.keys, wall)
             rows.append(attrs.evolve(row, problems=tuple(problems)))
             warnings += (f"the actor {facts.name!r} {text}" for text in problems.values())
         if len(warnings) > MOST_WARNINGS:
@@ -270,7 +282,7 @@ class ActorMonitor:
         token = facts.holder.token if facts.holder is not None else 0
         progress = record.handled + backlog.passed[facts.name]
         could_go_on = bool(waiting) and not facts.asks.callees
-        stalled = could_go_on and self._lasted(now, "waiting", facts.name, token, progress) >= PATIENCE
+        stalled = could_go_on and self._lasted(now, "waiting", facts.name, token, progress) >= STALLED_AFTER
         row = attrs.evolve(
             row,
             kind="function" if facts.is_function else "class",
@@ -297,7 +309,7 @@ class ActorMonitor:
             asking_keys=asks.callers,
         )
         hung = [grant for grant in keys.grants if self._lasted(now, "granted", grant.lock, grant.number) >= HUNG]
-        is_absent = bool(keys.waiting) and not row.processes and self._lasted(now, "absent", row.name) >= PATIENCE
+        is_absent = bool(keys.waiting) and not row.processes and self._lasted(now, "absent", row.name) >= STALLED_AFTER
         return row, dict(_key_problems(row, keys, hung, is_absent, hosts))
 
 
@@ -399,6 +411,26 @@ def _shared_problems(actor: ActorStatus, is_late: bool, is_explained: bool) -> I
         yield "letters", f"has dead letters ({actor.dead_letters:,}); {remedy}"
 
 
+def _risks(record: ActorRecord, keys: KeyFacts | None, wall: float) -> Iterator[tuple[str, str]]:
+    """Like `_problems`, for what holds no message up."""
+    limit = f"over {LARGE_STATE / MAX_DATA * 100:.0f} % of the limit of {MAX_DATA:,} bytes"
+    remedy = "remove old data, or divide it among more keys"
+    if keys is not None and keys.large:
+        see = f"see `coterie actors keys --largest {as_argument(record.name)}`"
+        yield "large", f"has keys ({keys.large:,}) whose state is {limit}; {see}, then {remedy}"
+    elif (record.state_bytes or 0) > LARGE_STATE:
+        yield "large", f"has a state of {record.state_bytes:,} bytes, which is {limit}; {remedy}"
+    if record.dropped and wall < record.dropped_at + DROPPED_FOR:
+        yield "dropped", f"has dropped a tell of {_short(record.dropped)}; give each message its own message_id"
+
+
+def _why_at_limit(keys: KeyFacts, asks: AskFacts) -> str:
+    return (
+        f"has keys ({asks.callers:,}) that wait, most of all for the actor {asks.busiest!r}, and some processes ({keys.at_limit:,}) "
+        "are at their limit of waiting calls; find out why that actor is slow, or start more processes"
+    )
+
+
 def _why_asking(actor: ActorStatus) -> str:
     name = as_argument(actor.name)
     wait = f"has waited for the actor {actor.waits_for[0]!r} for {brief_duration(actor.oldest_ask or 0)}"
@@ -420,7 +452,7 @@ def _why_hung(actor: ActorStatus, record: ActorRecord, hosts: Hosts) -> str:
         remedy = (
             f"if the log of its process says that it waits for an upgrade, upgrade {', '.join(sorted(hosts.outdated))}; otherwise {remedy}"
         )
-    return f"hangs on {actor.host}: it has handled no waiting message for {PATIENCE:g} s, so its process may be frozen; {remedy}"
+    return f"hangs on {actor.host}: it has handled no waiting message for {STALLED_AFTER:g} s, so its process may be frozen; {remedy}"
 
 
 def _why_absent(name: str, hosts: Hosts) -> str:

@@ -30,37 +30,38 @@ from coterie.actors.state.actors.commands import (
     KeyStep,
     KeySteps,
     Mail,
-    Message,
     Output,
     Page,
     RecallKeys,
     RegisterActor,
     ReplaceState,
+    ReviewActors,
     SendMail,
     SentOutbox,
     TimerChange,
     Waiting,
     fields_in,
+    id_is_used,
     key_in,
-    size_of,
+    label_in,
     unknown_actor,
     wrong_address,
 )
 from coterie.actors.state.actors.grants import Clock, KeysGranted
 from coterie.actors.state.actors.keys import Keys, decode_row
+from coterie.actors.state.actors.mailbox import PAGE_MESSAGES, Mailbox
 from coterie.actors.state.actors.receipts import Counters, Receipts, Settled
-from coterie.actors.state.actors.timers import NEVER, Timers
+from coterie.actors.state.actors.schedule import Schedule
+from coterie.actors.state.actors.timers import Due, Timers, due_row
 from coterie.actors.state.commands import NOTHING, Counted, Declined, Delete, Done, MovePositions, PutKey, Refused, Result, Taken
 from coterie.actors.state.locks import LockRequest, LockTable
 from coterie.actors.state.maps import MapTable
 from coterie.actors.state.positions import NEXT, PREFIX
 from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
 from coterie.proto.dead_letter import PARTIAL, letter_headers
-from coterie.proto.record_batch import ACTORS, CALLS, DEPLOYS, KEY_HEADER, NUMBER_HEADER, RESERVED_TOPICS, TIMER_HEADER, is_name
+from coterie.proto.record_batch import CALLS, DEPLOYS, KEY_HEADER, RESERVED_TOPICS, TIMER_HEADER, is_name
 
 ACTOR_ROWS: Final = frozenset({"actors", "actors_10", "actors_11", "actor", "actor_keys", "actor_asks", "actor_row"})
-PAGE_MESSAGES: Final = 1024
-PAGE_BYTES: Final = 1 << 20  # a page ends with the message that exceeds this
 DELETED: Final = "deleted"  # a key in the map of positions
 TASK: Final = "coterie.task/"  # before the name of a task, as the topic of its dead letter
 TELL_HEADERS: Final = 64  # so that an `Output` has room for those of a dead letter
@@ -86,11 +87,16 @@ class MailArrived(NamedTuple):
     actor: str
 
 
-ActorChange = MailArrived | Settled | SentOutbox | KeysGranted
+class TellDropped(NamedTuple):
+    """An actor has sent a message whose `message_id` another method had used."""
+
+    text: str
+
+
+ActorChange = TellDropped | MailArrived | Settled | SentOutbox | KeysGranted
 
 _MARK: Final = Kind[int](b"A")  # a row for each format from 10 on, by which the storage knows it
 _STATES: Final = Kind[bytes](b"S")  # {actor: its state, or b""}
-_MAIL: Final = Kind[Waiting](b"M", pack, msgspec.msgpack.Decoder(Waiting).decode)  # by number, for each actor
 _OUTBOX: Final = Kind[Outgoing](b"O", pack, msgspec.msgpack.Decoder(Outgoing).decode)  # by number
 
 
@@ -110,10 +116,9 @@ class ActorTable(dict[str, ActorRecord]):
         self._tables = tables
         self._changed = changed
         self._enqueue = enqueue
-        self.format = ACTORS  # of the log. Each rule that has changed since then asks for it
         self._mark = tables.open(_MARK)
         self._states = tables.open(_STATES)
-        self._mailboxes: dict[str, Table[Waiting]] = {}
+        self._mailboxes: dict[str, Mailbox] = {}
         self.receipts = Receipts(tables)
         self.asks = Asks(tables, self, changed)
         self.outbox = tables.open(_OUTBOX)
@@ -124,8 +129,13 @@ class ActorTable(dict[str, ActorRecord]):
         self.letters: dict[str, Letters] = {}  # from format 10 on
         self.stirred: dict[str, None] = {}  # the classes for which the caller must call `assign`
         self.numbered = 0  # the highest number of a key's message, or of one in a deleted mailbox
-        self.timers_from = 0  # no timer is due earlier. Only a hint for the leader, which no rule reads
+        self.schedule = Schedule(self.timers, self.clock)
+        self.unreviewed: set[str] = set()  # the classes with `needs_review`
         self._loading: dict[bytes, Table[Any]] = {}  # by prefix
+
+    @property
+    def format(self) -> int:
+        return self.clock.format
 
     @property
     def entry(self) -> int:
@@ -164,21 +174,12 @@ class ActorTable(dict[str, ActorRecord]):
 
     def oldest_mail(self, name: str) -> float | None:
         """Return when the first message of a named actor's mailbox has arrived."""
-        first = self._mailboxes[name].first()
+        first = self._mailboxes[name].rows.first()
         return None if first is None else first.message.time
 
     def mail(self, name: str, after: int) -> Page:
         """Return the first messages of a mailbox whose numbers are above `after`."""
-        if (actor := self.get(name)) is None:
-            return Page([])
-        messages: list[Message] = []
-        size = 0
-        for seq in range(max(after, actor.handled) + 1, actor.received + 1):
-            if size >= PAGE_BYTES or len(messages) == PAGE_MESSAGES:
-                return Page(messages, more=True)
-            messages.append(self.timers[name].checked("", self._mailboxes[name][number_key(seq)].message))
-            size += size_of(messages[-1])
-        return Page(messages)
+        return self._mailboxes[name].page(after) if name in self else Page([])
 
     # -- commands of processes --------------------------------------------------------------------------------------------------
 
@@ -189,10 +190,16 @@ class ActorTable(dict[str, ActorRecord]):
 
     def begin_format(self, form: int) -> None:
         before = self.format
-        self.format = form
+        self.clock.format = form
         self.mark_formats(before)
         if before < CALLS and any(name.startswith(PREFIX) and DELETED in entries for name, entries in self._maps.items()):
             self.numbered = 1 << 32  # format 9 has not counted the messages of deleted actors
+        if before < DEPLOYS <= form:
+            self.schedule.begin_review()  # no earlier format has noticed a wrong clock
+            for name, keys in self.keyed.items():
+                keys.rows.count_large(0)
+                keys.grants.unpark()
+                self.stirred[name] = None
 
     def register(self, command: RegisterActor, index: int) -> Result:
         name = command.actor
@@ -206,7 +213,7 @@ class ActorTable(dict[str, ActorRecord]):
         self._add(ActorRecord(name, index))
         self._states.add(text_key(name), b"")
         if command.keyed:
-            self._add_keys(name, key_rows.Counters())
+            self._add_keys(name, key_rows.Counters(uncounted=None if self.format >= DEPLOYS else b""))
         if self._maps.delete(Delete(PREFIX + name, DELETED), index) != NOTHING:  # the positions are those of a deleted actor
             self[name].received = self[name].handled = self.numbered
             if command.oldest:
@@ -218,12 +225,14 @@ class ActorTable(dict[str, ActorRecord]):
 
     def _add(self, actor: ActorRecord) -> None:
         self[actor.name] = actor
-        self._mailboxes[actor.name] = self._tables.open(_MAIL, text_key(actor.name))
-        self.timers[actor.name] = Timers(self._tables, actor.name)
+        timers = self.timers[actor.name] = Timers(self._tables, actor.name, self.clock)
+        self._mailboxes[actor.name] = Mailbox(actor, timers, self._tables, self.clock)
         self.asks.add_actor(actor.name)
 
     def _add_keys(self, name: str, counters: key_rows.Counters) -> Keys:
         keys = self.keyed[name] = Keys(self[name], counters, self.timers[name], self._tables, self, self._changed)
+        if keys.needs_review:
+            self.unreviewed.add(name)
         return keys
 
     def send(self, command: SendMail, index: int) -> Result:
@@ -232,14 +241,27 @@ class ActorTable(dict[str, ActorRecord]):
         if refusal := next(filter(None, (self._misaddressed(actor.name, mail.headers) for mail in command.mail)), ""):
             return Refused(refusal)
         declined = []
+        reused = {}
         for place, mail in enumerate(command.mail):
             if self.receipts.knows(mail.ticket):
-                continue
-            if not self._append(actor, key_in(mail.headers), mail, limits=command):
+                if why := self._check_repeat(actor, mail):
+                    reused[place] = why
+                    declined += [place] if mail.asks else []
+            elif not self._append(actor, key_in(mail.headers), mail, limits=command):
                 declined.append(place)
             elif mail.headers and REQUEUED in mail.headers:
                 self._count_letter(actor.name, -1)
-        return Declined(declined) if declined else Done(index)
+        return Declined(declined, reused) if declined or reused else Done(index)
+
+    def _check_repeat(self, actor: ActorRecord, mail: Mail) -> str:
+        """Return why a message with a known ticket is no repeat, or ""."""
+        label = label_in(mail.headers)
+        if (earlier := self.receipts.other_label(mail.ticket, label)) is None:
+            return ""
+        if not mail.asks:  # nobody gets an error, so the status must tell
+            actor.dropped = f"{label or 'plain data'}, because {earlier or 'plain data'} had used its message_id"
+            actor.dropped_at = self.time
+        return id_is_used(actor.name, earlier, label)
 
     def _misaddressed(self, name: str, headers: dict[str, str] | None) -> str:
         return wrong_address(name, name in self.keyed, key_in(headers)) if self.format >= CALLS else ""
@@ -255,35 +277,14 @@ class ActorTable(dict[str, ActorRecord]):
                 return False
             self.numbered += 1
             self.stirred[actor.name] = None
-        elif limits is not None and (actor.received - actor.handled >= limits.most or actor.mail_bytes >= limits.most_bytes):
-            return False
+        elif self._mailboxes[actor.name].append(mail, order, limits):
+            self._changed(MailArrived(actor.name))
         else:
-            self._append_named(actor, mail, order)
-        self.receipts.add(mail.ticket)
+            return False
+        label = label_in(mail.headers)
+        self.receipts.add(mail.ticket, label if self.clock.format >= DEPLOYS else None)
+        self.asks.arrived(mail.ticket, label)
         return True
-
-    def _append_named(self, actor: ActorRecord, mail: Mail, order: int) -> None:
-        if actor.received == actor.handled:
-            actor.waiting_since = self.time
-        actor.received += 1
-        headers = mail.headers
-        if self.clock.skipped and self.format >= CALLS:  # the cluster before the restore has used this number
-            headers = (headers or {}) | {NUMBER_HEADER: str(actor.received + self.clock.skipped)}
-        message = Message(self.entry, order, "", actor.received, self.time, mail.data, headers, mail.asks)
-        actor.mail_bytes += size_of(message)
-        self._mailboxes[actor.name].add(number_key(message.seq), Waiting(message, mail.ticket, mail.keep))
-        self._changed(MailArrived(actor.name))
-
-    def _pop(self, actor: ActorRecord) -> Waiting:
-        mailbox = self._mailboxes[actor.name]
-        key = number_key(actor.handled + 1)
-        first = mailbox[key]
-        mailbox.remove(key)
-        actor.handled += 1
-        actor.mail_bytes -= size_of(first.message)
-        actor.waiting_since = self.time
-        self.timers[actor.name].handled("", first.message, self.clock.milliseconds)
-        return first
 
     def checkpoint(self, command: Checkpoint, index: int) -> Result:
         if (actor := self.get(command.actor)) is None or actor.name in self.keyed:
@@ -304,7 +305,7 @@ class ActorTable(dict[str, ActorRecord]):
         for output in command.outputs:
             self.emit(actor, output, command.letters)
         while actor.handled < command.handled:
-            waiting = self._pop(actor)
+            waiting = self._mailboxes[actor.name].pop()
             self.answer(actor, waiting, command.replies.get(waiting.message.seq), command.letters)
         for change in command.timers:
             self.change_timer(actor, "", change, len(self.timers[actor.name].rows) < command.most_timers, command.letters)
@@ -393,7 +394,12 @@ class ActorTable(dict[str, ActorRecord]):
         """Give waiting keys to free slots."""
         stirred, self.stirred = self.stirred, {}
         for name in stirred:
-            self.keyed[name].grants.assign()
+            keys = self.keyed[name]
+            keys.grants.assign()
+            if keys.needs_review:
+                self.unreviewed.add(name)
+            else:
+                self.unreviewed.discard(name)
 
     # -- timers -----------------------------------------------------------------------------------------------------------------
 
@@ -406,30 +412,26 @@ class ActorTable(dict[str, ActorRecord]):
             reason = "its timer was not set, because the actor has as many as the limit allows; cancel some, or use more keys"
             self._send_letter(Outgoing(output, actor.name, actor.node, letters), MAILBOX + actor.name, reason)
         elif change.data is not None:
-            self.expect_timer(change.at or now + change.after)
+            self.schedule.expect(change.at or now + change.after)
         return added or 0
 
-    def expect_timer(self, due: int) -> None:
-        self.timers_from = min(self.timers_from, due)
-
-    def find_next_timer(self) -> int:
-        """Return the earliest time under which a timer is filed. It may read the disk."""
-        self.timers_from = min((timers.next_due for timers in self.timers.values()), default=NEVER)
-        return self.timers_from
-
     def fire_timers(self, command: FireTimers, index: int) -> Result:
-        now = self.clock.milliseconds
-        names = sorted(name for name, timers in self.timers.items() if timers.next_due <= now)
-        for name in names:
-            timers = self.timers[name]
-            for _ in range(max(1, command.most // len(names))):  # so that no actor's timers wait for another's
-                if (due := timers.take(now)) is None:
-                    break
-                if not due.name:
-                    self.keyed[name].resume(due.key)
-                    self.stirred[name] = None
-                elif (mail := timers.fire(due, now, self._next_seq(self[name]))) is not None:
-                    self._append(self[name], due.key, mail)
+        for name, due in self.schedule.take_due(command.most):
+            if not due.name:
+                self.keyed[name].resume(due.key)
+                self.stirred[name] = None
+            elif (mail := self.timers[name].fire(due, self.clock.milliseconds, self._next_seq(self[name]))) is not None:
+                self._append(self[name], due.key, mail)
+        return Done(index)
+
+    def review(self, command: ReviewActors, index: int) -> Result:
+        for name, due in self.schedule.take_unreviewed(command.most):
+            (self.timers if due.name else self.keyed)[name].bring_forward(due)
+        self.schedule.expect(self.clock.milliseconds)
+        left = command.most
+        for name in sorted(self.unreviewed):
+            left -= self.keyed[name].rows.count_large(left)
+            self.stirred[name] = None
         return Done(index)
 
     # -- asks -------------------------------------------------------------------------------------------------------------------
@@ -463,7 +465,7 @@ class ActorTable(dict[str, ActorRecord]):
     def answer(self, actor: ActorRecord, waiting: Waiting, reply: Output | None, letters: str) -> None:
         """Settle a message that an actor has handled."""
         if waiting.message.headers and TIMER_HEADER in waiting.message.headers:  # a periodic one is filed again
-            self.expect_timer(self.clock.milliseconds)
+            self.schedule.expect(self.clock.milliseconds, fired_at=waiting.message.time)
         if waiting.ticket and reply is not None:
             self.asks.handled(waiting.ticket)
             self.emit(actor, reply._replace(ticket=waiting.ticket, keep=waiting.keep), letters)
@@ -510,9 +512,12 @@ class ActorTable(dict[str, ActorRecord]):
             self.asks.settle(output.ticket, Output("error", REFUSED, refusal.encode()))
         elif refusal:
             self._send_letter(outgoing, MAILBOX + output.target, f"the actor {outgoing.actor!r} has sent a message, but {refusal}")
-        elif not self.receipts.knows(output.ticket):  # no limit applies, since a circle of full mailboxes would stop
+        else:
             mail = Mail(output.data, output.headers, output.ticket, output.keep, output.kind == "ask")
-            self._append(self[output.target], key_in(output.headers), mail, order)
+            if not self.receipts.knows(output.ticket):  # no limit applies, since a circle of full mailboxes would stop
+                self._append(self[output.target], key_in(output.headers), mail, order)
+            elif not mail.asks and (why := self._check_repeat(self[output.target], mail)):
+                self._changed(TellDropped(f"a tell of the actor {outgoing.actor!r} was dropped: {why}"))
 
     def _send_letter(self, outgoing: Outgoing, topic: str, reason: str) -> None:
         output = outgoing.output
@@ -586,12 +591,8 @@ class ActorTable(dict[str, ActorRecord]):
 
     def lose_mail(self, name: str, data: bytes) -> None:
         """Empty the messages with this data. Only `coterie recover` calls this."""
-        mailbox = self._mailboxes[name]
-        for key, waiting in [row for row in mailbox.items() if row[1].message.data == data]:
-            mailbox.replace(key, Waiting(waiting.message._replace(data=None), b"", 0))
-            self[name].mail_bytes -= len(data)
-            if waiting.ticket:  # a repeat must arrive
-                self.receipts.tickets.remove(waiting.ticket)
+        for ticket in self._mailboxes[name].lose(data):  # a repeat must arrive
+            self.receipts.tickets.remove(ticket)
 
     def delete(self, command: DeleteActor, index: int) -> Result:
         name = command.actor
@@ -606,12 +607,14 @@ class ActorTable(dict[str, ActorRecord]):
         while actor.handled < actor.received:
             if actor.mail_bytes < after_step:
                 return Counted(actor.received - actor.handled)
-            self.discard(self._pop(actor))
+            self.discard(self._mailboxes[actor.name].pop())
         self._states.remove(text_key(name))
         self.timers.pop(name).clear("")
         self.asks.forget(Party(name, ""), lambda origin: True)
         del self.asks.answers[name], self.asks.waiters[name]
         self.keyed.pop(name, None)
+        self.unreviewed.discard(name)
+        self.schedule.unreviewed.pop(name, None)
         self.letters.pop(name, None)
         if self.format >= CALLS:
             self.numbered = max(self.numbered, actor.received)
@@ -627,8 +630,8 @@ class ActorTable(dict[str, ActorRecord]):
             ("actors", self.sent, pack(self.receipts.counters)),
             # Earlier versions refuse these two.
             *([("actors_10", self.numbered, pack(sorted(self.letters.items())))] if self.format >= CALLS else []),
-            *([("actors_11",)] if self.format >= DEPLOYS else []),
-            *(("actor", pack(fields_in(self.format, actor))) for actor in self.values()),
+            *([("actors_11", self.schedule.row())] if self.format >= DEPLOYS else []),
+            *(("actor", pack(fields_in(self.format, actor, "retry"))) for actor in self.values()),
             *(("actor_keys", name, keys.row()) for name, keys in self.keyed.items()),
             *([("actor_asks", self.asks.row())] if self.asks.open else []),
         ]
@@ -644,7 +647,7 @@ class ActorTable(dict[str, ActorRecord]):
         receipts = self.receipts
         return [
             *(self._mark, self._states, self.outbox, receipts.tickets, receipts.expiring, receipts.replies),
-            *self._mailboxes.values(),
+            *(mailbox.rows for mailbox in self._mailboxes.values()),
             *self.asks.answers.values(),
             *(table for timers in self.timers.values() for table in (timers.rows, timers.due)),
             *(table for keys in self.keyed.values() for table in keys.rows.all_tables()),
@@ -655,11 +658,12 @@ class ActorTable(dict[str, ActorRecord]):
             self.sent = row[0]
             self.receipts.counters = msgspec.msgpack.decode(row[1], type=Counters)
         elif kind == "actors_10":
-            self.format = CALLS
+            self.clock.format = CALLS
             self.numbered = row[0]
             self.letters = dict(msgspec.msgpack.decode(row[1], type=list[tuple[str, Letters]]))
         elif kind == "actors_11":
-            self.format = DEPLOYS
+            self.clock.format = DEPLOYS
+            self.schedule.load(row[0])
         elif kind == "actor":
             self._add(msgspec.msgpack.decode(row[0], type=ActorRecord))
         elif kind == "actor_keys":
@@ -675,6 +679,8 @@ class ActorTable(dict[str, ActorRecord]):
 
 def _plain(value: object) -> object:
     """Return a row in a form that msgpack takes, and that its table encodes alike."""
+    if isinstance(value, Due):
+        return due_row(value)
     return msgspec.structs.astuple(value) if isinstance(value, msgspec.Struct) else value
 
 

@@ -6,12 +6,13 @@ while the timer names it, which makes replacing and cancelling cheap.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
 
 from coterie.actors.state.actors.commands import Mail, Message, Tick, TimerChange
+from coterie.actors.state.actors.grants import Clock
 from coterie.actors.state.tables import Kind, Tables, pack, text_key, time_key
 from coterie.proto.record_batch import TIMER_HEADER
 
@@ -42,10 +43,16 @@ class Due(NamedTuple):
     time: int
     key: str
     name: str
+    pause: int = 0  # before that retry. 0 before format 11
+
+
+def due_row(due: Sequence[object]) -> Sequence[object]:
+    """Return the values to store. Without a pause, they are those of format 10."""
+    return due if any(due[3:]) else due[:3]
 
 
 TIMERS: Final = Kind[Timer](b"N", pack, msgspec.msgpack.Decoder(Timer).decode)  # by key and name, for each actor
-DUE: Final = Kind[Due](b"D", pack, msgspec.msgpack.Decoder(Due).decode)  # by time, key and name, for each actor
+DUE: Final = Kind[Due](b"D", lambda due: pack(due_row(due)), msgspec.msgpack.Decoder(Due).decode)  # by time, key and name, for each actor
 
 
 def timer_key(key: str, name: str) -> bytes:
@@ -59,7 +66,8 @@ def due_key(due: Due) -> bytes:
 class Timers:
     """A named actor has the key ""."""
 
-    def __init__(self, tables: Tables, actor: str) -> None:
+    def __init__(self, tables: Tables, actor: str, clock: Clock) -> None:
+        self._clock = clock
         self.rows = tables.open(TIMERS, text_key(actor))
         self.due = tables.open(DUE, text_key(actor))
 
@@ -106,7 +114,7 @@ class Timers:
             timer.due = before.due
             timer.seq = before.seq if change.digest == before.digest else 0
             if before.seq and not timer.seq:
-                timer.due = _next_tick(before, now)
+                timer.due = self._next_tick(before)
         if not before.seq and before.filed <= timer.due:
             timer.filed = before.filed
         elif not timer.seq:
@@ -151,17 +159,27 @@ class Timers:
         self.rows.replace(row, timer)
         return timer.mail()
 
-    def handled(self, key: str, message: Message, now: int) -> int:
+    def handled(self, key: str, message: Message) -> int:
         """Note that a message has left the mailbox."""
         if (timer := self._sender(key, message)) is None:
             return 0
         if not timer.every:
             return self._remove(timer)
-        timer.due = _next_tick(timer, now)
+        timer.due = self._next_tick(timer)
         self.rows.replace(timer_key(key, timer.name), self._filed(timer))
         return 0
 
+    def _next_tick(self, timer: Timer) -> int:
+        """Return the time of the next tick. Missed ones are not caught up."""
+        now = self._clock.milliseconds
+        return min(timer.due + timer.every * (max(0, now - timer.due) // timer.every + 1), NEVER - 1)
 
-def _next_tick(timer: Timer, now: int) -> int:
-    """Return the time of the next tick. Missed ones are not caught up."""
-    return min(timer.due + timer.every * (max(0, now - timer.due) // timer.every + 1), NEVER - 1)
+    def bring_forward(self, due: Due) -> None:
+        """Let a periodic timer tick within one period."""
+        row = timer_key(due.key, due.name)
+        timer = self.rows[row]
+        latest = self._clock.milliseconds + timer.every
+        if timer.every and timer.due > latest:
+            self.unfile(due)
+            timer.due = latest
+            self.rows.replace(row, self._filed(timer))

@@ -7,38 +7,41 @@ from typing import Final, NamedTuple
 
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.actors.commands import FireTimers, RecallKeys
+from coterie.actors.state.actors.commands import FireTimers, RecallKeys, ReviewActors
 from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.actors.timers import NEVER
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
-from coterie.proto.record_batch import CALLS
+from coterie.proto.record_batch import CALLS, DEPLOYS
 
 FIRE_PAUSE: Final = 0.005  # seconds between two commands that fire timers, so that each has several
+REVIEW_PAUSE: Final = 0.05  # seconds between two steps of a review, so that other commands have most of the time
 RETRY_PAUSE: Final = 0.2  # seconds
 CLOCK_CHECK: Final = 1.0  # seconds between two looks at the wall clock, which may step
 SILENCE: Final = 2.5  # seconds after which a worker that hasn't asked for further grants loses those that it hasn't confirmed
 
 
 class TimerFiring:
-    """Fires timers on the leader, one command at a time. Call `check` at `wake_at`."""
+    """Fires timers and reviews actors on the leader. Call `check` at `wake_at`."""
 
     def __init__(self, ports: Ports, propose: Propose) -> None:
         self._ports = ports
         self._propose = propose
         self._leads = False
         self._not_before = -math.inf  # infinity while a command is under way
+        self._review_at = -math.inf  # likewise
         self._planned = NEVER, math.inf  # a time of the log, and when to look at it
 
     def set_topology(self, topology: Topology) -> None:
         self._leads = topology.leads
 
     def wake_at(self, table: ActorTable) -> float:
-        if not self._leads or table.format < CALLS:
+        if not self._leads or table.clock.format < CALLS:
             return math.inf
-        if table.timers_from != self._planned[0]:
-            self._plan(table.timers_from, self._ports.now())
-        return max(self._planned[1], self._not_before)
+        if table.schedule.none_before != self._planned[0]:
+            self._plan(table.schedule.none_before, self._ports.now())
+        fire_at = max(self._planned[1], self._not_before)
+        return min(fire_at, self._review_at) if table.unreviewed or table.schedule.unreviewed else fire_at
 
     def _plan(self, due: int, now: float) -> None:
         self._planned = due, math.inf if due == NEVER else now + min(CLOCK_CHECK, max(due / 1000 - self._ports.wall(), 0.0) + 0.001)
@@ -47,10 +50,17 @@ class TimerFiring:
         if now < self.wake_at(table):
             return
         wall = self._ports.wall() * 1000
-        if table.timers_from <= wall and table.find_next_timer() <= wall:
+        has_gone_back = table.format >= DEPLOYS and table.schedule.has_gone_back(wall)
+        if now >= self._review_at and (has_gone_back or table.unreviewed or table.schedule.unreviewed):
+            self._review_at = math.inf
+            self._ports.when_done(self._propose(ReviewActors(), None), self._reviewed)
+        if now >= self._not_before and table.schedule.none_before <= wall and table.schedule.find_next() <= wall:
             self._not_before = math.inf
             self._ports.when_done(self._propose(FireTimers(), None), self._fired)
-        self._plan(table.timers_from, now)
+        self._plan(table.schedule.none_before, now)
+
+    def _reviewed(self, answer: LightFuture) -> None:
+        self._review_at = self._ports.now() + (REVIEW_PAUSE if answer.error is None else RETRY_PAUSE)
 
     def _fired(self, answer: LightFuture) -> None:
         self._not_before = self._ports.now() + (FIRE_PAUSE if answer.error is None else RETRY_PAUSE)

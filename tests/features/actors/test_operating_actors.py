@@ -144,7 +144,7 @@ def test_a_state_that_is_not_valid_is_refused(cluster: LocalCluster, tmp_path: P
 
 
 def test_an_actor_without_a_process_is_deleted_with_a_large_mailbox(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.actors.state.actors.reports.PATIENCE", 0)
+    monkeypatch.setattr("coterie.actors.state.actors.reports.STALLED_AFTER", 0)
     assert "a process on 'n2' has the actor" in run(cluster["n3"], "actors", "delete", "billing", code=1)
     node = stop_its_host(cluster)
     for _ in range(5):
@@ -226,7 +226,7 @@ def test_the_role_read_sees_no_state_message_or_reply(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["a\nb\x1b[2J\u202e", "two  spaces", "-x", "it's <b>$(x)</b> [red]/*?&#\\ 😀\u200d"])
 def test_any_name_is_shown_as_text_and_the_suggested_command_works(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.actors.state.actors.reports.PATIENCE", 0)
+    monkeypatch.setattr("coterie.actors.state.actors.reports.STALLED_AFTER", 0)
     with LocalCluster(1, directory=tmp_path) as cluster:
         node = cluster["n1"]
         node.register(Billing, name=name)

@@ -269,7 +269,7 @@ class Buyer(ClusterActor[None]):
 
 @pytest.mark.parametrize("key", [None, "ada"], ids=["named", "key"])
 def test_a_long_ask_names_its_callee_and_only_the_callee_hangs(node: LocalNode, monkeypatch: pytest.MonkeyPatch, key: str | None) -> None:
-    for constant in ("reports.HUNG", "reports.PATIENCE", "key_queries.HUNG"):
+    for constant in ("reports.HUNG", "reports.STALLED_AFTER", "key_queries.HUNG"):
         monkeypatch.setattr(f"coterie.actors.state.actors.{constant}", 0)
     gate = threading.Event()
     node.register(Cart, name="slow", each="key", args=(gate,))
@@ -296,3 +296,15 @@ def test_a_long_ask_names_its_callee_and_only_the_callee_hangs(node: LocalNode, 
     finally:
         gate.set()
     eventually(lambda: (found := row(node, "buyer")).waiting == 0 and (found.waits_for, found.oldest_ask) == ((), None))
+
+
+def test_the_status_warns_of_large_states_and_the_list_names_their_keys(node: LocalNode) -> None:
+    node.register(Cart, name="single")
+    node.actor_named("single", Cart).ask(Cart.add, "x" * 900_000)
+    for key, size in {"ada": 10, "bob": 1000, "eve": 900_000}.items():
+        cart(node, key).ask(Cart.add, "x" * size)
+    eventually(lambda: row(node).problems == row(node, "single").problems == ("large",))
+    listed = json.loads(run(node, "actors", "keys", "cart", "--largest", "--limit", "2", "--output", "json"))
+    assert [each["key"] for each in listed["keys"]] == ["eve", "bob"]
+    run(node, "actors", "delete", "cart", "--key", "eve")
+    eventually(lambda: not row(node).problems)

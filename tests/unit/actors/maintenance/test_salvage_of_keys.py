@@ -16,7 +16,7 @@ from coterie.actors.maintenance.salvage.build import build
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.stopped import stopped_node
 from coterie.actors.maintenance.stores import read_entries
-from coterie.actors.state.actors.commands import NO_STATE, ChangeKey, Checkpoint, FireTimers, Output
+from coterie.actors.state.actors.commands import NO_STATE, BeginFormat11, ChangeKey, Checkpoint, FireTimers, Output
 from coterie.actors.state.actors.keys import DELETE_STEP
 from coterie.actors.state.commands import encode
 from coterie.actors.state.state import SharedState
@@ -234,3 +234,20 @@ def test_a_stopped_host_deletes_a_class_with_workers_and_many_keys(tmp_path: Pat
         state = replayed(node.buffer, read_entries(node.log, node.applied[0] + 1, node.last[0]))
         with closing(state.tables):
             assert list(state.actors) == ["billing"]
+
+
+@pytest.mark.parametrize("table", [b"A", b"J"])
+def test_a_salvage_keeps_what_format_11_has_added(tmp_path: Path, table: bytes) -> None:
+    class NewShop(Shop):
+        def before_commit(self) -> None:
+            self.do(BeginFormat11())
+            super().before_commit()
+
+    shop = NewShop()
+    path = shop.store(tmp_path / "n1")
+    assert not inspect(path).damage
+    damage(path, table)
+    new, losses = salvaged(path)
+    with state_in(new) as state:
+        assert (state.format, losses) == (11, [])
+        assert list(state.actors.rows()) == list(shop.state.actors.rows())

@@ -1,0 +1,73 @@
+"""The mailbox of a named actor. Pure code. Its counters are in the `ActorRecord`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from coterie.actors.state.actors.commands import ActorRecord, Mail, Message, Page, SendMail, Waiting, size_of
+from coterie.actors.state.actors.grants import Clock
+from coterie.actors.state.actors.timers import Timers
+from coterie.actors.state.tables import Kind, Tables, number_key, pack, text_key
+from coterie.proto.record_batch import CALLS, NUMBER_HEADER
+
+PAGE_MESSAGES: Final = 1024
+PAGE_BYTES: Final = 1 << 20  # a page ends with the message that exceeds this
+
+_MAIL: Final = Kind[Waiting](b"M", pack, msgspec.msgpack.Decoder(Waiting).decode)  # by number, for each actor
+
+
+class Mailbox:
+    def __init__(self, actor: ActorRecord, timers: Timers, tables: Tables, clock: Clock) -> None:
+        self._actor = actor
+        self._timers = timers
+        self._clock = clock
+        self.rows = tables.open(_MAIL, text_key(actor.name))
+
+    def page(self, after: int) -> Page:
+        """Return the first messages whose numbers are above `after`."""
+        messages: list[Message] = []
+        size = 0
+        for seq in range(max(after, self._actor.handled) + 1, self._actor.received + 1):
+            if size >= PAGE_BYTES or len(messages) == PAGE_MESSAGES:
+                return Page(messages, more=True)
+            messages.append(self._timers.checked("", self.rows[number_key(seq)].message))
+            size += size_of(messages[-1])
+        return Page(messages)
+
+    def append(self, mail: Mail, order: int, limits: SendMail | None) -> bool:
+        """Add a message, unless that exceeds the limits of an outside sender."""
+        actor = self._actor
+        clock = self._clock
+        if limits is not None and (actor.received - actor.handled >= limits.most or actor.mail_bytes >= limits.most_bytes):
+            return False
+        if actor.received == actor.handled:
+            actor.waiting_since = clock.time
+        actor.received += 1
+        headers = mail.headers
+        if clock.skipped and clock.format >= CALLS:  # the cluster before the restore has used this number
+            headers = (headers or {}) | {NUMBER_HEADER: str(actor.received + clock.skipped)}
+        message = Message(clock.entry, order, "", actor.received, clock.time, mail.data, headers, mail.asks)
+        actor.mail_bytes += size_of(message)
+        self.rows.add(number_key(message.seq), Waiting(message, mail.ticket, mail.keep))
+        return True
+
+    def pop(self) -> Waiting:
+        actor = self._actor
+        key = number_key(actor.handled + 1)
+        first = self.rows[key]
+        self.rows.remove(key)
+        actor.handled += 1
+        actor.mail_bytes -= size_of(first.message)
+        actor.waiting_since = self._clock.time
+        self._timers.handled("", first.message)
+        return first
+
+    def lose(self, data: bytes) -> list[bytes]:
+        """Empty the messages with this data, and return their tickets."""
+        lost = {key: waiting for key, waiting in self.rows.items() if waiting.message.data == data}
+        for key, waiting in lost.items():
+            self.rows.replace(key, Waiting(waiting.message._replace(data=None), b"", 0))
+            self._actor.mail_bytes -= len(data)
+        return [waiting.ticket for waiting in lost.values() if waiting.ticket]
