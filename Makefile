@@ -6,6 +6,10 @@ SEEDS ?= 2000
 ROUNDS ?= 100
 WORKERS ?= 4
 LOWEST := build/lowest
+NEWEST := build/newest
+# The tests of actors, values and tasks that `make newest` chooses from, and the packages that they import.
+NEWEST_TESTS := tests/unit/actors/service tests/features/actors tests/features/tasks
+NEWEST_PACKAGES := django freezegun httpx hypothesis numpy pytest pytest-timeout pytest-xdist sqlmodel
 # Tests that try many seeds or examples run a quarter of them.
 PYTEST := COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest
 # In this mode, pytest-xdist repeats a test whose worker has crashed.
@@ -29,13 +33,14 @@ OWN_RULES := sim histories scenarios guides features/broadcasts/test_channels.py
 	unit/test_docs.py unit/test_layout.py
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts quick rest alone lowest lowest-install peers integration long sim chaos chaos-actors chaos-examples chaos-tasks chaos-celery chaos-full chaos-damage chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts quick rest alone lowest lowest-install newest newest-install peers integration long sim chaos chaos-actors chaos-examples chaos-tasks chaos-celery chaos-full chaos-damage chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and the quick tests (creates the environment first)"
 	@echo "make rest       the other tests that run in parallel"
 	@echo "make alone      the tests that measure times"
 	@echo "make lowest     the quick tests with the lowest allowed versions of the dependencies"
+	@echo "make newest     the quick tests of actors, values and tasks on the newest Python of conda-forge (needs micromamba)"
 	@echo "make integration  rolling upgrades, and clusters with Go peers"
 	@echo "make long       all other slow tests"
 	@echo "make demo       three processes survive the loss of their leader"
@@ -110,6 +115,23 @@ lowest-install: $(LOWEST)/.installed
 
 lowest: lowest-install
 	COTERIE_TEST_CAMPAIGNS=short $(LOWEST)/bin/python -m pytest --level quick -n $(WORKERS) --dist worksteal $(OWN_RULES:%=--ignore=tests/%)
+
+$(NEWEST)/.installed: pyproject.toml tools/newest.py
+	rm -rf $(NEWEST)
+	micromamba create --quiet --yes --prefix $(abspath $(NEWEST)) --override-channels --channel conda-forge python pip
+	$(NEWEST)/bin/python -m tools.newest $(NEWEST_PACKAGES)
+	@touch $@
+
+ifeq ($(shell command -v micromamba),)
+newest newest-install:
+	@echo "skipping the tests on the newest Python; install micromamba to run them"
+else
+newest-install: $(NEWEST)/.installed
+
+newest: newest-install
+	@$(NEWEST)/bin/python --version
+	COTERIE_TEST_CAMPAIGNS=short $(NEWEST)/bin/python -m pytest --level quick -n $(WORKERS) --dist worksteal $(NEWEST_TESTS)
+endif
 
 test: install
 	@$(MAKE) --no-print-directory --keep-going -j 2 quick lint contracts types

@@ -37,6 +37,7 @@ from coterie.actors.handler_messages import (
 )
 from coterie.actors.messages import DeadLetter, Each, StartAt
 from coterie.actors.runtime import Actor
+from coterie.actors.runtime.annotations import written_signature
 from coterie.actors.runtime.databases import FreshConnections
 from coterie.actors.runtime.overrides import calls_inherited, locks_taken, needs_no_arguments
 from coterie.actors.runtime.registry import InternalEntry
@@ -484,7 +485,7 @@ class ObjectHandler(HandlerActor):
 
 def _takes(method: Callable[..., Any], name: str, after: int) -> bool:
     """Return whether a method takes `name` after its `after` positional arguments."""
-    parameters = inspect.signature(method).parameters
+    parameters = written_signature(method).parameters
     return name in parameters and (parameters[name].kind is inspect.Parameter.KEYWORD_ONLY or name not in list(parameters)[:after])
 
 

@@ -9,6 +9,8 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from types import CodeType
 
+from coterie.actors.runtime.annotations import written_signature
+
 
 def calls_inherited(kind: type, base: type, name: str, through_helpers: bool = False) -> bool:
     """Return whether each override of a method may call the one that it inherits.
@@ -98,7 +100,7 @@ def needs_no_arguments(method: object) -> bool:
     if not callable(method):
         return False
     try:
-        inspect.signature(method).bind()
+        written_signature(method).bind()
     except TypeError:
         return False
     except ValueError:  # some built-in methods have no signature

@@ -10,7 +10,6 @@ import functools
 import inspect
 import itertools
 import re
-import sys
 from collections.abc import Callable
 from inspect import Parameter, Signature
 from pathlib import Path
@@ -18,6 +17,7 @@ from types import FunctionType
 from typing import Final, ForwardRef, cast
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.runtime.annotations import written_signature
 from coterie.actors.service.calls import wrappers
 
 _VARIABLE: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
@@ -25,14 +25,6 @@ _RUN: Final = re.compile(r"\bRun\b")
 _VALUE_TYPE: Final = re.compile(
     r"(\w+\.)*(Optional\[)?(\w+\.)*(str|bytes|int|float|bool|list|dict|set|tuple|date|datetime|timedelta|Path)\b"
 )
-
-
-if sys.version_info >= (3, 14):
-    import annotationlib
-
-    _signature = functools.partial(inspect.signature, annotation_format=annotationlib.Format.FORWARDREF)  # names may be undefined
-else:
-    _signature = inspect.signature
 
 
 def name_of(function: object) -> str:
@@ -75,7 +67,7 @@ def signature_of(function: Callable[..., object], own: bool = False) -> Signatur
     if any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in (function, type(function).__call__)):
         raise _generator(function)
     try:
-        inner, outer = _signature(function), _signature(function, follow_wrapped=not inspect.isfunction(function))
+        inner, outer = written_signature(function), written_signature(function, follow_wrapped=not inspect.isfunction(function))
     except ValueError:
         raise InvalidRequest(f"the parameters of {name_of(function)} are unknown; call it from a function of your own") from None
     if own:

@@ -6,13 +6,14 @@ This module never imports pydantic, which is optional and slow to import.
 from __future__ import annotations
 
 import dataclasses
-import inspect
 import types
 import typing
 from collections.abc import Iterator
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, Union, get_args, get_origin
 
 import attrs
+
+from coterie.actors.runtime.annotations import written_annotations
 
 
 class Open:
@@ -81,6 +82,10 @@ class Shape:
     def members(self) -> list[Shape]:
         """The members of a union. Any other shape is its own only member."""
         return self.args if self.cls is Union else [self]
+
+    @property
+    def is_class(self) -> bool:
+        return self.cls is not Union and isinstance(self.cls, type)  # `Union` is a class from Python 3.14 on
 
     @property
     def is_row(self) -> bool:
@@ -172,7 +177,7 @@ def has_fields(cls: Any) -> bool:
     if not isinstance(cls, type):
         return False
     if issubclass(cls, tuple):
-        return hasattr(cls, "_fields") and any(inspect.get_annotations(base) for base in cls.__mro__)
+        return hasattr(cls, "_fields") and any(written_annotations(base) for base in cls.__mro__)
     return dataclasses.is_dataclass(cls) or attrs.has(cls) or is_struct(cls) or is_model(cls)
 
 
@@ -186,7 +191,7 @@ def keys_of(cls: Any) -> dict[str, str]:
         return {field.name: field.name for field in dataclasses.fields(cls)}
     if attrs.has(cls):
         return {field.name: field.name for field in attrs.fields(cls)}
-    return {name: name for name in (cls.__annotations__ if is_typed_dict(cls) else cls._fields)}
+    return {name: name for name in (written_annotations(cls) if is_typed_dict(cls) else cls._fields)}
 
 
 def tag_of(members: list[Shape]) -> str | None:
@@ -225,7 +230,7 @@ def _hints(cls: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
         for base in vars(owner).get("__orig_bases__", ()):
             given = [_substituted(each, own) for each in get_args(base)]
             bound.setdefault(get_origin(base), dict(zip(getattr(get_origin(base), "__parameters__", ()), given, strict=False)))
-        for name in inspect.get_annotations(owner).keys() - done:
+        for name in written_annotations(owner).keys() - done:
             hints[name] = _substituted(hints.get(name, Any), own)
             done.add(name)
     return hints

@@ -54,8 +54,8 @@ def holding(shape: Shape, cls: type) -> list[Shape]:
 def declared(member: Shape) -> Container | None:
     """Return the container that an annotation names, if it names one."""
     if member.cls is defaultdict:
-        item = member.arg(1).cls
-        return Container(defaultdict, item if isinstance(item, type) and item is not object else None)
+        item = member.arg(1)
+        return Container(defaultdict, item.cls if item.is_class and item.cls is not object else None)
     if member.cls in CONTAINERS.values():
         return Container(member.cls)
     if member.cls is abc.Set:

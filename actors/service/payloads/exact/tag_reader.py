@@ -64,7 +64,7 @@ def check_readable(shape: Shape, path: str, seen: frozenset[Shape] = frozenset()
         unset = {field.name for field in dataclasses.fields(cls) if not field.init} if dataclasses.is_dataclass(cls) else set()
         for name in shape.fields.keys() - unset if not is_struct(cls) or not cls.__struct_config__.omit_defaults else ():
             check_readable(shape.fields[name].shape, f"{path}.{name}", seen | {shape})
-    elif isinstance(cls, type) and bare_reader(shape) is None and not any(tags.subclasses(cls)):
+    elif shape.is_class and bare_reader(shape) is None and not any(tags.subclasses(cls)):
         may_get_subclasses = inspect.isabstract(cls) and cls.__module__ != "collections.abc"
         if not may_get_subclasses:
             raise InvalidRequest(f"{path} has the type {shape}, which does not describe JSON; use a dataclass, or plain data such as text")

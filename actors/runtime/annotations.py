@@ -1,0 +1,40 @@
+"""Reads the application's annotations and type parameters alike on each Python."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from functools import partial
+from types import GenericAlias, new_class
+from typing import Any, Generic, cast, get_args
+
+# From 3.14 on, an annotation without quotes may name a class that is defined later, or only for type checkers.
+if sys.version_info >= (3, 14):
+    import annotationlib
+
+    written_signature = partial(inspect.signature, annotation_format=annotationlib.Format.FORWARDREF)
+    written_annotations = partial(annotationlib.get_annotations, format=annotationlib.Format.FORWARDREF)
+else:
+    written_signature = inspect.signature
+    written_annotations = inspect.get_annotations
+
+
+class Parameterized:
+    """Stands for `Generic` in a class that also derives from `ABC`.
+
+    A class with both would fix their order, so it could not be combined with the mixins that have the other order.
+    """
+
+    def __init_subclass__(cls, **kwargs: object) -> None:
+        # An alias collects the type variables of its arguments.
+        cast(Any, cls).__parameters__ = GenericAlias(tuple, vars(cls).get("__orig_bases__", ())).__parameters__
+        super().__init_subclass__(**kwargs)
+
+    def __class_getitem__(cls, arguments: object) -> object:
+        if inherited := getattr(super(), "__class_getitem__", None):  # the application has added `Generic`
+            return inherited(arguments)
+        if cls is Parameterized:
+            return GenericAlias(cls, arguments)
+        # `typing` checks and converts the arguments, and fills in their defaults.
+        twin: Any = new_class(cls.__name__, (cast(Any, Generic)[vars(cls)["__parameters__"]],))
+        return GenericAlias(cls, get_args(twin[arguments]))
