@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import inspect
+import threading
+import uuid
 from collections.abc import Awaitable
-from typing import TYPE_CHECKING, Any, Generic, Never, TypeVar
+from typing import TYPE_CHECKING, Any, Never, TypeVar
 
 import pykka
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.handler import Record
+from coterie.actors.runtime.on_demand import OnDemand
 from coterie.actors.service.actors.inside.call import GuardedState, Inbox, open_call
+from coterie.actors.service.actors.inside.node import ActorNode, AsyncActorNode
+from coterie.actors.service.actors.inside.timers import Timers
 
 if TYPE_CHECKING:
-    from coterie.actors.service.actors.inside.node import ActorNode, AsyncActorNode
-    from coterie.actors.service.actors.inside.timers import Timers
+    from typing import Generic
+else:
+    from coterie.actors.runtime.annotations import Parameterized as Generic
 
 S = TypeVar("S")
 
@@ -31,6 +37,17 @@ class StatefulActor(Generic[S]):
     if TYPE_CHECKING:  # so that the address of a class without `on_receive` takes only calls of methods
 
         def on_receive(self, message: Never) -> object: ...
+
+    else:  # most keys never use these attributes of pykka, which are costly to make
+        actor_urn = OnDemand(lambda _: uuid.uuid4().urn)
+        actor_stopped = OnDemand(lambda _: threading.Event())
+        _actor_ref = OnDemand(pykka.ActorRef)
+
+        def __init__(self, /, *args: object, **kwargs: object) -> None:
+            if getattr(super().__init__, "__func__", None) is pykka.Actor.__init__:
+                self.actor_inbox = self._create_actor_inbox()
+            else:  # a mixin stands between this class and pykka's
+                super().__init__(*args, **kwargs)
 
     @staticmethod
     def _create_actor_inbox() -> Any:

@@ -12,6 +12,7 @@ import pykka
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import RegisterHandler, StartAt
+from coterie.actors.runtime.annotations import written_signature
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.service.actors.actor import AsyncClusterActor, StatefulActor
 from coterie.actors.service.actors.encoding.codec import ANY_JSON, Classes
@@ -72,17 +73,17 @@ class ActorClass:
             raise InvalidRequest(f"{cls.__name__}.migrate_state is `async`, but callers of `state()` run it too; define it without `async`")
         try:
             self.create: partial[Any] = partial(cls, *args, **(kwargs or {}))
-            inspect.signature(cls.__init__).bind(None, *self.create.args, **self.create.keywords)
+            written_signature(_constructor(cls)).bind(None, *self.create.args, **self.create.keywords)
         except TypeError as error:
             raise InvalidRequest(f"the constructor of {cls.__name__} can't be called: {error}; correct args=… or kwargs=…") from None
-        parameters = list(inspect.signature(cls.on_receive).parameters)
+        parameters = list(written_signature(cls.on_receive).parameters)
         self.messages = Classes(receive_annotation(cls, parameters[:2][-1]) if takes is None else takes)
         self.reader = MessageReader(cls, self.messages, self.replies)
         self.state = _state_codec(cls) if issubclass(cls, StatefulActor) else None
 
     def without_first_state(self) -> InvalidRequest | None:
         """Return the error of each start without a stored state, if it is certain."""
-        may_set_it = self.cls.__init__.__module__.partition(".")[0] not in ("pykka", "coterie") or hasattr(self.cls, "state")
+        may_set_it = _constructor(self.cls).__module__.partition(".")[0] not in ("pykka", "coterie") or hasattr(self.cls, "state")
         try:
             if self.state is not None and not may_set_it:
                 self.state.encode(self.state.first())
@@ -127,6 +128,11 @@ class Offer(NamedTuple):
         return RegisterActor(self.name, self.start_at == "oldest", keyed=bool(self.concurrency))
 
 
+def _constructor(cls: type) -> Any:
+    """Return the `__init__` that takes the arguments. Ours passes them on to a mixin."""
+    return next(vars(base)["__init__"] for base in cls.__mro__ if "__init__" in vars(base) and base is not StatefulActor)
+
+
 def _call_options(message: RegisterHandler) -> CallOptions:
     retries: object = message.retries
     if retries is not None and not (type(retries) is int and 0 <= retries <= MAX_RETRIES):
@@ -167,7 +173,7 @@ def read_state(cls: type | None, stored: bytes | None) -> Any:
     if cls is None or not issubclass(cls, StatefulActor):
         return None if stored is None else ANY_JSON(stored)
     codec = _state_codec(cast(type, cls))
-    return codec.first() if stored is None else codec.load(stored, cls.migrate_state)
+    return codec.first() if stored is None else codec.load(stored, cls.migrate_state, only_reads=True)
 
 
 @lru_cache(maxsize=1024)

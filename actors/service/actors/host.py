@@ -33,12 +33,12 @@ from coterie.actors.state.messages import GetDeliveryRules, StateRead, random_id
 from coterie.actors.state.positions import BEGUN, PREFIX
 from coterie.proto.packing import pack
 
-PATIENCE: Final = 5.0  # seconds that the caller waits for the cluster. The registration then continues in the background
+REGISTRATION_WAIT: Final = 5.0  # seconds that the caller waits for the cluster. The registration then continues in the background
 PAUSE: Final = 1.0  # seconds before an instance follows one that has given up. They double, up to `LONGEST_PAUSE`
 LONGEST_PAUSE: Final = 8.0
 STEADY: Final = 60.0  # seconds after which an instance's end counts as its first
-OFFER_PATIENCE: Final = 2.0  # seconds for which a registration, and this process's messages, wait for its offer of slots
-RELEASE_PATIENCE: Final = 2.0  # seconds
+OFFER_WAIT: Final = 2.0  # seconds for which a registration, and this process's messages, wait for its offer of slots
+RELEASE_WAIT: Final = 2.0  # seconds for the cluster to confirm that the turn is free
 
 T = TypeVar("T")
 Steps = Generator[None, None, T]  # work that yields while it waits. The engine resumes it whenever something may have changed
@@ -96,7 +96,7 @@ class ClassHost(HandlerActor):
         self._offered: LightFuture[None] = LightFuture()
         if offer.concurrency:  # otherwise only the processes of an earlier version could get its first messages, and would fail them
             hold_back(engine.link, offer.name, self._offered)
-            engine.at(clock.now() + OFFER_PATIENCE, self._note_offer)
+            engine.at(clock.now() + OFFER_WAIT, self._note_offer)
         self._steps = self._live(expect(engine.link, offer.name))
 
     # -- any thread -------------------------------------------------------------------------------------------------------------
@@ -135,7 +135,7 @@ class ClassHost(HandlerActor):
         """Leave, and wait until the turn has passed on."""
         self.leave()
         with contextlib.suppress(pykka.Timeout):
-            self.ended.get(timeout=self._offer.grace + RELEASE_PATIENCE)
+            self.ended.get(timeout=self._offer.grace + RELEASE_WAIT)
 
     def _wake(self) -> None:
         self._engine.soon(self._resume)
@@ -210,17 +210,17 @@ class ClassHost(HandlerActor):
             self.created.set(None)
 
     def _register(self) -> Steps[None]:
-        if (refusal := self._definition.without_first_state()) is not None:
+        if (problem := self._definition.without_first_state()) is not None:
             stored: bytes | None = b""
             with contextlib.suppress(CoterieError):  # the instance then reports the fault
                 _, stored = yield from self._stored()
             if stored is None:
-                raise refusal
+                LOG.warning("the actor %r waits until `coterie actors replace` gives it a state: %s", self.handler_name, problem)
         if self.handler_topics:
             yield from self._ask(RegisterHandler(self.actor_ref))
         yield from self._create()
         self._release_peers()
-        until = clock.now() + PATIENCE
+        until = clock.now() + REGISTRATION_WAIT
         while self.handler_topics and not self.registered.done and (left := until - clock.now()) > 0:
             with contextlib.suppress(CoterieError):  # once it has positions, any host can continue there
                 if msgpack.unpackb((yield from self._ask(StateRead("get", pack((PREFIX + self.handler_name, BEGUN)), left, "local")))):
@@ -232,7 +232,7 @@ class ClassHost(HandlerActor):
         warned = False
         while True:
             try:
-                result = decode_result((yield from self._ask(request(self._offer.command, PATIENCE))).result)
+                result = decode_result((yield from self._ask(request(self._offer.command, REGISTRATION_WAIT))).result)
             except AccessDenied:
                 raise
             except CoterieError as error:
@@ -277,7 +277,7 @@ class ClassHost(HandlerActor):
                 item, granted = self._queue()  # first, so that the cluster knows throughout that a process has the actor
                 _release(before)
         except Exception:
-            yield from self._outlast(_release(item), RELEASE_PATIENCE)
+            yield from self._outlast(_release(item), RELEASE_WAIT)
             raise
 
     def _queue(self) -> tuple[TaskLock, LightFuture[None]]:

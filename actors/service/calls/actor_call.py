@@ -6,6 +6,7 @@ Tasks and the supervisor use this module, so it imports nothing of actors.
 from __future__ import annotations
 
 from contextvars import ContextVar
+from functools import lru_cache
 from typing import Final, Protocol
 
 from coterie.transport.logs import Log
@@ -25,6 +26,18 @@ class InProgress(Protocol):
 
 CURRENT_CALL: Final[ContextVar[InProgress | None]] = ContextVar("coterie_actor_call", default=None)
 _warned: Final[set[tuple[str, str]]] = set()
+
+
+@lru_cache(maxsize=4096)
+def warn_once(text: str) -> None:
+    LOG.warning("%s", text)
+
+
+def warn_of_late_change(actor_class: type) -> None:
+    warn_once(
+        f"{actor_class.__qualname__} changes self.state from a task that has outlived its call, so the change may be lost; "
+        "await the task inside its call, or make the change in a method that a timer or a message calls"
+    )
 
 
 def warn_of_bypass(what: str, remedy: str) -> None:

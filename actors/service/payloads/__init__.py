@@ -56,6 +56,7 @@ def encode(value: Any) -> bytes:
     return (_by_class.get(type(value)) or _for_class(type(value)))(value)
 
 
+@functools.lru_cache(maxsize=_MAX_CLASSES)
 def class_name(cls: type) -> str:
     """Return the name that a published value of this class carries.
 

@@ -41,7 +41,7 @@ MISMATCH: Final = (ValueError, TypeError, msgspec.DecodeError)  # in msgspec 0.2
 read_json: Final = msgspec.json.Decoder().decode
 _object: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _array: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
-_QUOTED: Final = re.compile(r"(Invalid (?:enum )?value) .*?((?: - at (?:`key` in )?`\$[\w.\[\]]*`)?)$", re.DOTALL)
+_QUOTED: Final = re.compile(r"(Invalid (?:enum )?value) (?!- at ).*?((?: - at (?:`key` in )?`\$[\w.\[\]]*`)?)$", re.DOTALL)
 _ARRAYS: Final[dict[Any, Any]] = {list: list, tuple: tuple, set: set, frozenset: frozenset, abc.Sequence: list, abc.Set: frozenset}
 _MAPPINGS: Final = (dict, abc.Mapping, abc.MutableMapping)
 

@@ -132,6 +132,7 @@ class _Source:
         self._for_pydantic = for_pydantic
         self.names: dict[str, Any] = {"UTC": dt.UTC, "MINUTE": dt.timedelta(minutes=1)}
         self.names["is_plain"] = _is_plain_and_shallow if for_pydantic else is_plain
+        self.accepted: set[Shape] = set()  # those that have a test
         self._entered: list[Any] = []
         self._count = 0
 
@@ -142,9 +143,11 @@ class _Source:
 
     def test(self, shape: Shape, value: str) -> str:
         try:
-            return f"({' and '.join([f'({self._test(shape, value)})', *self._limits(shape, value)])})"
+            test = f"({' and '.join([f'({self._test(shape, value)})', *self._limits(shape, value)])})"
         except _NoShortcut:
             return "False"
+        self.accepted.add(shape)
+        return test
 
     def _limits(self, shape: Shape, value: str) -> Iterator[str]:
         for note in shape.notes:
@@ -167,7 +170,7 @@ class _Source:
         if cls is Literal:
             return f"type({value}) is str and {value} in {self._name({each for each in shape.choices if type(each) is str})}"
         if cls is object and shape.hint in (Any, object):
-            return f"is_plain({value})"
+            return self._plain(value)
         if cls is float:
             return f"type({value}) is float and {value} - {value} == 0 or type({value}) is int and abs({value}) < 2**53"
         exact = f"type({value}) is {self._name(cls)}"
@@ -184,7 +187,7 @@ class _Source:
     def _parts(self, shape: Shape, value: str) -> str:
         cls = shape.cls
         if cls in (list, dict) and all(each.hint in (Any, str) for each in shape.args) and (not shape.args or shape.args[-1].hint is Any):
-            return f"is_plain({value})"
+            return self._plain(value)
         key, item = self._name(), self._name()
         if cls is list or (cls is tuple and shape.args and not shape.is_row):
             if shape.args[0].hint in _EXACT and not (shape.args[0].cls is Decimal and self._for_pydantic):
@@ -196,9 +199,16 @@ class _Source:
         if fixed_fields(cls) or cls in self._entered or not has_fields(cls) or not self._is_simple(shape):
             raise _NoShortcut
         self._entered.append(cls)
-        tests = [self.test(field.shape, f"{value}.{name}") for name, field in shape.fields.items()]
-        self._entered.pop()
-        return " and ".join(tests) or "True"
+        try:
+            return " and ".join(self._fields(shape, value)) or "True"
+        finally:
+            self._entered.pop()
+
+    def _fields(self, shape: Shape, value: str) -> list[str]:
+        return [self.test(field.shape, f"{value}.{name}") for name, field in shape.fields.items()]
+
+    def _plain(self, value: str) -> str:
+        return f"is_plain({value})"
 
     def _is_simple(self, shape: Shape) -> bool:
         """Return whether all fields travel, and no code of the application runs."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import traceback
 from collections.abc import Callable, Iterator
-from datetime import date, datetime, timedelta
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from types import MemberDescriptorType
 from typing import Any, Final
@@ -16,7 +16,8 @@ from uuid import UUID
 
 import msgspec
 
-from coterie.actors.errors import Deadlock, HandlerFailed, describe, meaning
+from coterie.actors.errors import Deadlock, HandlerFailed, InvalidRequest, UndecodablePayload, describe, meaning
+from coterie.actors.service.payloads.exact import ExactCodec
 from coterie.actors.state.actors.commands import Output
 from coterie.transport.interruptions import ignoring_errors
 
@@ -35,7 +36,9 @@ _AS_TEXT: Final[dict[type, tuple[Callable[[Any], str], Callable[[str], object]]]
     datetime: (datetime.isoformat, datetime.fromisoformat),
     timedelta: (lambda span: str(span // timedelta.resolution), lambda text: int(text) * timedelta.resolution),
 }
-_READERS: Final = {kind.__name__: read for kind, (_, read) in _AS_TEXT.items()}
+_TIMES: Final = ExactCodec(datetime | time, "time")
+_ARGS: Final = "*args"  # stands among the names of the attributes
+_READERS: Final = {kind.__name__: read for kind, (_, read) in _AS_TEXT.items()} | {"zoned": lambda text: _TIMES.decode(text.encode())}
 
 
 class ActorTraceback(Exception):
@@ -48,6 +51,8 @@ class _Details(msgspec.Struct, omit_defaults=True):
     text: str = ""
     args: object = None
     attributes: dict[str, object] = {}
+    # The attributes with times once more, with their zones. Callers of 0.7.0 ignore this field, and can't read its forms.
+    zoned: dict[str, object] = {}
 
 
 def is_answer(error: BaseException) -> bool:
@@ -79,8 +84,10 @@ def reply_for(error: BaseException) -> Output:
         below = [each for each in type(error).__mro__ if issubclass(each, HandlerFailed) and each is not HandlerFailed]
         details.classes = [(each.__module__, each.__qualname__) for each in below]
         details.text = describe(error).removeprefix(f"{type(error).__name__}: ")
-        details.args = dict(_plain([("args", error.args)])).get("args")
-        details.attributes = dict(_plain(list(_attributes_of(error).items())[:MAX_ATTRIBUTES]))
+        values = [*list(_attributes_of(error).items())[:MAX_ATTRIBUTES], (_ARGS, error.args)]
+        details.attributes = dict(_plain(values, with_zones=False))
+        details.zoned = {name: each for name, each in _plain(values, with_zones=True) if each != details.attributes.get(name)}
+        details.args = details.attributes.pop(_ARGS, None)
     return Output("error", "", describe(error).encode(), {DETAILS: msgspec.json.encode(details).decode()})
 
 
@@ -123,7 +130,10 @@ def _rebuilt(details: _Details) -> HandlerFailed | None:
     error = cls.__new__(cls)  # its constructor may take other arguments than it passes on
     args = (details.text,) if details.args is None else _read(details.args)
     attributes = {"reason": ""} | {name: _read(value) for name, value in details.attributes.items()}
-    BaseException.__setattr__(error, "args", args)  # its class may be frozen
+    for name, value in details.zoned.items():
+        with contextlib.suppress(UndecodablePayload):  # this host lacks the zone, so the offset stays
+            attributes[name] = _read(value)
+    BaseException.__setattr__(error, "args", attributes.pop(_ARGS, args))  # its class may be frozen
     slots = _slots_of(cls)
     for name, value in attributes.items():
         if name in slots:
@@ -148,22 +158,24 @@ def _subclasses(cls: type[HandlerFailed]) -> Iterator[type[HandlerFailed]]:
         yield from _subclasses(each)
 
 
-def _plain(values: list[tuple[str, object]]) -> Iterator[tuple[str, object]]:
+def _plain(values: list[tuple[str, object]], with_zones: bool) -> Iterator[tuple[str, object]]:
     """Yield the values that come back exactly, in their form for JSON."""
     for name, value in values:
-        with contextlib.suppress(KeyError, ValueError, RecursionError):
-            if not name.startswith("__") and len(msgspec.json.encode(written := _write(value))) <= MAX_VALUE:
+        with contextlib.suppress(KeyError, ValueError, RecursionError, InvalidRequest):
+            if not name.startswith("__") and len(msgspec.json.encode(written := _write(value, with_zones))) <= MAX_VALUE:
                 yield name, written
 
 
-def _write(value: Any) -> object:
+def _write(value: Any, with_zones: bool) -> object:
     kind = type(value)
     if kind in _AS_JSON:
         return value
+    if with_zones and kind in (datetime, time):
+        return ["zoned", _TIMES.unchecked(value).decode()]
     if kind is dict:
-        return ["dict", [[_write(key), _write(each)] for key, each in value.items()]]
+        return ["dict", [[_write(key, with_zones), _write(each, with_zones)] for key, each in value.items()]]
     if _CONTAINERS.get(kind.__name__) is kind:
-        return [kind.__name__, [_write(each) for each in value]]
+        return [kind.__name__, [_write(each, with_zones) for each in value]]
     return [kind.__name__, _AS_TEXT[kind][0](value)]
 
 

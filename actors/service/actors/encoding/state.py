@@ -11,12 +11,13 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from coterie.actors.errors import InvalidRequest, UndecodablePayload
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
 from coterie.actors.service import payloads
-from coterie.actors.service.actors.encoding.codec import ANY_JSON, limited
+from coterie.actors.service.actors.encoding.codec import ANY_JSON
+from coterie.actors.service.calls.actor_call import warn_once
 from coterie.actors.service.payloads.exact import ExactCodec
 from coterie.actors.service.payloads.exact.containers import declared
-from coterie.actors.service.payloads.exact.differences import Snapshot
+from coterie.actors.service.payloads.exact.differences import Differences, Snapshot
 from coterie.actors.service.payloads.exact.tags import lost_paths
 from coterie.actors.state.actors.commands import MAX_DATA, NO_STATE, STATE_IS_LOST
 from coterie.proto.tagged_json import TAG_KEY, is_unmarked
@@ -56,13 +57,13 @@ class StateCodec:
     """The codec for one type of state. Any thread may use it. Raises InvalidRequest."""
 
     def __init__(self, hint: object) -> None:
-        self._exact = ExactCodec(hint, "state", MAX_DATA, marks_tags=True)
+        self._exact = ExactCodec(hint, "state", MAX_DATA, is_state=True)
         self._shape = self._exact.shape
         self._may_be_none = hint is None or any(member.cls is type(None) for member in self._shape.members)
         self.decode = self._exact.decode
 
     def first(self) -> Any:
-        """Return the state of a new actor. Raises InvalidRequest."""
+        """Return the state of a new actor. Raises NoFirstState."""
         if self._may_be_none:
             return None
         if self._shape.cls is defaultdict and (container := declared(self._shape)) is not None:
@@ -77,21 +78,44 @@ class StateCodec:
     def encode(self, state: object, memory: StateMemory | None = None) -> tuple[bytes, object]:
         """Return the JSON, and the state with which the actor continues.
 
-        That is a copy if the state has one object in two places, since a successor has two. Raises InvalidRequest or PayloadTooLarge.
+        That is a copy if the state has one object in two places, since a successor has two. Raises InvalidRequest.
         """
         memory = memory or StateMemory()
         for_0_6 = memory.cluster is not None and not memory.cluster.has_format_10
         if memory.snapshot is not None and memory.for_0_6 == for_0_6 and memory.snapshot.matches(state):
             return memory.data, state
-        memory.snapshot = None
-        data, copy, differences = self._exact.write(state, for_0_6)
-        limited("state", data)
-        if differences.has_shared_parts:
-            return data, copy
-        memory.snapshot = differences.snapshot()
-        memory.data = data
+        memory.data, state, memory.snapshot = self._exact.write(state, for_0_6, before=memory.snapshot)
         memory.for_0_6 = for_0_6
-        return data, state
+        return memory.data, state
+
+    def encode_first(self, given: object, memory: StateMemory) -> bytes:
+        """Encode the constructor's state, or the type's for `...`. Raises InvalidRequest."""
+        try:
+            return self.encode(self.first() if given is ... else given, memory)[0]
+        except InvalidRequest as error:
+            raise (NoFirstState(str(error)) if given is ... else error) from None
+
+    def differs(self, state: object, data: bytes, memory: StateMemory) -> bool:
+        """Return whether a state has changed since it was encoded as `data`."""
+        with contextlib.suppress(InvalidRequest):
+            # A set that a rollback has restored may have another order.
+            return self.encode(state, memory)[0] != data and bool(Differences(state, self.decode(data), "").loss)
+        return True
+
+    def within_limit(self, data: bytes, before: bytes, stored: bytes | None) -> bytes:
+        """Return what to store for a state that a call has left too large.
+
+        New fields can take a state over the limit while it loads, and it must still be able to shrink. Raises PayloadTooLarge.
+
+        Args:
+            before: The state's JSON before the call.
+        """
+        remedy = 'remove old items in the same call, or divide the data among more keys, with each="key"'
+        if stored is not None and len(before) > MAX_DATA:
+            warn_once(f"a state of the type {self._shape} is too large to store its new defaults or its migration; {remedy}")
+            if len(shorter := stored if data == before else self._exact.without_new_defaults(data, stored)) <= MAX_DATA:
+                return shorter
+        raise PayloadTooLarge(f"the state has {len(data):,} bytes, and the limit is {MAX_DATA:,}; {remedy}")
 
     def encode_unloaded(self, state: object) -> bytes:
         """Encode a state that may have plain JSON in place of instances."""
@@ -114,24 +138,35 @@ class StateCodec:
         except InvalidRequest as error:
             raise UndecodablePayload(f"{error} (it has the key {TAG_KEY}, so migrate_state should return an instance)") from None
 
-    def load(self, data: bytes, migrate: Callable[[Any], object]) -> Any:
-        """Read a stored state. Raises UndecodablePayload, and the errors of `migrate`."""
+    def load(self, data: bytes, migrate: Callable[[Any], object], only_reads: bool = False) -> Any:
+        """Read a stored state. Raises UndecodablePayload, and the errors of `migrate`.
+
+        Args:
+            only_reads: The result is never stored, so it may lack the fields of newer code.
+        """
         if data == NO_STATE:
             raise UndecodablePayload(STATE_IS_LOST)
-        with contextlib.suppress(UndecodablePayload):
-            return self._whole(data)
-        migrated = migrate(ANY_JSON(data))
         try:
-            return self._whole(self._encode_keeping_key(migrated) if is_unmarked(data) else self.encode_unloaded(migrated))
+            return self._whole(data)
+        except UndecodablePayload:
+            plain = ANY_JSON(data)
+        try:
+            migrated = migrate(plain)
+        except KeyError:  # a migration for older states doesn't find their fields in a newer one
+            with contextlib.suppress(UndecodablePayload):
+                return self._whole(data, only_reads)
+            raise
+        try:
+            return self._whole(self._encode_keeping_key(migrated) if is_unmarked(data) else self.encode_unloaded(migrated), only_reads)
         except UndecodablePayload as error:
             raise UndecodablePayload(
                 f"the stored state doesn't fit {self._shape}: {error}; deploy the code that wrote it, or convert it in migrate_state"
             ) from None
 
-    def _whole(self, data: bytes) -> object:
+    def _whole(self, data: bytes, ignores_new: bool = False) -> object:
         state = self.decode(data)
-        if (again := self._exact.untagged(state)) == data or (again and not lost_paths(data, again)):
-            return state
-        if (again := self._exact.unchecked(state)) != data and (lost := lost_paths(data, again)):
+        lost = self._exact.lost_paths(data, state)
+        # If the data also lacks a field of this type, that may have been renamed, and its default would be wrong.
+        if lost and (not ignores_new or lost_paths(self._exact.write(state).data, data)):
             raise UndecodablePayload(f"it would lose the field {lost[0].removeprefix('.')!r:.200}")
         return state

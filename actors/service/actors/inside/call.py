@@ -16,7 +16,7 @@ from pykka.messages import _ActorStop
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import green
-from coterie.actors.service.calls.actor_call import CURRENT_CALL
+from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change
 from coterie.actors.state.actors.commands import Output, TimerChange
 
 
@@ -29,6 +29,7 @@ class Envelope(NamedTuple):
 
 class _Stage(Enum):
     OPEN = auto()
+    COMMITTING = auto()  # it has returned, and takes nothing further
     SUCCEEDED = auto()
     FAILED = auto()
 
@@ -40,9 +41,11 @@ class ActorCall:
         inbox: That of its instance, which it identifies.
         key: That of its instance, or "".
         has_message: False in `on_start`, and for a message to `actor_ref`.
+        on_late_read: Called when a task that has outlived the call gets the state.
     """
 
-    def __init__(self, actor_class: type, inbox: Inbox, key: str, has_message: bool) -> None:
+    def __init__(self, actor_class: type, inbox: Inbox, key: str, has_message: bool, on_late_read: Callable[[], object]) -> None:
+        self.on_late_read = on_late_read
         self.key = key
         self.has_message = has_message
         self.timers: list[TimerChange] = []
@@ -65,11 +68,20 @@ class ActorCall:
                 "await a task inside its call, or start it in on_start"
             )
 
-    def use_state(self, use: Callable[..., object], *args: object) -> object:
-        """Get or set the state, but never the one that this call's rollback has restored."""
+    def note_read(self) -> None:
+        """Raise if the running code may not use the state that it has just read."""
+        if self._stage is _Stage.SUCCEEDED:
+            self.on_late_read()
+        elif self._stage is _Stage.FAILED:
+            self._refuse_if_failed("its changes of the state are undone")
+
+    def set_state(self, actor: object, state: object) -> None:
+        """Replace the state, but never the one that this call's rollback has restored."""
         with self._lock:
             self._refuse_if_failed("its changes of the state are undone")
-            return use(*args)
+            vars(actor)["state"] = state
+        if self._stage is _Stage.SUCCEEDED:
+            warn_of_late_change(self.actor_class)
 
     def add(self, outputs: list[Output]) -> bool:
         """Add outputs. After the call, return False, or raise if it has failed."""
@@ -109,7 +121,7 @@ class ActorCall:
     def close(self) -> None:
         """Take nothing further. `release` follows."""
         with self._lock:
-            self._stage = _Stage.SUCCEEDED
+            self._stage = _Stage.COMMITTING
 
     def release(self, error: BaseException | None) -> None:
         """Pass on the held messages. After an error, only a request to stop passes."""
@@ -167,15 +179,18 @@ class GuardedState:
     def __get__(self, actor: object, owner: type) -> object:
         if not self._first and (actor is None or "state" not in vars(actor)):
             raise AttributeError(f"{owner.__name__} has no state yet")
-        return self._first[0] if actor is None else self._use(actor, vars(actor).get, "state", *self._first)
+        if actor is None:
+            return self._first[0]
+        state = vars(actor).get("state", *self._first)  # before the check, since a rollback marks its call and then restores
+        if (call := current_call(vars(actor).get("actor_inbox"))) is not None:
+            call.note_read()
+        return state
 
     def __set__(self, actor: object, state: object) -> None:
-        self._use(actor, vars(actor).__setitem__, "state", state)
-
-    @staticmethod
-    def _use(actor: object, use: Callable[..., object], *args: object) -> object:
-        call = current_call(vars(actor).get("actor_inbox"))
-        return use(*args) if call is None else call.use_state(use, *args)
+        if (call := current_call(vars(actor).get("actor_inbox"))) is None:
+            vars(actor)["state"] = state
+        else:
+            call.set_state(actor, state)
 
 
 def current_call(inbox: object) -> ActorCall | None:

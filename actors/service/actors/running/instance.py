@@ -5,7 +5,9 @@ A call begins, and then commits or rolls back. It has no thread and needs no clu
 
 from __future__ import annotations
 
+import contextlib
 import inspect
+import sys
 from collections.abc import Callable
 from contextvars import Context
 from functools import partial
@@ -21,15 +23,15 @@ from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.encoding.codec import Classes
 from coterie.actors.service.actors.encoding.methods import MethodCall, never_awaited
 from coterie.actors.service.actors.encoding.outputs import Sent, Tell
-from coterie.actors.service.actors.encoding.state import StateCodec, StateMemory
+from coterie.actors.service.actors.encoding.state import NoFirstState, StateCodec, StateMemory
 from coterie.actors.service.actors.inside.call import ActorCall, current_call, open_call
 from coterie.actors.service.actors.inside.node import ActorNode, AsyncActorNode
 from coterie.actors.service.actors.inside.timers import Timers
 from coterie.actors.service.actors.turns.asks import Asked
 from coterie.actors.service.actors.turns.turn import Effects
-from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_lost_context
+from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change, warn_of_lost_context
 from coterie.actors.service.link import Link
-from coterie.actors.state.actors.commands import Output, TimerChange, size_of
+from coterie.actors.state.actors.commands import MAX_DATA, Output, TimerChange, size_of
 
 MAX_SENT: Final = 12 << 20  # bytes that one call may send. With the rest of its checkpoint, they must fit into one request
 
@@ -49,7 +51,7 @@ class Work(NamedTuple):
 
 
 class UnreadableState(UndecodablePayload):
-    """This version of a class can't load the stored state of a key."""
+    """This version of a class can't load the state of a key, or has no first one."""
 
 
 class Instance:
@@ -74,7 +76,6 @@ class Instance:
         key: str = "",
         ask: Callable[[ActorCall, Tell], Asked] | None = None,
     ) -> None:
-        self._ask = ask
         self._definition = definition
         self._key = key
         self._codec = definition.state
@@ -82,19 +83,22 @@ class Instance:
         self._stored = stored  # it may lack what loading has generated
         self._memory = memory or StateMemory()
         self._in_call = False
+        self._was_read_late = False  # by a task that has outlived its call, and not checked since
         self._lacks_state = False  # since a rollback could not decode it
         name = definition.cls.__name__
         if self._codec is None and stored is not None:
             raise InvalidRequest(f"the actor has a stored state, but {name} is no ClusterActor; use another name, or delete the actor")
         self.actor: Any = definition.create()
-        if not hasattr(self.actor, "actor_urn"):
+        if not hasattr(self.actor, "actor_inbox"):
             raise InvalidRequest(f"{name} has no actor_ref; call super().__init__() in its __init__")
         if self._codec is not None:
             self._equip(self.actor, self._codec, stored)
-            self.actor.node = (AsyncActorNode if definition.is_async else ActorNode)(link, send, self._ask_actor)
+            # The actor gets no reference to this object, so both are freed without the garbage collector.
+            inbox = self.actor.actor_inbox
+            self.actor.node = (AsyncActorNode if definition.is_async else ActorNode)(link, send, partial(_ask_actor, inbox, ask))
             self.actor.token = token
-            self.actor.actor_inbox.refuses = bool(key)
-            self._default("timers", Timers(definition.reader, self._change_timer))
+            inbox.refuses = bool(key)
+            self._default("timers", Timers(definition.reader, partial(_change_timer, inbox)))
             if key:
                 self._default("key", key)
 
@@ -103,36 +107,22 @@ class Instance:
         if not hasattr(self._definition.cls, name):
             vars(self.actor).setdefault(name, value)
 
-    def _change_timer(self, change: TimerChange) -> None:
-        open_call(self.actor.actor_inbox, "self.timers").change_timer(change)
-
-    def _ask_actor(self, sent: Tell) -> Asked:
-        if self._ask is None:
-            raise InvalidRequest(f"a LocalActor is alone, so it can't ask the actor {sent.name!r}; test both in one LocalActors")
-        if (call := current_call(self.actor.actor_inbox)) is None:
-            raise InvalidRequest(
-                "an actor's ask works only inside one of its calls; from a thread, start it with asyncio.to_thread "
-                "or contextvars.copy_context().run, and outside a call use cluster.actor_named"
-            )
-        return self._ask(call, sent)
-
     @property
     def start(self) -> Work:
         return Work(self.actor.on_start)
 
     def _equip(self, actor: StatefulActor[object], codec: StateCodec, stored: bytes | None) -> None:
-        if stored is not None:
-            try:
-                actor.state = codec.load(stored, actor.migrate_state)
-            except Exception as error:
-                if self._key:
-                    raise UnreadableState(describe(error)) from error
-                raise
-        elif not hasattr(actor, "state"):
-            actor.state = codec.first()
-        self._state, actor.state = codec.encode(actor.state, self._memory)
-        if stored is None:
-            actor.state = codec.decode(self._state)  # the constructor may give each instance the same object
+        try:
+            if stored is None:
+                self._state = codec.encode_first(getattr(actor, "state", ...), self._memory)
+                actor.state = codec.decode(self._state)  # the constructor may give each instance the same object
+                return
+            state = codec.load(stored, actor.migrate_state)
+        except Exception as error:
+            if self._key and (stored is not None or isinstance(error, NoFirstState)):
+                raise UnreadableState(describe(error)) from error
+            raise
+        self._state, actor.state = codec.encode(state, self._memory)
 
     def send(self, outputs: list[Output]) -> bool:
         """Add outputs to the caller's call. Returns False if it is outside any."""
@@ -176,7 +166,8 @@ class Instance:
         try:
             result = work.function()
             if inspect.isawaitable(result):
-                result = await _within(self._definition.options.timeout, result)
+                timeout = self._definition.options.timeout
+                result = await (result if timeout is None else _within(timeout, result))
             check()
             return result, self._commit(call, work, result)
         except BaseException as error:
@@ -195,15 +186,33 @@ class Instance:
     def _begin(self, work: Work) -> ActorCall:
         if self._lacks_state:  # an attribute of the class must not take its place
             self._restore()
+        if self._was_read_late:
+            self._check_unchanged()
         self.actor.record = work.record
         self._in_call = True
-        return ActorCall(self._definition.cls, self.actor.actor_inbox, self._key, work.record is not None)
+        return ActorCall(self._definition.cls, self.actor.actor_inbox, self._key, work.record is not None, self._note_late_read)
+
+    def _note_late_read(self) -> None:
+        """Check the state once the reading task has had its chance to change it."""
+        if not self._was_read_late:
+            self._was_read_late = True
+            with contextlib.suppress(RuntimeError):  # a thread has no loop, so the next call checks
+                sys.modules["asyncio"].get_running_loop().call_soon(self._check_unchanged, context=Context())
+
+    def _check_unchanged(self) -> None:
+        assert self._codec is not None
+        self._was_read_late = False
+        # During a call, a change may be that call's own.
+        if not self._in_call and self._codec.differs(vars(self.actor).get("state"), self._state, self._memory):
+            warn_of_late_change(self._definition.cls)
 
     def _commit(self, call: ActorCall, work: Work, result: object) -> Effects:
         assert self._codec is not None
         call.close()
         reply = _reply(work, result)
         state, self.actor.state = self._codec.encode(self.actor.state, self._memory)
+        is_too_large = len(state) > MAX_DATA and not call.deletes
+        storable = self._codec.within_limit(state, self._state, self._stored) if is_too_large else state
         if (size := sum(map(size_of, call.outputs)) + sum(map(size_of, call.timers))) > MAX_SENT:
             raise PayloadTooLarge(f"one call has sent {size:,} bytes, and the limit is {MAX_SENT:,}; divide the work among messages")
         self.actor.record = None
@@ -211,15 +220,15 @@ class Instance:
         call.release(None)
         # Without an `on_start` of its own, a start shows nothing. The earlier code can then still load the state.
         shows = getattr(work.function, "__func__", None) is not pykka.Actor.on_start
-        changed = self._stored is None or (shows and state != self._stored)
+        changed = self._stored is None or (shows and storable != self._stored)
         if self._key and self._stored is None:  # a question to an unknown key leaves nothing
             changed = state != self._state or any(each.data is not None for each in call.timers)
         self._state = state
         if changed:
-            self._stored = state
+            self._stored = storable
         if call.deletes:
             return Effects(None, call.outputs, reply, deletes=True)
-        return Effects(state if changed else None, call.outputs, reply, call.timers)
+        return Effects(storable if changed else None, call.outputs, reply, call.timers)
 
     def _roll_back(self, call: ActorCall, error: BaseException) -> None:
         self.actor.record = None
@@ -235,13 +244,26 @@ class Instance:
         self._lacks_state = False
 
 
+def _change_timer(inbox: object, change: TimerChange) -> None:
+    open_call(inbox, "self.timers").change_timer(change)
+
+
+def _ask_actor(inbox: object, ask: Callable[[ActorCall, Tell], Asked] | None, sent: Tell) -> Asked:
+    if ask is None:
+        raise InvalidRequest(f"a LocalActor is alone, so it can't ask the actor {sent.name!r}; test both in one LocalActors")
+    if (call := current_call(inbox)) is None:
+        raise InvalidRequest(
+            "an actor's ask works only inside one of its calls; from a thread, start it with asyncio.to_thread "
+            "or contextvars.copy_context().run, and outside a call use cluster.actor_named"
+        )
+    return ask(call, sent)
+
+
 def _reply(work: Work, result: object) -> Output | None:
     return None if work.replies is None else Output("reply", "", *work.replies.encode_reply(result))
 
 
-async def _within(seconds: float | None, awaitable: Any) -> object:
-    if seconds is None:
-        return await awaitable
+async def _within(seconds: float, awaitable: Any) -> object:
     with IMPORTING:
         import asyncio
 

@@ -9,20 +9,21 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections.abc import Callable
-from functools import lru_cache
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.service import payloads
 from coterie.actors.service.payloads.exact.containers import has_defaults
-from coterie.actors.service.payloads.exact.differences import Differences
+from coterie.actors.service.payloads.exact.defaults import omits_defaults, warn_of_shared_attributes, without_added
+from coterie.actors.service.payloads.exact.differences import Differences, Snapshot, Written
+from coterie.actors.service.payloads.exact.simple import SimpleWriter
 from coterie.actors.service.payloads.exact.tag_reader import TagReader, check_readable
 from coterie.actors.service.payloads.exact.tag_writer import TagWriter
-from coterie.actors.service.payloads.exact.tags import CLASS, count, is_tagged, lookalikes
-from coterie.actors.service.payloads.exact.untagged import shortcut, untagged_reader, untagged_writer
+from coterie.actors.service.payloads.exact.tags import CLASS, count, is_tagged, lookalikes, lost_paths
+from coterie.actors.service.payloads.exact.untagged import untagged_reader, untagged_writer
 from coterie.actors.service.payloads.reading import explain
-from coterie.actors.service.payloads.shapes import ANY, Shape, is_model
-from coterie.actors.service.payloads.writing import may_have_long_number
+from coterie.actors.service.payloads.shapes import ANY, Shape
 from coterie.proto.tagged_json import is_unmarked, marked
 from coterie.transport.interruptions import ignoring_errors, raise_if_interrupted
 from coterie.transport.logs import Log
@@ -31,7 +32,7 @@ _log: Final = Log("coterie.payloads")
 _MAX_WARNINGS: Final = 100  # a recursive type has endless paths
 
 
-class Written(NamedTuple):
+class _Compared(NamedTuple):
     """The JSON of a value, what a reader gets for it, and how the two differ."""
 
     data: bytes
@@ -46,16 +47,16 @@ class ExactCodec:
         noun: The name of a value in errors.
         limit: A value that 0.6.0 accepts gets no tags if they would exceed so many bytes.
         place: Where a warning says that the value is. The default is its type.
-        marks_tags: Its JSON is stored byte for byte, so it can have the mark of `tagged_json`.
+        is_state: Its JSON is stored byte for byte, so it can have the mark of `tagged_json`. It gets all defaults, and snapshots.
     """
 
-    def __init__(self, hint: object, noun: str, limit: int = sys.maxsize, place: str = "", marks_tags: bool = False) -> None:
+    def __init__(self, hint: object, noun: str, limit: int = sys.maxsize, place: str = "", is_state: bool = False) -> None:
         self.shape = ANY if hint is None else Shape(hint)
         self._noun = noun
         self._limit = limit
         self._place = place
         self._is_raw = hint is bytes
-        self._marks_tags = marks_tags and not self._is_raw
+        self._is_state = is_state and not self._is_raw
         self._warned: set[str] = set()
         self._released: Callable[[object], bytes] | None = None
         try:
@@ -64,6 +65,9 @@ class ExactCodec:
             if isinstance(error, NameError):
                 raise
         check_readable(self.shape, noun)
+        # These wait for the first value, because a model may name classes that are defined later.
+        self._simple: SimpleWriter | None = None
+        self._read_untagged: Callable[[bytes], object] | None = None
 
     @property
     def uses_defaults(self) -> bool:
@@ -72,7 +76,13 @@ class ExactCodec:
 
     def decode(self, data: bytes) -> Any:
         """Raises UndecodablePayload."""
-        if self._marks_tags and is_unmarked(data):
+        try:
+            if not is_tagged(data):
+                self._read_untagged = self._read_untagged or self._untagged_reader()
+                return self._read_untagged(data)
+        except Exception as error:  # noqa: BLE001 - `TagReader` knows more forms, and names the cause
+            raise_if_interrupted(error)
+        if self._is_state and is_unmarked(data):
             with ignoring_errors():  # the attempt with tags names the cause
                 value = TagReader(has_tags=False).read(self.shape, None, data)
                 if count(self.untagged(value)) == count(data):  # a type that drops the key has not written it
@@ -82,6 +92,12 @@ class ExactCodec:
         except Exception as error:  # noqa: BLE001 - the application's type can raise anything
             raise_if_interrupted(error)
             raise UndecodablePayload(explain(error)) from None
+
+    def _untagged_reader(self) -> Callable[[bytes], object]:
+        if self._is_raw:
+            return bytes
+        read = None if self.uses_defaults else untagged_reader(self.shape)
+        return read or partial(TagReader(has_tags=False).read, self.shape, None)
 
     def encode(self, value: object) -> bytes:
         """Like `write`, but also makes the conversions of `payloads`."""
@@ -105,36 +121,65 @@ class ExactCodec:
 
     def _with_tags(self, value: object, keeps_tags: bool = False) -> bytes:
         data = TagWriter(keeps_tags).write(value, self.shape)
-        return marked(data) if self._marks_tags else data
+        return marked(data) if self._is_state else data
 
     def untagged(self, value: object) -> bytes:
         """Encode a value without tags or checks. Returns b"" if that fails."""
-        data = b""
-        with ignoring_errors():  # the application's serializers can raise anything
-            data = self._released(value) if self._is_raw and self._released else untagged_writer(self.shape)(value)
-        return data  # noqa: RET504 - the block may end early
+        try:
+            return self._released(value) if self._is_raw and self._released else untagged_writer(self.shape)(value)
+        except Exception as error:  # noqa: BLE001 - the application's serializers can raise anything
+            raise_if_interrupted(error)
+            return b""
 
-    def write(self, value: object, for_0_6: bool = False, outlasts_code: bool = True) -> Written:
+    def lost_paths(self, data: bytes, value: object) -> list[str]:
+        """Return the places of JSON that the value decoded from it doesn't have."""
+        if (again := self.untagged(value)) == data:
+            return []
+        if (simple := self._if_simple(value)) is not None and simple.data == data:
+            return []
+        if again and not lost_paths(data, again):
+            return []
+        return [] if (again := self.unchecked(value)) == data else lost_paths(data, again)
+
+    def without_new_defaults(self, data: bytes, stored: bytes) -> bytes:
+        """Leave out the defaults that `stored` lacks, if they come back the same."""
+        with contextlib.suppress(UndecodablePayload, InvalidRequest):
+            shorter = without_added(data, stored, self.write(self.decode(stored)).data)
+            shorter = shorter if is_unmarked(data) else marked(shorter)
+            differences = Differences(self.decode(data), self.decode(shorter), self._noun)
+            if not differences.loss and not differences.conversions:
+                return shorter
+        return data
+
+    def write(self, value: object, for_0_6: bool = False, outlasts_code: bool = True, before: Snapshot | None = None) -> Written:
         """Encode a value, and warn once of each conversion. Raises InvalidRequest.
 
         Args:
             for_0_6: Use no tags if version 0.6.0 accepts the value.
             outlasts_code: Name the members of a union even if their fields tell them apart today.
+            before: The snapshot of an earlier version of the value.
         """
+        if (simple := self._if_simple(value, for_0_6, before)) is not None:
+            return simple
         written = self._best(value, for_0_6, outlasts_code)
+        if written.differences.unset:
+            for instance, name in written.differences.unset:
+                vars(instance)[name] = getattr(instance, name)
+            written = self._best(value, for_0_6, outlasts_code)
         for path, text in written.differences.conversions.items():
             if path not in self._warned and len(self._warned) < _MAX_WARNINGS:
                 self._warned.add(path)
                 _log.warning("in %s, %s %s", self._place or self.shape, path, text)
-        return written
+        if written.differences.has_shared_parts:
+            return Written(written.data, written.copy, None)
+        return Written(written.data, value, written.differences.snapshot() if self._is_state else None)
 
-    def _best(self, value: object, for_0_6: bool, outlasts_code: bool) -> Written:
+    def _best(self, value: object, for_0_6: bool, outlasts_code: bool) -> _Compared:
         data = self.untagged(value)
-        if (simple := self._if_simple(value, data)) is not None:
-            return simple
         plain = self._if_whole(value, data, self.decode)
         if plain is not None:
             plain.differences.mendable += outlasts_code and not plain.differences.classes.isdisjoint(lookalikes(self.shape))
+            plain.differences.mendable += self._is_state and any(map(omits_defaults, plain.differences.classes))
             if not plain.differences.mendable:
                 return plain
         if for_0_6 and (old := self._if_released(value, data, plain)) is not None:
@@ -152,7 +197,7 @@ class ExactCodec:
             return old
         return tagged
 
-    def _if_released(self, value: object, data: bytes, plain: Written | None) -> Written | None:
+    def _if_released(self, value: object, data: bytes, plain: _Compared | None) -> _Compared | None:
         """Return the form without tags if version 0.6.0 accepts the value."""
         if (old := self._if_whole(value, data, untagged_reader(self.shape))) is None:
             return None
@@ -167,27 +212,29 @@ class ExactCodec:
             return count(self.untagged(self.decode(data))) == count(data)
         return False
 
-    def _if_simple(self, value: object, data: bytes) -> Written | None:
+    def _if_simple(self, value: object, for_0_6: bool = False, before: Snapshot | None = None) -> Written | None:
         """Skip the comparison if all classes are as declared, and run no code."""
-        with ignoring_errors():  # the full check names the cause
-            if data and self._released and not self.uses_defaults and shortcut(self.shape)(value) and not is_tagged(data):
-                if _has_models(self.shape) or may_have_long_number(data):
-                    self.decode(data)  # the libraries write more than they read, such as an infinite Decimal in a model
-                written = self._compared(value, data, value)  # this finds attributes that are no fields
-                if not (written.differences.loss or written.differences.has_shared_parts):
-                    return written
-        return None
+        try:
+            if self._simple is None:
+                if self._is_state:
+                    warn_of_shared_attributes(self.shape)
+                self._simple = SimpleWriter(self.shape, self._is_state)
+            written = self._simple.write(value, for_0_6, before) if self._released else None
+        except Exception as error:  # noqa: BLE001 - the full check names the cause
+            raise_if_interrupted(error)
+            return None
+        return written if written is not None and len(written.data) <= self._limit else None  # it may fit without its tags
 
-    def _if_whole(self, value: object, data: bytes, read: Callable[[bytes], object] | None) -> Written | None:
+    def _if_whole(self, value: object, data: bytes, read: Callable[[bytes], object] | None) -> _Compared | None:
         with ignoring_errors():  # the attempt with tags names the cause
             if read is not None and not (written := self._compared(value, data, read(data))).differences.loss:
                 return written
         return None
 
-    def _compared(self, value: object, data: bytes, copy: object) -> Written:
-        return Written(data, copy, Differences(value, copy, self._noun))
+    def _compared(self, value: object, data: bytes, copy: object) -> _Compared:
+        return _Compared(data, copy, Differences(value, copy, self._noun))
 
-    def _tagged(self, value: object) -> Written:
+    def _tagged(self, value: object) -> _Compared:
         data = b""
         try:
             data = self._with_tags(value)
@@ -207,8 +254,3 @@ class ExactCodec:
         if written.differences.loss:
             raise InvalidRequest(written.differences.loss)
         return written
-
-
-@lru_cache(maxsize=4096)
-def _has_models(shape: Shape) -> bool:
-    return any(is_model(each.cls) for each in shape.walk())

@@ -42,11 +42,17 @@ class Snapshot:
     It keeps them alive, so a new object can't take the identity of an old one.
     """
 
-    __slots__ = ("_containers", "_dicts", "_holders", "_keys", "_lengths", "_parts", "_value")
+    __slots__ = ("_containers", "_dicts", "_holders", "_keys", "_lengths", "_parts", "_value", "times")
 
     def __init__(
-        self, value: object, instances: list[object], containers: list[Collection[object]], dicts: list[Collection[object]]
+        self,
+        value: object,
+        instances: list[object],
+        containers: list[Collection[object]],
+        dicts: list[Collection[object]],
+        times: dict[int, object],
     ) -> None:
+        self.times = times  # the tagged JSON of some of its parts, by their `id`
         self._value = value
         self._containers = containers
         self._dicts = dicts
@@ -66,16 +72,28 @@ class Snapshot:
         )
 
 
+class Written(NamedTuple):
+    """The checked JSON of a value.
+
+    Attributes:
+        value: The value, or a copy if it has one object in two places, since a reader gets two.
+        snapshot: While a state matches it, `data` stays its JSON.
+    """
+
+    data: bytes
+    value: object
+    snapshot: Snapshot | None
+
+
 class Differences:
     """The result of one comparison. Raises the errors of the application's types.
-
-    A value may stand in for its copy. The only loss is then an attribute that is no field.
 
     Attributes:
         loss: The first difference that must be refused, or "".
         conversions: Text by path, for the parts that come back equal but not the same.
         mendable: How many of those a tag might prevent.
         classes: Those of the value's parts that have fields.
+        unset: Each instance and field whose value only the class has. msgspec neither sets nor writes such a default.
         has_shared_parts: Whether the value has one object in two places, where its copy has two.
     """
 
@@ -83,6 +101,7 @@ class Differences:
         self.loss = ""
         self.conversions: dict[str, str] = {}
         self.mendable = 0
+        self.unset: list[tuple[object, str]] = []
         self.classes: set[type] = set()
         self._value = value
         self._instances: list[object] = []
@@ -90,19 +109,17 @@ class Differences:
         self._dicts: list[Collection[object]] = []
         self._is_opaque = False  # whether a part can change without a trace in a snapshot
         try:
-            self._column(values := [value], values if copy is value else [copy], path)
+            self._column([value], [copy], path)
         except Loss as loss:
             self.loss = str(loss)
         self.has_shared_parts = any(len(set(map(id, each))) < len(each) for each in (self._instances, self._containers))
 
     def snapshot(self) -> Snapshot | None:
-        return None if self._is_opaque else Snapshot(self._value, self._instances, self._containers, self._dicts)
+        return None if self._is_opaque else Snapshot(self._value, self._instances, self._containers, self._dicts, {})
 
     def _column(self, values: Column, copies: Column, path: str) -> None:
         classes = set(map(type, values))
-        if copies is values and classes <= _PLAIN:
-            return
-        if len(classes) == 1 and len(others := set(classes if copies is values else map(type, copies))) == 1:
+        if len(classes) == 1 and len(others := set(map(type, copies))) == 1:
             self._alike(classes.pop(), others.pop(), values, copies, path)
         elif not (classes <= _PLAIN and values == copies and all(map(is_, map(type, values), map(type, copies)))):
             groups: dict[tuple[type, type], tuple[list[object], list[object]]] = {}
@@ -115,7 +132,7 @@ class Differences:
 
     def _alike(self, cls: type, other: type, values: Column, copies: Column, path: str) -> None:
         """Compare values of one class with copies of one class."""
-        fields = _fields_of(cls)
+        fields = fields_of(cls)
         if issubclass(cls, (dt.datetime, dt.time)) and issubclass(other, (dt.datetime, dt.time)):
             self._moments(cast("Sequence[dt.datetime]", values), cast("Sequence[dt.datetime]", copies), path)
         elif fields is None and not issubclass(cls, _CONTAINERS if cls is other else (dict, list, tuple, set)):
@@ -176,8 +193,7 @@ class Differences:
         else:
             if issubclass(cls, deque) and _attribute("maxlen", values) != _attribute("maxlen", copies):
                 self._convert(path, "comes back with another maxlen; give its field a default with this bound")
-            items = _flat(values)
-            self._column(items, items if copies is values else _flat(copies), f"{path}[…]")
+            self._column(_flat(values), _flat(copies), f"{path}[…]")
 
     def _sets(self, cls: type, values: Sequence[Collection[object]], copies: Sequence[Collection[object]], path: str) -> None:
         if values != copies:
@@ -209,14 +225,15 @@ class Differences:
             self._instances += values
             self._is_opaque |= fields.hides_parts
         for name in fields.compared:
-            parts = _attribute(name, values)
-            self._column(parts, parts if copies is values else _attribute(name, copies), f"{path}.{name}")
+            self._column(_attribute(name, values), _attribute(name, copies), f"{path}.{name}")
         for name in fields.derived:
             self._watch(*{type(getattr(value, name, None)) for value in values})
         if hasattr(values[0], "__dict__"):
             dicts = list(map(vars, values))
             self._containers += dicts
             self._dicts += dicts
+            for name in fields.with_class_default:
+                self.unset += [(value, name) for value, own in zip(values, dicts, strict=True) if name not in own]
             for name in set(chain.from_iterable(dicts)) - fields.known:
                 for value, own, copy in zip(values, dicts, copies, strict=True):
                     if name in own and (copy is value or not hasattr(copy, name) or own[name] != getattr(copy, name)):
@@ -283,11 +300,15 @@ def own_name(zone: dt.tzinfo | None) -> str | None:
     return str(arguments[1]) if len(arguments) > 1 else None
 
 
+def is_fixed_offset(zone: dt.tzinfo | None) -> bool:
+    return isinstance(zone, dt.timezone) or type(zone).__module__.startswith("pydantic_core")
+
+
 def _zone(zone: dt.tzinfo | None) -> object:
     """Return what decides the behaviour of a zone."""
     if isinstance(zone, ZoneInfo):
         return zone.key or zone
-    if zone is not None and (isinstance(zone, dt.timezone) or type(zone).__module__.startswith("pydantic_core")):
+    if zone is not None and is_fixed_offset(zone):
         return zone.utcoffset(None), own_name(zone)
     return zone
 
@@ -308,10 +329,11 @@ class _Fields(NamedTuple):
     derived: tuple[str, ...]  # fields that may differ, such as caches
     known: frozenset[str]  # all attributes that an instance may have
     hides_parts: bool  # from the garbage collector
+    with_class_default: tuple[str, ...]
 
 
 @lru_cache(maxsize=4096)
-def _fields_of(cls: Any) -> _Fields | None:
+def fields_of(cls: Any) -> _Fields | None:
     if not has_fields(cls):
         return None
     hides_parts = is_struct(cls) and not cls.__struct_config__.gc
@@ -323,4 +345,6 @@ def _fields_of(cls: Any) -> _Fields | None:
         derived = tuple(field.name for field in attrs.fields(cls) if not (field.init or field.eq))
     names = keys_of(cls)
     compared = tuple(name for name in names if name not in cached and name not in derived)
-    return _Fields(compared, derived, frozenset({*names, *cached, "__orig_class__", "_sa_instance_state"}), hides_parts)
+    attributes = {name: each for base in reversed(cls.__mro__) for name, each in vars(base).items()}
+    with_class_default = tuple(name for name in compared if name in attributes and not hasattr(type(attributes[name]), "__get__"))
+    return _Fields(compared, derived, frozenset({*names, *cached, "__orig_class__", "_sa_instance_state"}), hides_parts, with_class_default)

@@ -84,7 +84,7 @@ class TagWriter:
         in_union = sum(each.cls is not type(None) for each in shape.members) > 1
         if isinstance(value, (dt.datetime, dt.time)):
             base = dt.datetime if isinstance(value, dt.datetime) else dt.time
-            if tags.takes_moment(shape, base) and ((extras := _zone_of(value)) is not None or in_union):
+            if tags.takes_moment(shape, base) and ((extras := zone_of(value)) is not None or in_union):
                 return self._tag(base.__name__, {tags.VALUE: value.isoformat(), **(extras or {})})
         elif has_fields(cls):
             if exact := [each for each in members if each.cls is cls]:
@@ -223,13 +223,13 @@ def _has_other_text(shape: Shape) -> bool:
 
 def _is_text_key(key: object) -> bool:
     if isinstance(key, (dt.datetime, dt.time)):
-        return _zone_of(key) is None
+        return zone_of(key) is None
     if isinstance(key, enum.Enum):
         return type(key.value) in (str, int)
     return isinstance(key, _TEXT_KEYS) and not isinstance(key, bool)
 
 
-def _zone_of(moment: dt.datetime | dt.time) -> dict[str, object] | None:
+def zone_of(moment: dt.datetime | dt.time) -> dict[str, object] | None:
     """Return what a tag must add to the text of a time. None: it needs no tag."""
     zone = moment.tzinfo
     extras: dict[str, object] = {tags.FOLD: 1} if moment.fold else {}

@@ -1,16 +1,14 @@
-"""Reads and writes the JSON of `payloads`, and tells when that needs no check."""
+"""Reads and writes the JSON of `payloads`, which has no tags."""
 
 from __future__ import annotations
 
 import contextlib
-import datetime as dt
 from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from coterie.actors.service.payloads.reading import Reader, _by_name, _validating, reader
 from coterie.actors.service.payloads.shapes import Shape, is_model, is_table
-from coterie.actors.service.payloads.shortcuts import _Source
 from coterie.actors.service.payloads.writing import fixed_fields, set_fixed_fields, write
 
 if TYPE_CHECKING:
@@ -48,26 +46,7 @@ def untagged_writer(shape: Shape) -> Callable[[object], bytes]:
                 return adapter.dump_json(value, by_alias=True, round_trip=True)
         return write(value)
 
-    return written
-
-
-class _ExactSource(_Source):
-    """Accepts none of the conversions that `payloads` makes without a warning."""
-
-    def _test(self, shape: Shape, value: str) -> str:
-        if shape.cls is float:
-            return f"type({value}) is float and {value} - {value} == 0"
-        if shape.cls is dt.datetime:
-            return f"type({value}) is {self._name(dt.datetime)} and not {value}.fold and ({value}.tzinfo is None or {value}.tzinfo is UTC)"
-        return super()._test(shape, value)
-
-
-@lru_cache(maxsize=4096)
-def shortcut(shape: Shape) -> Callable[[object], bool]:
-    """Return a test that is true only if all fields of a value come back as they are."""
-    source = _ExactSource()
-    test: Callable[[object], bool] = eval(f"lambda value: {source.test(shape, 'value')}", source.names)
-    return test
+    return written if has_fixed or adapter is not None else write
 
 
 @lru_cache(maxsize=4096)

@@ -630,3 +630,30 @@ def test_a_failed_rollback_does_not_bring_back_the_state_of_the_class():
     has_expired.clear()
     bids, effects = instance.call(Work(lambda: instance.actor.state.bids))
     assert (bids, effects.state) == (7, None)
+
+
+ZONES = [None, UTC, LISBON, ZoneInfo("Asia/Kathmandu"), timezone(timedelta(hours=2)), timezone(timedelta(hours=2), "CEST")]
+
+
+@pytest.mark.parametrize("library", ["dataclass", "attrs", "msgspec", "pydantic"])
+def test_each_change_of_a_large_state_with_zones_is_stored(library):
+    def seen(state):
+        return [{key: at and (at.isoformat(), at.fold, getattr(at.tzinfo, "key", "")) for key, at in each.box.items()} for each in state]
+
+    rng = random.Random(library)
+    cls = holder(library, dict[str, datetime | None], dict)
+    codec = StateCodec(list[cls])
+    memory = StateMemory()
+    state = [cls() for _ in range(8)]
+    for step in range(150):
+        at = REPEATED.replace(year=rng.choice([1900, 2027]), minute=rng.randrange(60), tzinfo=rng.choice(ZONES), fold=rng.randrange(2))
+        rng.choice(state).box[rng.choice("ab") if step < 145 else "$coterie"] = rng.choice([at, at, at, None])
+        data, state = codec.encode(state, memory)
+        assert seen(codec.load(data, pytest.fail)) == seen(state), step
+
+
+def test_an_attribute_cannot_hide_behind_a_field_that_was_never_set():
+    state = msgspec.json.decode(b"{}", type=Letter)
+    state.gramms = 5
+    with pytest.raises(InvalidRequest, match="gramms is no field"):
+        StateCodec(Letter).encode(state)

@@ -1,0 +1,164 @@
+"""An actor's class is an ordinary class, and its usual mistakes warn."""
+
+import asyncio
+import gc
+import sys
+import weakref
+from abc import ABC
+from collections import defaultdict
+from dataclasses import dataclass, field
+from datetime import datetime, time
+from typing import ClassVar, Generic, NamedTuple, TypeVar, get_type_hints
+from zoneinfo import ZoneInfo
+
+import pykka
+import pytest
+
+from coterie import AsyncClusterActor, ClusterActor, HandlerFailed, InvalidRequest
+from coterie.actors.service.actors.definition import ActorClass
+from coterie.actors.service.actors.running.instance import Instance, Work
+from coterie.testing import LocalActor, LocalActors
+
+S = TypeVar("S")
+M = TypeVar("M")
+BASES = pytest.mark.parametrize("base", [ClusterActor, AsyncClusterActor])
+
+
+class AbstractFirst(ABC, Generic[M]): ...
+
+
+class GenericFirst(Generic[M], ABC): ...
+
+
+class OfPykka(pykka.ThreadingActor, Generic[M]): ...
+
+
+@BASES
+@pytest.mark.parametrize("others", [(), (ABC, Generic[S]), (Generic[S], ABC), (AbstractFirst[S],), (GenericFirst[S],), (OfPykka[S],)])
+def test_a_class_combines_with_abstract_and_generic_ones(base, others):
+    class Middle(base[list[S]], *others): ...
+
+    class Times(Middle[time]):
+        def first(self) -> int:
+            return self.state[0].hour
+
+    with LocalActor(Times, ["09:00:00"]) as times:
+        assert times.ask(Times.first) == 9
+    assert {"state", "node", "token", "record"} <= get_type_hints(Times).keys()
+
+
+def test_the_constructor_of_a_later_mixin_gets_its_arguments():
+    class Seeded(pykka.ThreadingActor):
+        def __init__(self, seed):
+            super().__init__()
+            self.state = seed
+
+    class Total(ClusterActor[int], Seeded): ...
+
+    assert LocalActor(Total, args=[7]).state == 7
+    with pytest.raises(InvalidRequest, match="seed"):
+        LocalActor(Total)
+
+
+@BASES
+def test_an_instance_is_freed_without_the_garbage_collector(base):
+    class Total(base[int]): ...
+
+    gc.disable()
+    try:
+        instance = Instance(ActorClass(Total), b"1", 1, pytest.fail, pytest.fail, key="a")
+        instance.call(Work(int))
+        actor = weakref.ref(instance.actor)
+        del instance
+        assert actor() is None
+    finally:
+        gc.enable()
+
+
+def test_a_union_is_no_factory():
+    class Names(ClusterActor[defaultdict[str, str | None]]): ...
+
+    assert LocalActor(Names).state.default_factory is None
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are lazy from Python 3.14 on")
+def test_an_annotation_may_name_a_class_that_only_type_checkers_know():
+    class Row(NamedTuple):
+        later: Later | None = None  # noqa: F821
+
+    @dataclass
+    class Later:
+        count: int = 0
+
+    class Lazy(ClusterActor[Row]):
+        database: Unknown  # noqa: F821
+
+        def __init__(self, database: Unknown = None):  # noqa: F821
+            super().__init__()
+
+        def on_receive(self, message: Unknown) -> Row:  # noqa: F821
+            self.state = Row(Later(message))
+            return self.state
+
+    assert LocalActor(Lazy, type=int).ask(2) == Row(Later(2))
+    with pytest.raises(InvalidRequest, match="Unknown"):
+        LocalActor(Lazy)
+
+
+def test_a_mutable_class_attribute_of_a_state_warns_once(caplog):
+    @dataclass
+    class Lot:
+        bids = []  # noqa: RUF012
+        steps: ClassVar[list[int]] = [1, 5]
+        currency = "EUR"
+        tags: list[str] = field(default_factory=list)
+
+    for hint in (list[Lot], Lot):
+
+        class Auction(ClusterActor[hint]): ...
+
+        LocalActor(Auction)
+        assert [text.split()[0] for text in caplog.messages] == ["Lot.bids"]
+
+
+@pytest.mark.parametrize("use", ["reads", "appends", "assigns"])
+def test_a_change_from_a_task_that_outlives_its_call_warns_once(use, caplog):
+    class Job(AsyncClusterActor[list[int]]):
+        def begin(self):
+            self.state.append(0)
+            return [asyncio.create_task(self._later())]
+
+        async def _later(self):
+            if use == "assigns":
+                self.state = [1]
+            else:
+                self.state.extend([1] if use == "appends" else [])
+
+    async def run():
+        instance = Instance(ActorClass(Job), None, 1, pytest.fail, pytest.fail, key="a")
+        for _ in range(2):
+            tasks, _ = await instance.acall(Work(instance.actor.begin))
+            await asyncio.gather(*tasks)
+            assert caplog.text.count("has outlived its call") == (use != "reads")
+
+    Job.__qualname__ += use  # each class warns once
+    asyncio.run(run())
+
+
+class Closed(HandlerFailed):
+    pass
+
+
+def test_the_times_in_an_error_keep_their_zones():
+    until = datetime(2027, 10, 31, 1, 30, tzinfo=ZoneInfo("Europe/Lisbon"), fold=1)
+
+    class Shop(ClusterActor[None]):
+        def enter(self) -> None:
+            error = Closed(until)
+            error.hours = {"sunday": [until, until.timetz()]}
+            raise error
+
+    with LocalActors() as actors, pytest.raises(Closed) as raised:
+        actors.register(Shop, name="shop")
+        actors.actor_named("shop", Shop).ask(Shop.enter)
+    assert repr((raised.value.args, raised.value.hours)) == repr(((until,), {"sunday": [until, until.timetz()]}))
