@@ -81,7 +81,7 @@ class TellCollector:
         self._lock = threading.RLock()  # a report is logged under it, and a log handler may publish
         self._token: Token[TellCollector | None] | None = None  # set inside the `with` block
         self._forks = forks.count
-        self._prefix = os.urandom(12).hex()
+        self._prefix = ""  # made at the first publish, since `urandom` releases the interpreter
         self._count = 0
         self._sent: deque[tuple[_Pending, LightFuture[object]]] = deque()
         self._sent_records = 0
@@ -90,6 +90,10 @@ class TellCollector:
         self._unsent: deque[_Pending] = deque()  # newer than all others
         self._in_doubt = False  # the log may have one of `_failed`
         self._retry_at = 0.0
+
+    @property
+    def has_published(self) -> bool:
+        return self._count > 0
 
     def __enter__(self) -> None:
         self._token = current.set(self)
@@ -117,6 +121,7 @@ class TellCollector:
             if self._token is None:
                 return False
             self._count += 1
+            self._prefix = self._prefix or os.urandom(12).hex()
             message.told = f"{self._prefix}{self._count:x}"
             message.timeout = TIMEOUT
             if message.acks in ("leader", "all"):  # the first could lose the record, and the second would wait for this handler

@@ -6,6 +6,7 @@ import contextlib
 import contextvars
 import math
 import queue
+import time
 from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -23,8 +24,8 @@ from coterie.actors.service.actors.calling.sending import expect, hold_back
 from coterie.actors.service.actors.definition import ActorClass, Offer
 from coterie.actors.service.actors.running.engine import Engine
 from coterie.actors.service.actors.running.key_runner import KeyRunner
-from coterie.actors.service.actors.running.named_runner import Grant, Runner
-from coterie.actors.service.actors.running.performer import LOG
+from coterie.actors.service.actors.running.named_runner import GrantedTurn, NamedRunner
+from coterie.actors.service.actors.running.tenure import LOG, Tenure
 from coterie.actors.service.shared.keeper import LeaveLock, Take, TaskLock
 from coterie.actors.service.topics.cluster_wide import POLL_PAUSE, RETRY_PAUSE, TTL
 from coterie.actors.state.actors.commands import KEYS, ActorRecord, decode_actor
@@ -92,7 +93,7 @@ class ClassHost(HandlerActor):
         self._definition = definition
         self._engine = engine
         self._left_at = math.inf
-        self._runner: Runner | KeyRunner | None = None
+        self._runner: Tenure | None = None
         self._offered: LightFuture[None] = LightFuture()
         if offer.concurrency:  # otherwise only the processes of an earlier version could get its first messages, and would fail them
             hold_back(engine.link, offer.name, self._offered)
@@ -287,7 +288,7 @@ class ClassHost(HandlerActor):
         item.awaits_repair = False  # so that an unfit node's grant is released
         return item, item.keeper.ask(Take(item), block=False)
 
-    def _run(self, item: TaskLock) -> Steps[Runner | KeyRunner | None]:
+    def _run(self, item: TaskLock) -> Steps[Tenure | None]:
         """Run an instance until the end of the turn. Returns None if none began."""
         rules = self._engine.link.ask(GetDeliveryRules(), block=False)
         record, state = yield from self._stored()
@@ -304,7 +305,9 @@ class ClassHost(HandlerActor):
             self._runner = KeyRunner(self._offer, self._definition, self._engine, item, own_rules)
             self._runner.offered.on_done(partial(self._engine.soon, self._note_offer))
         else:
-            self._runner = Runner(self._offer, self._definition, self._engine, Grant(item, record, state, own_rules))
+            self._runner = NamedRunner(
+                self._offer, self._definition, self._engine, GrantedTurn(item, record, state, own_rules, time.time())
+            )
         runner = self._runner
         self._check_staying()  # after the assignment, since `leave` reads it in another thread
         runner.start()

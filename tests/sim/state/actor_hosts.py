@@ -1,6 +1,6 @@
 """The processes of the `actors` world, with the real `Turn`, `Instance` and `Mailer`.
 
-`Host` stands in for `ClassHost` and `Runner`, which need real threads.
+`Host` stands in for `ClassHost` and `NamedRunner`, which need real threads.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from coterie.actors.service.actors.calling.mailer import Call, Mailer
 from coterie.actors.service.actors.encoding.outputs import mail_of, outputs_of
 from coterie.actors.service.actors.running.instance import Instance, Work
 from coterie.actors.service.actors.turns.named_turn import NamedTurn
+from coterie.actors.service.actors.turns.turn import Surroundings, TurnPhase
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.shared.lock_requests import LockItem
 from coterie.actors.state.actors.commands import RegisterActor, decode_actor
@@ -128,7 +129,9 @@ class Host:
         process.working[item] = None
         record, state = decode_actor(answer.get())
         ports = HolderPorts(clock.now, process.ask, self.thread.when_done)
-        turn = self._turn = NamedTurn(record, item.token, self._world.patterns[self._name], process.node.id, RULES, ports)
+        turn = self._turn = NamedTurn(
+            Surroundings(self._name, process.node.id, RULES, ports), record, item.token, self._world.patterns[self._name]
+        )
         self.thread.when_done(item.gone, lambda _: turn.lose(item.why))
         definition = self._world.classes[self._name]
         self._instance = Instance(definition, state, item.token, lambda: process, lambda sent: self._instance.send(outputs_of(sent, RULES)))
@@ -156,7 +159,8 @@ class Host:
         except PlannedError as error:
             self._kernel.seen["failed starts"] += 1
             self._turn.failed(error)
-            self._turn.close("failed")
+            self._turn.report("failed")
+            self._turn.close()
         else:
             self._set_timer()
 
@@ -199,7 +203,7 @@ class Host:
             return None
         turn.flush()
         self._begin_next()
-        if turn.ending and turn.settled and not self._busy:
+        if turn.phase is not TurnPhase.OPEN and turn.settled and not self._busy:
             self._kernel.seen["turns lost" if turn.lost else "turns handed over"] += 1
             self._end()
             return None

@@ -1,4 +1,4 @@
-"""The processes of the `asks` world, with the real `KeyRunner` and `Runner`.
+"""The processes of the `asks` world, with the real `KeyRunner` and `NamedRunner`.
 
 Their actors are coroutines, which run as asyncio's real tasks on a simulated event loop.
 """
@@ -17,7 +17,8 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.actor import AsyncClusterActor
 from coterie.actors.service.actors.running.key_places import Tasks
 from coterie.actors.service.actors.running.key_runner import KeyRunner
-from coterie.actors.service.actors.running.named_runner import Grant, Runner
+from coterie.actors.service.actors.running.named_runner import GrantedTurn, NamedRunner
+from coterie.actors.service.calls.coroutines import CoroutineRunner
 from coterie.actors.state.actors.commands import decode_actor
 from coterie.actors.state.messages import StateRead
 from coterie.proto.packing import pack
@@ -120,14 +121,11 @@ class _Tasks(Tasks):
         self._simulated.start(job())
 
 
-class _Runner(Runner):
+class _Runner(NamedRunner):
     """Has no thread that watches its loop."""
 
-    def start(self) -> None:
-        item = self._grant.item
-        self._change(self._turn.begin)
-        item.gone.on_done(lambda: self._change(self._turn.lose, item.why))
-        self._engine.event_loop.start(self._watch())
+    def _start_thread(self) -> None:
+        self.engine.event_loop.start(self._watch())
 
     async def _watch(self) -> None:
         await self._alive()
@@ -138,7 +136,7 @@ class _Runner(Runner):
 class AskHost(KeyHost):
     """Has the keys of the class, or a named actor, under one lock."""
 
-    loop = SimpleNamespace(coroutines=lambda: SimpleNamespace(is_closing=lambda: False))
+    loop = SimpleNamespace(coroutines=CoroutineRunner)
 
     @property
     def event_loop(self) -> Loop:
@@ -150,7 +148,7 @@ class AskHost(KeyHost):
 
         def has_read(answer: LightFuture) -> None:
             if answer.error is None:
-                self._watch(_Runner(offer, definition, self, Grant(lock, *decode_actor(answer.get()), RULES)))
+                self._watch(_Runner(offer, definition, self, GrantedTurn(lock, *decode_actor(answer.get()), RULES, 0.0)))
             else:
                 self._end()
 

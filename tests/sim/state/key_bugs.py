@@ -8,7 +8,7 @@ from typing import Any
 from coterie.actors.service.actors.running.activation import Activation
 from coterie.actors.service.actors.turns.changed_timers import ChangedTimers
 from coterie.actors.state.actors.grants import Grants
-from coterie.actors.state.actors.timers import Due, Timers
+from coterie.actors.state.actors.timers import Due, Timers, timer_key
 from tests.sim.state.bugs import Patch
 
 
@@ -27,8 +27,11 @@ def ticks_pile_up() -> Patch:
     original = Timers.fire
 
     def fire(self: Timers, due: Due, now: int, seq: int) -> Any:
+        timer = self.rows.get(timer_key(due.key, due.name))
+        if timer is None or not (timer.seq or timer.filed == due.time):  # its tick was handled in time, so the bug has no effect
+            return None
         mail = original(self, due, now, seq)
-        if mail is not None and any(timer.every and timer.name == due.name for timer in self.of(due.key)):
+        if mail is not None and timer.every:
             self.file(due._replace(time=now + 1))
         return mail
 

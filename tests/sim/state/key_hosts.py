@@ -120,7 +120,7 @@ class KeyHost:
     To its `KeyRunner`, it is the engine, the keeper and the threads.
     """
 
-    has_format_10 = True
+    has_format_10 = has_format_11 = True
     has_format_11 = True
     admit = staticmethod(at_once)
 
@@ -187,7 +187,7 @@ class KeyHost:
     def run(self, job: Any, then: Callable[[], object]) -> None:
         """Run the calls of a turn one by one, so that each takes some time."""
         activation: Activation = job.__self__
-        self._world.truth.dispatched(self._process.id, self._item.name, activation._turn.delivery)
+        self._world.truth.dispatched(self._process.id, self._item.name, activation._turn)
 
         def begin() -> None:
             if (message := Activation._next(activation)) is None:

@@ -11,8 +11,9 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from coterie.actors.errors import AlreadyApplied, DeadlineExceeded, HandlerFailed, Indeterminate
+from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.service.actors.turns.turn import DEATHS
-from coterie.actors.state.actors.commands import ChangeKey, Checkpoint, Delivery, KeySteps, Message, Tick
+from coterie.actors.state.actors.commands import ChangeKey, Checkpoint, KeySteps, Message, Tick
 from coterie.actors.state.commands import decode
 from coterie.actors.state.state import SharedState
 from coterie.proto.command import STATE_TOPIC, decode_command
@@ -190,11 +191,13 @@ class KeyTruth(Truth):
             kernel.seen["grants recalled" if op == "recall_keys" else "grants ended by an operator"] += len(ended)
             self._revoked |= ended
 
-    def dispatched(self, process: str, lock: str, delivery: Delivery) -> None:
+    def dispatched(self, process: str, lock: str, turn: KeyTurn) -> None:
         """Check that a worker begins only a key that it holds, as far as it can know."""
-        grant = lock, delivery.grant
-        self._kernel.seen["suspects run"] += delivery.fruitless >= 2
-        self._kernel.require(grant in self._grants or grant in self._revoked, f"holders: {process} begins {delivery}, which has ended")
+        grant = lock, turn.grant
+        self._kernel.seen["suspects run"] += turn.is_suspect
+        self._kernel.require(
+            grant in self._grants or grant in self._revoked, f"holders: {process} begins {turn.key} {grant}, which has ended"
+        )
 
     # -- calls --------------------------------------------------------------------------------------------------------------------
 

@@ -2,45 +2,22 @@
 
 from __future__ import annotations
 
-import contextlib
 import inspect
-import threading
-from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from contextvars import Context, copy_context
 
 import pykka
 
-from coterie.actors.errors import InvalidRequest, RejectRecord, describe
-from coterie.actors.handler import Record
+from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
-from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.encoding.outputs import Sent
-from coterie.actors.service.actors.encoding.state import StateMemory
-from coterie.actors.service.actors.running.engine import Engine
-from coterie.actors.service.actors.running.instance import Instance, UnreadableState, Work
+from coterie.actors.service.actors.encoding.state import NoFirstState, StateMemory
+from coterie.actors.service.actors.running.contexts import in_context
+from coterie.actors.service.actors.running.instance import Instance, UnreadableState
 from coterie.actors.service.actors.running.performer import Performer
+from coterie.actors.service.actors.running.tenure import Tenure
 from coterie.actors.service.actors.turns.asks import Abandoned, Aborted
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.state.actors.commands import Message
-from coterie.actors.state.messages import DeliveryRules
-from coterie.transport.limits import Repeats
-
-
-class KeyClass(NamedTuple):
-    """The parts that all keys of a class share in this process.
-
-    Attributes:
-        lock: Guards all their turns.
-        flush: Follows a change of one, under the lock.
-    """
-
-    name: str
-    definition: ActorClass
-    engine: Engine
-    rules: DeliveryRules
-    repeats: Repeats
-    lock: threading.RLock
-    flush: Callable[[], object]
 
 
 class _PassedOn(Aborted):
@@ -48,28 +25,26 @@ class _PassedOn(Aborted):
 
 
 class Activation(Performer):
-    """Call `begin` for each turn, and then `run` or `arun`."""
+    """Call `begin` for each turn, and then `run` or `arun`.
+
+    Each call and each hook gets context variables of its own, since the next one may run in another process.
+    """
 
     _turn: KeyTurn
 
-    def __init__(self, shared: KeyClass) -> None:
-        super().__init__(shared.name, shared.definition, shared.engine, shared.rules, shared.repeats, shared.lock)
-        self._flush_all = shared.flush
+    def __init__(self, tenure: Tenure) -> None:
+        super().__init__(tenure)
         self._outdated: Instance | None = None  # it must stop before the next one starts
 
     def has_state(self, version: int) -> bool:
         """Return whether its instance has exactly this stored state."""
         turn = self._turn
-        return self._instance is not None and turn.confirmed and turn.version == version and turn.outcome != "delete"
+        return self._instance is not None and turn.confirmed and turn.version == version and turn.ending != "delete"
 
     def begin(self, turn: KeyTurn) -> None:
         if self._instance is not None and not self.has_state(turn.version):
-            self._outdated, self._instance = self._instance, None
+            self.retire_instance()
         self._turn = turn
-
-    def _flush(self) -> None:
-        self.interrupt()
-        self._flush_all()
 
     def _send(self, sent: Sent) -> None:
         if self._instance is None or not self._instance.send(self._outputs(sent)):
@@ -81,103 +56,119 @@ class Activation(Performer):
     # -- threads ----------------------------------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        with contextlib.suppress(_PassedOn, Abandoned):
-            self._stop(self._take_outdated())
+        try:
+            self._stop_outdated()
             while (message := self._next()) is not None:
                 if self._instance is None:
-                    with self._starting(message), FreshConnections(shared=True):
-                        instance = self._create()
-                        if self._has_hook("on_start"):
-                            self._change(self._turn.started, instance.call(instance.start)[1])
-                    self._stop(self._take_outdated())
+                    Context().run(self._start, message)
                 if self._instance is not None:
-                    self._handle_stored(self._instance, message)
+                    Context().run(self._handle_stored, self._instance, message)
+        except (_PassedOn, Abandoned):  # the message stays in the mailbox
+            self._stop_outdated()
+
+    def _start(self, message: Message) -> None:
+        try:
+            with FreshConnections(shared=True):
+                instance = self._create()
+                if self._has_hook("on_start"):
+                    self._tenure.change(self._turn.started, instance.call(instance.start)[1])
+        except BaseException as error:  # noqa: BLE001 - it fails the message
+            self._failed_to_start(message, error)
+            self._stop_outdated()
 
     def stop(self) -> None:
-        self._stop(self._take_instance())
+        self.retire_instance()
+        self._stop_outdated()
 
-    def _stop(self, instance: Instance | None) -> None:
-        if instance is not None and self._has_hook("on_stop"):
-            with self._stopping(), FreshConnections(shared=True):
-                instance.actor.on_stop()
+    def _stop_outdated(self) -> None:
+        if self._outdated is not None:
+            Context().run(self._call_on_stop, self._outdated)
 
-    # -- coroutines -------------------------------------------------------------------------------------------------------------
+    def _call_on_stop(self, instance: Instance) -> None:
+        self._outdated = None
+        with self._stopping(), FreshConnections(shared=True):
+            instance.actor.on_stop()
+
+    # -- coroutines. The task's own context has only coterie's variables ----------------------------------------------------------
 
     async def arun(self) -> None:
-        with contextlib.suppress(_PassedOn, Abandoned):
-            await self._astop(self._take_outdated())
+        import asyncio
+
+        self._task = asyncio.current_task()
+        try:
+            await self._astop_outdated()
             while (message := self._next()) is not None:
                 if self._instance is None:
-                    with self._starting(message):
-                        instance = self._create()
-                        if self._has_hook("on_start"):
-                            self._change(self._turn.started, (await self._acall(instance, instance.start))[1])
-                    await self._astop(self._take_outdated())
+                    await in_context(copy_context(), self._astart(message))
                 if self._instance is not None:
-                    await self._ahandle_stored(self._instance, message)
+                    await in_context(copy_context(), self._ahandle_stored(self._instance, message))
+        except (_PassedOn, Abandoned):
+            await self._astop_outdated()
+        self._task = None
+
+    async def _astart(self, message: Message) -> None:
+        try:
+            instance = self._create()
+            if self._has_hook("on_start"):
+                self._tenure.change(self._turn.started, (await self._acall(instance, instance.start))[1])
+        except BaseException as error:  # noqa: BLE001 - it fails the message
+            self._failed_to_start(message, error)
+            await self._astop_outdated()
 
     async def astop(self) -> None:
-        await self._astop(self._take_instance())
+        import asyncio
 
-    async def _astop(self, instance: Instance | None) -> None:
-        if instance is not None and self._has_hook("on_stop"):
-            with self._stopping():
-                if inspect.isawaitable(result := instance.actor.on_stop()):
-                    await like_a_request(result)
+        self._task = asyncio.current_task()
+        self.retire_instance()
+        await self._astop_outdated()
+
+    async def _astop_outdated(self) -> None:
+        if self._outdated is not None:
+            await in_context(copy_context(), self._acall_on_stop(self._outdated))
+
+    async def _acall_on_stop(self, instance: Instance) -> None:
+        self._outdated = None
+        with self._stopping():
+            if inspect.isawaitable(result := instance.actor.on_stop()):
+                await like_a_request(result)
 
     # -- both -------------------------------------------------------------------------------------------------------------------
 
     def _has_hook(self, name: str) -> bool:
         return getattr(self._definition.cls, name) is not getattr(pykka.Actor, name)
 
-    def _take_outdated(self) -> Instance | None:
-        instance, self._outdated = self._outdated, None
-        return instance
-
-    def _take_instance(self) -> Instance | None:
-        instance, self._instance = self._instance, None
-        return instance
+    def retire_instance(self) -> None:
+        if self._instance is not None and self._has_hook("on_stop"):
+            self._outdated = self._instance
+        self._instance = None
 
     def _next(self) -> Message | None:
-        with self._lock:
+        with self._tenure.mutex:
             turn = self._turn
             if not (turn.accepts and turn.has_message):
                 return None
             if self._instance is not None:
-                self._instance.actor.token = turn.delivery.token
+                self._instance.actor.token = turn.token
             return turn.take()
 
     def _create(self) -> Instance:
-        engine = self._engine
+        engine = self._tenure.engine
         turn = self._turn
         memory = StateMemory(engine)
-        self._instance = Instance(
-            self._definition, turn.state, turn.delivery.token, lambda: engine.link, self._send, memory, turn.key, self._ask
-        )
+        self._instance = Instance(self._definition, turn.state, turn.token, lambda: engine.link, self._send, memory, turn.key, self._ask)
         return self._instance
 
-    @contextlib.contextmanager
-    def _starting(self, message: Message) -> Iterator[None]:
-        """Start an instance for a message, which fails if that does."""
-        with self._failing(message):
-            try:
-                yield
-            except UnreadableState as error:
-                if self._turn.is_last_resort:
-                    self._warn("unreadable", f"can't read the state of a key, whose messages wait: {error}")
-                    self._change(self._turn.end, "park", describe(error))
-                else:
-                    self._change(self._turn.end, "decline")
-                raise _PassedOn from None
-            except BaseException:
-                self._outdated = self._take_instance()
-                raise
+    def _failed_to_start(self, message: Message, error: BaseException) -> None:
+        if self._instance is None and isinstance(error, (UnreadableState, NoFirstState)):  # that is no fault of the message
+            self._turn.needs_state = isinstance(error, NoFirstState)
+            self._pass_on()
+            self._tenure.warn("unreadable", f"can't read the state of a key, whose messages wait: {error}")
+            self._tenure.change(self._turn.end, "park", describe(error))
+            raise _PassedOn from None
+        self.retire_instance()
+        self._failed(message, error)
 
-    def _work(self, instance: Instance, message: Message, record: Record) -> Work:
-        try:
-            return super()._work(instance, message, record)
-        except RejectRecord:
-            if self._turn.is_last_resort:
-                raise
-        self._change(self._turn.end, "decline")
-        raise _PassedOn
+    def _pass_on(self) -> None:
+        if not self._turn.is_last_resort:
+            self._tenure.change(self._turn.end, "decline")
+            raise _PassedOn from None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextvars
 import queue
 import threading
 from collections import deque
@@ -44,7 +43,7 @@ class Threads:
     def _serve(self) -> None:
         while (jobs := self._next()) is not None:
             try:
-                contextvars.Context().run(jobs[0])  # no key sees the variables of another one
+                jobs[0]()
             finally:
                 with self._lock:
                     self._idle += 1
@@ -91,7 +90,15 @@ class Tasks:
 
     def run(self, job: AsyncJob) -> None:
         self._jobs.append(job)
-        self._wake()
+        if len(self._jobs) == 1:  # otherwise the loop has yet to take an earlier job
+            self._wake()
+
+    @staticmethod
+    def after_pass(function: Job) -> None:
+        """Call a function once the tasks that are ready have run. Call it in a job."""
+        import asyncio
+
+        asyncio.get_running_loop().call_soon(function)
 
     def close(self) -> None:
         self._closed = True

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import math
-import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -18,96 +16,87 @@ import pykka
 from pykka.messages import _ActorStop
 
 from coterie.actors.errors import HandlerFailed, Indeterminate, describe
-from coterie.actors.runtime import LightFuture, clock, forks
+from coterie.actors.runtime import forks
 from coterie.actors.runtime.databases import FreshConnections, like_a_request
 from coterie.actors.service.actors.definition import ActorClass, Offer
 from coterie.actors.service.actors.encoding.outputs import Sent
-from coterie.actors.service.actors.encoding.state import StateMemory
+from coterie.actors.service.actors.encoding.state import NoFirstState, StateMemory
 from coterie.actors.service.actors.inside.call import Envelope, fail
 from coterie.actors.service.actors.running.engine import Engine
 from coterie.actors.service.actors.running.instance import Instance, Work
-from coterie.actors.service.actors.running.performer import LOG, Performer
-from coterie.actors.service.actors.turns.asks import Abandoned, Aborted
+from coterie.actors.service.actors.running.performer import Performer
+from coterie.actors.service.actors.running.tenure import LOG, Tenure
+from coterie.actors.service.actors.turns.asks import Abandoned
 from coterie.actors.service.actors.turns.named_turn import NamedTurn
-from coterie.actors.service.actors.turns.turn import Effects
-from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.shared.keeper import Confirm, TaskLock
+from coterie.actors.service.actors.turns.turn import Effects, Turn, TurnPhase
+from coterie.actors.service.shared.keeper import TaskLock
 from coterie.actors.state.actors.commands import ActorRecord, Condition, Message
 from coterie.actors.state.messages import DeliveryRules
-from coterie.transport.limits import FAILURES_EVERY, Repeats
 
 
-class Grant(NamedTuple):
+class GrantedTurn(NamedTuple):
     """The turn, and what the cluster had when this process got it."""
 
     item: TaskLock
     record: ActorRecord
     state: bytes | None
     rules: DeliveryRules
+    time: float  # Unix seconds
 
 
 _WAKE: Final = Envelope(None)
 
 
-class Runner(Performer):
-    """One turn of a named actor in this process.
+class NamedRunner(Tenure, Performer):
+    """One turn of a named actor in this process. It has `ended` once its instance has."""
 
-    Attributes:
-        over: Resolved when the turn can pass on.
-        ended: Resolved when the instance has stopped.
-        gave_up: Whether the instance has stopped itself, or could not start.
-    """
-
-    def __init__(self, offer: Offer, definition: ActorClass, engine: Engine, grant: Grant) -> None:
-        super().__init__(offer.name, definition, engine, grant.rules, Repeats(FAILURES_EVERY), threading.RLock())
-        self._grant = grant
-        self._grace = offer.grace
+    def __init__(self, offer: Offer, definition: ActorClass, engine: Engine, granted: GrantedTurn) -> None:
+        Tenure.__init__(self, offer, definition, engine, granted.item, granted.rules)
+        Performer.__init__(self, self)
+        self._state = granted.state
+        self._turn: NamedTurn = NamedTurn(self._around, granted.record, granted.item.token, offer.topics, granted.time)
         self._local: deque[Envelope] = deque()  # from the inbox
         self._after_stored = True  # whether the latest call had a stored message
-        self.over: LightFuture[None] = LightFuture()
-        self.ended: LightFuture[None] = LightFuture()
-        self.gave_up = False
-
-        # The lock guards the fields below.
-        link = engine.link
-        ports = HolderPorts(clock.now, lambda message: link.ask(message, block=False), self._when_done)
-        self._turn: NamedTurn = NamedTurn(grant.record, grant.item.token, offer.topics, link.node, grant.rules, ports, engine.admit)
         self._idle = False  # whether the instance waits for its inbox
-        self._wake_at = math.inf  # when the engine calls `_tick`
-        self._deadline = math.inf  # the end of the grace period
 
     # -- any thread -------------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        item = self._grant.item
-        self._change(self._turn.begin)
-        item.gone.on_done(lambda: self._change(self._turn.lose, item.why))
+        self.change(self._turn.begin)
+        super().start()
+        self._start_thread()
+
+    def _start_thread(self) -> None:
         try:
             forks.own_thread(f"actor-{self._name}", self._watch_loop if self._definition.is_async else self._live).start()
         except RuntimeError as error:  # the system refuses a thread
             self._give_up("failed", "can't start", error)
             self._end()
 
-    def leave(self) -> None:
-        """Stop the instance after its current call."""
-        with self._lock:
-            self._deadline = min(self._deadline, clock.now() + self._grace)
-            self._change(self._turn.close)
+    def _close(self) -> None:
+        self._turn.close()
 
-    def _tick(self, when: float) -> None:
-        with self._lock:
-            if when == self._wake_at:
-                self._wake_at = math.inf
-                if clock.now() >= self._deadline and not self.over.done:
-                    self._turn.lose("its grace period has ended")
+    def _lose(self, why: str) -> None:
+        self._turn.lose(why)
+
+    def end_call(self, turn: Turn, effects: Effects) -> None:
+        with self.mutex:
+            self._apply(turn.succeeded, effects)
+            # Between the messages of a page, a flush would only set the alarm for their batch.
+            if not turn.has_message or turn.store_at < self._wake_at:
                 self._flush()
 
-    def _flush(self) -> None:
+    @property
+    def _may_call(self) -> bool:
+        return self._turn.accepts and (self._turn.has_message or bool(self._local)) and self._holds()
+
+    def _follow(self) -> None:
         turn = self._turn
-        super()._flush()
-        if turn.obstacle:
-            self._warn("store", f"can't store its work, and keeps trying: {turn.obstacle}")
-        if self._idle and self._instance is not None and (turn.ending or (turn.accepts and (turn.has_message or self._local))):
+        turn.flush()
+        self.interrupt()
+        if turn.committer.obstacle:
+            self.warn("store", f"can't store its work, and keeps trying: {turn.committer.obstacle}")
+        if self._idle and self._instance is not None and (turn.phase is not TurnPhase.OPEN or self._may_call):
             self._idle = False
             self._instance.actor.actor_inbox.put(_WAKE)
         if self.over.done:
@@ -116,17 +105,16 @@ class Runner(Performer):
             LOG.warning("the actor %r has lost its turn, and this instance stores nothing further: %s", self._name, turn.lost)
         if turn.lost or (self.ended.done and turn.settled):
             self.over.set(None)
-        elif (when := min(turn.wake_at, self._deadline)) < self._wake_at:
-            self._wake_at = when
-            self._engine.at(when, partial(self._tick, when))
+        else:
+            self._wake_by(turn.wake_at)
 
     def _send(self, sent: Sent) -> None:
         instance = self._instance
         assert instance is not None
         if instance.actor.actor_stopped.is_set():
-            self._warn("late", "has sent something in or after on_stop, which is dropped; send it from on_receive")
+            self.warn("late", "has sent something in or after on_stop, which is dropped; send it from on_receive")
         elif not instance.send(outputs := self._outputs(sent)):
-            self._change(self._turn.send_alone, outputs)
+            self.change(self._turn.send_alone, outputs)
 
     # -- a thread for plain methods ---------------------------------------------------------------------------------------------
 
@@ -136,7 +124,7 @@ class Runner(Performer):
                 with FreshConnections():
                     instance = self._create()
                     _, effects = instance.call(instance.start)
-                self._change(self._turn.succeeded, effects)
+                self.change(self._turn.succeeded, effects)
             while not self.gave_up and self._step(instance):
                 pass
         except Abandoned:
@@ -149,17 +137,15 @@ class Runner(Performer):
 
     def _step(self, instance: Instance) -> bool:
         """Make the next call, or wait for one. Returns False at the end of the turn."""
-        if (question := self._question()) is not None:
-            with contextlib.suppress(pykka.ActorDeadError):
-                question.get()
-            self._confirm(question)
         if isinstance(work := self._next(instance), Message):
             self._handle_stored(instance, work)
         elif work is _WAKE:
             self._note(instance.actor.actor_inbox.get())
         elif work is not None:
             with self._failing_locally(instance, work):
-                self._answer_when_stored(work, *self._call(instance, Work(partial(instance.actor._handle_receive, work.message))))
+                with FreshConnections():
+                    result, effects = instance.call(Work(partial(instance.actor._handle_receive, work.message)))
+                self._answer_when_stored(work, result, effects)
         return work is not None
 
     # -- a coroutine ------------------------------------------------------------------------------------------------------------
@@ -167,8 +153,8 @@ class Runner(Performer):
     def _watch_loop(self) -> None:
         """Wait in a thread, which notices if the application ends its event loop."""
         try:
-            self._engine.loop.wait_until_open()
-            self._engine.loop.coroutines().run(self._alive(), lambda cancel: None)
+            self.engine.loop.wait_until_open()
+            self.engine.loop.coroutines().run(self._alive(), lambda cancel: None)
         except BaseException as error:  # noqa: BLE001 - the loop has ended, or the system refuses a thread for a new one
             if self._instance is None and not self.gave_up:
                 self._give_up("failed", "can't start", error)
@@ -178,11 +164,14 @@ class Runner(Performer):
             self._end()
 
     async def _alive(self) -> None:
+        import asyncio
+
+        self._task = asyncio.current_task()
         try:
             with self._starting():
                 instance = self._create()
                 _, effects = await self._acall(instance, instance.start)
-                self._change(self._turn.succeeded, effects)
+                self.change(self._turn.succeeded, effects)
             while not self.gave_up and await self._astep(instance):
                 pass
         except GeneratorExit:  # the loop is gone, so no hook can run
@@ -200,10 +189,6 @@ class Runner(Performer):
 
         from coterie.actors.runtime.wakeups import waker
 
-        if (question := self._question()) is not None:
-            with contextlib.suppress(pykka.ActorDeadError):
-                await question
-            self._confirm(question)
         if isinstance(work := self._next(instance), Message):
             await self._ahandle_stored(instance, work)
         elif work is _WAKE:
@@ -222,31 +207,19 @@ class Runner(Performer):
     # -- both -------------------------------------------------------------------------------------------------------------------
 
     def _create(self) -> Instance:
-        engine = self._engine
+        engine = self.engine
         memory = StateMemory(engine)
-        grant = self._grant
-        self._instance = Instance(self._definition, grant.state, grant.item.token, lambda: engine.link, self._send, memory, ask=self._ask)
+        self._instance = Instance(self._definition, self._state, self._turn.token, lambda: engine.link, self._send, memory, ask=self._ask)
         return self._instance
 
     @contextlib.contextmanager
     def _starting(self) -> Iterator[None]:
-        task = self._task()
         try:
             yield
         except BaseException as error:
-            if isinstance(error, Aborted) or self._is_discarded(task, error):
+            if self._is_interruption(error):
                 raise
             self._give_up("failed", "can't start", error)
-
-    def _question(self) -> LightFuture[bool] | None:
-        """Ask whether this process still has the turn, unless its lease proves that."""
-        item = self._grant.item
-        question: LightFuture[bool] | None = None if item.valid else item.keeper.ask(Confirm(item), block=False)
-        return question
-
-    def _confirm(self, question: LightFuture[bool]) -> None:
-        if question.error is not None or not question.get():
-            self._change(self._turn.lose, self._grant.item.why or "its lease has ended")
 
     def _note(self, envelope: Envelope) -> None:
         if envelope is not _WAKE:
@@ -261,18 +234,22 @@ class Runner(Performer):
         while not self._local and not inbox.empty():
             self._note(inbox.get())
         turn = self._turn
-        with self._lock:
-            if turn.ending:
+        with self.mutex:
+            if turn.phase is not TurnPhase.OPEN:
                 return None
-            work: Message | Envelope = _WAKE
-            if turn.accepts and self._local and (self._after_stored or not turn.has_message or self._stops_next):
+            self._idle = not self._may_call
+            if self._idle:
+                self._after_stored = False
+                self._flush()  # the lease may have been confirmed or lost just now
+                return _WAKE
+            work: Message | Envelope
+            if self._local and (self._after_stored or not turn.has_message or self._stops_next):
                 turn.begin()
                 work = self._local.popleft()
-            elif turn.accepts and turn.has_message:
+            else:
                 work = turn.take()
-            self._idle = work is _WAKE
             self._after_stored = isinstance(work, Message)
-            self._flush()
+            self._wake_by(turn.hung_at)
         if not isinstance(work, Message) and isinstance(work.message, _ActorStop):
             self._local.appendleft(work)  # `_end` answers it
             self._give_up("stopped", "has stopped", HandlerFailed("the actor has stopped itself"))
@@ -285,7 +262,7 @@ class Runner(Performer):
 
     def _answer_when_stored(self, envelope: Envelope, result: object, effects: Effects) -> None:
         reply = envelope.reply_to
-        self._change(self._turn.succeeded, effects, None if reply is None else partial(self._answer, reply, result))
+        self.change(self._turn.succeeded, effects, None if reply is None else partial(self._answer, reply, result))
 
     def _answer(self, reply: pykka.Future[object], result: object, stored: bool) -> None:
         if stored:
@@ -297,11 +274,10 @@ class Runner(Performer):
     def _failing_locally(self, instance: Instance, envelope: Envelope) -> Iterator[None]:
         """Report an error of the block as the failure of a message to `actor_ref`."""
         reply = envelope.reply_to
-        task = self._task()
         try:
             yield
         except BaseException as error:
-            if isinstance(error, Aborted) or self._is_discarded(task, error):
+            if self._is_interruption(error):
                 self._local.appendleft(envelope)  # `_end` answers it
                 raise
             if reply is None and self._definition.state is None:  # as in pykka, since nothing can restore its attributes
@@ -310,18 +286,19 @@ class Runner(Performer):
                 with self._stopping(), FreshConnections(last=True):
                     instance.actor.on_failure(type(error), error, error.__traceback__)
                 return
-            self._change(self._turn.failed, error)
+            self.change(self._turn.failed, error)
             if reply is None:
-                self._warn(type(error), f"failed on a message to its actor_ref: {describe(error)}", error)
+                self.warn(type(error), f"failed on a message to its actor_ref: {describe(error)}", error)
             else:
                 fail(reply, error)
 
     def _give_up(self, condition: Condition, what: str, error: BaseException) -> None:
         self.gave_up = True
-        self._warn(condition, f"{what}, and passes its turn on: {describe(error)}", error if error.__traceback__ else None)
-        with self._lock:
+        self.warn(condition, f"{what}, and passes its turn on: {describe(error)}", error if error.__traceback__ else None)
+        with self.mutex:
+            self._turn.needs_state = isinstance(error, NoFirstState)
             self._turn.failed(error)
-            self._turn.close(condition)
+            self._turn.report(condition)
             self.leave()
 
     def _stop_hook(self) -> Callable[[], object] | None:
@@ -340,7 +317,7 @@ class Runner(Performer):
                 envelope.reply_to.set(None)
             elif envelope.reply_to is not None:
                 fail(envelope.reply_to, pykka.ActorDeadError(f"the actor {self._name!r} stopped before handling the message"))
-        with self._lock:
-            self._turn.abandon_call()
+        with self.mutex:
+            self._turn.drop_call()
             self.ended.set(None)
-            self._change(self._turn.close)
+            self.change(self._turn.close)

@@ -1,16 +1,16 @@
-"""The asks of one call, and the reads that bring their answers. Pure code."""
+"""An ask of a call, and the reads that bring the answers. Pure code."""
 
 from __future__ import annotations
 
 import math
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 import attrs
 
-from coterie.actors.errors import AlreadyApplied, Deadlock, InvalidRequest, PayloadTooLarge
+from coterie.actors.errors import AlreadyApplied, Deadlock, InvalidRequest
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.encoding.failures import error_of
 from coterie.actors.service.holder import HolderPorts
@@ -18,24 +18,21 @@ from coterie.actors.state.actors.commands import (
     CHANGED,
     DEADLOCK,
     DEADLOCK_AFTER_SENDING,
-    MAX_ASKS,
     MAX_MAIL,
     NO_OUTCOME,
     REFUSED,
     Ask,
+    Mail,
+    Message,
     Output,
     decode_outcomes,
-    key_in,
-    size_of,
 )
 from coterie.actors.state.messages import StateRead
-from coterie.actors.state.tables import text_key
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import CLASS_HEADER
 
-MAX_WAITING_BYTES: Final = 12 << 20  # of the asks for which one call waits. They must fit into one request
 READ_WAIT: Final = 5.0  # seconds that a read waits in the node
-RETRY_PAUSE: Final = 0.2  # seconds
+RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster could not answer
 
 
 class Aborted(BaseException):
@@ -69,43 +66,6 @@ class Asked:
         self.reply.fail(outcome) if isinstance(outcome, BaseException) else self.reply.set(outcome)
 
 
-class Waits(dict[Asked, None]):
-    """The asks of one call that have no outcome yet."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._counts: Counter[tuple[str, ...]] = Counter()
-        self._number = 0  # of all its asks so far
-        self._size = 0
-        self.freed = 0  # bytes of the answered ones, which have left their mailboxes
-
-    def add(self, asked: Asked, call: tuple[str, ...]) -> None:
-        """Give an ask the id that it has in each attempt of the call.
-
-        Raises:
-            InvalidRequest, PayloadTooLarge: The call has exceeded a limit.
-        """
-        ask = asked.ask
-        if self._number == MAX_ASKS:
-            raise InvalidRequest(f"one call has asked {MAX_ASKS:,} times, which is the limit; divide the work among messages, or use tell")
-        if self._size + size_of(ask.mail) > MAX_WAITING_BYTES:
-            raise PayloadTooLarge(f"the asks for which one call waits exceed {MAX_WAITING_BYTES:,} bytes; make fewer at once")
-        self._number += 1
-        self._size += size_of(ask.mail)
-        if ask.mail.ticket and ask.seq:
-            asked.ask = ask._replace(id=text_key(*call, ask.mail.ticket.hex()), digest=b"")
-        else:
-            kind = (ask.actor, key_in(ask.mail.headers), _label(ask))
-            self._counts[kind] += 1
-            asked.ask = ask._replace(id=text_key(*call, *kind, str(self._counts[kind])))
-        self[asked] = None
-
-    def remove(self, asked: Asked) -> None:
-        del self[asked]
-        self._size -= size_of(asked.ask.mail)
-        asked.answered = None
-
-
 class Answers:
     """Reads the answers to the stored asks of one actor. Call `flush` at `wake_at`."""
 
@@ -125,7 +85,10 @@ class Answers:
     def flush(self) -> None:
         while self._failed and self._failed[0][0] <= self._ports.now():
             self._new += self._failed.popleft()[1]
-        new, self._new = [each for each in self._new if each[1].answered is not None], []
+        if not self._new:
+            return
+        new = [each for each in self._new if each[1].answered is not None]
+        self._new = []
         for start in range(0, len(new), MAX_MAIL):
             part = new[start : start + MAX_MAIL]
             query = pack((self._actor, [(key, asked.ask.id, asked.ask.digest) for key, asked in part], READ_WAIT))
@@ -143,9 +106,9 @@ class Answers:
                 asked.answered(answer)
 
 
-def _label(ask: Ask) -> str:
+def label_of(message: Mail | Message) -> str:
     """Return the method or the class of the message, or "" for plain data."""
-    return (ask.mail.headers or {}).get(CLASS_HEADER, "")
+    return (message.headers or {}).get(CLASS_HEADER, "")
 
 
 def _error_for(ask: Ask, answer: Output) -> BaseException:
@@ -160,7 +123,7 @@ def _error_for(ask: Ask, answer: Output) -> BaseException:
         return InvalidRequest(text)
     if answer.target == CHANGED:
         return InvalidRequest(
-            f"this message runs again, and asks the actor {ask.actor!r} for {_label(ask) or 'a value'} with other arguments than before, "
+            f"this message runs again, and asks the actor {ask.actor!r} for {label_of(ask.mail) or 'a value'} with other arguments than before, "
             "so nothing was sent; derive values such as ids from self.record or self.state, or give the ask a message_id"
         )
     if answer.target == NO_OUTCOME:

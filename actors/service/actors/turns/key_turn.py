@@ -3,84 +3,69 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from typing import Protocol
 
 from coterie.actors.service.actors.turns.asks import Answers
-from coterie.actors.service.actors.turns.suspects import Admission
-from coterie.actors.service.actors.turns.turn import BATCH_TIME, Batch, Effects, Start, Turn
-from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import Delivery, Ending, KeyStep, Message
-from coterie.actors.state.messages import DeliveryRules
+from coterie.actors.service.actors.turns.commits import BATCH_TIME, Batch
+from coterie.actors.service.actors.turns.turn import CallPhase, Effects, Surroundings, Turn
+from coterie.actors.state.actors.commands import Delivery, Ending, KeyStep, Message, Output
+
+
+class TurnOwner(Protocol):
+    """The part of a `KeyWorker` that its turns use."""
+
+    def collect(self, turn: KeyTurn) -> None: ...
+    def follow(self, turn: KeyTurn) -> None: ...
+    def has_room_for(self, message: Message) -> bool: ...
 
 
 class KeyTurn(Turn):
     """It ends soon after its first message, so that other keys get its slot.
 
-    Args:
-        opened: Called when it has something to store.
-        waits_changed: Called when `waits` or `may_resume` may have changed. The worker calls `resume`.
-
     Attributes:
+        grant: The number of its grant.
         state: The stored state, unless it has none or its instance is still here.
         version: That of the state, with the effects so far.
-        outcome: How its last step ends the grant. "": it goes on.
-        confirmed: Whether the cluster has stored that step.
+        is_last_resort: Whether all other workers have declined the first message.
+        ending: How its last batch ends the grant. "": calls may still follow.
+        confirmed: Whether the cluster has stored that batch.
     """
 
-    def __init__(
-        self,
-        name: str,
-        delivery: Delivery,
-        node: str,
-        rules: DeliveryRules,
-        ports: HolderPorts,
-        admit: Callable[[int], Admission],
-        answers: Answers,
-        opened: Callable[[KeyTurn], object],
-        waits_changed: Callable[[KeyTurn], object],
-    ) -> None:
-        start = Start(name, delivery.key, delivery.token, delivery.state_bytes, delivery.fruitless, delivery.attempt)
-        super().__init__(start, node, rules, ports, admit, answers)
-        self.delivery = delivery._replace(state=None, messages=[])  # see `shed`
-        self.state = delivery.state
-        self.version = delivery.version
-        self.outcome: Ending = ""
+    def __init__(self, around: Surroundings, answers: Answers, granted: Delivery, owner: TurnOwner) -> None:
+        super().__init__(around, answers, granted.key, granted.token, granted)
+        self.grant = granted.grant
+        self.state = granted.state
+        self.version = granted.version
+        self.is_last_resort = granted.last
+        self.is_suspect = self._suspicion is not None
+        self.ending: Ending = ""
         self.confirmed = False
-        self.attempt = delivery.failures + 1
-        self.is_suspect = self._suspicion.is_active
-        self._opened = opened
-        self._tell_worker = waits_changed
-        self._steps = 0
-        self._retry_after = 0.0
+        self.attempt = granted.failures + 1
+        self._owner = owner
+        self._batches = 0  # that have left
         self._yield_at = math.inf
-        self._moved_on = False
-        self._take_page(delivery.messages[:1] if self.is_suspect else delivery.messages)
+        self._take_page(granted.messages[:1] if self.is_suspect else granted.messages)
         if not self._messages:
             self.end("done")
 
-    @property
-    def is_last_resort(self) -> bool:
-        """Whether all other workers have declined the next message."""
-        return self.delivery.last and not self._moved_on
-
-    def take(self) -> Message:
+    def begin(self) -> None:
+        super().begin()
         self._yield_at = min(self._yield_at, self._ports.now() + BATCH_TIME)
-        return super().take()
 
-    def add(self, effects: Effects) -> None:
-        super().add(effects)
-        if self._abandoned:
-            return
-        if effects.deletes:
-            self._open().growth -= self._state_bytes
-            self.outcome = "delete"
-        elif effects.state is not None:
-            self.version = self.delivery.token
+    def started(self, effects: Effects) -> None:
+        """End `on_start`, which runs after `take`. The call of the message follows.
 
-    def end(self, outcome: Ending, error: str = "") -> None:
-        """End the grant. A call that has begun has no effect."""
-        self.abandon_call()
-        self.outcome = self.outcome or outcome
+        Only some attempts at a message begin with one, so its asks must not count among those of the message.
+        """
+        if self.call is not CallPhase.ABANDONED:
+            self._add(effects)
+        self._end_waits()
+
+    def end(self, ending: Ending, error: str = "") -> None:
+        """Give the key back. A call that has begun has no effect, and its message stays."""
+        if self.call is not CallPhase.IDLE:
+            self.drop_call()
+        self.ending = self.ending or ending
         self.close()
         batch = self._open()
         batch.error = error or batch.error
@@ -95,51 +80,59 @@ class KeyTurn(Turn):
         self._timers.clear()
         return self._state_bytes
 
-    def _handled(self, message: Message) -> None:
-        self._moved_on = True
+    def _add(self, effects: Effects) -> None:
+        super()._add(effects)
+        if effects.deletes:
+            self._open().growth -= self._state_bytes
+            self.ending = "delete"
+        elif effects.state is not None:
+            self.version = self.token
 
-    def _waits_changed(self) -> None:
-        self._tell_worker(self)
-
-    def _pause(self, seconds: float) -> None:
-        self._retry_after = seconds
-        self.outcome = "retry"
+    def _pass(self, reply: Output | None = None) -> Message:
+        self.is_last_resort = False  # no other worker has seen the next message
+        return super()._pass(reply)
 
     def _end_call(self) -> None:
-        if not self.outcome:
+        if self._retry is not None:  # the cluster keeps the time of the pause, so that it needs no slot
+            self.ending = "retry"
+        if not self.ending:
             super()._end_call()
-        if self.outcome or not (self.accepts and self.has_message) or self._ports.now() >= self._yield_at:
+        if self.ending or not self._messages or not self._continues():
             self.end("done")
 
-    def _open(self) -> Batch:
-        if self._batch is None:
-            self._opened(self)
-        return super()._open()
+    def _continues(self) -> bool:
+        return self.accepts and self.has_message and self._ports.now() < self._yield_at and self._owner.has_room_for(self._messages[0])
 
-    def next_step(self) -> tuple[KeyStep, int]:
-        """Begin to store the batch. Returns it, and the bytes that it adds to the disk."""
+    def _waits_changed(self) -> None:
+        self._owner.follow(self)
+
+    def _opened(self) -> None:
+        self._owner.collect(self)
+
+    def next_commit(self) -> tuple[KeyStep, Batch]:
+        """Begin to store the batch. Returns its part of a command too."""
         batch = self._begin_storing()
-        self._steps += 1
-        step = KeyStep(
+        self._batches += 1
+        commit = KeyStep(
             key=self.key,
-            grant=self.delivery.grant,
-            number=self._steps,
+            grant=self.grant,
+            number=self._batches,
             handled=batch.handled,
             state=batch.state,
             replies=batch.replies,
             outputs=batch.outputs,
             timers=tuple(batch.timers.values()),
-            ending=self.outcome,
+            ending=self.ending,
             error=batch.error,
             failures=self.attempt - 1,
-            pause=round(self._retry_after * 1000),
-            attempt=self._suspicion.announced,
+            pause=0 if self._retry is None else self._retry.pause,
+            attempt=None if self._suspicion is None else self._suspicion.announced,
             withdrawn=tuple(batch.withdrawn),
             asks=tuple(each.ask for each in batch.asks),
         )
-        return step, batch.size + batch.growth
+        return commit, batch
 
-    def stored(self, step: KeyStep) -> None:
+    def stored(self, commit: KeyStep) -> None:
         if not self.lost:
-            self.confirmed = bool(step.ending)
+            self.confirmed = bool(commit.ending)
             self._end_storing()

@@ -1,4 +1,4 @@
-"""Gets the grants of one class, and stores their effects. Pure code.
+"""Gets the grants of one class, shares its slots, and stores the effects. Pure code.
 
 One read for further grants is always under way, and at most one command. So under load, each has many keys.
 """
@@ -6,49 +6,76 @@ One read for further grants is always under way, and at most one command. So und
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
+from enum import IntEnum, auto
 from functools import partial
 from typing import Final, NamedTuple
 
-from coterie.actors.errors import DiskFull, describe
+import msgspec
+
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.turns.asks import Answers
+from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Answers, label_of
+from coterie.actors.service.actors.turns.commits import BATCH_BYTES, TIMEOUT, Committer
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
-from coterie.actors.service.actors.turns.suspects import Admission, at_once
-from coterie.actors.service.actors.turns.turn import BATCH_BYTES, OVERDRAFT, RETRY_PAUSE, TIMEOUT
-from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import MAX_STEPS, Delivery, KeyStep, KeySteps, decode_deliveries, size_of
+from coterie.actors.service.actors.turns.turn import CallPhase, Surroundings
+from coterie.actors.state.actors.commands import MAX_METHODS, MAX_STEPS, Delivery, KeyStep, KeySteps, Message, decode_deliveries
 from coterie.actors.state.actors.key_queries import decode_key
-from coterie.actors.state.commands import Declined, Done, Refused, decode_result
-from coterie.actors.state.messages import DeliveryRules, StateRead, outcomes_of, request
+from coterie.actors.state.commands import Declined, Done, Refused, Result
+from coterie.actors.state.messages import StateRead
 from coterie.proto.packing import pack
 
 GRANT_WAIT: Final = 2.0  # seconds that a read waits in the node
 AHEAD_TIME: Final = 0.1  # seconds. Beyond its concurrency, a worker takes as many keys as it has finished in this time
 MAX_AHEAD: Final = 512
-PATIENCE: Final = 0.25  # seconds after which a key that waits for a free call goes back to the cluster
+RETURN_AFTER: Final = 0.25  # seconds after which a key that waits for a slot goes back to the cluster
 MAX_RETURNS: Final = 3  # times that keys go back while no call ends, after which the worker takes none
-MAX_WAITING: Final = 1024  # keys that wait for something else, and for which the worker offers further slots
-MIN_ASKING: Final = 256  # calls that may wait for other actors before the worker takes only awaited keys
+MAX_DELAYED: Final = 1024  # keys that wait for neither a slot nor an actor, and in whose place the worker takes others
+MIN_ASKING: Final = 256  # calls that may wait for other actors before the worker avoids further ones
 ASKING_PER_CALL: Final = 8  # the same for each call of its concurrency, if that is more
-RESUME_PATIENCE: Final = 5.0  # seconds after which an answered call exceeds the concurrency. The others may need a lock that it holds
+RESUME_AFTER: Final = 5.0  # seconds after which an answered call exceeds the concurrency. The others may need a lock that it holds
+SCAN_PAUSE: Final = 0.05  # least seconds between two searches for turns whose `wake_at` has come
 TAKEN: Final = "the cluster has ended its grant"
 
 
-class Terms(NamedTuple):
-    """The offer of a worker, and its lock."""
+class KeyPhase(IntEnum):
+    """Where a turn stands in its worker. Only `KeyWorker._move` changes it.
 
-    actor: str
+    The first three lead straight to STORING if the worker gives the key back.
+    """
+
+    LOADING = auto()  # it has a grant, and a read for its state is under way. Next: SUSPECT or READY
+    SUSPECT = auto()  # its message may have killed a process, and waits until its attempt is admitted and stored. Next: READY
+    READY = auto()  # it has its state and a message, and waits for a slot. Next: RUNNING
+    RUNNING = auto()  # it has a thread or a task, and uses a slot. Next: WAITING or STORING
+    WAITING = auto()  # its call waits for other actors. It keeps its grant and its thread, but uses no slot. Next: ANSWERED or RUNNING
+    ANSWERED = auto()  # likewise, but it lacks only a slot, which it gets before any READY key. Next: RUNNING
+    STORING = auto()  # no call runs or will begin. The worker forgets it once its last batch is confirmed, or the turn is lost
+
+
+_IN_CALL: Final = (KeyPhase.RUNNING, KeyPhase.WAITING, KeyPhase.ANSWERED)  # from `take` until `done`
+
+
+class Terms(NamedTuple):
+    """The lock of a worker, and its calls at a time."""
+
     lock: str
     token: int
     concurrency: int
 
 
-class _Unsent(NamedTuple):
+class _Capacity(NamedTuple):
+    """The keys that a worker offers to take. See `KeySteps`."""
+
+    slots: int
+    avoided: tuple[str, ...] | None = None  # the methods that it takes only for awaited keys. Empty: all. None: none
+
+
+class _Unsent(msgspec.Struct):
     turn: KeyTurn
-    step: KeyStep
-    growth: int
+    commit: KeyStep
+    size: int  # in a command
+    growth: int  # on the disks
 
 
 class KeyWorker:
@@ -56,161 +83,165 @@ class KeyWorker:
 
     Args:
         has_instance(key, version): Returns whether this process still has that state.
+        interrupt: Called if a turn is lost between `take` and `done`.
 
     Attributes:
-        turns: By key, from the arrival of a grant until both its calls and its last step have ended, or it is `TAKEN`.
-        interrupted: The turns that were lost while they ran. The caller must empty the list.
-        lost, obstacle: As in a `NamedTurn`.
+        turns: The current turn of each key. It lacks a `TAKEN` one whose call still runs, so the key can go on without that call.
+        lost: Why the cluster stores nothing further of this worker, or "".
+        needs_state: Whether a key can't start before an operator gives it a state.
     """
 
     def __init__(
-        self,
-        terms: Terms,
-        node: str,
-        rules: DeliveryRules,
-        ports: HolderPorts,
-        has_instance: Callable[[str, int], bool],
-        admit: Callable[[int], Admission] = at_once,
+        self, around: Surroundings, terms: Terms, has_instance: Callable[[str, int], bool], interrupt: Callable[[KeyTurn], object]
     ) -> None:
+        self._around = around
+        self._ports = around.ports
         self._terms = terms
-        self._ports = ports
-        self._letters = rules.letters
         self._has_instance = has_instance
-        self._answers = Answers(terms.actor, ports)
-        self._new_turn: Callable[[Delivery], KeyTurn] = lambda delivery: KeyTurn(
-            terms.actor, delivery, node, rules, ports, admit, self._answers, self._opened, self._waits_changed
-        )
-        self.turns: dict[str, KeyTurn] = {}
-        self.interrupted: list[KeyTurn] = []
+        self._interrupt = interrupt
+        self._answers = Answers(around.actor, around.ports)
         self.lost = ""
-        self.obstacle = ""
+        self.needs_state = False
         self._closing = False
 
-        self._polling = False
-        self._poll_at = -math.inf
+        self.turns: dict[str, KeyTurn] = {}
+        self._phases: dict[KeyTurn, KeyPhase] = {}
+        # The turns in each phase, oldest first. A READY or ANSWERED one has the time at which it stops waiting for a slot.
+        self._in: dict[KeyPhase, OrderedDict[KeyTurn, float]] = {phase: OrderedDict() for phase in KeyPhase}
+        self._scan_at = math.inf  # no turn needs a `flush` earlier
+
+        self._poll_at: float | None = -math.inf  # None while a read for grants is under way
         self._after = 0  # the number of the latest grant
         self._later: dict[str, Delivery] = {}  # grants that wait for the end of their key's earlier turn
-        self._loading: set[KeyTurn] = set()  # they wait for their state
-        self._suspects: dict[KeyTurn, None] = {}  # they wait for their admission
-        self._ready: deque[tuple[float, KeyTurn]] = deque()  # each with the time at which it goes back
-        self._running: set[KeyTurn] = set()
-        self._asking: dict[KeyTurn, None] = {}  # those of them that wait for other actors, longest first
-        self._answered: dict[KeyTurn, float] = {}  # those of these that need a free call to continue, with the end of their patience
-        self._holding: dict[KeyTurn, float] = {}  # the suspects that pause or have only some outcomes, with their `announce_at`
 
-        self._open: dict[KeyTurn, None] = {}  # they have effects that are in no step yet
-        self._unsent: list[_Unsent] = []
-        self._sending = False
-        self._send_at = -math.inf
-        self._is_full = False  # the disks have refused the latest command
-        self._overdraft = 0  # bytes that steps have added since they began to do that
+        self.committer = Committer(around.ports)
+        self._collecting: dict[KeyTurn, None] = {}  # they have a batch that has not left yet, in any phase
+        self._unsent: list[_Unsent] = []  # batches that a command had no room for, or may not have stored
 
-        self._offered: int | None = 0  # slots. None: unknown
-        self._offered_to_all = True  # False: only to awaited keys
-        self._rests = False
-        self._returns = 0  # since a call has ended
+        self._offered: _Capacity | None = _Capacity(0)  # as the cluster knows it. None: unknown
+        self._waiting_methods: dict[str, None] = {}  # those that this worker has seen wait
+        self._rests = False  # its node is slow
+        self._returns = 0  # since a call has ended or begun to wait
         self._ahead = 0
         self._finished: deque[float] = deque(maxlen=MAX_AHEAD)  # when the latest turns did
 
-    # -- calls ------------------------------------------------------------------------------------------------------------------
+    def _move(self, turn: KeyTurn, phase: KeyPhase | None, until: float = math.inf) -> None:
+        """Let a turn enter a phase. None: it is gone."""
+        if (before := self._phases.pop(turn, None)) is not None:
+            del self._in[before][turn]
+        if phase is not None:
+            self._phases[turn] = phase
+            self._in[phase][turn] = until
+
+    # -- for the runner ---------------------------------------------------------------------------------------------------------
 
     @property
     def has_work(self) -> bool:
-        return bool(self._ready) and self._free_calls > len(self._answered)
+        turns = self._in
+        return bool(turns[KeyPhase.READY]) and len(turns[KeyPhase.RUNNING]) + len(turns[KeyPhase.ANSWERED]) < self._terms.concurrency
 
     @property
-    def _free_calls(self) -> int:
-        return self._terms.concurrency - len(self._running) + len(self._asking)
+    def is_running(self) -> bool:
+        return bool(self._in[KeyPhase.RUNNING])
 
     def take(self) -> KeyTurn:
         """Return a turn to run and to pass to `done`. It needs `has_work`."""
-        turn = self._ready.popleft()[1]
-        self._running.add(turn)
+        turn = next(iter(self._in[KeyPhase.READY]))
+        self._move(turn, KeyPhase.RUNNING)
         return turn
 
     def done(self, turn: KeyTurn) -> None:
-        self._running.remove(turn)
+        """Note that the thread or the task of a turn has ended."""
         self._returns = 0
         self._finished.append(self._ports.now())
-        if not turn.outcome:
-            turn.end("done")
+        self._give_back(turn)
         self._retire(turn)
 
     def close(self) -> None:
-        """Begin no further call, and give all keys back."""
+        """Begin no further call, and give each key back once its call has ended."""
         self._closing = True
-        self._ready.clear()
-        self._loading.clear()
-        self._suspects.clear()
+        self._scan_at = -math.inf  # from now on, calls wait for other actors only for a short time
         for turn in self.turns.values():
-            turn.close() if turn in self._running or turn.outcome else turn.end("done")
+            if self._phases[turn] in _IN_CALL:
+                turn.close()
+            else:
+                self._give_back(turn)
 
     def lose(self, why: str) -> None:
-        """Store nothing further."""
+        """Store nothing further. The cluster takes the keys back when the lock ends."""
         self.lost = self.lost or why
         self._later.clear()
-        self._ready.clear()
         for turn in tuple(self.turns.values()):
             self._lose_turn(turn, why)
 
     @property
     def settled(self) -> bool:
         """Whether the cluster knows that this worker has left."""
-        return self._closing and not self.turns and not self._sending and self._offered == 0
+        return self._closing and not self.turns and self.committer.ready_at is not None and self._offered == _Capacity(0)
 
     @property
     def is_known(self) -> bool:
         """Whether the cluster has stored an offer of slots."""
-        return bool(self._offered)
+        return self._offered is not None and self._offered.slots > 0
 
-    def _opened(self, turn: KeyTurn) -> None:
-        self._open[turn] = None
+    # -- for the turns ----------------------------------------------------------------------------------------------------------
 
-    def _waits_changed(self, turn: KeyTurn) -> None:
-        if not turn.waits:
-            self._asking.pop(turn, None)
-        elif turn not in self._asking:
-            self._asking[turn] = None
-            self._returns = 0
-        self._follow_suspect(turn)
-        if not turn.may_resume:
-            self._answered.pop(turn, None)
-        elif turn.has_given_up:
-            turn.resume()
-        else:
-            self._answered.setdefault(turn, self._ports.now() + RESUME_PATIENCE)
+    def collect(self, turn: KeyTurn) -> None:
+        """Note that a turn has something to store."""
+        self._collecting[turn] = None
 
-    def _follow_suspect(self, turn: KeyTurn) -> None:
-        if turn.announce_at < math.inf:
-            self._holding[turn] = turn.announce_at
-        else:
-            self._holding.pop(turn, None)
-
-    def _continue_calls(self, now: float) -> None:
-        for turn in [turn for turn, when in self._holding.items() if now >= when]:
+    def follow(self, turn: KeyTurn) -> None:
+        """Update the phase of a turn whose asks or admission have changed."""
+        if turn.wake_at <= self._ports.now():
             turn.flush()
-            self._follow_suspect(turn)
-        while self._answered and (self._free_calls > 0 or now >= next(iter(self._answered.values()))):
-            next(iter(self._answered)).resume()
-        while self._asking and now >= (longest := next(iter(self._asking))).abandon_at:
-            longest.abandon_waits()
+        self._scan_at = min(self._scan_at, turn.wake_at)
+        before = self._phases.get(turn)
+        if before is KeyPhase.SUSPECT and turn.has_message:
+            self._move(turn, KeyPhase.READY)  # without a limit, since going back would withdraw its attempt
+            self._in[KeyPhase.READY].move_to_end(turn, last=False)
+        elif before not in _IN_CALL:
+            return
+        elif turn.call is not CallPhase.WAITING:
+            self._move(turn, KeyPhase.RUNNING)
+        elif not turn.may_resume:
+            self._move(turn, KeyPhase.WAITING)
+            self._returns = 0
+            assert turn.current is not None
+            self._waiting_methods[label_of(turn.current)] = None
+        elif before is not KeyPhase.ANSWERED:
+            self._move(turn, KeyPhase.ANSWERED, self._ports.now() + RESUME_AFTER)
+
+    def has_room_for(self, message: Message) -> bool:
+        """Return whether a turn may go on with a message that the cluster hasn't chosen."""
+        return not (self._waiting_methods and self._is_at_limit and label_of(message) in self._waiting_methods)
+
+    # -- the end of a turn ------------------------------------------------------------------------------------------------------
+
+    def _give_back(self, turn: KeyTurn) -> None:
+        """End the grant with the next batch. Unhandled messages stay in the mailbox."""
+        self._move(turn, KeyPhase.STORING)
+        if not turn.ending:
+            turn.end("done")
 
     def _lose_turn(self, turn: KeyTurn, why: str) -> None:
+        if turn.lost:
+            return
         turn.lose(why)
-        self._loading.discard(turn)
-        self._suspects.pop(turn, None)
-        if turn in self._running:
-            self.interrupted.append(turn)
-        elif any(each is turn for _, each in self._ready):
-            self._ready = deque(each for each in self._ready if each[1] is not turn)
+        if self._phases.get(turn) in _IN_CALL:
+            self._interrupt(turn)
+        else:
+            self._move(turn, KeyPhase.STORING)
         self._retire(turn)
 
     def _retire(self, turn: KeyTurn) -> None:
-        is_over = turn.lost == TAKEN or ((turn.confirmed or turn.lost) and turn not in self._running)
-        if is_over and self.turns.get(turn.key) is turn:
+        """Forget a turn if it is over, and begin its key's next one."""
+        is_over = (turn.confirmed or turn.lost) and self._phases.get(turn) is KeyPhase.STORING
+        if is_over:
+            self._move(turn, None)
+        if (is_over or turn.lost == TAKEN) and self.turns.get(turn.key) is turn:
             del self.turns[turn.key]
-            if (delivery := self._later.pop(turn.key, None)) is not None:
-                self._begin(delivery)
+            if (granted := self._later.pop(turn.key, None)) is not None:
+                self._begin(granted)
 
     # -- time -------------------------------------------------------------------------------------------------------------------
 
@@ -218,192 +249,196 @@ class KeyWorker:
     def wake_at(self) -> float:
         if self.lost:
             return math.inf
-        store_at = math.inf
-        if not self._sending and (self._unsent or self._open or self._must_offer):
-            store_at = max(self._send_at, -math.inf if self._unsent or self._must_offer else min(turn.store_at for turn in self._open))
         return min(
-            store_at,
-            math.inf if self._polling else self._poll_at,
-            self._ready[0][0] if self._ready else math.inf,
+            self._send_at,
+            math.inf if self._poll_at is None else self._poll_at,
             self._answers.wake_at,
-            next(iter(self._answered.values()), math.inf),
-            min(self._holding.values(), default=math.inf),
-            next(iter(self._asking)).abandon_at if self._asking else math.inf,
+            self._scan_at,
+            next(iter(self._in[KeyPhase.READY].values()), math.inf),
+            next(iter(self._in[KeyPhase.ANSWERED].values()), math.inf),
         )
+
+    @property
+    def _send_at(self) -> float:
+        if (ready_at := self.committer.ready_at) is None:
+            return math.inf
+        if self._unsent or self._must_offer:
+            return ready_at
+        return max(ready_at, min((turn.store_at for turn in self._collecting), default=math.inf))
 
     def flush(self) -> None:
         if self.lost:
             return
         now = self._ports.now()
-        if not self._polling and now >= self._poll_at:
-            self._polling = True
-            read = StateRead("grants", pack((self._terms.actor, self._terms.lock, self._after, GRANT_WAIT)), TIMEOUT, "local")
+        if self._poll_at is not None and now >= self._poll_at:
+            self._poll_at = None
+            read = StateRead("grants", pack((self._around.actor, self._terms.lock, self._after, GRANT_WAIT)), TIMEOUT, "local")
             self._ports.when_done(self._ports.ask(read), self._polled)
         self._answers.flush()
-        self._continue_calls(now)
-        for turn in [turn for turn in self._suspects if turn.has_message]:
-            del self._suspects[turn]
-            self._ready.appendleft((math.inf, turn))  # going back would withdraw its attempt
-        if self._ready and now >= self._ready[0][0]:
-            self._give_back()
-        if not self._sending and now >= self._send_at:
+        if now >= self._scan_at:
+            self._scan(now)
+        self._share_slots(now)
+        if self.committer.ready_at is not None and now >= self.committer.ready_at:
             self._send(now)
 
-    def _give_back(self) -> None:
-        """Let other workers have the keys that wait here, because calls have become slow."""
-        ready, self._ready = self._ready, deque(each for each in self._ready if each[1].is_suspect)
-        for _, turn in ready:
-            if not turn.is_suspect:
-                turn.end("done")
-        self._finished.clear()
-        self._returns += self._free_calls <= 0
+    def _scan(self, now: float) -> None:
+        """Flush the turns. Only suspects need that, and calls that wait during a stop."""
+        self._scan_at = math.inf
+        for turn in tuple(self.turns.values()):
+            if self._phases[turn] is not KeyPhase.LOADING:  # a suspect asks for its admission only once it could run
+                self.follow(turn)
+        self._scan_at = max(self._scan_at, now + SCAN_PAUSE)
+
+    def _share_slots(self, now: float) -> None:
+        running = self._in[KeyPhase.RUNNING]
+        answered = self._in[KeyPhase.ANSWERED]
+        while answered and (len(running) < self._terms.concurrency or now >= next(iter(answered.values()))):
+            next(iter(answered)).resume()
+        ready = self._in[KeyPhase.READY]
+        if ready and now >= next(iter(ready.values())):  # calls have become slow here, so other workers should have these keys
+            for turn in [turn for turn in ready if not turn.is_suspect]:
+                self._give_back(turn)
+            self._finished.clear()
+            self._returns += len(running) >= self._terms.concurrency
 
     # -- grants -----------------------------------------------------------------------------------------------------------------
 
     def _polled(self, answer: LightFuture) -> None:
-        self._polling = False
         if answer.error is not None or self.lost:
             self._poll_at = self._ports.now() + RETRY_PAUSE
             return
-        deliveries = decode_deliveries(answer.get())
-        self._rests = deliveries.rests
-        if not deliveries.slots and not self._sending:  # its node may have recalled them
-            self._offered = 0
-        for delivery in deliveries.grants:
-            self._after = delivery.grant
-            if (before := self.turns.get(delivery.key)) is None:
-                self._begin(delivery)
+        self._poll_at = -math.inf
+        page = decode_deliveries(answer.get())
+        self._rests = page.rests
+        if not page.slots and self.committer.ready_at is not None:  # its node may have recalled them
+            self._offered = _Capacity(0)
+        for granted in page.grants:
+            self._after = granted.grant
+            if (before := self.turns.get(granted.key)) is None:
+                self._begin(granted)
                 continue
-            self._later[delivery.key] = delivery
-            if not before.outcome:
+            self._later[granted.key] = granted  # a grant can overtake the answer to the command that has ended the earlier one
+            if not before.ending:
                 self._lose_turn(before, TAKEN)
 
-    def _begin(self, delivery: Delivery) -> None:
-        turn = self.turns[delivery.key] = self._new_turn(delivery)
-        if turn.outcome or self._closing:
-            turn.end("done")
-        elif delivery.version and delivery.state is None and not self._has_instance(delivery.key, delivery.version):
-            self._loading.add(turn)
-            read = StateRead("key", pack((self._terms.actor, delivery.key, False)), TIMEOUT, "local")
+    def _begin(self, granted: Delivery) -> None:
+        turn = self.turns[granted.key] = KeyTurn(self._around, self._answers, granted, self)
+        if turn.ending or self._closing:
+            self._give_back(turn)
+        elif granted.version and granted.state is None and not self._has_instance(granted.key, granted.version):
+            self._move(turn, KeyPhase.LOADING)
+            read = StateRead("key", pack((self._around.actor, granted.key, False)), TIMEOUT, "local")
             self._ports.when_done(self._ports.ask(read), partial(self._loaded, turn))
         else:
             self._queue(turn)
 
     def _loaded(self, turn: KeyTurn, answer: LightFuture) -> None:
-        if turn not in self._loading:
+        if self._phases.get(turn) is not KeyPhase.LOADING:
             return
-        self._loading.remove(turn)
         report = decode_key(answer.get()) if answer.error is None else None
         if report is None or report.head is None or report.head.version != turn.version:
-            turn.end("done")
+            self._give_back(turn)
         else:
             turn.state = report.state
             self._queue(turn)
 
     def _queue(self, turn: KeyTurn) -> None:
         if turn.is_suspect:
-            self._suspects[turn] = None
-            turn.flush()
-            self._follow_suspect(turn)
+            self._move(turn, KeyPhase.SUSPECT)
+            self.follow(turn)
         else:
-            self._ready.append((self._ports.now() + PATIENCE, turn))
+            self._move(turn, KeyPhase.READY, self._ports.now() + RETURN_AFTER)
 
-    # -- steps ------------------------------------------------------------------------------------------------------------------
+    # -- commands ---------------------------------------------------------------------------------------------------------------
 
     @property
-    def _slots(self) -> int:
-        # The cluster sees a free slot where a call hangs whose grant an operator has ended.
+    def _is_at_limit(self) -> bool:
+        """Whether it has no room for further calls that wait, each of which may keep a thread."""
+        waiting = len(self._in[KeyPhase.WAITING]) + len(self._in[KeyPhase.ANSWERED])
+        return waiting >= max(MIN_ASKING, ASKING_PER_CALL * self._terms.concurrency)
+
+    @property
+    def _capacity(self) -> _Capacity:
+        # The cluster sees a free slot where a call hangs whose grant an operator has ended. So keys would keep coming back.
         if self._closing or self._rests or self._returns >= MAX_RETURNS:
-            return 0
-        waiting = len(self._suspects) + len(self._later) + (len(self._unsent) if self._overdraft or self._is_full else 0)
-        return self._terms.concurrency + self._ahead + len(self._asking) - len(self._answered) + min(waiting, MAX_WAITING)
-
-    @property
-    def _takes_all(self) -> bool:
-        """Whether it has room for further calls that wait. Awaited keys end such waits."""
-        return len(self._asking) < max(MIN_ASKING, ASKING_PER_CALL * self._terms.concurrency)
+            return _Capacity(0)
+        lacks_space = self.committer.overdraft or self.committer.is_full  # other keys may free some
+        delayed = len(self._in[KeyPhase.SUSPECT]) + len(self._later) + (len(self._unsent) if lacks_space else 0)
+        slots = self._terms.concurrency + self._ahead + len(self._in[KeyPhase.WAITING]) + min(delayed, MAX_DELAYED)
+        if not self._is_at_limit:
+            return _Capacity(slots)
+        # It still takes any key that another actor waits for, or else a chain of asks could stall.
+        can_name_them = self._around.has_format_11() and len(self._waiting_methods) <= MAX_METHODS
+        return _Capacity(slots, tuple(self._waiting_methods) if can_name_them else ())
 
     @property
     def _must_offer(self) -> bool:
-        """Whether the slots need a command, even without steps."""
-        if (offered := self._offered) is None:
+        """Whether its capacity needs a command, even without effects."""
+        offered = self._offered
+        slots, avoided = self._capacity
+        if offered is None or avoided != offered.avoided or bool(slots) != bool(offered.slots):
             return True
-        slots = self._slots
-        if slots and self._takes_all != self._offered_to_all:
-            return True
-        return bool(slots) != bool(offered) or offered < min(slots, len(self.turns) + len(self._later) + 1)
+        return offered.slots < min(slots, len(self.turns) + len(self._later) + 1)  # more slots matter only once all are used
 
     def _send(self, now: float) -> None:
-        for turn in [turn for turn in self._open if turn.lost or turn.store_at <= now]:
-            del self._open[turn]
+        for turn in [turn for turn in self._collecting if turn.lost or turn.store_at <= now]:
+            del self._collecting[turn]
             if not turn.lost:
-                self._unsent.append(_Unsent(turn, *turn.next_step()))
+                self.needs_state |= turn.needs_state
+                commit, batch = turn.next_commit()
+                size = batch.size + len(turn.key) + len(batch.error) + len(batch.state or b"")
+                self._unsent.append(_Unsent(turn, commit, size, batch.size + batch.growth))
         if not (self._unsent or self._must_offer):
             return
-        sent = self._choose()
+        chosen, growth = self._choose()
         while self._finished and self._finished[0] < now - AHEAD_TIME:
             self._finished.popleft()
         self._ahead = len(self._finished)
-        actor, lock, token, _ = self._terms
-        command = KeySteps(actor, lock, token, self._slots, [each.step for each in sent], self._letters, only_awaited=not self._takes_all)
-        self._offered_to_all = self._takes_all
-        message = request(command, TIMEOUT)
-        message.continues = True
-        message.frees = self._is_full
-        self._sending = True
-        self._ports.when_done(self._ports.ask(message), partial(self._sent, sent, command.slots))
+        capacity = self._capacity
+        command = KeySteps(
+            actor=self._around.actor,
+            lock=self._terms.lock,
+            token=self._terms.token,
+            slots=capacity.slots,
+            steps=[each.commit for each in chosen],
+            letters=self._around.rules.letters,
+            only_awaited=capacity.avoided is not None,
+            waiting_methods=capacity.avoided or (),
+            needs_state=self.needs_state and self._around.has_format_11(),
+        )
+        self.committer.send(command, growth, partial(self._sent, chosen, capacity))
 
-    def _choose(self) -> list[_Unsent]:
-        """Take the steps for one command. On a full disk, those that free space go first."""
+    def _choose(self) -> tuple[list[_Unsent], int]:
+        """Take the batches for one command. Returns them and their growth."""
         unsent = [each for each in self._unsent if not each.turn.lost]
-        if self._is_full:
+        if self.committer.is_full:  # those that free space go first
             unsent.sort(key=lambda each: each.growth)
-        count = size = 0
-        overdraft = self._overdraft
+        count = size = growth = 0
+        room = self.committer.room
         for each in unsent[:MAX_STEPS]:
-            overdraft += each.growth
-            if size > BATCH_BYTES or (self._is_full and overdraft > OVERDRAFT):
+            if size > BATCH_BYTES or growth + each.growth > room:
                 break
             count += 1
-            size += _size_of(each.step)
+            size += each.size
+            growth += each.growth
         self._unsent = unsent[count:]
-        return unsent[:count]
+        return unsent[:count], growth
 
-    def _sent(self, sent: list[_Unsent], slots: int, answer: LightFuture) -> None:
-        self._sending = False
-        was_full, self._is_full = self._is_full, False
-        (outcome,) = outcomes_of(answer, 1)
-        if not isinstance(outcome, bytes):
+    def _sent(self, sent: list[_Unsent], capacity: _Capacity, result: Result | None) -> None:
+        if result is None:
             self._unsent[:0] = sent
             self._offered = None  # the command may have taken effect
-            self._is_full = isinstance(outcome, DiskFull) and not was_full
-            self.obstacle = describe(outcome)
-            self._send_at = self._ports.now() + (0.0 if self._is_full else RETRY_PAUSE)
             return
-        if not isinstance(result := decode_result(outcome), Done | Declined):
+        if not isinstance(result, Done | Declined):
             self.lose(result.text if isinstance(result, Refused) else "its lease has ended, or the actor was deleted")
             return
-        self._offered = slots
-        self._overdraft = self._overdraft + sum(each.growth for each in sent) if was_full else 0
-        if was_full and not sent:
-            self._send_at = self._ports.now() + RETRY_PAUSE
-        else:
-            self.obstacle = ""
+        self._offered = capacity
+        if self._unsent and not sent:  # the disks have room for none of them
+            self.committer.back_off()
         refused = set(result.places) if isinstance(result, Declined) else ()
-        for place, (turn, step, _) in enumerate(sent):
-            if place in refused:  # or it is a repeat of the last step, which no longer matters
-                self._lose_turn(turn, TAKEN)
+        for place, each in enumerate(sent):
+            if place in refused:  # or it is a repeat of the grant's last batch, which no longer matters
+                self._lose_turn(each.turn, TAKEN)
             else:
-                turn.stored(step)
-                self._retire(turn)
-
-
-def _size_of(step: KeyStep) -> int:
-    size = (
-        len(step.key)
-        + len(step.error)
-        + len(step.state or b"")
-        + sum(map(size_of, step.outputs))
-        + sum(map(size_of, step.replies.values()))
-    )
-    return size + sum(map(size_of, step.timers)) + sum(size_of(ask.mail) for ask in step.asks)
+                each.turn.stored(each.commit)
+                self._retire(each.turn)

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from coterie.actors.errors import DiskFull, describe
+from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
 from coterie.actors.messages import Consistency, Request
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.turns.asks import Answers, Asked
-from coterie.actors.service.actors.turns.suspects import Admission, at_once
-from coterie.actors.service.actors.turns.turn import OVERDRAFT, RETRY_PAUSE, TIMEOUT, Batch, Start, Turn
-from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import ActorRecord, Checkpoint, Condition, Message, Tick, decode_actor, decode_page
-from coterie.actors.state.commands import Done, Refused, decode_result
-from coterie.actors.state.messages import DeliveryRules, FetchMessages, StateRead, outcomes_of, request
+from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Answers, Asked
+from coterie.actors.service.actors.turns.commits import TIMEOUT, Batch, Committer
+from coterie.actors.service.actors.turns.turn import CallPhase, Surroundings, Turn, TurnPhase
+from coterie.actors.state.actors.commands import ActorRecord, Checkpoint, Condition, Message, Output, Tick, decode_actor, decode_page
+from coterie.actors.state.commands import Done, Refused, Result
+from coterie.actors.state.messages import FetchMessages, StateRead
 from coterie.proto.packing import pack
 
 MAIL_WAIT: Final = 5.0  # seconds that a fetch waits in the node
@@ -25,156 +23,186 @@ MANY_TIMERS: Final = 1024  # changed ones, from which on the turn finds out whic
 
 
 class NamedTurn(Turn):
-    """Call `flush` at `wake_at` too.
+    """It lasts as long as its process holds the lock. Its first call is `on_start`.
 
     Args:
         record: The actor, as read after this process got the token.
         topics: The pattern of its topics, or "".
-
-    Attributes:
-        obstacle: Why the latest checkpoint has failed, until one succeeds.
+        wall: The present, in Unix seconds.
     """
 
-    def __init__(
-        self,
-        record: ActorRecord,
-        token: int,
-        topics: str,
-        node: str,
-        rules: DeliveryRules,
-        ports: HolderPorts,
-        admit: Callable[[int], Admission] = at_once,
-    ) -> None:
-        start = Start(record.name, "", token, record.state_bytes or 0, record.fruitless, record.attempt, record.since)
-        super().__init__(start, node, rules, ports, admit, Answers(record.name, ports))
+    def __init__(self, around: Surroundings, record: ActorRecord, token: int, topics: str = "", wall: float = 0.0) -> None:
+        super().__init__(around, Answers(record.name, around.ports), "", token, record)
+        if record.retry is not None:  # a wrong clock must not prolong the pause
+            self._pause(record.retry, min(record.retry_at - wall, record.retry.pause / 1000))
+        self._name = record.name
         self._topics = topics
-        self.obstacle = ""
+        self._since = record.since
         self._starting = True  # until the first call has ended
         self._condition: Condition | None = None  # None until the first call has ended or hangs
+        self._running_since = 0.0  # valid while a call is RUNNING
+        self._alone: list[Output] = []  # sent outside the current call, and after it
+
         self._last = record.handled  # the latest handled message of the mailbox
-        self._fetching = False
-        self._fetch_at = -math.inf
+        self._fetch_at: float | None = -math.inf  # None while a fetch is under way
+
+        self.committer = Committer(around.ports)
+        self._sent: Checkpoint | None = None  # that of `_storing`. A repeat must be the same command
         self._began = record.revision  # earlier turns have set the timers up to this generation
         self._revision = record.revision  # of the last stored checkpoint
         self._moved = 0  # the revision of the last one that changed the map of positions. The first one does, with its token
-        self._sent: Checkpoint | None = None  # that of `_storing`
-        self._resend_at = math.inf
-        self._overdraft = 0  # bytes that checkpoints have added since the disks began to refuse them
         # Once the first message is handled, none is left of the timers that were changed up to the second, a revision.
         self._outdated: tuple[float, int] | None = None
 
-    def _handled(self, message: Message) -> None:
-        self._last = message.seq
+    # -- calls ------------------------------------------------------------------------------------------------------------------
 
-    def _end_call(self) -> None:
-        self._starting = False
-        super()._end_call()
-
-    def _report(self, condition: Condition) -> None:
-        if condition != self._condition:
-            self._condition = condition
-            self._open()
-
-    @property
-    def wake_at(self) -> float:
-        if self.lost:
-            return math.inf
-        retry_at = math.inf if self._retry_at == -math.inf else self._retry_at
-        fetch_at = self._fetch_at if self._needs_messages else math.inf
-        asks_at = min(self._answers.wake_at, self.abandon_at, self.announce_at)
-        return min(retry_at, self._hung_at, self._resend_at, self.store_at, fetch_at, asks_at)
+    def begin(self) -> None:
+        super().begin()
+        self._running_since = self._ports.now()
 
     def ask(self, asked: Asked, has_message: bool) -> None:
         asked.ask = asked.ask._replace(starts=self._starting)
         super().ask(asked, has_message)
 
-    def resume(self) -> None:
-        if self._called_at is not None:  # waiting for another actor is no hang
-            self._called_at = self._ports.now()
+    def _waits_changed(self) -> None:
+        self._running_since = self._ports.now()  # waiting for another actor is no hang
         if self._condition == "hung":
-            self._report("running")
-        super().resume()
+            self.report("running")
+        super()._waits_changed()
+
+    def send_alone(self, outputs: list[Output]) -> None:
+        """Store outputs that belong to no call. They don't overtake the current one."""
+        self._alone += outputs
+        if self.call is CallPhase.IDLE:
+            self._send(self._alone)
+            self._alone = []
+
+    def drop_call(self) -> None:
+        super().drop_call()
+        if self._alone:
+            self.send_alone([])
+
+    def _end_call(self) -> None:
+        self._starting = False
+        super()._end_call()
+        self.report("retrying" if self.attempt > 1 else "running")
+
+    def _blame(self, message: Message, deaths: int) -> None:
+        self.report("retrying")
+        super()._blame(message, deaths)
+
+    def _forget_failures(self) -> None:
+        super()._forget_failures()
+        if self._condition == "retrying":
+            self.report("running")
+
+    def report(self, condition: Condition) -> None:
+        """Let the status show the condition of the actor."""
+        if condition != self._condition:
+            self._condition = condition
+            self._open()
+
+    def _is_void(self, message: Message) -> bool:
+        if not message.topic:
+            return super()._is_void(message)
+        headers = message.headers or {}
+        is_for_another = REQUEUED in headers and headers.get(FOR_HANDLER) != self._name
+        return message.data is None or is_for_another or self._predates_actor(message)
+
+    def _predates_actor(self, message: Message) -> bool:
+        return 0 < message.entry < self._since
+
+    def _pass(self, reply: Output | None = None) -> Message:
+        message = super()._pass(reply)
+        if not message.topic:
+            self._last = message.seq
+        if message.missed and not self._predates_actor(message):
+            self._open().missed += message.missed
+            self._open().gap = f"records {message.seq - message.missed + 1} to {message.seq} of {message.topic!r}"
+        return message
+
+    # -- time -------------------------------------------------------------------------------------------------------------------
 
     @property
-    def _hung_at(self) -> float:
-        return math.inf if self._called_at is None or self._condition == "hung" or self.waits else self._called_at + HUNG
+    def wake_at(self) -> float:
+        return math.inf if self.lost else min(super().wake_at, self._answers.wake_at, self.hung_at, self._send_at, self._next_fetch)
 
     @property
-    def _needs_messages(self) -> bool:
+    def hung_at(self) -> float:
+        return self._running_since + HUNG if self.call is CallPhase.RUNNING and self._condition != "hung" else math.inf
+
+    @property
+    def _send_at(self) -> float:
+        if self.committer.ready_at is None:
+            return math.inf
+        return self.store_at if self._sent is None else self.committer.ready_at
+
+    @property
+    def _next_fetch(self) -> float:
+        if self._messages or self._fetch_at is None or self.phase is not TurnPhase.OPEN:
+            return math.inf
         if self._starting:  # the first message would be blamed if `on_start` killed the process
-            return False
-        if self._messages or self._fetching or self._closing or not self._moved:
-            return False
+            return math.inf
         # The node continues after the stored positions.
-        return not any(batch and batch.positions for batch in (self._batch, self._storing))
+        are_stored = self._moved and not any(batch and batch.positions for batch in (self._batch, self._storing))
+        return self._fetch_at if are_stored else math.inf
 
     def flush(self) -> None:
         if self.lost:
             return
-        now = self._ports.now()
-        if now >= self._retry_at:
-            self._retry_at = -math.inf
         super().flush()
-        if now >= self.abandon_at:
-            self.abandon_waits()
         self._answers.flush()
-        if now >= self._hung_at:
-            self._report("hung")
-        if now >= self.store_at:
-            batch = self._begin_storing()
-            batch.revision.number = self._revision + 1  # its timers may arrive before its answer does
-            self._sent = self._checkpoint(batch)
-            self._resend_at = now
-        if self._storing is not None and self._sent is not None and now >= self._resend_at:
-            self._resend_at = math.inf
-            message = request(self._sent, TIMEOUT)
-            message.continues = True
-            message.frees = self._storing.frees
-            self._ports.when_done(self._ports.ask(message), self._stored)
-        if self._needs_messages and now >= self._fetch_at:
+        now = self._ports.now()
+        if now >= self.hung_at:
+            self.report("hung")
+        if now >= self._send_at:
+            self._commit()
+        if now >= self._next_fetch:
             self._fetch("local")
 
+    # -- checkpoints ------------------------------------------------------------------------------------------------------------
+
+    @property
+    def settled(self) -> bool:
+        """Whether nothing is left to store."""
+        return bool(self.lost) or (self._batch is None and self._storing is None)
+
+    def _commit(self) -> None:
+        batch = self._storing or self._begin_storing()
+        batch.revision.number = self._revision + 1  # its timers may arrive before its answer does
+        self._sent = self._sent or self._checkpoint(batch)
+        self.committer.send(self._sent, batch.size + batch.growth, partial(self._stored, batch))
+
     def _checkpoint(self, batch: Batch) -> Checkpoint:
-        return Checkpoint(
+        checkpoint = Checkpoint(
             actor=self._name,
-            token=self._token,
+            token=self.token,
             follows=self._revision,
             state=batch.state,
             handled=self._last,
             positions=batch.positions,
             replies=batch.replies,
             outputs=batch.outputs,
-            letters=self._rules.letters,
+            letters=self._around.rules.letters,
             topics=self._topics,
             condition=self._condition or "running",
             error=batch.error,
             missed=batch.missed,
             gap=batch.gap,
-            attempt=self._suspicion.announced,
+            attempt=None if self._suspicion is None else self._suspicion.announced,
             timers=tuple(batch.timers.values()),
             withdrawn=tuple(batch.withdrawn),
             asks=tuple(each.ask for each in batch.asks),
         )
+        return checkpoint._replace(retry=self._retry, needs_state=self.needs_state) if self._around.has_format_11() else checkpoint
 
-    def _stored(self, answer: LightFuture) -> None:
-        if self.lost or (batch := self._storing) is None:
+    def _stored(self, batch: Batch, result: Result | None) -> None:
+        if self.lost or result is None:
             return
-        (outcome,) = outcomes_of(answer, 1)
-        overdraft = self._overdraft + batch.size + batch.growth
-        if isinstance(outcome, DiskFull) and not batch.frees and overdraft <= OVERDRAFT:
-            batch.frees = True
-            self._resend_at = self._ports.now()
-            return
-        if not isinstance(outcome, bytes):
-            self.obstacle = describe(outcome)
-            self._resend_at = self._ports.now() + RETRY_PAUSE  # the cluster recognizes a repeat for as long as the turn lasts
-            return
-        if not isinstance(result := decode_result(outcome), Done):
+        if not isinstance(result, Done):
             self.lose(result.text if isinstance(result, Refused) else "another process has the turn, or an operator has replaced the state")
             return
-        self._overdraft = overdraft if batch.frees else 0
         self._sent = None
-        self.obstacle = ""
         self._revision = batch.revision.number = result.revision
         if batch.positions or not self._moved:
             self._moved = result.revision
@@ -193,13 +221,15 @@ class NamedTurn(Turn):
         record = decode_actor(answer.get())[0] if answer.error is None else None
         self._outdated = None if record is None else (record.received, revision)
 
+    # -- fetches ----------------------------------------------------------------------------------------------------------------
+
     def _fetch(self, consistency: Consistency) -> None:
         message: Request[bytes]
         if self._topics:  # the node waits until it has this turn's first checkpoint
             message = FetchMessages(self._name, self._topics, self._last, self._moved, TIMEOUT)
         else:
             message = StateRead("mail", pack((self._name, self._last, MAIL_WAIT)), TIMEOUT, consistency)
-        self._fetching = True
+        self._fetch_at = None
         self._ports.when_done(self._ports.ask(message), partial(self._fetched, consistency == "local" and not self._topics))
 
     def _is_inherited(self, message: Message) -> bool:
@@ -207,12 +237,14 @@ class NamedTurn(Turn):
         return tick is not None and message.data is not None and tick.generation <= self._began
 
     def _fetched(self, may_be_stale: bool, answer: LightFuture) -> None:
-        self._fetching = False
+        self._fetch_at = -math.inf
         if answer.error is not None:
             self._fetch_at = self._ports.now() + RETRY_PAUSE
-        elif not self.ending:
+        elif self.phase is TurnPhase.OPEN:
             messages = decode_page(answer.get()).messages
             if may_be_stale and any(map(self._is_inherited, messages)):
                 self._fetch("linearizable")  # a node that has restarted may not know yet that an earlier turn cancelled the timer
-            else:
-                self._take_page(messages)
+                return
+            if self._retry is not None and messages and (messages[0].topic, messages[0].seq) != (self._retry.topic, self._retry.seq):
+                self._forget_failures()  # an earlier turn has failed on another message
+            self._take_page(messages)

@@ -13,13 +13,15 @@ from functools import partial
 from typing import Final
 
 from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.turns.waits import Waits
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import SUSPICIOUS, Attempt, Message
 
 AT_ONCE: Final = (4096, 64, 8, 1)  # suspects that may run together, by the deaths that have counted against them
-PATIENCE: Final = 600.0  # seconds after which a suspect that hangs no longer holds up the others
+LONGEST_RUN: Final = 600.0  # seconds after which a suspect that hangs no longer holds up the others
 WAITING: Final = 0  # the number of an attempt whose coroutine waits for another actor. Its other tasks may still run
 LONGEST_PAUSE: Final = 30.0  # seconds before a message runs again whose process has died in such a wait
+HOLD_TIME: Final = 2.0  # seconds for which a suspect's outcomes wait for those of its other asks, and for which it then runs with them
 
 
 class Admission:
@@ -54,10 +56,9 @@ class Suspicion:
         allowed: Called when `may_run` may have become true.
 
     Attributes:
-        is_active: Whether the first message is a suspect. That holds for the first page after fruitless turns.
+        may_run: Whether the attempt at the first message is admitted and stored.
         announced: The attempt for the next checkpoint.
         deaths: Those that have counted against the first message.
-        paused_until: It asks for no admission before this time.
     """
 
     def __init__(
@@ -74,25 +75,16 @@ class Suspicion:
         self._admit = admit
         self._store = store
         self._allowed = allowed
-        self.is_active = fruitless >= SUSPICIOUS or earlier is not None
+        self.may_run = False
         self.announced = earlier
         self.deaths = 0
-        self.paused_until: float | None = None
+        self._not_before = -math.inf  # it asks for no admission before this time
         self._admission: Admission | None = None  # for the next attempt, or the current one
-        self._is_stored = False  # that attempt
-
-    @property
-    def may_run(self) -> bool:
-        return self._is_stored or not self.is_active
 
     @property
     def has_asked(self) -> bool:
         """Whether it has an admission, or waits for one."""
         return self._admission is not None
-
-    @property
-    def delays_others(self) -> bool:
-        return self._admission is not None and self._admission.others_wait()
 
     def inherit(self, message: Message) -> bool:
         """Return whether the previous turn has ended at this message, and count that."""
@@ -102,17 +94,35 @@ class Suspicion:
         self.deaths = earlier.number
         if earlier.number == WAITING:  # the callee may as well be the cause, so it gets time to run without its caller
             doublings = min(self._fruitless - SUSPICIOUS, 64)
-            self.paused_until = self._ports.now() + min(2.0**doublings, LONGEST_PAUSE)
+            self._not_before = self._ports.now() + min(2.0**doublings, LONGEST_PAUSE)
         return True
 
-    def announce(self, message: Message) -> None:
-        """Ask to run the first message, if it is a suspect."""
-        if self.paused_until is not None and self._ports.now() >= self.paused_until:
-            self.paused_until = None
-        if self.is_active and not self.has_asked and self.paused_until is None:
+    def wake_at(self, waits: Waits | None) -> float:
+        """Return when to call `flush`, given the asks of the current call."""
+        if waits is None or not waits.open:
+            return math.inf if self.has_asked else self._not_before
+        if self.has_asked:  # it has continued with some outcomes, or is about to
+            return math.inf if waits.held else waits.released_at + HOLD_TIME
+        # A suspect that waits can't be blamed, so it gets its outcomes only with a new attempt. It may need only the first one.
+        return waits.held_since + HOLD_TIME if waits.held else math.inf
+
+    def flush(self, waits: Waits | None, message: Message) -> None:
+        """Ask to run the first message, or make way for another suspect."""
+        if self._ports.now() < self.wake_at(waits):
+            return
+        if self._admission is None:
             admission = self._admission = self._admit(self.deaths)
             attempt = Attempt(message.topic, message.seq, self.deaths + 1)
             self._ports.when_done(admission.granted, partial(self._admitted, admission, attempt))
+        elif waits is not None:
+            waits.released_at = self._ports.now()  # so that it looks again later
+            if self._admission.others_wait():  # otherwise a death should count, since the call may need no further answer
+                self.make_way(waits, message)
+
+    def make_way(self, waits: Waits, message: Message | None) -> None:
+        """Let the callee of a waiting call run, which may need an admission itself."""
+        if self.has_asked:
+            self.withdraw(None if waits.blocks else message)
 
     def _admitted(self, admission: Admission, attempt: Attempt, _: LightFuture) -> None:
         if admission is self._admission:
@@ -120,7 +130,7 @@ class Suspicion:
             self._store(partial(self._allow, admission))
 
     def _allow(self, admission: Admission, stored: bool) -> None:
-        self._is_stored |= stored and admission is self._admission
+        self.may_run |= stored and admission is self._admission
         self._allowed()
 
     def withdraw(self, waiting: Message | None = None) -> None:
@@ -129,18 +139,18 @@ class Suspicion:
         Args:
             waiting: Its message, if parts of its call may continue.
         """
-        admission, self._admission = self._admission, None
-        self._is_stored = False
+        admission = self._admission
+        self._admission = None
+        self.may_run = False
         if admission is not None or self.announced is not None:
             self.announced = None if waiting is None else Attempt(waiting.topic, waiting.seq, WAITING)
             self._store(lambda stored: admission and admission.leave())
 
-    def clear(self, more_follow: bool) -> None:
+    def clear(self) -> None:
         """Move past the first message."""
         self.withdraw()
         self.deaths = 0
-        self.paused_until = None
-        self.is_active &= more_follow
+        self._not_before = -math.inf
 
 
 class Suspects:
@@ -149,7 +159,7 @@ class Suspects:
     def __init__(self) -> None:
         self._waiting: deque[Admission] = deque()
         self._left: set[Admission] = set()  # those of `_waiting` that no longer wait
-        self._running: dict[Admission, float] = {}  # with the end of our patience, in that order
+        self._running: dict[Admission, float] = {}  # with the end of their `LONGEST_RUN`, in that order
         self._weight = 0
 
     @property
@@ -178,6 +188,6 @@ class Suspects:
             if admission in self._left:
                 self._left.remove(admission)
             else:
-                self._running[admission] = now + PATIENCE
+                self._running[admission] = now + LONGEST_RUN
                 self._weight += admission.weight
             admission.granted.set(None)

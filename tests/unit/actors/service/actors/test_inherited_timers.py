@@ -3,7 +3,7 @@
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.turns.named_turn import NamedTurn
-from coterie.actors.service.actors.turns.turn import Effects
+from coterie.actors.service.actors.turns.turn import Effects, Surroundings
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import Checkpoint, FireTimers, Mail, RegisterActor, SendMail, TimerChange
 from coterie.actors.state.commands import Acquire, BreakLock, Done, decode_result, encode, encode_result
@@ -47,7 +47,9 @@ def test_a_node_that_is_behind_delivers_no_timer_that_an_earlier_turn_has_cancel
         return answer
 
     token = take(state, PREFIX + "a", "second")
-    turn = NamedTurn(state.actors["a"], token, "", "n1", DeliveryRules(), HolderPorts(lambda: 0.0, ask, lambda future, then: then(future)))
+    turn = NamedTurn(
+        Surroundings("a", "n1", DeliveryRules(), HolderPorts(lambda: 0.0, ask, lambda future, then: then(future))), state.actors["a"], token
+    )
     turn.begin()
     turn.succeeded(Effects())
     for _ in range(3):

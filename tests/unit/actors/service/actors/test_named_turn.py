@@ -9,7 +9,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.turns.asks import Asked
 from coterie.actors.service.actors.turns.named_turn import NamedTurn
 from coterie.actors.service.actors.turns.suspects import at_once
-from coterie.actors.service.actors.turns.turn import Effects
+from coterie.actors.service.actors.turns.turn import Effects, Surroundings
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import SUSPICIOUS, ActorRecord, Ask, Mail, Message, Output, Page, Tick, TimerChange
 from coterie.actors.state.commands import Done, encode_result
@@ -26,7 +26,7 @@ def test_a_timer_may_arrive_before_the_answer_to_the_checkpoint_that_has_set_it(
         lambda request: answers.setdefault("mail" if isinstance(request, StateRead) else "checkpoint", LightFuture()),
         lambda future, then: future.on_done(lambda: then(future)),
     )
-    turn = NamedTurn(ActorRecord("a", 5), 6, "", "n1", DeliveryRules(), ports)
+    turn = NamedTurn(Surroundings("a", "n1", DeliveryRules(), ports), ActorRecord("a", 5), 6)
     turn.begin()
     turn.succeeded(Effects())
     turn.flush()
@@ -59,7 +59,7 @@ def test_no_message_is_a_suspect_while_on_start_goes_on_after_an_ask():
     suspects = []
     ports = HolderPorts(lambda: 0.0, answer, lambda future, then: then(future))
     record = ActorRecord("a", 5, fruitless=SUSPICIOUS)
-    turn = NamedTurn(record, 6, "", "n1", DeliveryRules(), ports, lambda deaths: suspects.append(deaths) or at_once(deaths))
+    turn = NamedTurn(Surroundings("a", "n1", DeliveryRules(), ports, lambda deaths: suspects.append(deaths) or at_once(deaths)), record, 6)
     asked = Asked(Ask(b"", "", 0, b"", "b", Mail(b"1")))
     turn.begin()
     turn.ask(asked, has_message=False)
@@ -102,7 +102,7 @@ def test_a_suspect_gets_no_answer_while_its_attempt_is_withdrawn(both_answer, ot
     reads, suspects, times = [], [], [0.0]
     ports = HolderPorts(lambda: times[-1], answer, lambda future, then: future.on_done(lambda: then(future)))
     record = ActorRecord("a", 5, fruitless=SUSPICIOUS)
-    turn = NamedTurn(record, 6, "", "n1", DeliveryRules(), ports, admit)
+    turn = NamedTurn(Surroundings("a", "n1", DeliveryRules(), ports, admit), record, 6)
     turn.begin()
     turn.succeeded(Effects())
     flush()

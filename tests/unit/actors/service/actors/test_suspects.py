@@ -1,6 +1,6 @@
 """Suspects of a death run in ever smaller groups, and at last alone."""
 
-from coterie.actors.service.actors.turns.suspects import PATIENCE, Admission, Suspects
+from coterie.actors.service.actors.turns.suspects import LONGEST_RUN, Admission, Suspects
 
 
 def admitted(suspects, *deaths):
@@ -28,6 +28,6 @@ def test_a_frequent_suspect_runs_alone_and_in_its_order():
 def test_a_suspect_that_hangs_holds_up_the_others_only_for_a_while():
     suspects = Suspects()
     _, second = admitted(suspects, 3, 3)
-    assert suspects.wake_at == PATIENCE
-    suspects.advance(PATIENCE)
+    assert suspects.wake_at == LONGEST_RUN
+    suspects.advance(LONGEST_RUN)
     assert second.granted.done

@@ -1,0 +1,136 @@
+"""The time for which a process holds the lock of a named actor, or of some keys.
+
+Any thread may change the turns, under one mutex. A flush follows each change, and the engine's thread flushes when a time has come.
+"""
+
+from __future__ import annotations
+
+import abc
+import math
+import threading
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from coterie.actors.runtime import LightFuture, clock
+from coterie.actors.service.actors.definition import ActorClass, Offer
+from coterie.actors.service.actors.running.engine import Engine
+from coterie.actors.service.actors.turns.turn import Effects, Surroundings, Turn
+from coterie.actors.service.holder import HolderPorts
+from coterie.actors.service.shared.keeper import Confirm, TaskLock
+from coterie.actors.state.messages import DeliveryRules
+from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
+from coterie.transport.logs import Log
+
+LOG: Final = Log("coterie.actors")
+
+
+class Tenure(abc.ABC):
+    """The common part of `NamedRunner` and `KeyRunner`.
+
+    Attributes:
+        mutex: Guards the turns, and the fields of this object. No call of the application holds it.
+        over: Resolved when the lock can be released.
+        ended: Resolved when this process may take the lock again.
+        gave_up: Whether it could not start, or its instance has stopped itself.
+    """
+
+    def __init__(self, offer: Offer, definition: ActorClass, engine: Engine, item: TaskLock, rules: DeliveryRules) -> None:
+        self.offer = offer
+        self.definition = definition
+        self.engine = engine
+        self.rules = rules
+        self._item = item
+        ports = HolderPorts(clock.now, lambda message: engine.link.ask(message, block=False), self._when_done)
+        self._around = Surroundings(offer.name, engine.link.node, rules, ports, engine.admit, lambda: engine.has_format_11)
+        self._repeats = Repeats(FAILURES_EVERY)
+        self.mutex = threading.RLock()
+        self.over: LightFuture[None] = LightFuture()
+        self.ended: LightFuture[None] = LightFuture()
+        self.gave_up = False
+        self._is_busy = False  # with a change or a flush
+        self._needs_flush = False
+        self._confirming = False
+        self._wake_at = math.inf  # when the engine calls `_tick`
+        self._deadline = math.inf  # the end of the grace period
+
+    @abc.abstractmethod
+    def end_call(self, turn: Turn, effects: Effects) -> None:
+        """Take the effects of a message that has succeeded."""
+
+    @abc.abstractmethod
+    def _close(self) -> None:
+        """Begin no further call."""
+
+    @abc.abstractmethod
+    def _lose(self, why: str) -> None:
+        """Store nothing further."""
+
+    @abc.abstractmethod
+    def _follow(self) -> None:
+        """Do what has become possible, and call `_wake_by` or resolve `over`."""
+
+    def start(self) -> None:
+        self._item.gone.on_done(lambda: self.change(self._lose, self._item.why))
+
+    def leave(self) -> None:
+        """End after the current calls, but within the grace period."""
+        with self.mutex:
+            self._deadline = min(self._deadline, clock.now() + self.offer.grace)
+            self.change(self._close)
+
+    def warn(self, kind: object, text: str, error: BaseException | None = None) -> None:
+        """Log the rest of a sentence about the actor, at a limited rate for each kind."""
+        if (held := self._repeats.held_back(kind)) is not None:
+            LOG.warning("the actor %r %s%s", self.offer.name, text, not_logged(held), exc_info=error)
+
+    def change(self, method: Callable[..., object], *args: object) -> None:
+        """Call a method under the mutex, and flush."""
+        with self.mutex:
+            self._apply(method, *args)
+            self._flush()
+
+    def _apply(self, method: Callable[..., object], *args: object) -> None:
+        was_busy = self._is_busy
+        self._is_busy = True  # a future that is resolved at once must not flush half a change
+        try:
+            method(*args)
+        finally:
+            self._is_busy = was_busy
+
+    def _flush(self) -> None:
+        self._needs_flush = True
+        while self._needs_flush and not self._is_busy:
+            self._needs_flush = False
+            self._apply(self._follow)
+
+    def _when_done(self, future: LightFuture, then: Callable[[LightFuture], object]) -> None:
+        future.on_done(partial(self.change, then, future))
+
+    def _wake_by(self, when: float) -> None:
+        """Let the engine flush at this time, or earlier."""
+        if (when := min(when, self._deadline)) < self._wake_at:
+            self._wake_at = when
+            self.engine.at(when, partial(self._tick, when))
+
+    def _tick(self, when: float) -> None:
+        with self.mutex:
+            if when == self._wake_at:  # otherwise an earlier time has replaced it
+                self._wake_at = math.inf
+                if clock.now() >= self._deadline and not self.over.done:
+                    self._apply(self._lose, "its grace period has ended")
+                self._flush()
+
+    def _holds(self) -> bool:
+        """Return whether the lease proves that it has the lock. Otherwise, find out."""
+        if self._item.valid:
+            return True
+        if not self._confirming:
+            self._confirming = True
+            self._when_done(self._item.keeper.ask(Confirm(self._item), block=False), self._confirmed)
+        return False
+
+    def _confirmed(self, answer: LightFuture) -> None:
+        self._confirming = False
+        if answer.error is not None or not answer.get():
+            self._lose(self._item.why or "its lease has ended")

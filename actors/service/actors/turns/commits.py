@@ -1,0 +1,105 @@
+"""Collects effects in batches, and sends the commands that store them. Pure code.
+
+Named actors and keys share this, so both treat errors and full disks alike.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from coterie.actors.errors import DiskFull, describe
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Asked
+from coterie.actors.service.actors.turns.changed_timers import Revision
+from coterie.actors.service.holder import HolderPorts
+from coterie.actors.state.actors.commands import Checkpoint, KeySteps, Output, TimerChange
+from coterie.actors.state.commands import Result, decode_result
+from coterie.actors.state.messages import outcomes_of, request
+
+BATCH_TIME: Final = 0.05  # seconds for which effects wait for those of further messages
+BATCH_BYTES: Final = 1 << 20  # of outputs and replies. With so many unsent, the actor pauses
+TIMEOUT: Final = 10.0  # seconds for one request
+OVERDRAFT: Final = 64 << 10  # bytes that commands may add to a full disk beyond those that they free, so that an actor can begin
+
+
+class Batch(msgspec.Struct, eq=False):
+    """The effects of one turn that the cluster stores together, or not at all."""
+
+    since: float
+    state: bytes | None = None  # None: unchanged
+    handled: int = 0  # messages of the mailbox
+    timers: dict[str, TimerChange] = {}
+    revision: Revision = msgspec.field(default_factory=Revision)
+    positions: dict[str, int] = {}  # {topic: next record}
+    replies: dict[int, Output] = {}  # by the number of their message
+    outputs: list[Output] = []
+    withdrawn: list[bytes] = []  # the ids of asks for which nobody waits any longer
+    asks: list[Asked] = []
+    size: int = 0  # bytes of all but the state
+    growth: int = 0  # bytes by which the state grows, less those of the messages that leave a mailbox
+    error: str = ""
+    missed: int = 0  # records that retention has removed
+    gap: str = ""  # describes them
+    waiters: list[Callable[[bool], object]] = []  # each gets True after the commit, or False if that is unknown
+
+
+class Committer:
+    """Sends one command at a time, and says when the next one may follow.
+
+    If the disks refuse a command, the next one may use their reserve, as long as it frees about as much as it adds.
+
+    Attributes:
+        ready_at: When the next command may leave. None while one is under way.
+        is_full: Whether the disks have just refused a command.
+        overdraft: The bytes that commands have added since the disks began to do that.
+        obstacle: Why effects can't be stored, or "".
+    """
+
+    def __init__(self, ports: HolderPorts) -> None:
+        self._ports = ports
+        self._refusal = ""
+        self.ready_at: float | None = -math.inf
+        self.is_full = False
+        self.overdraft = 0
+        self.obstacle = ""
+
+    @property
+    def room(self) -> float:
+        """The bytes that the next command may add to the disks."""
+        return OVERDRAFT - self.overdraft if self.is_full else math.inf
+
+    def send(self, command: Checkpoint | KeySteps, growth: int, then: Callable[[Result | None], object]) -> None:
+        """Send a command that adds `growth` bytes to the disks.
+
+        If `then` gets None, the command may or may not have taken effect. Send its effects again, since the cluster recognizes a repeat.
+        """
+        message = request(command, TIMEOUT)
+        message.continues = True  # it is accepted work, which may use half of the reserve
+        message.frees = self.is_full and growth <= self.room
+        self.ready_at = None
+        overdraft = self.overdraft + growth if message.frees else 0
+        self._ports.when_done(self._ports.ask(message), partial(self._sent, overdraft, then))
+
+    def back_off(self) -> None:
+        """Report the latest refusal, and pause before the next command."""
+        self.obstacle = self._refusal
+        self.ready_at = self._ports.now() + RETRY_PAUSE
+
+    def _sent(self, overdraft: int, then: Callable[[Result | None], object], answer: LightFuture) -> None:
+        (outcome,) = outcomes_of(answer, 1)
+        self.ready_at = -math.inf
+        self.is_full = isinstance(outcome, DiskFull) and not self.is_full  # every other attempt checks whether the disks have room again
+        if isinstance(outcome, bytes):
+            self.overdraft = overdraft
+            self.obstacle = ""
+            then(decode_result(outcome))
+            return
+        self._refusal = describe(outcome)
+        if not self.is_full:
+            self.back_off()
+        then(None)

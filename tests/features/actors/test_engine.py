@@ -1,0 +1,108 @@
+"""Rules that named actors, keys, threads and coroutines share."""
+
+import asyncio
+import queue
+import threading
+from contextvars import ContextVar
+
+import pytest
+
+from coterie import AsyncClusterActor, ClusterActor
+from coterie.actors.service.actors.turns import key_worker
+from tests.support.actors import letters
+from tests.support.waiting import TIMEOUT, eventually
+
+USER = ContextVar("user", default="nobody")
+
+
+class Plain(ClusterActor[list[str]]):
+    def on_start(self):
+        USER.set("start")
+
+    def act(self, user: str) -> None:
+        self.state.append(USER.get())
+        USER.set(user)
+
+
+class Awaiting(AsyncClusterActor[list[str]]):
+    async def on_start(self):
+        USER.set("start")
+
+    async def act(self, user: str) -> None:
+        self.state.append(USER.get())
+        USER.set(user)
+        await asyncio.sleep(0)
+        assert await asyncio.to_thread(USER.get) == user
+
+
+@pytest.mark.parametrize("cls", [Plain, Awaiting])
+@pytest.mark.parametrize(("key", "seen"), [(None, ["start", "ada", "bob"]), ("k", ["nobody"] * 3)])
+def test_only_a_named_actor_keeps_context_variables_between_calls(cluster, run, cls, key, seen):
+    name = f"context-{cls.__name__}-{key}"
+    run(cls, name, each=key and "key").stop()
+    address = cluster.actor_named(name, cls, key=key)
+    for user in ("ada", "bob", "eve"):  # they wait together
+        address.tell(cls.act, user)
+    run(cls, name, each=key and "key")
+    eventually(lambda: len(address.state()) == 3)
+    assert address.state() == seen
+
+
+class Failing(ClusterActor[None]):
+    def __init__(self, attempts):
+        super().__init__()
+        self.attempts = attempts
+
+    def work(self) -> None:
+        self.attempts.put(self.record.attempt)
+        raise ConnectionError("the database is down")
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+def test_the_attempts_and_the_pause_of_a_message_outlast_its_process(cluster, run, key):
+    attempts = queue.Queue()
+    name = f"failing-{key}"
+    options = {"each": key and "key", "args": (attempts,), "retries": 1, "backoff": 2}
+    first = run(Failing, name, **options)
+    cluster.actor_named(name, Failing, key=key).tell(Failing.work)
+    assert attempts.get(timeout=TIMEOUT) == 1
+    first.stop()
+    run(Failing, name, **options)
+    (letter,) = letters(cluster, name)
+    assert list(attempts.queue) == [2]
+    assert letter.time - letter.published >= 1.99
+
+
+class Stock(ClusterActor[int]):
+    def __init__(self, gate):
+        super().__init__()
+        self.gate = gate
+
+    def take(self) -> None:
+        assert self.gate.wait(TIMEOUT)
+        self.state += 1
+
+
+class Cart(ClusterActor[int]):
+    def buy(self) -> None:
+        self.node.actor_named("slow-stock", Stock).ask(Stock.take)
+
+    def count(self) -> int:
+        return self.state
+
+
+def test_keys_that_wait_for_a_slow_callee_stop_no_other_method(cluster, run, monkeypatch):
+    def waiting():
+        return next(each.asking_keys for each in cluster.status().actors if each.name == "carts")
+
+    monkeypatch.setattr(key_worker, "MIN_ASKING", 1)
+    gate = threading.Event()
+    run(Stock, "slow-stock", args=(gate,))
+    run(Cart, "carts", each="key", concurrency=1)
+    for key in range(30):
+        cluster.actor_named("carts", Cart, key=key).tell(Cart.buy)
+    eventually(lambda: any("'carts'" in each and "'slow-stock'" in each for each in cluster.status().warnings))
+    assert cluster.actor_named("carts", Cart, key="other").ask(Cart.count) == 0
+    assert key_worker.ASKING_PER_CALL <= waiting() < 30
+    gate.set()
+    eventually(lambda: cluster.actor_named("slow-stock", Stock).state() == 30)
