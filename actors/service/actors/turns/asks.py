@@ -22,14 +22,12 @@ from coterie.actors.state.actors.commands import (
     NO_OUTCOME,
     REFUSED,
     Ask,
-    Mail,
-    Message,
     Output,
     decode_outcomes,
+    label_in,
 )
 from coterie.actors.state.messages import StateRead
 from coterie.proto.packing import pack
-from coterie.proto.record_batch import CLASS_HEADER
 
 READ_WAIT: Final = 5.0  # seconds that a read waits in the node
 RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster could not answer
@@ -106,11 +104,6 @@ class Answers:
                 asked.answered(answer)
 
 
-def label_of(message: Mail | Message) -> str:
-    """Return the method or the class of the message, or "" for plain data."""
-    return (message.headers or {}).get(CLASS_HEADER, "")
-
-
 def _error_for(ask: Ask, answer: Output) -> BaseException:
     text = answer.data.decode(errors="replace")
     if answer.target == DEADLOCK:
@@ -123,7 +116,7 @@ def _error_for(ask: Ask, answer: Output) -> BaseException:
         return InvalidRequest(text)
     if answer.target == CHANGED:
         return InvalidRequest(
-            f"this message runs again, and asks the actor {ask.actor!r} for {label_of(ask.mail) or 'a value'} with other arguments than before, "
+            f"this message runs again, and asks the actor {ask.actor!r} for {label_in(ask.mail.headers) or 'a value'} with other arguments than before, "
             "so nothing was sent; derive values such as ids from self.record or self.state, or give the ask a message_id"
         )
     if answer.target == NO_OUTCOME:

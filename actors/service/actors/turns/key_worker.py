@@ -15,11 +15,11 @@ from typing import Final, NamedTuple
 import msgspec
 
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Answers, label_of
+from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Answers
 from coterie.actors.service.actors.turns.commits import BATCH_BYTES, TIMEOUT, Committer
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.service.actors.turns.turn import CallPhase, Surroundings
-from coterie.actors.state.actors.commands import MAX_METHODS, MAX_STEPS, Delivery, KeyStep, KeySteps, Message, decode_deliveries
+from coterie.actors.state.actors.commands import MAX_METHODS, MAX_STEPS, Delivery, KeyStep, KeySteps, Message, decode_deliveries, label_in
 from coterie.actors.state.actors.key_queries import decode_key
 from coterie.actors.state.commands import Declined, Done, Refused, Result
 from coterie.actors.state.messages import StateRead
@@ -207,13 +207,13 @@ class KeyWorker:
             self._move(turn, KeyPhase.WAITING)
             self._returns = 0
             assert turn.current is not None
-            self._waiting_methods[label_of(turn.current)] = None
+            self._waiting_methods[label_in(turn.current.headers)] = None
         elif before is not KeyPhase.ANSWERED:
             self._move(turn, KeyPhase.ANSWERED, self._ports.now() + RESUME_AFTER)
 
     def has_room_for(self, message: Message) -> bool:
         """Return whether a turn may go on with a message that the cluster hasn't chosen."""
-        return not (self._waiting_methods and self._is_at_limit and label_of(message) in self._waiting_methods)
+        return not (self._waiting_methods and self._is_at_limit and label_in(message.headers) in self._waiting_methods)
 
     # -- the end of a turn ------------------------------------------------------------------------------------------------------
 

@@ -12,9 +12,9 @@ from functools import partial
 from typing import Final
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge
-from coterie.actors.service.actors.turns.asks import Abandoned, Asked, label_of
+from coterie.actors.service.actors.turns.asks import Abandoned, Asked
 from coterie.actors.service.actors.turns.commits import Batch
-from coterie.actors.state.actors.commands import MAX_ASKS, Output, key_in, size_of
+from coterie.actors.state.actors.commands import MAX_ASKS, Output, id_is_used, key_in, label_in, size_of
 from coterie.actors.state.tables import text_key
 
 MAX_WAITING_BYTES: Final = 12 << 20  # of the asks for which one call waits. They must fit into one request
@@ -49,6 +49,7 @@ class Waits:
         self.since = self.held_since = self.released_at = math.inf
         self._counts: Counter[tuple[str, ...]] = Counter()  # of the asks so far, by callee and method
         self._sharing: Counter[bytes] = Counter()  # the open asks with each id. Those with the same `message_id` share one
+        self._labels: dict[bytes, str] = {}  # the method of each `message_id`
         self._number = 0  # of all asks so far
         self._size = 0  # of the open asks
         self._freed = 0  # bytes of the answered ones, which have left their mailboxes
@@ -65,12 +66,15 @@ class Waits:
             raise InvalidRequest(f"one call has asked {MAX_ASKS:,} times, which is the limit; divide the work among messages, or use tell")
         if self._size + size > MAX_WAITING_BYTES:
             raise PayloadTooLarge(f"the asks for which one call waits exceed {MAX_WAITING_BYTES:,} bytes; make fewer at once")
+        label = label_in(ask.mail.headers)
+        if ask.mail.ticket and (earlier := self._labels.setdefault(ask.mail.ticket, label)) != label:  # the cluster would see a repeat
+            raise InvalidRequest(id_is_used(ask.actor, earlier, label))
         self._number += 1
         self._size += size
         if ask.mail.ticket and ask.seq:
             asked.ask = ask._replace(id=text_key(*self._call, ask.mail.ticket.hex()), digest=b"")
         else:
-            kind = (ask.actor, key_in(ask.mail.headers), label_of(ask.mail))
+            kind = (ask.actor, key_in(ask.mail.headers), label)
             self._counts[kind] += 1
             asked.ask = ask._replace(id=text_key(*self._call, *kind, str(self._counts[kind])))
         if not self.open and not self.held:
