@@ -68,14 +68,16 @@ def misbehave(label: str, order: Order, *tags: str, copy_to: str | None = "nobod
     return step(label, order, *tags, copy_to=copy_to, **more)
 
 
-def make(target: Path, add: Callable[..., object] | None = None, workers: Sequence[subprocess.Popen[bytes]] = ()) -> None:
+def make(
+    target: Path, add: Callable[..., object] | None = None, workers: Sequence[subprocess.Popen[bytes]] = (), snapshot_every: int = 60
+) -> None:
     """Write the files. `add` may add tasks to each part, and the processes that run them to `workers`."""
     directory = target / "n1"
 
     def command(*words: str) -> None:
         subprocess.run([sys.executable, "-m", "coterie.cli", *words, "--data", str(directory)], check=True)
 
-    cluster = Cluster(node_id="n1", data_dir=str(directory), bootstrap=True, command_snapshot_every=60, **ANYWHERE)
+    cluster = Cluster(node_id="n1", data_dir=str(directory), bootstrap=True, command_snapshot_every=snapshot_every, **ANYWHERE)
     task = cluster.task(misbehave, name="step", retries=1, backoff=0.01, keep=CENTURY, ttl=3)
     paused = cluster.task(step, name="paused", keep=CENTURY, ttl=3)
     cluster.start()
@@ -96,7 +98,7 @@ def make(target: Path, add: Callable[..., object] | None = None, workers: Sequen
                 time.sleep(0.05)
         if add is not None:
             add(cluster, producer, tasks, part)
-        for number in range(50 if part == "stored" else 0):  # so that the node stores its state
+        for number in range(snapshot_every - 10 if part == "stored" else 0):  # so that the node stores its state
             cluster.map("numbers", int).put("last", number)
         time.sleep(1)
     command("backup", str(target / "n1.backup"))

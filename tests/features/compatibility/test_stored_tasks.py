@@ -1,4 +1,4 @@
-"""Data directories and backups of versions 0.2.0 to 0.6.0 open with their tasks in every state.
+"""Data directories and backups of versions 0.2.0 to 0.7.0 open with their tasks in every state.
 
 The tools that tests/data/README.md names wrote them, on a little-endian 64-bit machine. Never regenerate them to make a test pass.
 """
@@ -15,6 +15,7 @@ from coterie.testing import wait_for_tasks
 from tests.support.processes.json_answers import answer
 from tests.support.stored import SOURCES, cluster_from
 from tools import make_data_dir_actors as actors
+from tools import make_data_dir_keys as keys
 from tools import make_data_dir_stores as stores
 from tools import make_data_dir_suspects as suspects
 from tools.make_data_dir_tasks import CENTURY, HERE, PARTS, STATES, Order, enqueue, expected, step
@@ -25,8 +26,8 @@ pytestmark = pytest.mark.usefixtures("forked_nodes")
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize(
     ("files", "more"),
-    [(HERE, {}), (suspects.HERE, suspects.STATES), (stores.HERE, {}), (stores.TABLES, {}), (actors.HERE, {})],
-    ids=["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"],
+    [(HERE, {}), (suspects.HERE, suspects.STATES), (stores.HERE, {}), (stores.TABLES, {}), (actors.HERE, {}), (keys.HERE, {})],
+    ids=["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"],
 )
 def test_tasks_of_an_earlier_release_open_whole_and_run(directory: Path, source: str, files: Path, more: dict[str, str]) -> None:
     """The processes of the running tasks have died. In 0.3.0, that would have failed a suspect that ran alone without retries."""
@@ -69,7 +70,7 @@ def test_tasks_of_an_earlier_release_open_whole_and_run(directory: Path, source:
     with cluster:  # from what this version has stored
         for label in calls:
             assert cluster.task_result(label).result(timeout=30) == expected(label)
-        for part in PARTS if files in (stores.HERE, stores.TABLES, actors.HERE) else ():
+        for part in PARTS if files in (stores.HERE, stores.TABLES, actors.HERE, keys.HERE) else ():
             check_store(cluster.store(part, str))
 
 
