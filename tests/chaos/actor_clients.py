@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import abc
 import itertools
 import os
 import threading
@@ -53,16 +54,15 @@ class Relay(ClusterActor[None]):
         self.node.actor_named("tally", Tally).tell(Step(self.record.topic, self.record.seq))
 
 
-class ActorClient(threading.Thread):
-    """Registers both actors, and writes a line with each reply or unexpected error to a file of its own."""
+class Sender(threading.Thread, abc.ABC):
+    """Makes numbered steps, and writes a line with each reply or unexpected error to a file of its own."""
 
-    def __init__(self, cluster: Cluster, folder: Path, worker: str) -> None:
+    suffix: str  # of that file
+
+    def __init__(self, folder: Path, worker: str) -> None:
         super().__init__(name=f"{worker}.{time.monotonic_ns()}", daemon=True)
-        cluster.register(Tally, name="tally")
-        cluster.register(Relay, name="relay", topics="list/*", start_at="oldest")
-        self.tally = cluster.actor_named("tally", Tally)
         self.stopping = threading.Event()
-        self._file = os.open(folder / f"{self.name}.steps", os.O_WRONLY | os.O_CREAT, 0o600)
+        self._file = os.open(folder / f"{self.name}.{self.suffix}", os.O_WRONLY | os.O_CREAT, 0o600)
 
     def run(self) -> None:
         for number in itertools.count(1):
@@ -73,16 +73,35 @@ class ActorClient(threading.Thread):
     def _ask(self, number: int) -> object:
         while not self.stopping.wait(PAUSE):
             try:
-                return self.tally.ask(Step(self.name, number), timeout=TIMEOUT, message_id=f"{self.name}.{number}")
+                return self.step(number)
             except (*REFUSED, Indeterminate, DeadlineExceeded):
                 continue  # the id makes a repeat safe
             except Exception as error:  # noqa: BLE001 - the check reports it
                 return error
         return None
 
-    def books(self) -> Books:
-        return self.tally.ask(GetBooks(), timeout=25)
+    @abc.abstractmethod
+    def step(self, number: int) -> object:
+        """Ask an actor, with a message id."""
 
     def stop(self) -> None:
         self.stopping.set()
         self.join()
+
+
+class ActorClient(Sender):
+    """Registers both actors, and asks the tally."""
+
+    suffix = "steps"
+
+    def __init__(self, cluster: Cluster, folder: Path, worker: str) -> None:
+        super().__init__(folder, worker)
+        cluster.register(Tally, name="tally")
+        cluster.register(Relay, name="relay", topics="list/*", start_at="oldest")
+        self.tally = cluster.actor_named("tally", Tally)
+
+    def step(self, number: int) -> object:
+        return self.tally.ask(Step(self.name, number), timeout=TIMEOUT, message_id=f"{self.name}.{number}")
+
+    def books(self) -> Books:
+        return self.tally.ask(GetBooks(), timeout=25)

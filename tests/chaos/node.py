@@ -22,6 +22,7 @@ from tests.support.processes.worker import Worker, main
 
 if TYPE_CHECKING:
     from tests.chaos.actor_clients import ActorClient
+    from tests.chaos.payments import PayingClient
 
 
 class ChaosWorker(Worker):
@@ -30,6 +31,7 @@ class ChaosWorker(Worker):
     service: Cluster | None = None  # for maps, locks and jobs; it shares the node, like another process
     job: JobClient | None = None
     actors: ActorClient | None = None
+    payments: PayingClient | None = None
 
     def do_clients_begin(self, path: str, pause: float, shared_state: bool = True, job: bool = True) -> Any:
         """Start the clients: three that append and two that use registers. One of each kind retries.
@@ -143,6 +145,28 @@ class ChaosWorker(Worker):
         assert self.actors is not None
         return dataclasses.asdict(self.actors.books())
 
+    def do_payments_begin(self, folder: str, worker: str) -> Any:
+        from tests.chaos.payments import PayingClient  # versions before 0.7.0 can't import it
+
+        assert self.service is not None
+        self.payments = PayingClient(self.service, Path(folder), worker)
+        self.payments.start()
+        return True
+
+    def do_payments_end(self) -> Any:
+        assert self.payments is not None
+        self.payments.stop()
+        return True
+
+    def do_money(self, payers: list[str]) -> Any:
+        assert self.payments is not None
+        return self.payments.money(payers)
+
+    def do_unfinished(self) -> Any:
+        """Return the number of timers and waiting messages of each actor."""
+        assert self.service is not None
+        return {actor.name: actor.timers + actor.waiting for actor in self.service.status().actors or ()}
+
     def do_use_store(self) -> Any:
         """Make a change that needs format 7."""
         assert self.service is not None
@@ -172,8 +196,9 @@ class ChaosWorker(Worker):
                 if isinstance(client, MapClient):
                     client.stopping.set()
                     client.join(60)
-        if self.actors is not None:
-            self.actors.stop()
+        for sender in (self.actors, self.payments):
+            if sender is not None:
+                sender.stop()
         if self.service is not None:
             self.service.stop()
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+from coterie.actors.maintenance.stopped import stopped_node
+from coterie.actors.state.commits import stored_state
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.hosts import Host
 from tests.support.processes.nodes import CommandFailed, Node
@@ -31,6 +33,13 @@ def with_current_clients(root: Path) -> Path:
 def runs_from(host: Host, source: Path) -> bool:
     """Return whether the node's process imports from this checkout."""
     return repr(str(source)) in Path(f"/proc/{host.node_pid()}/cmdline").read_text()
+
+
+def stored_format(stopped: Host) -> int:
+    with stopped_node(stopped.data, None) as node:
+        _, state, _ = stored_state(node.buffer)
+        state.tables.close()
+        return state.format
 
 
 def make_leader(cluster: ChaosCluster, node: Host) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from coterie import __version__
 from tests.support.processes.commands import ROOT
 from tests.support.processes.services import ALONE
 from tests.support.releases import checkout
@@ -25,7 +26,7 @@ cluster = coterie.Cluster(**json.loads(sys.argv[2]), data_dir="data", max_tasks=
 @cluster.task(process=True, retries=0)
 def is_upgraded() -> bool:
     coterie.current_run().report(1)
-    return "coterie.actors.service.calls" in sys.modules
+    return coterie.__version__ == os.environ["NEW_VERSION"]
 
 if __name__ == "__main__":
     with cluster:
@@ -36,11 +37,18 @@ if __name__ == "__main__":
 """
 
 
-def test_a_worker_of_the_last_release_runs_tasks_in_children_of_this_version(tmp_path: Path) -> None:
-    checkout("852ee6f4", tmp_path)
+@pytest.mark.parametrize("commit", ["852ee6f4", "838e38c6"], ids=["0.6.0", "0.7.0"])
+def test_a_worker_of_an_earlier_release_runs_tasks_in_children_of_this_version(tmp_path: Path, commit: str) -> None:
+    checkout(commit, tmp_path)
     (tmp_path / "program.py").write_text(PROGRAM)
     command = [sys.executable, "program.py", str(ROOT / "coterie"), json.dumps(ALONE)]
     ran = subprocess.run(
-        command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": ""}, capture_output=True, text=True, timeout=200, check=False
+        command,
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": "", "NEW_VERSION": __version__},
+        capture_output=True,
+        text=True,
+        timeout=200,
+        check=False,
     )
     assert (ran.returncode, ran.stdout.split()) == (0, ["False", "True"]), ran.stderr

@@ -16,17 +16,16 @@ from tests.chaos.full import has_tables
 from tests.chaos.hosts import Host, Worker
 from tests.chaos.task_checks import Outage, check_tasks, read_tasks
 from tests.chaos.tasks import DRAINING, TaskCluster, check_log
-from tests.chaos.upgrades import leave_behind, make_leader, runs_from, use_shared_state, with_current_clients
+from tests.chaos.upgrades import leave_behind, make_leader, runs_from, stored_format, use_shared_state, with_current_clients
 from tests.support.lines import complete_lines
 from tests.support.processes.nodes import CommandFailed, Node
 from tests.support.releases import WITH_TASKS, checkout
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
-# Their logs have the formats 5 to 9.
-RELEASES = {"0.2.0": WITH_TASKS, "0.3.0": "0cf8f4b3", "0.4.0": "d521e642", "0.5.0": "14081bf0", "0.6.0": "852ee6f4"}
+# Their logs have the formats 5 to 10.
+RELEASES = {"0.2.0": WITH_TASKS, "0.3.0": "0cf8f4b3", "0.4.0": "d521e642", "0.5.0": "14081bf0", "0.6.0": "852ee6f4", "0.7.0": "838e38c6"}
 BEFORE_STORES = ("0.2.0", "0.3.0")
-BEFORE_ACTORS = (*BEFORE_STORES, "0.4.0", "0.5.0")
 TASKS = 600  # at least
 STEP = 50  # tasks between two steps
 
@@ -57,16 +56,24 @@ class ClusterWithActors(BusyCluster):
     def wait_progress(self) -> float:
         """Also wait until each worker has had a reply of the actor."""
         took = super().wait_progress()
-        before = self.replies()
-
-        def served() -> set[str]:
-            return {sender.partition(".")[0] for sender, replies in self.replies().items() if replies != before.get(sender, [])}
-
-        eventually(lambda: served() == {worker.label for worker in self.workers()}, "the actor answers each worker", within=60)
+        self.wait_replies("steps")
         return took
 
-    def replies(self) -> dict[str, list[str]]:
-        return {path.stem: [line.strip() for line in complete_lines(path)] for path in self.directory.glob("*.steps")}
+    def wait_replies(self, suffix: str) -> None:
+        before = self.replies(suffix)
+
+        def served() -> set[str]:
+            return {sender.partition(".")[0] for sender, replies in self.replies(suffix).items() if replies != before.get(sender, [])}
+
+        eventually(lambda: served() == {worker.label for worker in self.workers()}, f"the {suffix} of each worker get replies", within=60)
+
+    def replies(self, suffix: str) -> dict[str, list[str]]:
+        return {path.stem: [line.strip() for line in complete_lines(path)] for path in self.directory.glob(f"*.{suffix}")}
+
+    def check_replies(self, suffix: str, counts: dict[str, int]) -> None:
+        for sender, replies in self.replies(suffix).items():
+            assert replies == [str(number + 1) for number in range(len(replies))], sender
+            assert counts.get(sender, 0) - len(replies) in (0, 1), f"{sender} may have stopped before its last reply"
 
     def check_actors(self, release: str) -> None:
         """Check that each step and each record has counted once. The clients must have ended."""
@@ -77,10 +84,43 @@ class ClusterWithActors(BusyCluster):
         assert books["misplaced"] == []
         assert set(books["versions"]) == {release, __version__}
         assert {topic: books["counts"][topic] for topic in LISTS} == records
-        for sender, replies in self.replies().items():
-            assert replies == [str(number + 1) for number in range(len(replies))], sender
-            assert books["counts"].get(sender, 0) - len(replies) in (0, 1), f"{sender} may have stopped before its last reply"
+        self.check_replies("steps", books["counts"])
         print("the actor has counted", sum(books["counts"].values()), "steps and records")
+
+
+class ClusterWithKeys(ClusterWithActors):
+    """Its workers also pass money through the keys, timers and asks of `tests.chaos.payments`."""
+
+    def begin_clients(self, workers: list[Worker], **options: bool) -> None:
+        super().begin_clients(workers)
+        self.each(lambda worker: worker.ask("payments-begin", folder=str(self.directory), worker=worker.label), workers)
+
+    def end_clients(self) -> None:
+        self.each(lambda worker: worker.ask("payments-end"), self.workers())
+        super().end_clients()
+
+        def is_settled() -> bool:
+            unfinished = self.nodes[0].ask("unfinished")
+            return unfinished.get("payer") == unfinished.get("account") == 0
+
+        eventually(is_settled, "all timers have arrived", within=60)
+
+    def wait_progress(self) -> float:
+        took = super().wait_progress()
+        self.wait_replies("payments")
+        return took
+
+    def check_actors(self, release: str) -> None:
+        """Also check the money of each payer, as each host reads it."""
+        super().check_actors(release)
+        for host in self.nodes:
+            money = host.ask("money", payers=list(self.replies("payments")))
+            steps = money.pop("steps")
+            self.check_replies("payments", steps)
+            cents = {payer: count * (count + 1) for payer, count in steps.items()}
+            for name, totals in money.items():
+                assert totals == {"cents": cents, "zones": ["Europe/Lisbon"], "versions": sorted([release, __version__])}, name
+        print(sum(steps.values()), "payments have moved", sum(cents.values()), "cents")
 
 
 class BusyCampaign(Campaign):
@@ -92,7 +132,7 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
     """Each version leads while the other follows. A new worker uses an old node, and at the end an old worker uses a new one."""
     old = with_current_clients(checkout(RELEASES[release], tmp_path / "old"))
     # A short log and frequent states, so that the versions exchange snapshots with tasks.
-    kind = BusyCluster if release in BEFORE_ACTORS else ClusterWithActors
+    kind = {"0.6.0": ClusterWithActors, "0.7.0": ClusterWithKeys}.get(release, BusyCluster)
     cluster = kind(tmp_path, 3, None, 1.0, trailing_entries=10, command_snapshot_every=100)
     campaign = BusyCampaign(cluster, random.Random(0), print, ())
     first, second, third = cluster.nodes
@@ -166,6 +206,8 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
     finally:
         cluster.close()
     assert all(has_tables(node.data) for node in cluster.nodes), "format 8 has begun"
+    if isinstance(cluster, ClusterWithActors):
+        assert [stored_format(node) for node in cluster.nodes] == [11, 11, 11]
     assert results[0] == results[1] == results[2], "the nodes have applied the log differently"
     figures = check_tasks(tasks, results[0], outages)
     print(dict(figures), *campaign.figures.lines(), sep="\n")
