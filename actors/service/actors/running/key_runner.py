@@ -54,6 +54,7 @@ class KeyRunner(Tenure):
         self._place = Tasks(name, engine.loop, self._loop_ended) if definition.is_async else Threads(name)
         self._has_on_stop = definition.cls.on_stop is not pykka.Actor.on_stop
         self._worker = KeyWorker(self._around, Terms(item.name, item.token, offer.concurrency), self._has_instance, self._interrupt)
+        self._worker.needs_state = definition.without_first_state() is not None
         self._kept: OrderedDict[str, _Kept] = OrderedDict()  # by key, the one that has been idle longest first
         self._taken: dict[KeyTurn, Activation] = {}  # they still run, while their key goes on with another instance
         self._weight = 0
