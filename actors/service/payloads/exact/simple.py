@@ -41,18 +41,19 @@ class SimpleWriter:
         source = _ExactSource(for_pydantic=any(is_pydantic(each.cls) for each in shape.walk()))
         source.names["is_json"] = _is_json
         test = "False" if has_defaults(shape) else source.test(shape, "value")
-        self._test: Callable[..., bool] = eval(f"lambda value, instances, lists, dicts, moments: {test}", source.names)
+        self._test: Callable[..., bool] = eval(f"lambda value, instances, slotted, lists, dicts, moments: {test}", source.names)
         self._spell: Callable[[object, Times], object] = eval(f"lambda value, times: {source.spelled(shape, 'value')}", source.names)
 
     def write(self, value: object, for_0_6: bool, before: Snapshot | None) -> Written | None:
         """Return None, or raise any error, if the value needs the full comparison."""
-        instances: list[object] = []
+        instances: list[object] = []  # each has its `__dict__` in `dicts`, which identifies it
+        slotted: list[object] = []
         lists: Containers = []  # and sets
         dicts: Containers = []
         moments: list[dt.datetime] = []
-        if not self._test(value, instances, lists, dicts, moments):
+        if not self._test(value, instances, slotted, lists, dicts, moments):
             return None
-        holders = [*instances, *lists, *dicts]
+        holders = [*slotted, *lists, *dicts]
         if len(set(map(id, holders))) < len(holders):  # one object stands in two places
             return None
         times = _tagged_times(moments, before.times if before else {}) if moments else {}
@@ -68,7 +69,7 @@ class SimpleWriter:
             return None
         if not self._is_state or self._hides_parts or len(data) < _WORTH_A_SNAPSHOT:
             return Written(data, value, None)
-        return Written(data, value, Snapshot(value, instances, lists + dicts, dicts, times))
+        return Written(data, value, Snapshot(value, instances + slotted, lists + dicts, dicts, times))
 
 
 def _tagged_times(moments: list[dt.datetime], known: Times) -> Times:
@@ -130,7 +131,7 @@ class _ExactSource(_Source):
             test = super()._parts(shape, value)
         if issubclass(shape.cls, tuple) or test == self._plain(value):  # `is_json` collects it
             return test
-        found = {list: "lists", set: "lists", dict: "dicts"}.get(shape.cls, "instances")
+        found = {list: "lists", set: "lists", dict: "dicts"}.get(shape.cls, "instances" if shape.cls.__dictoffset__ else "slotted")
         return f"{test} and not {found}.append({value})"
 
     def _fields(self, shape: Shape, value: str) -> list[str]:

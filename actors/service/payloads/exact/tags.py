@@ -32,7 +32,7 @@ _MARK: Final = f'"{CLASS}"'.encode()
 
 def is_tagged(data: bytes) -> bool:
     """Return whether JSON may have a tag at any depth."""
-    return _MARK in data
+    return b"$" in data and _MARK in data  # the search for one byte is much faster
 
 
 def count(data: bytes) -> int:
