@@ -308,3 +308,26 @@ def test_the_status_warns_of_large_states_and_the_list_names_their_keys(node: Lo
     assert [each["key"] for each in listed["keys"]] == ["eve", "bob"]
     run(node, "actors", "delete", "cart", "--key", "eve")
     eventually(lambda: not row(node).problems)
+
+
+@dataclass
+class Numbers:
+    last: int
+
+
+class Invoices(ClusterActor[Numbers]):
+    def take(self) -> int:
+        self.state.last += 1
+        return self.state.last
+
+
+@pytest.mark.parametrize("key", [None, "north"])
+def test_messages_wait_until_an_operator_gives_the_first_state(node: LocalNode, tmp_path: Path, caplog, key: str | None) -> None:
+    node.register(Invoices, name="invoices", each="key" if key else None)
+    assert "waits until `coterie actors replace`" in caplog.text
+    invoices = node.actor_named("invoices", Invoices, key=key)
+    invoices.tell(Invoices.take)
+    (file := tmp_path / "state.json").write_text('{"last": 5000}')
+    command = ["actors", "replace", "invoices", str(file), "--addr", node.ref.addresses()["http"], *(["--key", key] if key else [])]
+    eventually(lambda: clusterctl(*command).returncode == 0)  # the cluster learns of the need from the first failed start
+    assert invoices.ask(Invoices.take) == 5002
