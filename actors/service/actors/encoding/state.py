@@ -89,7 +89,7 @@ class StateCodec:
         return memory.data, state
 
     def encode_first(self, given: object, memory: StateMemory) -> bytes:
-        """Encode the constructor's state, or the type's for `...`. Raises InvalidRequest."""
+        """Encode the constructor's state, or the type's default for `...`."""
         try:
             return self.encode(self.first() if given is ... else given, memory)[0]
         except InvalidRequest as error:

@@ -23,7 +23,7 @@ from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.encoding.codec import Classes
 from coterie.actors.service.actors.encoding.methods import MethodCall, never_awaited
 from coterie.actors.service.actors.encoding.outputs import Sent, Tell
-from coterie.actors.service.actors.encoding.state import NoFirstState, StateCodec, StateMemory
+from coterie.actors.service.actors.encoding.state import StateCodec, StateMemory
 from coterie.actors.service.actors.inside.call import ActorCall, current_call, open_call
 from coterie.actors.service.actors.inside.node import ActorNode, AsyncActorNode
 from coterie.actors.service.actors.inside.timers import Timers
@@ -51,7 +51,7 @@ class Work(NamedTuple):
 
 
 class UnreadableState(UndecodablePayload):
-    """This version of a class can't load the state of a key, or has no first one."""
+    """This version of a class can't load the stored state of a key."""
 
 
 class Instance:
@@ -112,14 +112,14 @@ class Instance:
         return Work(self.actor.on_start)
 
     def _equip(self, actor: StatefulActor[object], codec: StateCodec, stored: bytes | None) -> None:
+        if stored is None:
+            self._state = codec.encode_first(getattr(actor, "state", ...), self._memory)
+            actor.state = codec.decode(self._state)  # the constructor may give each instance the same object
+            return
         try:
-            if stored is None:
-                self._state = codec.encode_first(getattr(actor, "state", ...), self._memory)
-                actor.state = codec.decode(self._state)  # the constructor may give each instance the same object
-                return
             state = codec.load(stored, actor.migrate_state)
         except Exception as error:
-            if self._key and (stored is not None or isinstance(error, NoFirstState)):
+            if self._key:
                 raise UnreadableState(describe(error)) from error
             raise
         self._state, actor.state = codec.encode(state, self._memory)

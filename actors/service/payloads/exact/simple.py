@@ -73,7 +73,7 @@ class SimpleWriter:
 
 
 def _tagged_times(moments: list[dt.datetime], known: Times) -> Times:
-    """Write the times that need a tag. A time is immutable, so a known tag still holds."""
+    """Write the times that need a tag. Known tags hold, as times are immutable."""
     times: Times = {}
     for moment in moments:
         if (tag := known.get(identity := id(moment)) or _tag_of(moment)) is not None:
