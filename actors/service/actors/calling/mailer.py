@@ -49,7 +49,9 @@ from coterie.actors.state.actors.key_queries import decode_key
 from coterie.actors.state.commands import Declined, Refused, decode_result
 from coterie.actors.state.messages import StateRead, outcomes_of, request
 from coterie.proto.packing import pack
+from coterie.transport.logs import Log
 
+_log: Final = Log("coterie.actors")
 ATTEMPT: Final = 5.0  # seconds for one request
 LAST_ATTEMPT: Final = 0.5  # seconds before its deadline at which a refused call gives up, so that its caller learns the cause
 INQUIRY: Final = 0.3  # seconds before the deadline of a stored call at which the mailer looks for the cause
@@ -212,9 +214,15 @@ class Mailer:
             self._not_stored(lane, calls, result)
             return
         declined = set(result.places) if isinstance(result, Declined) else ()
+        reused = result.reused if isinstance(result, Declined) else {}
         for place, (call, before) in enumerate(calls.items()):
             call.stored = place not in declined
-            if not call.stored:
+            if place in reused and call.mail.asks:  # another method has its id, so no attempt has stored it
+                self._end(call, InvalidRequest(reused[place]))
+            elif place in reused:
+                _log.warning("%s", reused[place])
+                self._end(call, None)
+            elif not call.stored:
                 call.sent_at = before
                 full = (
                     f"the actor {actor!r} has reached a limit, for this key or for all"
