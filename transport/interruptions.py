@@ -6,10 +6,8 @@ So each `except Exception` that can run in a caller's thread begins with `raise_
 
 from __future__ import annotations
 
-import contextlib
 import sys
 import threading
-from collections.abc import Iterator
 from typing import Final
 
 MAX_CAUSES: Final = 10  # a chain of causes can be a cycle
@@ -26,13 +24,17 @@ def is_interruption(error: BaseException) -> bool:
     return not isinstance(error, Exception) or _time_limit(error) is not None
 
 
-@contextlib.contextmanager
-def ignoring_errors() -> Iterator[None]:
+class ignoring_errors:  # noqa: N801 - it is used like a function, as `contextlib.suppress` is
     """Suppress every `Exception` of the block, except a soft time limit."""
-    try:
-        yield
-    except Exception as error:  # noqa: BLE001 - the caller knows why
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
         raise_if_interrupted(error)
+        return True
 
 
 def _time_limit(error: BaseException) -> Exception | None:

@@ -78,7 +78,7 @@ def either(name: str, value: T | None, alias: str, other: T | None) -> T | None:
 
 def to_seconds(value: Duration | None) -> float | None:
     """Convert a duration of a request to seconds."""
-    return None if value is None else if_valid(seconds, value)
+    return value if value is None or type(value) is float else if_valid(seconds, value)
 
 
 def as_whole(value: int | None) -> int | None:

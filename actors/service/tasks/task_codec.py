@@ -38,6 +38,7 @@ PLAIN_RESULT: Final = b" "  # precedes a result that is plain JSON in spite of i
 MEMBER: Final = "|"  # between a parameter and the class of one member of its union; in a result, before and after that class
 
 _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+_PACKING: Final[dict[object, type]] = {Parameter.VAR_POSITIONAL: list, Parameter.VAR_KEYWORD: tuple}  # as `decode` unpacks them
 
 Call = tuple[tuple[object, ...], dict[str, object]]
 
@@ -106,6 +107,7 @@ class TaskCodec:
         self._parameters = self._signature.parameters
         self._positional = [name for name, each in self._parameters.items() if each.kind in _POSITIONAL]
         self._variable = {each.kind: name for name, each in self._parameters.items()}
+        self._packing = {name: _PACKING.get(each.kind) for name, each in self._parameters.items()}
         self._counts = {count for count in range(len(self._positional) + 1) if _accepts(self._signature, count)}
         self._wrapped = bool(wrappers.wrappers(function))
         self._own = signature_of(function, own=True) if type(function) is FunctionType else None
@@ -187,15 +189,15 @@ class TaskCodec:
             given = self._signature.bind(*args, **kwargs).arguments
         encoded, converts = {}, False
         for name, value in given.items():
-            parameter = self._parameters[name]
+            packing = self._packing[name]
             try:
-                encoded[name] = _each(parameter, self._codec(name).encode, value)
+                encoded[name] = _each(packing, self._codec(name).encode, value)
             except InvalidRequest:
-                if value is None and parameter.default is None:  # as in `copy_to: str = None`; the worker passes it again
+                if value is None and self._parameters[name].default is None:  # as in `copy_to: str = None`; the worker passes it again
                     continue
                 raise
             # With a wrapper that supplies the first argument, this may be the annotation of another value.
-            if self._wrapped and not self._trusted() and not _same(_each(parameter, self._codec(name).decode, encoded[name]), value):
+            if self._wrapped and not self._trusted() and not _same(_each(packing, self._codec(name).decode, encoded[name]), value):
                 converts = True
         if not self._wrapped:  # only a wrapper can tell `f(1)` from `f(n=1)`
             return pack(encoded)
@@ -300,24 +302,23 @@ class TaskCodec:
         return tuple(value for keyword, value in values if keyword is None), {key: value for key, value in values if key is not None}
 
     def _argument(self, name: str, encoded: Any, unknown: set[str] | None) -> object:
-        kind = Parameter.VAR_POSITIONAL if type(encoded) is list else Parameter.VAR_KEYWORD if type(encoded) is tuple else None
-        parameter = self._parameter(name)
-        if kind is not (parameter.kind if parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD) else None):
+        self._check_known(name)
+        packing = self._packing[name]
+        if type(encoded) is not (packing or bytes):
             raise self._other_version(f"has another kind of parameter {name!r}")
         decode = functools.partial(self._decoded, name, unknown=unknown)
-        return _each(parameter, decode, dict(encoded) if kind is Parameter.VAR_KEYWORD else encoded)
+        return _each(packing, decode, dict(encoded) if packing is tuple else encoded)
 
-    def _parameter(self, name: str) -> Parameter:
+    def _check_known(self, name: str) -> None:
         if name not in self._parameters:
             raise self._other_version(f"has no parameter {name!r}")
-        return self._parameters[name]
 
     def _other_version(self, what: str) -> UndecodablePayload:
         return UndecodablePayload(f"this version of the function {name_of(self._function)} {what}; deploy workers before their callers")
 
     def _decoded(self, parameter: str, data: bytes, unknown: set[str] | None) -> object:
         if parameter not in self._codecs:
-            self._parameter(re.split(r"[.|]", parameter)[0])
+            self._check_known(re.split(r"[.|]", parameter)[0])
         try:
             codec = self._codec(parameter)
             value = codec.decode(data)
@@ -448,10 +449,10 @@ def _accepts(signature: inspect.Signature, count: int) -> bool:
     return True
 
 
-def _each(parameter: Parameter, convert: Callable[[Any], object], value: Any) -> object:
-    if parameter.kind is Parameter.VAR_POSITIONAL:
+def _each(packing: type | None, convert: Callable[[Any], object], value: Any) -> object:
+    if packing is list:
         return tuple(map(convert, value))
-    return {name: convert(each) for name, each in value.items()} if parameter.kind is Parameter.VAR_KEYWORD else convert(value)
+    return {name: convert(each) for name, each in value.items()} if packing is tuple else convert(value)
 
 
 def _same(back: Any, value: Any) -> bool:

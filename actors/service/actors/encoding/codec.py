@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from functools import lru_cache
+from functools import cache, lru_cache, partial
 from typing import Any, Final, NamedTuple
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
@@ -32,13 +32,19 @@ class Encoded(NamedTuple):
 
 
 def _name_of(value: object) -> str:
-    return BYTES if isinstance(value, _BINARY) else payloads.name_of(value)
+    cls: type = type(value)
+    return payloads.name_of(value) if cls in payloads.COLLECTIONS else _class_name(cls)
+
+
+@lru_cache(maxsize=4096)
+def _class_name(cls: type) -> str:
+    return BYTES if issubclass(cls, _BINARY) else payloads.class_name(cls)
 
 
 def limited(what: str, data: bytes) -> bytes:
     if len(data) > MAX_DATA:
         raise PayloadTooLarge(
-            f"the {what} has {len(data):,} bytes, and the limit is {MAX_DATA:,}; keep large data in a store or a database"
+            f"the {what} has {len(data):,} bytes, and the limit is {MAX_DATA:,}; keep large data in a database, and send its id"
         )
     return data
 
@@ -68,8 +74,9 @@ class _Member:
 
     def __init__(self, shape: Shape) -> None:
         self.shape = shape
-        self._decode: Callable[[bytes], object] | None = None
-        self._encode: Callable[[object], bytes] | None = None
+        # Each replaces itself on first use, because a model may name classes that are defined later.
+        self.decode: Callable[[bytes], object] = self._first_decode
+        self.encode: Callable[[object], bytes] = self._first_encode
 
     @property
     def names(self) -> set[str]:
@@ -83,16 +90,16 @@ class _Member:
         inside = {name for part in self.shape.args for each in part.members for name in _names_of(each.cls)}
         return inside.issuperset(names)
 
-    def decode(self, data: bytes) -> object:
+    def _first_decode(self, data: bytes) -> object:
         try:
-            self._decode = self._decode or payloads.decoder(self.shape.hint or type(None))
+            self.decode = payloads.decoder(self.shape.hint or type(None))
         except InvalidRequest as error:
             raise UndecodablePayload(str(error)) from None
-        return self._decode(data)
+        return self.decode(data)
 
-    def encode(self, value: object) -> bytes:
-        self._encode = self._encode or payloads.encoder(self.shape.hint or type(None))
-        return self._encode(value)
+    def _first_encode(self, value: object) -> bytes:
+        self.encode = payloads.encoder(self.shape.hint or type(None))
+        return self.encode(value)
 
 
 class Classes:
@@ -104,8 +111,7 @@ class Classes:
 
     def __init__(self, hint: object, method: str = "on_receive") -> None:
         self._method = method
-        self._hint = hint
-        self._exact_codec: ExactCodec | None = None
+        self._exact = cache(partial(ExactCodec, hint, "reply", MAX_DATA))  # on first use. It raises InvalidRequest
         self._shape = shape = Shape(hint)
         self._members = [] if shape.cls is object else [_Member(each) for each in shape.members]
         self._by_name: dict[str, list[_Member]] = {}
@@ -128,8 +134,10 @@ class Classes:
         if not self._members and name in ("", BYTES):
             return data if name or from_topic else ANY_JSON(data)
         if not name and not from_topic and "" in self._by_name:  # in a mailbox, only plain data has no class
-            with contextlib.suppress(UndecodablePayload):
+            try:
                 return self._only_fitting(self._by_name[""], data)
+            except UndecodablePayload:  # `suppress` takes longer than the decoding
+                pass
         if not name:
             return self._only_fitting([each for each in self._members if from_topic or each.shape.cls is not bytes], data)
         if not (members := self._taking(name)):
@@ -161,11 +169,6 @@ class Classes:
         if not values or any(value != values[0] for value in values[1:]):
             raise UndecodablePayload(f"it has no class, and fits {len(values) or 'none'} of the types {self}; send an instance of one")
         return values[0]
-
-    def _exact(self) -> ExactCodec:
-        """Raises InvalidRequest."""
-        self._exact_codec = self._exact_codec or ExactCodec(self._hint, "reply", MAX_DATA)
-        return self._exact_codec
 
     def encode_reply(self, value: object) -> Encoded:
         """Encode a reply that `decode_reply` gives back as it was.

@@ -47,14 +47,20 @@ class Enqueued(NamedTuple):
 Sent = Publish | PublishMany | Tell | Enqueued
 
 
-def mail_of(name: str, content: object, message_id: object, cls: type | None = None, key: str = "") -> Mail:
-    """Encode a message or a call. Raises InvalidRequest or PayloadTooLarge."""
+def mail_of(
+    name: str, content: object, message_id: object, cls: type | None = None, key: str = "", keep: int = 0, asks: bool = False
+) -> Mail:
+    """Encode a message or a call. Raises InvalidRequest or PayloadTooLarge.
+
+    Args:
+        keep: See `Mail`. A `message_id` has its own time.
+    """
     data, headers = encode_content(cls, content)
     if key:
         headers = (headers or {}) | {KEY_HEADER: key}
     if message_id is None:
-        return Mail(data, _traced(headers))
-    return Mail(data, _traced(headers), ticket_of(name, check_name("message_id", as_id(message_id)), key), ID_TIME + ID_MARGIN)
+        return Mail(data, _traced(headers), b"", keep, asks)
+    return Mail(data, _traced(headers), ticket_of(name, check_name("message_id", as_id(message_id)), key), ID_TIME + ID_MARGIN, asks)
 
 
 def ask_of(sent: Tell) -> Ask:
