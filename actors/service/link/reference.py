@@ -23,12 +23,14 @@ from coterie.actors.errors import (
 from coterie.actors.event_bus import Callbacks
 from coterie.actors.messages import (
     GetFailure,
+    Request,
 )
 from coterie.actors.process.launch import with_absolute_paths
 from coterie.actors.runtime import LightFuture, Ref, forks, run_in_thread
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.runtime.outage import Outage
+from coterie.actors.service.link import Link, innermost
 from coterie.actors.service.link.local import LocalRoute
 from coterie.actors.service.link.requests import GRACE, no_answer, timeout_of
 from coterie.actors.service.link.session import Registration, Route, Session, SessionMessage
@@ -80,7 +82,7 @@ class SharedRef(pykka.ActorRef[Session]):
                 if self._forked:
                     self._open_in_child()
         actor: Session | None = self._node.actor
-        if actor is None or self._node.actor_stopped.is_set():
+        if actor is None or self._node.actor_stopped.happened:
             raise pykka.ActorDeadError(f"the node {self._config.node_id} is stopped")
         return actor
 
@@ -122,6 +124,17 @@ class SharedRef(pykka.ActorRef[Session]):
             raise no_answer(message, timeout) from None
         finally:
             del future  # the traceback of its error refers to this frame, which would keep the message in memory
+
+    def ask_promptly(self, message: object) -> LightFuture:
+        """Begin a request from this thread. See `prompt_asker`."""
+        future = LightFuture()
+        try:
+            actor = self._current()
+        except pykka.ActorDeadError as error:
+            future.fail(error)
+        else:
+            actor.requests.request(message, future, at_once=True)
+        return future
 
     def count_failed_tell(self, error: BaseException) -> None:
         """Show the failure of a `tell` in the node's status and metrics."""
@@ -207,6 +220,15 @@ class SharedRef(pykka.ActorRef[Session]):
         """Return the error with which the node has failed, None while it serves."""
         error: CoterieError | None = self.ask(GetFailure())
         return error
+
+
+def prompt_asker(link: Link) -> Callable[[Request[object]], LightFuture]:
+    """Return what begins the requests of a sender that batches its own work.
+
+    The connection's writer could add nothing to them, so they skip its thread. They must be commands or reads of the shared state.
+    """
+    inner = innermost(link)
+    return inner.ask_promptly if isinstance(inner, SharedRef) else lambda message: link.ask(message, block=False)
 
 
 def _remote_route(session: Session) -> Route:

@@ -79,6 +79,37 @@ def test_a_cluster_that_was_created_before_patching_serves_many_greenlets(tmp_pa
     assert output_of(tmp_path, PATCH + PATCHED_LATE, library) == "[1, 2, 3, 4, 5] 5\nothers ran during the start: True\ndeadline\n"
 
 
+ACTORS = """
+from coterie import Cluster, ClusterActor
+
+class Tally(ClusterActor[int]):
+    def add(self, padding: str = "") -> int:
+        self.state += 1
+        return self.state
+
+cluster, counts = Cluster(SETTINGS, data_dir="data"), []
+patch()
+cluster.start()
+cluster.register(Tally, name="tally", each="key")
+tally = cluster.actor_named("tally", Tally, key="ada")
+
+def add():
+    for _ in range(5):
+        counts.append(tally.ask(Tally.add))
+    counts.append(tally.submit(Tally.add, "x" * 500_000).get())
+
+together(add, 20)
+together(lambda: tally.tell(Tally.add), 20)
+print(sorted(counts) == list(range(1, 121)), tally.ask(Tally.add))
+cluster.stop()
+"""
+
+
+@pytest.mark.parametrize("library", ["gevent", pytest.param("eventlet", marks=pytest.mark.long)])
+def test_many_greenlets_call_an_actor(tmp_path, library):
+    assert output_of(tmp_path, PATCH + ACTORS, library) == "True 141\n"
+
+
 FORKED = """
 patch()
 from coterie import Cluster

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, cast, overload
 
 import pykka
+from opentelemetry.context import get_current
 
 from coterie.actors.errors import DeadlineExceeded, InvalidRequest, UndecodablePayload
 from coterie.actors.messages.fields import to_seconds
@@ -74,16 +75,18 @@ class _Address(Generic[M_contra, R_co, S_co]):
         other._message_id = self._message_id if message_id is None else message_id
         return other
 
-    def _begin(self, content: object, asks: bool, timeout: Any = None, message_id: object = None) -> LightFuture[Output]:
+    def _begin(
+        self, content: object, asks: bool, waits: object = True, timeout: Any = None, message_id: object = None
+    ) -> LightFuture[Output]:
         seconds = check_timeout(to_seconds(timeout), self._timeout)
-        if not TRACING.on:
+        if not TRACING.on and get_current():  # an empty context has no span to pass on
             TRACING.refresh()
         verb = "ask" if asks else "tell"
         warn_of_bypass(f"the cluster's own actor_named(…).{verb}", f"self.node.actor_named(…).{verb}")
-        mail = mail_of(self.name, content, self._message_id if message_id is None else message_id, self._cls, self.key)
-        keep = mail.keep or min(math.ceil(seconds), ID_TIME) + ID_MARGIN
+        keep = min(math.ceil(seconds), ID_TIME) + ID_MARGIN
+        mail = mail_of(self.name, content, self._message_id if message_id is None else message_id, self._cls, self.key, keep, asks)
         link = first_call.within(seconds, self._link)
-        call = Call(self.name, mail._replace(asks=asks, keep=keep), clock.now() + seconds, LightFuture())
+        call = Call(self.name, mail, clock.now() + seconds, LightFuture(), bool(waits))
         submit(link, call)
         return call.reply
 
@@ -158,7 +161,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         content, options = read_call(args, kwargs, ("block", "timeout", "message_id"))
         blocks = options.pop("block", True)
         decode = reply_decoder(self.name, self._cls, content)
-        reply = self._begin(content, True, **options)
+        reply = self._begin(content, True, blocks, **options)
         return decode(self._wait(reply)) if blocks else then(reply, decode)
 
     def _wait(self, reply: LightFuture[Output]) -> Output:
@@ -179,7 +182,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         """Like `ask` for a method, but return a future at once."""
         content, _ = read_call((method, *args), kwargs, ())
         decode = reply_decoder(self.name, self._cls, content)
-        return then(self._begin(content, True), decode)
+        return then(self._begin(content, True, waits=False), decode)
 
     def state(self) -> S_co:
         """Return the last committed state, without waiting for a running message.

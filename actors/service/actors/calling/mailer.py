@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 import attrs
 
@@ -35,6 +36,7 @@ from coterie.actors.state.actors.commands import (
     MAX_DATA,
     MAX_MAIL,
     Mail,
+    Output,
     RegisterActor,
     SendMail,
     decode_actor,
@@ -61,6 +63,9 @@ RETRY_PAUSE: Final = 0.1  # seconds
 TICK: Final = 0.02  # least seconds between two searches for late calls
 MAX_CALLS: Final = 65_536  # without an answer
 MAX_BYTES: Final = 256 << 20
+MIN_GROUP: Final = 3  # callers that get their outcomes together, from which the next request waits for them
+MAX_GROUP: Final = 16  # with so many messages, a request waits for no others
+RETURN_TIME: Final = 0.0003  # seconds that it waits for each caller
 PASSING: Final = (NoQuorum, Indeterminate, Overloaded, SessionExpired)
 
 
@@ -72,6 +77,8 @@ class Call:
     mail: Mail
     deadline: float
     reply: LightFuture
+    waits: bool = True  # False: its caller has a future, so resolving `reply` runs code of the application
+    size: int = 0
     sent_at: float = math.inf  # when the earliest attempt began that may have stored it
     stored: bool = False
     refusal: BaseException | None = None  # of the latest attempt
@@ -81,11 +88,26 @@ class Call:
         return key_in(self.mail.headers)
 
 
-class _Lane(NamedTuple):
+def settle(call: Call, outcome: Output | BaseException | None) -> None:
+    """Give a caller its outcome."""
+    if isinstance(outcome, BaseException):
+        call.reply.fail(outcome)
+    elif outcome is not None and outcome.kind == "error":
+        call.reply.fail(error_of(call.actor, outcome))
+    else:
+        call.reply.set(outcome)
+
+
+@attrs.define
+class _Lane:
     """Messages that share commands. A wrong address refuses a whole command."""
 
     actor: str
     has_keys: bool
+    queue: deque[Call] = attrs.Factory(deque)
+    send_at: float = -math.inf  # infinity while a request is under way
+    awaited: int = 0  # answered callers that have not sent again. While there are any, the next request waits
+    awaited_until: float = -math.inf  # set once between two requests, so that further answers can't prolong the wait
 
 
 @attrs.define
@@ -100,12 +122,14 @@ class Mailer:
     """Call `flush` after other calls, after each callback, and at `wake_at`.
 
     Attributes:
+        wake_at: As of the latest `flush`.
         expected: The actors that this process is still registering. Their messages wait for that.
         declared: The actors whose class this process knows. Their first message may precede the first worker.
         offers: By class with keys, resolved once this process has offered to run it. Messages wait for that.
     """
 
-    def __init__(self, ports: HolderPorts) -> None:
+    def __init__(self, ports: HolderPorts, settle: Callable[[Call, Output | BaseException | None], None] = settle) -> None:
+        self._settle = settle
         self._ports = ports
         self.expected: list[str] = []
         self.declared: dict[str, RegisterActor] = {}
@@ -113,14 +137,10 @@ class Mailer:
         self._causes: dict[tuple[str, str], _Cause] = {}  # by actor and key
         self._calls: dict[Call, None] = {}
         self._size = 0
-        self._queues: dict[_Lane, deque[Call]] = {}
-        self._send_at: dict[_Lane, float] = {}  # for each queue. Infinity while a request is under way
+        self._lanes: dict[tuple[str, bool], _Lane] = {}
         self._polls: deque[tuple[float, list[Call]]] = deque()  # to repeat at these times
         self._expire_at = math.inf
-
-    @property
-    def wake_at(self) -> float:
-        return min(self._expire_at, self._polls[0][0] if self._polls else math.inf, *self._send_at.values())
+        self.wake_at = math.inf
 
     def add(self, call: Call) -> None:
         if len(self._calls) >= MAX_CALLS or self._size >= MAX_BYTES:
@@ -128,20 +148,34 @@ class Mailer:
             call.reply.fail(Overloaded(text, reason="queue_full"))
             return
         self._calls[call] = None
-        self._size += size_of(call.mail)
-        lane = _Lane(call.actor, bool(call.key))
-        self._queues.setdefault(lane, deque()).append(call)
-        self._send_at.setdefault(lane, -math.inf)
+        call.size = size_of(call.mail)
+        self._size += call.size
+        lane = self._lane_of(call)
+        lane.queue.append(call)
+        is_urgent = call.deadline - LAST_ATTEMPT < lane.awaited_until
+        lane.awaited = 0 if is_urgent else max(0, lane.awaited - 1)
         self._expire_at = min(self._expire_at, call.deadline - INQUIRY)
+
+    def _lane_of(self, call: Call) -> _Lane:
+        place = call.actor, bool(key_in(call.mail.headers))
+        return self._lanes.get(place) or self._lanes.setdefault(place, _Lane(*place))
 
     def flush(self) -> None:
         now = self._ports.now()
         if now >= self._expire_at:
             self._expire(now)
-        for lane in [lane for lane, when in self._send_at.items() if when <= now]:
-            self._send(lane, now)
         while self._polls and self._polls[0][0] <= now:
             self._poll(self._polls.popleft()[1], "linearizable")
+        self.wake_at = min(self._expire_at, self._polls[0][0] if self._polls else math.inf)
+        for lane in tuple(self._lanes.values()):
+            gathers = lane.awaited and len(lane.queue) < MAX_GROUP
+            due = max(lane.send_at, lane.awaited_until) if gathers else lane.send_at
+            if due > now:
+                self.wake_at = min(self.wake_at, due)
+            elif lane.queue:
+                self._send(lane, now)
+            else:
+                del self._lanes[lane.actor, lane.has_keys]
 
     def _expire(self, now: float) -> None:
         self._causes = {place: cause for place, cause in self._causes.items() if now < cause.asked_at + CAUSE_TIME + INQUIRY}
@@ -159,11 +193,23 @@ class Mailer:
         for call in tuple(self._calls):
             self._refuse(call, NoQuorum("the node has stopped", reason="stopping"))
 
-    def _end(self, call: Call, outcome: object) -> None:
+    def _end(self, call: Call, outcome: Output | BaseException | None) -> None:
         if call in self._calls:
             del self._calls[call]
-            self._size -= size_of(call.mail)
-            call.reply.fail(outcome) if isinstance(outcome, BaseException) else call.reply.set(outcome)
+            self._size -= call.size
+            self._settle(call, outcome)
+
+    def _await_callers(self, answered: list[Call]) -> None:
+        """Let the callers of one lane who have just got outcomes join its next request.
+
+        Otherwise the first to return would take a request alone, and the others would wait for it.
+        """
+        if len(answered) < MIN_GROUP:
+            return
+        lane = self._lane_of(answered[0])
+        lane.awaited += len(answered)
+        if lane.awaited_until == -math.inf:
+            lane.awaited_until = self._ports.now() + min(len(answered), MAX_GROUP) * RETURN_TIME
 
     def _refuse(self, call: Call, error: BaseException) -> None:
         if call.sent_at < math.inf:
@@ -174,12 +220,15 @@ class Mailer:
 
     def _send(self, lane: _Lane, now: float) -> None:
         if lane.has_keys and (offered := self.offers.get(lane.actor)) is not None and not offered.done:
-            self._send_at[lane] = math.inf
-            self._ports.when_done(offered, lambda _: self._send_at.update({lane: -math.inf}))
+            lane.send_at = math.inf
+            self._ports.when_done(offered, lambda _: setattr(lane, "send_at", -math.inf))
             return
-        queue = self._queues[lane]
+        lane.awaited = 0
+        lane.awaited_until = -math.inf
+        queue = lane.queue
         calls: dict[Call, float] = {}  # with their earlier `sent_at`
         size = 0
+        left = 0.0  # until the latest deadline
         while queue and len(calls) < MAX_MAIL and size < MAX_DATA:
             call = queue.popleft()
             if now >= min(call.deadline, call.sent_at + ID_TIME):  # the cluster may have forgotten the ticket
@@ -187,12 +236,11 @@ class Mailer:
             elif call in self._calls:
                 calls[call] = call.sent_at
                 call.sent_at = min(call.sent_at, now)
-                size += size_of(call.mail)
+                size += call.size
+                left = max(left, call.deadline - now)
         if not calls:
-            del self._queues[lane], self._send_at[lane]
             return
-        self._send_at[lane] = math.inf
-        left = max(call.deadline for call in calls) - now
+        lane.send_at = math.inf
         message = request(SendMail(lane.actor, [call.mail for call in calls]), min(ATTEMPT, max(left - LAST_ATTEMPT, left / 2)))
         self._ports.when_done(self._ports.ask(message), partial(self._sent, lane, calls, lane.actor in self.expected))
 
@@ -200,7 +248,7 @@ class Mailer:
         actor = lane.actor
         (outcome,) = outcomes_of(answer, 1)
         result = decode_result(outcome) if isinstance(outcome, bytes) else outcome
-        self._send_at[lane] = -math.inf
+        lane.send_at = -math.inf
         if isinstance(result, Refused) and result.text != unknown_actor(actor):
             result = InvalidRequest(result.text)
         if isinstance(result, Refused) and actor in self.declared and not expected:
@@ -233,6 +281,7 @@ class Mailer:
                 self._refuse(call, Overloaded(text, reason="mailbox_full"))
             elif not call.mail.asks:
                 self._end(call, None)
+        self._await_callers([call for call in calls if not call.mail.asks])
         self._poll(list(calls), "local")
 
     def _not_stored(self, lane: _Lane, calls: dict[Call, float], error: BaseException) -> None:
@@ -244,10 +293,10 @@ class Mailer:
                 call.sent_at = before
             if blames_some and not is_of_format_10(call.mail):
                 call.refusal = None
-                self._queues[lane].appendleft(call)
+                lane.queue.appendleft(call)
             elif isinstance(error, PASSING) and (call.sent_at < math.inf or now < call.deadline - LAST_ATTEMPT):
-                self._queues[lane].appendleft(call)
-                self._send_at[lane] = now + RETRY_PAUSE
+                lane.queue.appendleft(call)
+                lane.send_at = now + RETRY_PAUSE
             else:
                 self._refuse(call, error)
 
@@ -265,10 +314,12 @@ class Mailer:
         outcomes = decode_outcomes(answer.get())
         for call in calls:
             if (output := outcomes.get(call.mail.ticket)) is not None:
-                self._end(call, error_of(call.actor, output) if output.kind == "error" else output)
+                self._end(call, output)
             elif call.mail.ticket in outcomes and consistency != "local":  # otherwise the node may just be replaying its log
                 text = "it was first sent with tell, or the reply has expired"
                 self._end(call, AlreadyApplied(f"the actor {call.actor!r} has handled the message, but there is no reply: {text}"))
+        # One thread may hold many futures, so they say nothing about further messages.
+        self._await_callers([call for call in calls if call.waits and call.mail.ticket in outcomes])
         self._poll(calls, "linearizable" if None in outcomes.values() else "local")
 
 

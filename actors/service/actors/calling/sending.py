@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import os
 import weakref
+from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 import pykka
 
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock, forks
-from coterie.actors.service.actors.calling.mailer import Call, Mailer
+from coterie.actors.service.actors.calling.mailer import Call, Mailer, settle
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.link import Link
-from coterie.actors.state.actors.commands import RegisterActor
+from coterie.actors.service.link import Link, in_thread
+from coterie.actors.service.link.reference import prompt_asker
+from coterie.actors.state.actors.commands import Mail, Output, RegisterActor
 
 _actors: Final[weakref.WeakKeyDictionary[Link, Ref[Call]]] = weakref.WeakKeyDictionary()
 _expected: Final[weakref.WeakKeyDictionary[Link, list[str]]] = weakref.WeakKeyDictionary()
@@ -26,12 +30,21 @@ forks.reset_after_fork(_expected.clear)
 forks.reset_after_fork(_offers.clear)
 
 
-class Calls(Actor[Call]):
+class Calls(Actor[Call | Callable[[], object]]):
+    """Takes calls, and the mailer's callbacks.
+
+    The reader of a connection lends its thread for the callbacks. It must run no code of the application, which may wait for that reader.
+    """
+
     concern = "calls"
 
     def __init__(self, link: Link) -> None:
         super().__init__()
-        self._mailer = Mailer(HolderPorts(clock.now, lambda message: link.ask(message, block=False), self.when_done))
+        self._mailer = Mailer(HolderPorts(clock.now, prompt_asker(link), self._when_answered), self._settle)
+        # The threads of a node keep deadlines, so they are not borrowed.
+        self._hand_over = self.ref.send if in_thread(link) else partial(self.ref.run, may_block=False)
+        self._unsettled: deque[tuple[Call, Output | BaseException | None]] = deque()  # for this actor's own thread
+        self._timer_at = math.inf
         self._mailer.expected = _expected.setdefault(link, [])
         self._mailer.declared = _declared.setdefault(link, {})
         self._mailer.offers = _offers.setdefault(link, {})
@@ -41,24 +54,48 @@ class Calls(Actor[Call]):
     def _actor_registry_entry(self) -> None:
         """Stay out of `stop_all`, since other actors send until the link ends."""
 
-    def on_receive(self, message: Call) -> object:
-        if not message.mail.ticket:
-            message.mail = message.mail._replace(ticket=self._origin + next(self._numbers).to_bytes(6))
+    def _when_answered(self, answer: LightFuture, then: Callable[[LightFuture], object]) -> None:
+        answer.on_done(partial(self._hand_over, partial(then, answer)))
+
+    def on_receive(self, message: Call | Callable[[], object]) -> object:
+        if not isinstance(message, Call):
+            return message()
+        data, headers, ticket, keep, asks = message.mail
+        message.mail = Mail(data, headers, ticket or self._origin + next(self._numbers).to_bytes(6), keep, asks)
         self._mailer.add(message)
         return LATER
 
+    def _settle(self, call: Call, outcome: Output | BaseException | None) -> None:
+        builds_error = isinstance(outcome, Output) and outcome.kind == "error"  # its class may be the application's
+        if call.waits and not builds_error and not self._unsettled:  # the last keeps outcomes in order
+            settle(call, outcome)
+        else:
+            self._unsettled.append((call, outcome))
+
     def flush(self) -> None:
         self._mailer.flush()
-        self.wake_at(clock.for_timer(self._mailer.wake_at))
+        if self._unsettled:
+            self._settle_the_rest() if self.may_block else self.finish_later()
+        if self._mailer.wake_at != self._timer_at:  # each conversion differs a little, and an earlier time wakes this actor's thread
+            self._timer_at = self._mailer.wake_at
+            self.wake_at(clock.for_timer(self._timer_at))
+
+    def _settle_the_rest(self) -> None:
+        while self._unsettled:
+            settle(*self._unsettled.popleft())
+
+    def on_wake(self, now: float) -> None:
+        self._timer_at = math.inf
 
     def on_stop(self) -> None:
         self._mailer.stop()
+        self._settle_the_rest()
 
 
 def submit(link: Link, call: Call) -> None:
     """Begin a call. Raises `pykka.ActorDeadError` if the node has stopped."""
     ref = _actors.get(link)
-    if ref is None or ref.started_before_fork or not ref.is_alive():
+    if ref is None or ref.started_before_fork or ref.actor_stopped.happened:
         with _starting():
             if _actors.get(link) is ref:
                 if not link.process or link.ended.done:  # reading `process` gives a forked child its own session
