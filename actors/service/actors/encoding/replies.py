@@ -11,6 +11,7 @@ from typing import Any, Final, get_type_hints
 import pykka
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
+from coterie.actors.runtime.annotations import written_annotations
 from coterie.actors.service.actors.encoding.codec import Classes
 from coterie.actors.service.actors.encoding.methods import MethodCall, method_of
 from coterie.actors.state.actors.commands import Output
@@ -54,7 +55,7 @@ def receive_annotation(cls: type[pykka.Actor], name: str) -> object:
     nested = {key: each for base in reversed(cls.__mro__) for key, each in vars(base).items() if isinstance(each, type)}
     method = inspect.unwrap(cls.on_receive)
     try:
-        one = SimpleNamespace(__annotations__={name: inspect.get_annotations(method).get(name, Any)})  # `type=` may replace the other
+        one = SimpleNamespace(__annotations__={name: written_annotations(method).get(name, Any)})  # `type=` may replace the other
         return get_type_hints(one, getattr(method, "__globals__", {}), nested, include_extras=True)[name]
     except (NameError, AttributeError, TypeError, SyntaxError) as error:
         raise InvalidRequest(
