@@ -300,6 +300,6 @@ def test_a_caller_learns_that_another_method_has_used_its_message_id(cluster, ru
     assert "close" in str(refusal.value)
     caplog.clear()
     cart.tell(Cart.close)
-    assert any("message_id" in each.message and "close" in each.message for each in caplog.records if each.name == "coterie.actors")
+    assert any("message_id" in each.message and "close" in each.message for each in caplog.records if each.module == "mailer")
     assert cart.ask(Cart.add, "book") == 1
     assert cart.using(message_id="two").ask(Cart.add, "pen") == 2
