@@ -304,7 +304,8 @@ class TaskCodec:
     def _argument(self, name: str, encoded: Any, unknown: set[str] | None) -> object:
         self._check_known(name)
         packing = self._packing[name]
-        if type(encoded) is not (packing or bytes):
+        given: object = type(encoded)
+        if given is not (packing or bytes):
             raise self._other_version(f"has another kind of parameter {name!r}")
         decode = functools.partial(self._decoded, name, unknown=unknown)
         return _each(packing, decode, dict(encoded) if packing is tuple else encoded)

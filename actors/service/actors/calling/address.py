@@ -52,6 +52,7 @@ class _Address(Generic[M_contra, R_co, S_co]):
         self._cls = cls
         replies_of(pykka.Actor if cls is None else cls)  # so that a wrong annotation raises here
         self._timeout = timeout
+        self._waits = True  # see `Call`
         self._message_id: str | UUID | None = None
 
     def __repr__(self) -> str:
@@ -75,9 +76,7 @@ class _Address(Generic[M_contra, R_co, S_co]):
         other._message_id = self._message_id if message_id is None else message_id
         return other
 
-    def _begin(
-        self, content: object, asks: bool, waits: object = True, timeout: Any = None, message_id: object = None
-    ) -> LightFuture[Output]:
+    def _begin(self, content: object, asks: bool, timeout: Any = None, message_id: object = None) -> LightFuture[Output]:
         seconds = check_timeout(to_seconds(timeout), self._timeout)
         if not TRACING.on and get_current():  # an empty context has no span to pass on
             TRACING.refresh()
@@ -86,7 +85,7 @@ class _Address(Generic[M_contra, R_co, S_co]):
         keep = min(math.ceil(seconds), ID_TIME) + ID_MARGIN
         mail = mail_of(self.name, content, self._message_id if message_id is None else message_id, self._cls, self.key, keep, asks)
         link = first_call.within(seconds, self._link)
-        call = Call(self.name, mail, clock.now() + seconds, LightFuture(), bool(waits))
+        call = Call(self.name, mail, clock.now() + seconds, LightFuture(), self._waits)
         submit(link, call)
         return call.reply
 
@@ -161,8 +160,14 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         content, options = read_call(args, kwargs, ("block", "timeout", "message_id"))
         blocks = options.pop("block", True)
         decode = reply_decoder(self.name, self._cls, content)
-        reply = self._begin(content, True, blocks, **options)
-        return decode(self._wait(reply)) if blocks else then(reply, decode)
+        if blocks:
+            return decode(self._wait(self._begin(content, True, **options)))
+        return then(self._for_futures()._begin(content, True, **options), decode)
+
+    def _for_futures(self) -> Self:
+        other = copy.copy(self)
+        other._waits = False
+        return other
 
     def _wait(self, reply: LightFuture[Output]) -> Output:
         try:
@@ -182,7 +187,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         """Like `ask` for a method, but return a future at once."""
         content, _ = read_call((method, *args), kwargs, ())
         decode = reply_decoder(self.name, self._cls, content)
-        return then(self._begin(content, True, waits=False), decode)
+        return then(self._for_futures()._begin(content, True), decode)
 
     def state(self) -> S_co:
         """Return the last committed state, without waiting for a running message.

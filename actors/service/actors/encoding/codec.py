@@ -32,7 +32,7 @@ class Encoded(NamedTuple):
 
 
 def _name_of(value: object) -> str:
-    cls: type = type(value)
+    cls: Any = type(value)
     return payloads.name_of(value) if cls in payloads.COLLECTIONS else _class_name(cls)
 
 
