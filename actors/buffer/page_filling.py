@@ -29,7 +29,7 @@ def put_rows(cursor: Cursor[bytes], rows: list[Row]) -> None:
     for _, group in groupby(rows, key=lambda row: row[0][:-NUMBER_BYTES]):
         run = list(group)
         end += len(run)
-        if len(run) > 2 and sum(size for size in map(_size, run) if size < FEW_PER_PAGE.start) >= LONG_RUN:
+        if len(run) > 2 and _small_bytes(run) >= LONG_RUN:
             start = end - len(run) + 1  # `_end_page` needs a row before its own
             cursor.putmulti(_with_next_keys(rows[done:start]))
             _end_page(cursor, run[-2][0], run[-1][0])
@@ -55,11 +55,11 @@ def _with_next_keys(rows: list[Row]) -> Iterator[Row]:
     If a row doesn't fit at the end of a page, LMDB moves the row before it to the new page too, and that gap stays. It doesn't if a small
     row follows the new one.
     """
-    for position, row in enumerate(rows, 1):
-        if position < len(rows) and _size(row) in FEW_PER_PAGE:
+    for position, (key, value) in enumerate(rows, 1):
+        if position < len(rows) and len(key) + len(value) in FEW_PER_PAGE:
             yield rows[position][0], b""
-        yield row[0], seal(*row)
+        yield key, seal(key, value)
 
 
-def _size(row: Row) -> int:
-    return len(row[0]) + len(row[1])
+def _small_bytes(rows: list[Row]) -> int:
+    return sum([size for key, value in rows if (size := len(key) + len(value)) < FEW_PER_PAGE.start])

@@ -294,7 +294,9 @@ class BufferWriter(Actor[BufferWriterMessage]):
             return False
         if self._results:  # the log doesn't have them, so a crash loses them
             return False
-        return sum(batch.count for batch in self._batches) <= TRICKLE and sum(len(batch.data) for batch in self._batches) <= TRICKLE << 10
+        return (
+            sum([batch.count for batch in self._batches]) <= TRICKLE and sum([len(batch.data) for batch in self._batches]) <= TRICKLE << 10
+        )
 
     def on_stop(self) -> None:
         self._write()  # if the disk is full, the node reads the changes from the log after its next start

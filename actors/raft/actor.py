@@ -70,6 +70,9 @@ from coterie.transport.raft_client import identify
 from coterie.transport.raft_server import AcceptStream, RaftServer, ReplyHandle, reply_all
 from coterie.transport.tls import Tls
 
+# The upkeep measures the free disk space after so many seconds, or bytes of new entries.
+MEASURE_PAUSE: Final = 0.05
+MEASURE_BYTES: Final = 64 << 10
 UPKEEP_PAUSE: Final = 0.01  # the longest time, in seconds, for which waiting callers can delay the upkeep
 ROOM_PAUSE: Final = 0.1  # seconds between two attempts to write to a full disk
 STANDSTILL: Final = 0.1  # during a write that takes more seconds, this server could not read answers, so it does not count them as missing
@@ -139,6 +142,7 @@ class RaftActor(Actor[_Message]):
         self._applied, self._bootstrap, self._observe = applied, bootstrap, observe
         self._on_stored = on_stored
         self._room, self._measure_at = room, 0.0
+        self._unmeasured = 0  # bytes
         self._spent = spent
         self._refuses = ""  # why this server refuses publishes and commands, "" if it accepts them
         self._sink = Sink(keep=wait_for_sink)
@@ -363,7 +367,7 @@ class RaftActor(Actor[_Message]):
             self.wake_at(self.core.deadline())  # its upkeep waits for the leader's next request, or for the next election
         elif urgent:
             # The next entries tell the followers what is committed. If no entries follow, a heartbeat does so after a pause.
-            self.wake_at(now + self.core.commit_pause if self.core.serving else self._upkeep_at)
+            self.wake_at(now + self.core.commit_pause if self.core.followers and self.core.serving else self._upkeep_at)
 
     def _work_all(self) -> bool:
         """Process each `Ready`. Returns whether a caller may be waiting for the outcome."""
@@ -416,7 +420,7 @@ class RaftActor(Actor[_Message]):
         """
         now, core, changes = time.monotonic(), self.core, self._changes
         self._upkeep_at = None
-        if now >= self._measure_at:
+        if now >= self._measure_at or self._unmeasured >= MEASURE_BYTES:
             self._measure(now)
         if changes.changes:
             changes.advance(now)
@@ -434,7 +438,8 @@ class RaftActor(Actor[_Message]):
 
     def _measure(self, now: float) -> None:
         """Check the disk space, and refuse publishes and commands if voters lack it."""
-        self._measure_at = now + UPKEEP_PAUSE
+        self._measure_at = now + MEASURE_PAUSE
+        self._unmeasured = 0
         self.core.set_room(*self._room(), now, self._spent())
         short = self.core.short_of_room(now)
         self._refuses = ""
@@ -462,6 +467,8 @@ class RaftActor(Actor[_Message]):
             self._answer_reads(ready)
         if ready.snapshots:
             self._snapshots.send(ready, Header(self._me.id, self._me.address), links.where)
+        for entry in ready.entries:
+            self._unmeasured += len(entry.data or b"")
         stored_after = self._store(ready) if ready.must_store else None
         for send in ready.after:
             links.send(send)

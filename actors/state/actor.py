@@ -217,9 +217,14 @@ class StateActor(Actor[StateMessage]):
         return self._progress.applied < self._progress.stored
 
     def flush(self) -> None:
-        if self._can_apply:
+        may_block = self.may_block
+        if has_more := self._can_apply:
             self._apply_next(min(MAX_COMMANDS, self._commit_size.commands))
-        self.core.flush(self.may_block)
+            has_more = self._can_apply
+        if has_more and not may_block:
+            self.finish_later()  # the actor's own thread flushes next, so the rest would be done twice
+            return
+        self.core.flush(may_block)
         self.core.state.tables.release()
         if (commit_at := self._commit_at) < self._report_at:
             self._report_at = commit_at
@@ -227,9 +232,7 @@ class StateActor(Actor[StateMessage]):
             self._room_at = clock.now() + ROOM_PAUSE
         if self._awaited:
             self._answer_awaited()
-        if self._can_apply and not self.may_block:
-            self.finish_later()
-        when = -math.inf if self._can_apply else min(self.core.wake_at, self._report_at, self._fetch_at, self._snapshot_at, self._room_at)
+        when = -math.inf if has_more else min(self.core.wake_at, self._report_at, self._fetch_at, self._snapshot_at, self._room_at)
         self.wake_at(clock.for_timer(when))
 
     def on_wake(self, now: float) -> None:

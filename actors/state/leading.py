@@ -28,6 +28,7 @@ from coterie.proto.record_batch import BULK
 
 DELAY: Final = 0.02  # seconds from a change of the state to the next check, so that one check serves many commands
 DELAY_PER_NAME: Final = 0.00005  # a check looks at each name of tasks, so with very many it is rarer
+CALM_DELAY: Final = 0.2  # the same, if only leases are timed, and no owner has changed
 CLOCK_CHECK: Final = 10.0  # seconds between checks of the wall clock, which may jump, while tasks wait for their time
 
 
@@ -49,6 +50,7 @@ class Leading:
         self._expiring: LightFuture | None = None
         self._advancing: LightFuture | None = None
         self._untimed_since: float | None = None  # since when periods of tasks have waited for this leader's time
+        self._owners = 0, 0  # the term and the version of the ownership, as of the latest commands
         self.wake_at = math.inf
 
     def set_topology(self, topology: Topology) -> None:
@@ -83,7 +85,10 @@ class Leading:
                 elif change.__class__ is StoreChanged:
                     self._stored.changed(change.entry, now)
         if self._topology.leads and (state.expiring or state.ownership.nodes or state.tasks.records):
-            self.wake_at = min(self.wake_at, now + max(DELAY, DELAY_PER_NAME * len(state.tasks.queues)))
+            owners = state.term, state.ownership.version
+            is_calm = owners == self._owners and not (state.expiring or state.tasks.records or state.locks.expiries)
+            self._owners = owners
+            self.wake_at = min(self.wake_at, now + max(CALM_DELAY if is_calm else DELAY, DELAY_PER_NAME * len(state.tasks.queues)))
 
     def check(self, now: float) -> None:
         """Propose the ends that are due."""

@@ -11,7 +11,7 @@ import struct
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from hashlib import blake2b
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -45,7 +45,8 @@ def text_key(*texts: str) -> bytes:
 def sorted_in_parts(items: Iterable[Any]) -> Iterator[Any]:
     """Like `sorted`, but let other threads run meanwhile."""
     rest = iter(items)
-    return iter(heapq.merge(*iter(lambda: sorted(islice(rest, SORTED)), [])))
+    parts = list(iter(lambda: sorted(islice(rest, SORTED)), []))
+    return iter(parts[0] if len(parts) == 1 else heapq.merge(*parts))
 
 
 class BrokenReference(StorageError):
@@ -74,7 +75,8 @@ class Table(Generic[V]):
         self._decode = kind.decode
         self._count = stored
         self._rows: dict[bytes, bytes] = {}  # the uncommitted rows, and a window of the first stored ones
-        self._keys = SortedList() if kind.ordered else None  # of `_rows`
+        self._is_ordered = kind.ordered
+        self._keys: SortedList | None = None  # of `_rows`. Most tables get from one commit to the next without a read that needs them
         # The storage is outdated for the keys of these two. The value says whether the key was present before its first change.
         self._changed: dict[bytes, bool] = {}
         self._committing: dict[bytes, bool] = {}
@@ -85,6 +87,13 @@ class Table(Generic[V]):
         self._window = 1  # rows to read next. It grows only while rows are taken, so an idle table keeps one
         self._first: tuple[bytes, V] | None = None  # the last answer of `first`, encoded and decoded
         self._last: bytes | None = END  # no key above it is valid in the storage. None: no key at all
+
+    def _sort(self) -> SortedList:
+        """Return the keys in memory, and keep them sorted until the next commit."""
+        assert self._is_ordered
+        if self._keys is None:
+            self._keys = SortedList(self._rows)
+        return self._keys
 
     def __len__(self) -> int:
         return self._count
@@ -99,6 +108,8 @@ class Table(Generic[V]):
         data = self._rows[key] = self._encode(value)
         if self._keys is not None:
             self._keys.add(key)
+        elif len(self._rows) >= SORTED and self._is_ordered:  # sorting more at once would stop the other threads
+            self._sort()
         self._count += 1
         self._changed.setdefault(key, False)
         tables = self._tables
@@ -149,8 +160,7 @@ class Table(Generic[V]):
         """Return the value of the lowest key. Don't change it, since it is cached."""
         if not self._count:
             return None
-        keys = self._keys
-        assert keys is not None
+        keys = self._sort()
         while not self._rows or (key := keys[0]) >= self._complete:
             self._extend_window()
         data = self._rows[key]
@@ -162,12 +172,11 @@ class Table(Generic[V]):
         """Return the highest key, or b"" if the table is empty."""
         if self._last is not None and (self._last == END or self._is_outdated(self._last)):
             self._last = next((key for key, _ in self._stored(b"", self._last, reverse=True)), None)
-        return max(self._last or b"", self._keys[-1] if self._keys else b"")
+        return max(self._last or b"", self._sort()[-1] if self._rows else b"")
 
     def items(self, low: bytes = b"", high: bytes = END, reverse: bool = False) -> Iterator[tuple[bytes, V]]:
         """Yield the keys with `low <= key < high`, and their values."""
-        assert self._keys is not None
-        in_memory = ((key, self._rows[key]) for key in self._keys.irange(low, high, (True, False), reverse))
+        in_memory = ((key, self._rows[key]) for key in self._sort().irange(low, high, (True, False), reverse))
         for key, data in heapq.merge(in_memory, self._stored(low, high, reverse), reverse=reverse):
             yield key, self._decode(data)
 
@@ -176,7 +185,7 @@ class Table(Generic[V]):
         if self._tables.storage is not None:
             return self.items()
         rows = self._rows.copy()
-        return ((key, self._decode(rows[key])) for key in list(self._keys or ()))
+        return ((key, self._decode(rows[key])) for key in list(self._sort() if self._is_ordered else ()))
 
     def values_for_snapshot(self) -> Callable[[bytes], V]:
         """Return a function that gives the value of a key, on the same terms."""
@@ -205,15 +214,14 @@ class Table(Generic[V]):
             yield from self._valid(rows_between(self._storage, self.prefix + low, self.prefix + high, reverse))
 
     def _extend_window(self) -> None:
-        assert self._keys is not None
         if self._complete == END:
             raise self._damaged()
         rows = self._storage.range(self.prefix + self._complete, self.prefix + END, self._window)
         self._window = min(4 * self._window, MAX_WINDOW)
         self._complete = rows[-1][0][len(self.prefix) :] + b"\0" if rows else END
         valid = dict(self._valid(rows))
+        self._sort().update(valid)
         self._rows.update(valid)
-        self._keys.update(valid)
 
     def _damaged(self) -> BrokenReference:
         return BrokenReference(
@@ -230,8 +238,7 @@ class Table(Generic[V]):
     def _end_commit(self, stored: int) -> None:
         self._committing = {}
         self._rows = {key: self._rows[key] for key in self._changed if key in self._rows}
-        if self._keys is not None:
-            self._keys = SortedList(self._rows)
+        self._keys = None
         self._reset_window(stored)
 
     def _abort_commit(self) -> None:
@@ -287,7 +294,7 @@ class Tables:
         self.changed = {}
         self.weight = 0
         changes = [commit.tables[prefix]._begin_commit() for prefix in sorted(commit.tables)]
-        return sorted(commit.counts.items()), (change for each in changes for change in each)
+        return sorted(commit.counts.items()), chain.from_iterable(changes)
 
     def end_commit(self, storage: Storage) -> None:
         """Forget the changes, because `storage` now has them."""

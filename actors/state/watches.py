@@ -296,6 +296,9 @@ class TaskWatch(WatchQueue):
         return TaskChanges(msgspec.msgpack.encode(tasks), lost, self._in_snapshot, state.format > 5)
 
 
+_WATCHED: Final = frozenset({KeyChanged, LockGranted, TaskAssigned, Lost, JobChanged})
+
+
 def _subject(change: Change) -> Subject:
     """Return the key under which watches wait for a change."""
     if isinstance(change, KeyChanged):
@@ -306,7 +309,7 @@ def _subject(change: Change) -> Subject:
         return "tasks", change.node, change.process
     if isinstance(change, Lost):
         return "tasks" if change.owned.kind in ("task", "worker") else "owner", change.node, change.owned.process
-    return ("jobs",) if isinstance(change, JobChanged) else ()
+    return ("jobs",)
 
 
 class StateWatches:
@@ -435,7 +438,8 @@ class StateWatches:
             return
         grouped: dict[Subject, list[Any]] = {}
         for change in changes:
-            grouped.setdefault(_subject(change), []).append(change)
+            if change.__class__ in _WATCHED:
+                grouped.setdefault(_subject(change), []).append(change)
         for subject, same in grouped.items():
             size = sum(len(each.value or b"") for each in same) if isinstance(same[0], KeyChanged) else 0
             if isinstance(same[0], JobChanged):

@@ -134,6 +134,10 @@ class Asks:
 
     # -- reads ------------------------------------------------------------------------------------------------------------------
 
+    def has_any(self, name: str) -> bool:
+        """Return False only if an actor has neither open asks nor answers."""
+        return bool(self.open or self.answers[name])
+
     def is_awaited(self, party: Party) -> bool:
         return party in self._awaited
 

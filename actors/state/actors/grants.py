@@ -76,6 +76,7 @@ class Grants(dict[str, Grant]):
         self.workers: dict[str, Worker] = {}  # by lock
         self.held: dict[str, dict[str, Grant]] = {}  # {lock: {key: grant}}, oldest first
         self._weights: dict[str, int] = {}  # by lock, for the hash
+        self._own_lines: set[int] = set()  # of all workers
 
     @property
     def active(self) -> list[Worker]:
@@ -84,11 +85,13 @@ class Grants(dict[str, Grant]):
     def add_worker(self, worker: Worker) -> Worker:
         self.workers[worker.lock] = worker
         self.held[worker.lock] = {}
+        self._own_lines.add(worker.line)
         self._weights[worker.lock] = int.from_bytes(text_key(worker.process, worker.lock)[:8]) | 1
         return worker
 
     def remove_worker(self, lock: str) -> None:
         """Remove a worker that holds nothing."""
+        self._own_lines.remove(self.workers[lock].line)
         del self.workers[lock], self.held[lock], self._weights[lock]
 
     def offer(self, worker: Worker, slots: int) -> None:
@@ -137,11 +140,12 @@ class Grants(dict[str, Grant]):
         """Give the keys in lines to free slots. Those that were passed on go first."""
         counters = self._rows.counters
         counters.is_sorting = False
+        if not self._rows.lines:
+            return
         origins = (self._rows.lines.keys() - counters.side_lines.keys()) | {each.origin for each in counters.side_lines.values()}
         for line in sorted(origins - {counters.parked, AWAITED, COMMON}):
             self._serve((line,))
-        if self._rows.lines:
-            self._serve((AWAITED, COMMON))
+        self._serve((AWAITED, COMMON))
 
     def _serve(self, origins: tuple[int, ...]) -> None:
         """Grant the keys of some lines and their side lines in the order of their arrival."""
@@ -211,6 +215,6 @@ class Grants(dict[str, Grant]):
 
     def _grant(self, head: Head, worker: Worker) -> None:
         worker.granted += 1
-        last = all(other is worker or other.line in head.declined for other in self.workers.values())
+        last = self._own_lines <= {worker.line, *head.declined}
         self.add(Grant(head.key, worker.lock, worker.granted, self._clock.revision, self._clock.time, last))
         self._changed(KeysGranted(worker.lock))

@@ -6,6 +6,7 @@ The state of a key lies apart from its head, so that only the node of its holder
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -15,6 +16,7 @@ from coterie.actors.state.actors.commands import LARGE_STATE, Attempt, Waiting, 
 from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
 
 LONGEST_ROW_KEY: Final = 400  # bytes of a key that stand in the key of its rows. A digest stands for the rest
+RECENT_KEYS: Final = 1024  # whose rows' keys are cached, since one message needs them ten times
 COMMON: Final = 0  # the line in which keys wait for any worker
 AWAITED: Final = 1  # the same, for keys that another actor waits for
 
@@ -79,12 +81,14 @@ MAIL: Final = Kind[Waiting](b"K", pack, msgspec.msgpack.Decoder(Waiting).decode)
 LINES: Final = Kind[InLine](b"L", pack, msgspec.msgpack.Decoder(InLine).decode)  # by place, for each line
 
 
+@lru_cache(RECENT_KEYS)
 def row_key(key: str) -> bytes:
     """Return bytes that sort like the first `LONGEST_ROW_KEY` bytes of a key."""
     encoded = key.encode()
     return encoded if len(encoded) <= LONGEST_ROW_KEY else encoded[:LONGEST_ROW_KEY] + text_key(key)
 
 
+@lru_cache(RECENT_KEYS)
 def mail_key(key: str, position: int) -> bytes:
     return text_key(key) + number_key(position)
 
@@ -134,10 +138,11 @@ class KeyRows:
         return self.states[row_key(head.key)] if head.version else None
 
     def set_state(self, head: Head, state: bytes | None, version: int) -> None:
-        if head.version:
-            self.states.remove(row_key(head.key))
         if state is not None:
-            self.states.add(row_key(head.key), state)
+            store = self.states.replace if head.version else self.states.add
+            store(row_key(head.key), state)
+        elif head.version:
+            self.states.remove(row_key(head.key))
         size = len(state or b"")
         self.count_state(head.key, head.state_bytes, size)
         head.state_bytes = size
@@ -179,7 +184,8 @@ class KeyRows:
     # -- mailboxes --------------------------------------------------------------------------------------------------------------
 
     def messages(self, head: Head) -> Iterator[Waiting]:
-        return (self.mail[mail_key(head.key, position)] for position in range(head.handled + 1, head.received + 1))
+        for position in range(head.handled + 1, head.received + 1):
+            yield self.mail[mail_key(head.key, position)]
 
     def append(self, head: Head, waiting: Waiting) -> None:
         if not head.waiting:

@@ -107,7 +107,8 @@ class Keys:
         if limits is not None and not self._has_room(head, limits):
             return False
         head = head or self.rows.create(key)
-        headers = {name: value for name, value in (mail.headers or {}).items() if name != KEY_HEADER}
+        headers = dict(mail.headers or ())
+        headers.pop(KEY_HEADER, None)
         message = Message(self._clock.entry, order, "", seq, self._clock.time, mail.data, headers or None, mail.asks)
         self.rows.append(head, Waiting(message, mail.ticket, mail.keep))
         if head.waiting == 1 and key not in self.grants:
@@ -199,10 +200,11 @@ class Keys:
             self._post.emit(self.record, output, command.letters)
         for waiting in handled:
             self._post.answer(self.record, waiting, step.replies.get(waiting.message.seq), command.letters)
-        caller = Party(self.record.name, step.key)
-        if handled or step.number == 1:
-            self._post.forget_asks(caller, handled[-1].message.seq if handled else 0, {})
-        self._post.change_asks(caller, step, command.letters)
+        if step.asks or self._post.asks.has_any(self.record.name):
+            caller = Party(self.record.name, step.key)
+            if handled or step.number == 1:
+                self._post.forget_asks(caller, handled[-1].message.seq if handled else 0, {})
+            self._post.change_asks(caller, step, command.letters)
 
     def _forget_troubles(self, head: Head) -> None:
         head.failures = head.fruitless = 0
@@ -220,7 +222,7 @@ class Keys:
             head.declined = sorted(present.intersection(head.declined) | {worker.line})
         # A worker may have come since the grant, and only a later one would end the parking.
         parks = step.ending == "park" and all(each.line in head.declined for each in self.grants.workers.values())
-        if not (head.waiting and (parks or step.ending == "retry")):
+        if not ((parks or step.ending == "retry") and head.waiting):
             self._release(head)
             return
         rows.set_error(head, step.error or "unknown")

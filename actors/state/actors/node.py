@@ -83,8 +83,9 @@ class ActorReads:
 
     @property
     def wake_at(self) -> float:
-        if self._due and any(waiter.needs <= self._progress.applied for waiter in self._due):
-            return -math.inf
+        for waiter in self._due:
+            if waiter.needs <= self._progress.applied:
+                return -math.inf
         actors = self._state.actors
         return min(self._expire_at, self.sender.due_at(actors), self._firing.wake_at(actors), self._silent.wake_at)
 
@@ -183,9 +184,12 @@ class ActorReads:
         found: dict[bytes, Output | None] = {}
         size = 0
         for ticket in tickets:
-            if size < PAGE_BYTES and not receipts.waits(ticket):
-                reply = found[ticket] = receipts.reply(ticket)
+            waits, reply = receipts.outcome(ticket)
+            if not waits:
+                found[ticket] = reply
                 size += 0 if reply is None else size_of(reply)
+            if size >= PAGE_BYTES:
+                break
         return found, bool(found)
 
     def _answers(self, name: str, asks: list[tuple[str, bytes, bytes]]) -> tuple[object, bool]:

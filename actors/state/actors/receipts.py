@@ -63,10 +63,14 @@ class Receipts:
         row = self.tickets.get(ticket)
         return row[1] if isinstance(row, tuple) and row[1] != label else None
 
+    def outcome(self, ticket: bytes) -> tuple[bool, Output | None]:
+        """Return whether a ticket waits, and its reply if there still is one."""
+        number = number_in(self.tickets.get(ticket))
+        row = self.replies.get(number_key(number)) if number > NO_REPLY else None
+        return number == WAITS, None if row is None else row[1]
+
     def reply(self, ticket: bytes) -> Output | None:
-        """Return the reply for a ticket that doesn't wait, if there still is one."""
-        row = self.replies.get(number_key(number_in(self.tickets.get(ticket))))
-        return None if row is None else row[1]
+        return self.outcome(ticket)[1]
 
     def add(self, ticket: bytes, label: str | None = None) -> None:
         if ticket:

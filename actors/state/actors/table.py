@@ -7,7 +7,7 @@ A class with keys has its own rules in `keys`, and shares the outbox, the receip
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -163,7 +163,7 @@ class ActorTable(dict[str, ActorRecord]):
 
     def refusal_for(self, name: str, headers: dict[str, str] | None) -> str:
         """Return why a message has no mailbox, or ""."""
-        return self._misaddressed(name, headers) if name in self else unknown_actor(name)
+        return self._misaddressed(name, key_in(headers)) if name in self else unknown_actor(name)
 
     def reply_is_queued(self, name: str, ticket: bytes) -> bool:
         queued = (outgoing.output for outgoing in self.outbox) if self[name].last_output > self.sent else ()
@@ -238,8 +238,10 @@ class ActorTable(dict[str, ActorRecord]):
     def send(self, command: SendMail, index: int) -> Result:
         if (actor := self.get(command.actor)) is None:
             return Refused(unknown_actor(command.actor))
-        if refusal := next(filter(None, (self._misaddressed(actor.name, mail.headers) for mail in command.mail)), ""):
-            return Refused(refusal)
+        keys = [key_in(mail.headers) for mail in command.mail]
+        for key in dict.fromkeys(keys):
+            if refusal := self._misaddressed(actor.name, key):
+                return Refused(refusal)
         declined = []
         reused = {}
         for place, mail in enumerate(command.mail):
@@ -247,7 +249,7 @@ class ActorTable(dict[str, ActorRecord]):
                 if why := self._check_repeat(actor, mail):
                     reused[place] = why
                     declined += [place] if mail.asks else []
-            elif not self._append(actor, key_in(mail.headers), mail, limits=command):
+            elif not self._append(actor, keys[place], mail, limits=command):
                 declined.append(place)
             elif mail.headers and REQUEUED in mail.headers:
                 self._count_letter(actor.name, -1)
@@ -263,8 +265,8 @@ class ActorTable(dict[str, ActorRecord]):
             actor.dropped_at = self.time
         return id_is_used(actor.name, earlier, label)
 
-    def _misaddressed(self, name: str, headers: dict[str, str] | None) -> str:
-        return wrong_address(name, name in self.keyed, key_in(headers)) if self.format >= CALLS else ""
+    def _misaddressed(self, name: str, key: str) -> str:
+        return wrong_address(name, name in self.keyed, key) if self.clock.format >= CALLS else ""
 
     def _next_seq(self, actor: ActorRecord) -> int:
         """Return the number of an actor's next message."""
@@ -293,7 +295,7 @@ class ActorTable(dict[str, ActorRecord]):
             return Done(actor.revision)
         if not self._may_store(actor, command):
             return Taken()
-        if command.handled > actor.received or not _is_valid(command, command.letters):
+        if command.handled > actor.received or not _are_valid([command], command.letters):
             return Refused("the checkpoint has an unknown message or an invalid output")
         ends_calls = command.handled > actor.handled or bool(command.positions) or command.token != actor.token
         positions.move(self._maps, self._locks, MovePositions(PREFIX + actor.name, command.token, command.positions), index)
@@ -367,10 +369,10 @@ class ActorTable(dict[str, ActorRecord]):
         holder = self._locks.holder(command.lock)
         if keys is None or holder is None or holder.token != command.token or not command.lock.startswith(KEYS):
             return Taken()
-        if not all(_is_valid(step, command.letters) for step in command.steps):
+        if command.steps and not _are_valid(command.steps, command.letters):
             return Refused("a step has an invalid output")
         self.receipts.counters.budget = command.reply_bytes
-        self.receipts.advance(self.time, 16 + 2 * sum(min(step.handled, PAGE_MESSAGES) for step in command.steps))
+        self.receipts.advance(self.time, 16 + 2 * sum([min(step.handled, PAGE_MESSAGES) for step in command.steps]))
         self.stirred[command.actor] = None
         refused = keys.work(command, holder)
         return Declined(refused) if refused else Done(index)
@@ -468,7 +470,9 @@ class ActorTable(dict[str, ActorRecord]):
             self.schedule.expect(self.clock.milliseconds, fired_at=waiting.message.time)
         if waiting.ticket and reply is not None:
             self.asks.handled(waiting.ticket)
-            self.emit(actor, reply._replace(ticket=waiting.ticket, keep=waiting.keep), letters)
+            self.emit(
+                actor, Output(reply.kind, reply.target, reply.data, reply.headers, reply.message_id, waiting.ticket, waiting.keep), letters
+            )
         else:
             self._settle(waiting.ticket, waiting.keep, None)
 
@@ -684,14 +688,20 @@ def _plain(value: object) -> object:
     return msgspec.structs.astuple(value) if isinstance(value, msgspec.Struct) else value
 
 
-def _is_valid(effects: Checkpoint | KeyStep, letters: str) -> bool:
+def _are_valid(effects: Sequence[Checkpoint | KeyStep], letters: str) -> bool:
     """Return whether the outputs fit into a log entry, which the leader can't refuse."""
-    outputs = effects.outputs
-    topics = {letters, *(output.target for output in outputs if output.kind == "publish")}
-    return (
-        all(is_name(topic) and topic not in RESERVED_TOPICS for topic in topics)
-        and all(output.kind in ("publish", "tell", "enqueue") for output in outputs)
-        and all(len(output.headers or ()) <= TELL_HEADERS for output in outputs if output.kind == "tell")
-        and all(output.message_id is None or is_name(output.message_id) for output in outputs)
-        and all(reply.kind in ("reply", "error") for reply in effects.replies.values())
-    )
+    outputs = [output for each in effects for output in each.outputs]
+    reply_kinds = {reply.kind for each in effects for reply in each.replies.values()}
+    return _is_topic(letters) and reply_kinds <= {"reply", "error"} and all(map(_is_valid, outputs))
+
+
+def _is_valid(output: Output) -> bool:
+    if output.message_id is not None and not is_name(output.message_id):
+        return False
+    if output.kind == "tell":
+        return len(output.headers or ()) <= TELL_HEADERS
+    return _is_topic(output.target) if output.kind == "publish" else output.kind == "enqueue"
+
+
+def _is_topic(name: str) -> bool:
+    return is_name(name) and name not in RESERVED_TOPICS

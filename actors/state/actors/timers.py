@@ -82,12 +82,12 @@ class Timers:
 
     def checked(self, key: str, message: Message) -> Message:
         """Return a message of the mailbox, without data if its timer was replaced."""
-        return message._replace(data=None) if Tick.of(message.headers) and self._sender(key, message) is None else message
-
-    def _sender(self, key: str, message: Message) -> Timer | None:
         tick = Tick.of(message.headers)
-        timer = None if tick is None else self.rows.get(timer_key(key, tick.name))
-        return timer if timer is not None and timer.seq == message.seq else None
+        return message if tick is None or self._sender(key, tick, message.seq) else message._replace(data=None)
+
+    def _sender(self, key: str, tick: Tick, seq: int) -> Timer | None:
+        timer = self.rows.get(timer_key(key, tick.name))
+        return timer if timer is not None and timer.seq == seq else None
 
     # -- changes. Those that return a number say by how much the count of timers has changed -------------------------------------
 
@@ -161,7 +161,7 @@ class Timers:
 
     def handled(self, key: str, message: Message) -> int:
         """Note that a message has left the mailbox."""
-        if (timer := self._sender(key, message)) is None:
+        if (tick := Tick.of(message.headers)) is None or (timer := self._sender(key, tick, message.seq)) is None:
             return 0
         if not timer.every:
             return self._remove(timer)
