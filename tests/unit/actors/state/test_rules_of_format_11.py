@@ -1,5 +1,7 @@
 """Reused ids, parked keys, wrong clocks, large states, and workers at their limit."""
 
+import time
+
 import pytest
 
 from coterie.actors.state.actors.asks import Party
@@ -17,9 +19,10 @@ from coterie.actors.state.actors.commands import (
 )
 from coterie.actors.state.actors.grants import MAX_PASSED
 from coterie.actors.state.actors.reports import ActorMonitor, backlog_of, facts_of
-from coterie.actors.state.commands import Declined, Done, encode_result
+from coterie.actors.state.commands import Acquire, Declined, Done, encode, encode_result
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.tables import text_key, unpack
+from coterie.proto.command import encode_command
 from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER
 from tests.support.cores.keys import START, Carts, Replica, timer
 from tests.support.cores.state_cores import Driven
@@ -220,3 +223,25 @@ def test_the_leader_finds_a_key_behind_a_long_line():
     node.run(1.0)
     assert list(carts.held("w")) == ["last"]
     assert node.proposed.count(ReviewActors()) == 3
+
+
+def test_the_leader_notices_that_a_clock_was_ahead():
+    node, carts = led()
+    carts.send("ada")
+    command = carts.steps("w", carts.step("ada", timer("poll", every=DAY)))
+    node.core.apply([encode_command(*encode(command), b"origin-2", 0)], 1, time.time() + 3600)
+    node.commits = False
+    node.run(1.5)
+    assert node.proposed.count(ReviewActors()) == 1
+
+
+def test_a_lease_ends_on_time_while_messages_flow():
+    node, carts = led()
+    carts.send("ada")
+    node.apply(Acquire("report", "n2", "silent", 1, 2.0))
+    holders = []
+    for _ in range(42):
+        carts.send("ada")
+        node.run(0.05)
+        holders.append(node.state.locks.holder("report"))
+    assert all(holders[:40]) and holders[-1] is None
