@@ -159,8 +159,8 @@ class Activation(Performer):
         return self._instance
 
     def _failed_to_start(self, message: Message, error: BaseException) -> None:
-        if self._instance is None and isinstance(error, UnreadableState):  # that is no fault of the message
-            self._turn.needs_state = isinstance(error.__cause__, NoFirstState)
+        if self._instance is None and isinstance(error, (UnreadableState, NoFirstState)):  # that is no fault of the message
+            self._turn.needs_state = isinstance(error, NoFirstState)
             self._pass_on()
             self._tenure.warn("unreadable", f"can't read the state of a key, whose messages wait: {error}")
             self._tenure.change(self._turn.end, "park", describe(error))
