@@ -3,31 +3,29 @@
 from __future__ import annotations
 
 import builtins
-import copy
-import inspect
-import time
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import Context, ContextVar, Token, copy_context
 from functools import partial
-from typing import Any, Concatenate, Generic, NamedTuple, Never, cast, overload
+from typing import Any, Concatenate, Generic, NamedTuple, cast, overload
 
 import pykka
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.handler import Record
-from coterie.actors.messages import PublishMany
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.actors.actor import S, StatefulActor
 from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.encoding.methods import encode_content, read_call
 from coterie.actors.service.actors.encoding.names import check_key
-from coterie.actors.service.actors.encoding.outputs import Enqueued, Sent, Tell, outputs_of
+from coterie.actors.service.actors.encoding.outputs import mail_of
 from coterie.actors.service.actors.encoding.state import encode_given
 from coterie.actors.service.actors.hints import Awaited, Key, P, T
+from coterie.actors.service.actors.running.contexts import in_context
 from coterie.actors.service.actors.running.instance import Instance, Work
-from coterie.actors.service.actors.turns.turn import Effects
+from coterie.actors.service.actors.testing.local_node import LocalNode
+from coterie.actors.service.actors.testing.local_runner import LocalRunner, awaited
 from coterie.actors.service.calls.loop import EventLoop
-from coterie.actors.state.actors.commands import MAILBOX, TimerChange
-from coterie.actors.state.messages import DeliveryRules
+from coterie.actors.state.actors.asks import Party
+from coterie.actors.state.actors.commands import Output
 
 
 class LocalTimer(NamedTuple):
@@ -61,7 +59,6 @@ class LocalActor(Generic[S]):
         told: (name, message) of each message that it has sent to an actor. The call of a method is (method, args, kwargs).
             For a key, (name, key) stands in place of the name.
         enqueued: (task, args, kwargs) of each task that it has enqueued.
-        timers: Its timers by name. Only `advance` moves their clock.
         deleted: Whether the latest call has deleted its key.
     """
 
@@ -78,22 +75,33 @@ class LocalActor(Generic[S]):
         self.published: list[tuple[str, Any]] = []
         self.told: list[tuple[str | tuple[str, str], Any]] = []
         self.enqueued: list[tuple[Callable[..., object], tuple[object, ...], dict[str, object]]] = []
-        self._sent: list[Sent] = []  # by the current call
-        self._seq = 0
+        self.deleted = False
         self._loop = EventLoop()
         self._definition = ActorClass(cast("builtins.type[pykka.Actor]", cls), args, kwargs, type)
         stored = None if state is None else encode_given(self._definition.state, state)
-        self._key = check_key(key)
-        self.timers: dict[str, LocalTimer] = {}
-        self.deleted = False
-        self._began = time.time()
-        self._passed = 0.0  # seconds, by `advance`
+        self._party = Party(cls.__name__, check_key(key))
+        self._node = LocalNode()
+        self._node.register(cls.__name__, bool(self._party.key), "*")
+        self._runner = LocalRunner(self._node, self._party, self._definition, self._show)
+        self._outer = Context()  # the test's context variables at the latest call
+        self._inherited: dict[ContextVar[Any], Token[Any]] = {}  # each token removes one of them from the actor's context
         self._start(stored)
 
     def _start(self, stored: bytes | None) -> None:
-        create = partial(Instance, self._definition, stored, 1, no_node, self._send, key=self._key)
-        self._instance: Instance = self._where_it_runs(create)
-        self._run(self._instance.start)
+        self._runner.begin_start()
+        self._instance: Instance = self._where_it_runs(partial(self._runner.create, stored))
+        self._run(lambda: self._instance.start)
+
+    @property
+    def timers(self) -> dict[str, LocalTimer]:
+        """Its timers by name. Only `advance` moves their clock."""
+        node = self._node
+        read = self._definition.reader.read
+        timers = sorted(node.table.timers[self._party.actor].of(self._party.key), key=lambda each: node.ranks[*self._party, each.name])
+        return {
+            each.name: LocalTimer(read(each.data, each.headers).content, (each.due - node.began) / 1000, each.every / 1000 or None)
+            for each in timers
+        }
 
     @property
     def state(self) -> S:
@@ -110,11 +118,8 @@ class LocalActor(Generic[S]):
 
     def ask(self, /, *args: Any, **kwargs: Any) -> Any:
         """Handle a message or call a method, and return the reply."""
-        work = self._work(read_call(args, kwargs, ())[0], None, asks=True)
-        reply = self._run(work)[1].reply
-        assert work.replies is not None
-        assert reply is not None
-        return work.replies.decode_reply(reply.data, reply.headers)
+        self._post(read_call(args, kwargs, ())[0], "", asks=True)
+        return self._handle()
 
     @overload
     def tell(self, method: Callable[Concatenate[Any, P], object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
@@ -124,27 +129,20 @@ class LocalActor(Generic[S]):
     def tell(self, /, *args: Any, **kwargs: Any) -> None:
         """Handle a message or call a method. With `topic`, a message is its record."""
         content, options = read_call(args, kwargs, ("topic",))
-        self._run(self._work(content, str(options.get("topic") or ""), asks=False))
+        self._post(content, str(options.get("topic") or ""), asks=False)
+        self._handle()
 
     def advance(self, duration: Duration) -> None:
         """Let time pass for the timers, and handle the messages of those that become due."""
-        end = self._passed + seconds(duration)
-        while self.timers and (first := min(self.timers.items(), key=lambda each: each[1].due))[1].due <= end + 1e-9:
-            name, timer = first
-            self._passed = max(self._passed, timer.due)
-            if timer.every:
-                self.timers[name] = timer._replace(due=timer.due + timer.every)
-            else:
-                del self.timers[name]
-            self._run(self._work(timer.message, None, asks=False))
-        self._passed = end
+        for _ in self._node.advance(seconds(duration)):
+            self._handle()
 
     def run_inbox(self) -> None:
         """Handle the messages that have been sent to `actor_ref` so far."""
         actor = self._instance.actor
         for _ in range(actor.actor_inbox.qsize()):
             envelope = actor.actor_inbox.get()
-            result, _ = self._run(Work(partial(actor._handle_receive, envelope.message)))
+            result = self._run(partial(Work, partial(actor._handle_receive, envelope.message)))
             if envelope.reply_to is not None:
                 envelope.reply_to.set(result)
 
@@ -164,65 +162,64 @@ class LocalActor(Generic[S]):
     def __exit__(self, *details: object) -> None:
         self.stop()
 
-    def _work(self, content: object, topic: str | None, asks: bool) -> Work:
-        data, headers = (content, None) if topic and isinstance(content, bytes) else encode_content(self._definition.cls, content)
-        self._seq += 1
-        record = Record(topic or MAILBOX + self._definition.cls.__name__, self._seq, self._seq, time.time() + self._passed)
-        return self._instance.work_for(data, headers, bool(topic), record, asks)
+    def _post(self, content: object, topic: str, asks: bool) -> None:
+        name, key = self._party
+        if not topic:
+            self._node.send(name, mail_of(name, content, None, self._definition.cls, key)._replace(asks=asks))
+        elif key:
+            raise InvalidRequest("a key gets no records of topics; leave out topic=…, or let a named actor pass them on")
+        else:
+            data, headers = (content, None) if isinstance(content, bytes) else encode_content(self._definition.cls, content)
+            self._node.entry += 1
+            self._node.publish(Output("publish", topic, data, headers))
 
-    def _send(self, sent: Sent) -> None:
-        outputs = outputs_of(sent, DeliveryRules())
-        sent = copy.deepcopy(sent)  # it may be a part of the state, which changes later
-        if self._instance.send(outputs):
-            self._sent.append(sent)
-        elif not self._instance.actor.actor_stopped.is_set():
-            self._show(sent)
+    def _handle(self) -> object:
+        message = self._runner.take(self._node.entry)
+        assert message is not None
+        return self._run(partial(self._runner.work_for, message))
 
-    def _run(self, work: Work) -> tuple[object, Effects]:
-        self._sent = []
-        instance = self._instance
-        ending: tuple[object, Effects] = self._where_it_runs(partial(instance.acall if self._definition.is_async else instance.call, work))
-        for sent in self._sent:
-            self._show(sent)
-        for change in ending[1].timers:
-            self._change_timer(change)
-        if ending[1].deletes:
-            self.timers.clear()
-            self._where_it_runs(instance.actor.on_stop)
+    def _run(self, prepare: Callable[[], Work]) -> object:
+        """Make a call, and commit it. Returns its reply, or else its result."""
+        try:
+            work = prepare()
+            result, effects = self._where_it_runs(partial(self._runner.call, work))
+        except BaseException as error:
+            self._runner.fail(error)
+            raise
+        self._runner.commit(effects)
+        if effects.deletes:
+            self._where_it_runs(self._instance.actor.on_stop)
             self._start(None)
-        self.deleted = ending[1].deletes
-        return ending
-
-    def _change_timer(self, change: TimerChange) -> None:
-        before = self.timers.pop(change.name, None)
-        if change.data is None:
-            return
-        every = change.every / 1000 or None
-        due = change.at / 1000 - self._began if change.at else self._passed + (change.after or change.every) / 1000
-        if before is not None and every and every == before.every:
-            due = before.due
-        self.timers[change.name] = LocalTimer(self._definition.reader.read(change.data, change.headers).content, due, every)
+        self.deleted = effects.deletes
+        errors, self._node.errors = self._node.errors, []
+        if errors:
+            raise errors[0]
+        return result if work.replies is None else work.replies.decode_reply(effects.reply.data, effects.reply.headers)
 
     def _where_it_runs(self, function: Callable[[], object]) -> Any:
         if not self._definition.is_async:
-            return function()
-        return self._loop.coroutines().run(_on_loop(function), lambda cancel: None)
+            return self._context().run(function)
+        return self._loop.coroutines().run(awaited(lambda: in_context(self._context(), awaited(function))), lambda cancel: None)
 
-    def _show(self, sent: Sent) -> None:
-        if isinstance(sent, Tell):
+    def _context(self) -> Context:
+        """Return the context for a call, with the variables that the test has changed."""
+        outer = copy_context()
+        if self._party.key:
+            return outer
+        context = self._runner.context
+        for variable in self._inherited.keys() - set(outer):
+            context.run(variable.reset, self._inherited.pop(variable))
+        for variable, value in outer.items():
+            if variable not in self._outer or self._outer[variable] is not value:
+                self._inherited.setdefault(variable, context.run(variable.set, value))
+        self._outer = outer
+        return context
+
+    def _show(self, output: Output, sent: Any) -> bool:
+        if output.kind == "tell":
             self.told.append(((sent.name, sent.key) if sent.key else sent.name, sent.message))
-        elif isinstance(sent, Enqueued):
+        elif output.kind == "enqueue":
             self.enqueued.append(sent[1:])
         else:
-            self.published += [(sent.topic, value) for value in (sent.data if isinstance(sent, PublishMany) else [sent.data])]
-
-
-async def _on_loop(function: Callable[[], object]) -> object:
-    result = function()
-    return await result if inspect.isawaitable(result) else result
-
-
-def no_node() -> Never:
-    raise InvalidRequest(
-        "a LocalActor has no node, and can only publish, tell and enqueue; for other requests, register the class with a LocalCluster"
-    )
+            self.published.append((output.target, sent))
+        return False  # no receiver exists

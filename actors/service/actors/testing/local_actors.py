@@ -19,13 +19,16 @@ from coterie.actors.service.actors.calling.address import ActorAddress
 from coterie.actors.service.actors.definition import ActorClass, Offer, read_state
 from coterie.actors.service.actors.encoding.failures import error_of
 from coterie.actors.service.actors.encoding.names import check_actor_name
-from coterie.actors.service.actors.encoding.outputs import mail_of
+from coterie.actors.service.actors.encoding.outputs import mail_of, outputs_of
 from coterie.actors.service.actors.hints import Awaited, Keeps, Key, M, M_contra, R_co, Receives, S, S_co, T
-from coterie.actors.service.actors.testing.local_actor import no_node
-from coterie.actors.service.actors.testing.local_exchange import Exchange
+from coterie.actors.service.actors.testing.local_node import RULES
+from coterie.actors.service.actors.testing.local_runner import no_node
+from coterie.actors.service.actors.testing.scheduler import Scheduler
 from coterie.actors.service.calls.actor_call import CURRENT_CALL
 from coterie.actors.service.calls.loop import EventLoop
-from coterie.actors.state.actors.commands import NO_OUTCOME, Output
+from coterie.actors.state.actors.asks import Party
+from coterie.actors.state.actors.commands import Mail, Output, decode_outcomes
+from coterie.actors.state.tables import number_key, pack
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -58,12 +61,13 @@ class LocalActors:
     """
 
     def __init__(self, cluster: AnyCluster | None = None) -> None:
-        self._exchange = Exchange()
+        self._scheduler = Scheduler()
+        self._node = self._scheduler.node
         self._loop = EventLoop()
         self._lock = threading.Lock()
         self._stopped = False
-        self.published = self._exchange.published
-        self.enqueued = self._exchange.enqueued
+        self.published = self._scheduler.published
+        self.enqueued = self._scheduler.enqueued
         if cluster is not None:
             self._register(*cluster._functions.actors.values())
 
@@ -123,22 +127,34 @@ class LocalActors:
 
     def actor_keys(self, name: str | int | UUID, prefix: str = "") -> Iterator[str]:
         """Iterate over the stored keys of a class that begin with `prefix`."""
-        keys: list[str] = self._do(partial(self._exchange.keys_of, check_actor_name(name)))
-        return iter([key for key in keys if key.startswith(prefix)])
+
+        def stored(name: str) -> list[str]:
+            self._node.state_of(Party(name, "any"))  # it refuses a wrong address
+            return sorted(head.key for head in self._node.table.keyed[name].rows.heads if head.version and head.key.startswith(prefix))
+
+        keys: list[str] = self._do(partial(stored, check_actor_name(name)))
+        return iter(keys)
 
     def publish(self, topic: str, value: object) -> None:
         """Send a record to the actors whose `topics` match."""
-        self._do(partial(self._exchange.publish, Publish(topic, value)))
+
+        def send() -> None:
+            self._node.entry += 1
+            self._node.publish(outputs_of(Publish(topic, value), RULES)[0])
+            for name in self._node.subscribers(topic):
+                self._scheduler.expect(name)
+
+        self._do(send)
 
     def advance(self, duration: Duration) -> None:
         """Let time pass for all timers, and handle those that become due, in order."""
-        self._do(partial(self._exchange.advance, seconds(duration)))
+        self._do(partial(self._scheduler.advance, seconds(duration)))
 
     def stop(self) -> None:
         """Call each `on_stop`, and end the threads."""
         if not self._stopped:
             try:
-                self._do(self._exchange.close)
+                self._do(self._scheduler.close)
             finally:
                 self._stopped = True
                 self._loop.end_thread()
@@ -158,7 +174,7 @@ class LocalActors:
                 definition = ActorClass(message.ref, message.args, message.kwargs, message.type, offer.calls)
                 if error := definition.without_first_state():
                     raise error
-                self._exchange.register(offer, definition)
+                self._scheduler.register(offer, definition)
 
         self._do(register_all)
 
@@ -169,7 +185,7 @@ class LocalActors:
             result = step()
             if inspect.iscoroutine(result):
                 result = await result
-            await self._exchange.settle()
+            await self._scheduler.settle()
             return result
 
         if (call := CURRENT_CALL.get()) is not None and call.is_open:
@@ -178,7 +194,7 @@ class LocalActors:
             if self._stopped:
                 raise InvalidRequest("these LocalActors have stopped; use them inside their `with` block")
             result = self._loop.coroutines().run(settled(), lambda cancel: None)
-            errors, self._exchange.errors = self._exchange.errors, []
+            errors, self._node.errors = self._node.errors, []
         if len(errors) > 1:
             raise BaseExceptionGroup(f"several calls have failed, first with {describe(errors[0])}", errors)
         if errors:
@@ -193,12 +209,18 @@ class _LocalAddress(ActorAddress[M_contra, R_co, S_co]):
 
     def _begin(self, content: object, asks: bool, timeout: Any = None, message_id: object = None) -> LightFuture[Output]:
         mail = mail_of(self.name, content, self._message_id if message_id is None else message_id, self._cls, self.key)
-        outcome: Output = self._actors._do(partial(self._actors._exchange.mail, self.name, mail._replace(asks=asks))).get()
-        if not asks or outcome.kind != "error":
-            return succeeded(outcome)
-        if outcome.target == NO_OUTCOME:
+        outcomes = self._actors._do(partial(self._post, mail._replace(asks=asks)))
+        (outcome,) = decode_outcomes(outcomes.get(timeout=0)).values()
+        if asks and outcome is None:
             return refused(AlreadyApplied(f"the actor {self.name!r} has handled a tell with this message_id, so there is no reply"))
-        return refused(error_of(self.name, outcome))
+        return refused(error_of(self.name, outcome)) if asks and outcome and outcome.kind == "error" else succeeded(outcome)
+
+    def _post(self, mail: Mail) -> LightFuture[bytes]:
+        node = self._actors._node
+        ticket = mail.ticket or number_key(next(node.numbers))
+        node.send(self.name, mail._replace(ticket=ticket))
+        self._actors._scheduler.expect(self.name, self.key)
+        return node.read("outcomes", pack(([ticket], 1)))
 
     def state(self) -> S_co:
-        return cast(S_co, read_state(self._cls, self._actors._do(partial(self._actors._exchange.state_of, self.name, self.key))))
+        return cast(S_co, read_state(self._cls, self._actors._do(partial(self._actors._node.state_of, Party(self.name, self.key)))))

@@ -1,0 +1,201 @@
+"""Runs the rules and the reads of a node in memory, with a clock that only a test moves."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import sys
+import time
+from collections import Counter, deque
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from types import SimpleNamespace
+from typing import Any, Final, TypeVar
+
+from coterie.actors.commands.progress import CommandProgress
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.running.tenure import LOG
+from coterie.actors.state import commands
+from coterie.actors.state.actors import commands as actors
+from coterie.actors.state.actors.asks import Party
+from coterie.actors.state.actors.key_queries import decode_key
+from coterie.actors.state.actors.node import ActorReads
+from coterie.actors.state.actors.receipts import MAX_STEP
+from coterie.actors.state.actors.schedule import Schedule
+from coterie.actors.state.actors.timers import Due, due_key, timer_key
+from coterie.actors.state.limits import SetLimits
+from coterie.actors.state.messages import DeliveryRules
+from coterie.actors.state.positions import PREFIX
+from coterie.actors.state.state import SharedState
+from coterie.actors.state.tables import pack, time_key
+from coterie.proto import dead_letter
+
+NAME: Final = "local"  # of the node, and of its one process
+RULES: Final = DeliveryRules(letters="coterie.local/refused")  # no application publishes there
+UNLIMITED: Final = 1 << 20  # actors, and slots for keys
+Item = TypeVar("Item", actors.Mail, actors.Output)
+
+
+class _ChosenTimer(Schedule):
+    """Lets `FireTimers` fire one given timer.
+
+    The calls of a test take no time. So timers are due together that would follow each other in a cluster.
+    """
+
+    chosen: tuple[str, Due]
+
+    def take_due(self, most: int) -> Iterator[tuple[str, Due]]:
+        name, due = self.chosen
+        self._timers[name].unfile(due)
+        yield name, due
+
+
+class LocalNode:
+    """Each command takes effect at once. Only one thread at a time may use it."""
+
+    def __init__(self) -> None:
+        self._state = SharedState()
+        self.table = self._state.actors
+        self._schedule = self.table.schedule = _ChosenTimer(self.table.timers, self.table.clock)
+        ports: Any = SimpleNamespace(now=lambda: 0.0, wall=time.time, log=LOG)  # no read ever times out
+        self._reads = ActorReads(NAME, self._state, ports, CommandProgress(0.0), lambda *_: LightFuture())
+        self.entry = 0  # of the log. Each sender begins a new one, so that it orders the messages of all actors
+        self.errors: list[BaseException] = []  # that no caller gets
+        self.began = math.ceil(time.time() * 1000)
+        self.passed = 0.0  # seconds, by `advance`
+        self._now = self.began  # their sum, in milliseconds
+        self.ranks: dict[tuple[str, str, str], int] = {}  # by actor, key and name. They order the timers that are due together
+        self.numbers = itertools.count(1)
+        self.tokens: dict[str, int] = {}  # of each actor's lock
+        self._topics: dict[str, str] = {}  # the pattern of each actor that has one
+        self._seqs: Counter[str] = Counter()  # by topic
+        self.records: dict[str, deque[actors.Message]] = {}  # that each actor has yet to handle
+        self._granted: Counter[str] = Counter()  # the number of each class's latest grant
+        self._grants: dict[Party, actors.Delivery] = {}  # whose turns have not begun
+
+    def apply(self, op: str, data: bytes) -> bytes:
+        """Apply an encoded command, answer the reads that wait, and empty the outbox."""
+        self.table.clock.entry = self.entry
+        self.table.clock.time = (self._now + 0.25) / 1000  # so that no rounding changes the millisecond
+        result = self._state.apply(self._state.index + 1, op, data)
+        self._reads.applied(self._state.changes)
+        self._state.changes.clear()
+        self._reads.check(0.0)
+        if self.table.outbox:
+            for order, (output, *_) in enumerate(self.table.outbox):
+                if output.target == RULES.letters:
+                    self.errors.append(InvalidRequest((output.headers or {})[dead_letter.PREFIX + "reason"]))
+                elif output.kind == "publish":
+                    self.publish(output, order)
+            self.do(actors.SentOutbox(self.table.sent + len(self.table.outbox), 0, 0))
+        return result
+
+    def do(self, command: commands.Command) -> commands.Result:
+        result = commands.decode_result(self.apply(*commands.encode(command)))
+        if isinstance(result, commands.Refused):
+            raise InvalidRequest(result.text)
+        return result
+
+    def read(self, op: str, data: bytes) -> LightFuture[bytes]:
+        reply: LightFuture[bytes] = LightFuture()
+        self._reads.read(op, data, reply)
+        return reply
+
+    def query(self, op: str, *values: object) -> bytes:
+        return self.read(op, pack(values)).get(timeout=0)
+
+    def state_of(self, party: Party) -> bytes | None:
+        report = decode_key(self.query("key", *party, False))
+        if report.refusal:
+            raise InvalidRequest(report.refusal)
+        return report.state if party.key else self.table.state_of(party.actor)
+
+    # -- turns ------------------------------------------------------------------------------------------------------------------
+
+    def register(self, name: str, keyed: bool, topics: str) -> None:
+        self.lock(name, actors.KEYS if keyed else PREFIX)
+        self.do(SetLimits())  # after the lock, so that the first token is 1
+        self.do(actors.BeginFormat11())
+        self.do(actors.RegisterActor(name, most=UNLIMITED, keyed=keyed))
+        self.records[name] = deque()
+        if keyed:
+            self.store_keys(name)
+        elif topics:
+            self._topics[name] = topics
+
+    def lock(self, name: str, prefix: str = PREFIX) -> None:
+        """Give an actor a new token."""
+        if name in self.tokens:
+            self.do(commands.BreakLock(prefix + name))
+        self.do(commands.Acquire(prefix + name, NAME, NAME, 1, 10))
+        self.tokens[name] = self._state.revision
+
+    def store_keys(self, name: str, *steps: actors.KeyStep) -> None:
+        self.do(actors.KeySteps(name, actors.KEYS + name, self.tokens[name], UNLIMITED, list(steps), RULES.letters))
+
+    def take_grant(self, party: Party) -> actors.Delivery | None:
+        name = party.actor
+        while party not in self._grants:
+            page = actors.decode_deliveries(self.query("grants", name, actors.KEYS + name, self._granted[name], 0))
+            if not page.grants:
+                return None
+            self._granted[name] = page.grants[-1].grant
+            self._grants |= {Party(name, each.key): each for each in page.grants}
+        return self._grants.pop(party)
+
+    # -- messages ---------------------------------------------------------------------------------------------------------------
+
+    def send(self, name: str, mail: actors.Mail) -> None:
+        """Add a message of the test. Raises InvalidRequest."""
+        self.entry += 1
+        if isinstance(result := self.do(actors.SendMail(name, [without_margin(mail)])), commands.Declined):
+            if mail.asks:
+                raise InvalidRequest(result.reused[0])
+            LOG.warning("a tell was dropped: %s", result.reused[0])
+
+    def subscribers(self, topic: str) -> list[str]:
+        return [name for name, pattern in self._topics.items() if fnmatchcase(topic, pattern)]
+
+    def publish(self, record: actors.Output, order: int = 0) -> None:
+        topic = record.target
+        self._seqs[topic] += 1
+        for name in self.subscribers(topic):
+            self.records[name].append(actors.Message(self.entry, order, topic, self._seqs[topic], 0.0, record.data, record.headers))
+
+    def fetch(self, name: str) -> bytes:
+        """Return the next `Page` of a named actor, from its mailbox and its topics."""
+        mail, more = self.table.mail(name, self.table[name].handled)
+        return pack(actors.Page(sorted([*mail, *self.records[name]])[: len(mail) if more else None]))
+
+    # -- time -------------------------------------------------------------------------------------------------------------------
+
+    def advance(self, seconds: float) -> Iterator[tuple[Party, str]]:
+        """Fire each due timer, and yield its actor and its name. Handle its message then."""
+        end = self.passed + seconds
+        while (moment := self._schedule.find_next()) <= self._moment(end):
+            self._move_to(max(self.passed, (moment - self.began) / 1000))
+            filed = [(name, due) for name, timers in self.table.timers.items() for _, due in timers.due.items(high=time_key(moment + 1))]
+            for name, due in sorted(filed, key=lambda each: self.ranks[each[0], each[1].key, each[1].name]):
+                if self.table.timers[name].due.get(due_key(due)):  # an earlier one may have cancelled it
+                    self.entry += 1
+                    self._schedule.chosen = name, due
+                    self.do(actors.FireTimers())
+                    if self.table.timers[name].rows[timer_key(due.key, due.name)].seq:  # otherwise it was postponed
+                        yield Party(name, due.key), due.name
+        self._move_to(end)
+
+    def _moment(self, passed: float) -> int:
+        return self.began + math.floor(passed * 1000 + 0.001)  # a sum of floats may fall just short
+
+    def _move_to(self, passed: float) -> None:
+        self.passed = passed
+        end = self._moment(passed)
+        while self._now < end:  # the receipts take a longer step for a wrong clock
+            self._now = min(self._now + MAX_STEP, end) if self.table.receipts.expiring else end
+            self.table.receipts.advance(self._now / 1000, sys.maxsize)
+
+
+def without_margin(item: Item) -> Item:
+    """Let a `message_id` count no longer than a cluster promises."""
+    return item._replace(keep=actors.ID_TIME + 1) if item.keep else item

@@ -1,0 +1,280 @@
+"""Decides which of the `LocalActors` runs next, and in which thread.
+
+All of it belongs to one event loop. Other threads enter only through `_soon`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+from functools import partial
+from typing import Any
+
+from pykka.messages import _ActorStop
+
+from coterie.actors.errors import CoterieError, InvalidRequest
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.definition import ActorClass, Offer
+from coterie.actors.service.actors.encoding.outputs import Tell, ask_of
+from coterie.actors.service.actors.inside.call import ActorCall, Envelope, fail
+from coterie.actors.service.actors.running.contexts import in_context
+from coterie.actors.service.actors.running.instance import Instance, Work
+from coterie.actors.service.actors.testing.local_node import LocalNode, without_margin
+from coterie.actors.service.actors.testing.local_runner import LocalRunner, awaited
+from coterie.actors.service.actors.turns.asks import Asked
+from coterie.actors.service.actors.turns.named_turn import NamedTurn
+from coterie.actors.service.actors.turns.turn import CallPhase, Effects
+from coterie.actors.state.actors.asks import Party
+from coterie.actors.state.actors.commands import Output, key_in
+from coterie.transport.interruptions import ignoring_errors
+
+Job = Callable[[], Coroutine[Any, Any, None]]
+
+
+class Scheduler:
+    """Runs one tell at a time, together with the asks that it causes."""
+
+    def __init__(self) -> None:
+        self.node = LocalNode()
+        self.published: list[tuple[str, Any]] = []
+        self.enqueued: list[tuple[Callable[..., object], tuple[object, ...], dict[str, object]]] = []
+        self._classes: dict[str, ActorClass] = {}
+        self._runners: dict[Party, _ScheduledRunner] = {}
+        self._record_ids: set[tuple[str, str | None]] = set()
+        self.jobs: deque[Job] = deque()  # in the order of the commits that have caused them
+        self._tasks: set[asyncio.Task[None]] = set()  # they end before the next job begins
+        self.key_threads = ThreadPoolExecutor(sys.maxsize, "coterie/local-keys")  # each link of a chain of asks needs one
+        self.slot = asyncio.Lock()  # plain calls share one, so that the order of their effects is always the same
+
+    def register(self, offer: Offer, definition: ActorClass) -> None:
+        if offer.name in self._classes:
+            raise InvalidRequest(f"an actor with the name {offer.name!r} is registered already; pass another name=…")
+        self._classes[offer.name] = definition
+        self.node.register(offer.name, bool(offer.concurrency), offer.topics)
+        if not offer.concurrency:
+            self._runner(Party(offer.name, "")).post(None)
+
+    def _runner(self, party: Party) -> _ScheduledRunner:
+        if party not in self._runners:
+            self._runners[party] = _ScheduledRunner(self, party, self._classes[party.actor])
+        return self._runners[party]
+
+    def expect(self, name: str, key: str = "") -> Job:
+        """Plan a call for the message that the current entry may give an actor."""
+        return self._runner(Party(name, key)).post(self.node.entry)
+
+    def route(self, output: Output, value: Any) -> bool:
+        if output.kind == "enqueue":
+            self.enqueued.append(value[1:])
+            return False
+        if output.kind == "publish":
+            if output.message_id is not None and (output.target, output.message_id) in self._record_ids:
+                return False
+            self._record_ids.add((output.target, output.message_id))
+            self.published.append((output.target, value))
+            for name in self.node.subscribers(output.target):
+                self.expect(name)
+        elif not self.node.table.refusal_for(output.target, output.headers):
+            self.expect(output.target, key_in(output.headers))
+        return True
+
+    def spawn(self, job: Job) -> None:
+        self._tasks.add(asyncio.create_task(job(), context=Context()))
+
+    async def settle(self) -> None:
+        """Handle all messages, also those that follow."""
+        while self._tasks or self.jobs:
+            await (self._tasks.pop() if self._tasks else self.jobs.popleft()())
+
+    async def advance(self, seconds: float) -> None:
+        """Fire the due timers. After an error, the clock stays at the time of its timer."""
+        await self.settle()
+        for party, name in () if self.node.errors else self.node.advance(seconds):
+            self.node.ranks[*party, name] = next(self.node.numbers)  # its next tick follows the timers that are set by now
+            self.expect(*party)
+            await self.settle()
+            if self.node.errors:
+                return
+
+    async def close(self) -> None:
+        for runner in list(self._runners.values()):
+            await runner.stop()
+        for threads in {runner.threads for runner in self._runners.values()}:
+            threads.shutdown(wait=False)
+
+
+class _ScheduledRunner(LocalRunner):
+    def __init__(self, scheduler: Scheduler, party: Party, definition: ActorClass) -> None:
+        super().__init__(scheduler.node, party, definition, scheduler.route)
+        self._scheduler = scheduler
+        self._soon = partial(asyncio.get_running_loop().call_soon_threadsafe, context=Context())
+        self.threads = scheduler.key_threads if party.key else ThreadPoolExecutor(1, "coterie/local-actor")
+        self._planned: deque[int | None] = deque()  # see `post`
+        self._done = 0  # the calls that have left `_planned`
+        self._busy = asyncio.Lock()
+        self._has_slot = False
+
+    # -- calls ------------------------------------------------------------------------------------------------------------------
+
+    def post(self, entry: int | None) -> Job:
+        """Plan a call for a message of an entry. None: for the start or `actor_ref`."""
+        self._planned.append(entry)
+        self._scheduler.jobs.append(job := partial(self._handle_up_to, self._done + len(self._planned)))
+        return job
+
+    async def _handle_up_to(self, number: int) -> None:
+        async with self._busy:
+            while self._done < number:
+                self._done += 1
+                await asyncio.create_task(self._handle(self._planned.popleft()))  # a call may cancel its own task
+
+    async def _handle(self, entry: int | None) -> None:
+        message = None if entry is None else self.take(entry)
+        if entry is not None and message is None:  # the node has recognized a repeat
+            return
+        try:
+            instance = self.instance or await self._start(entry)
+            if message is not None:
+                await self._perform(self.work_for(message))
+            elif not instance.actor.actor_inbox.empty():
+                await self._handle_envelope(instance.actor, instance.actor.actor_inbox.get())
+        except BaseException as error:  # noqa: BLE001 - also the `pytest.fail` of an actor must reach the test
+            if not (message is not None and message.asks and isinstance(error, Exception)):
+                self._note(error)
+            self.fail(error)
+
+    def _note(self, error: BaseException) -> None:
+        with ignoring_errors():  # its class may be frozen
+            error.add_note(f"in the actor {self.party}, where no caller gets this error")
+        self._node.errors.append(error)
+
+    async def _start(self, entry: int | None) -> Instance:
+        self.begin_start()
+        effects = Effects()
+        try:
+            instance: Instance = await self._run(partial(self.create, self._node.state_of(self.party), self._ask))
+            if self.definition.state is not None:
+                instance.actor.actor_inbox.arrived = partial(self._soon, self.post, None)
+            _, effects = await self._run(partial(self.call, instance.start))
+        except BaseException:
+            self.instance = None
+            raise
+        finally:
+            self.commit(effects, starts=True)
+            if entry is not None:  # a named actor has a new turn now
+                self.take(entry)
+        return instance
+
+    async def _handle_envelope(self, actor: Any, envelope: Envelope) -> None:
+        assert self.turn is not None
+        result = None
+        try:
+            if isinstance(envelope.message, _ActorStop):
+                await self.stop()
+            else:
+                self.turn.begin()
+                result = await self._perform(Work(partial(actor._handle_receive, envelope.message)))
+        except Exception as error:
+            if envelope.reply_to is None:
+                raise
+            self.fail(error)
+            fail(envelope.reply_to, error)
+        else:
+            if envelope.reply_to is not None:
+                envelope.reply_to.set(result)
+
+    async def _perform(self, work: Work) -> object:
+        result, effects = await self._run(partial(self.call, work))
+        self.commit(effects)
+        if effects.deletes:
+            await self.stop()
+        return result
+
+    async def stop(self) -> None:
+        instance, self.instance = self.instance, None
+        if instance is not None:
+            instance.actor.actor_stopped.set()
+            try:
+                await self._run(instance.actor.on_stop)
+            except BaseException as error:  # noqa: BLE001 - the others must stop too
+                self._note(error)
+
+    async def _run(self, function: Callable[[], object]) -> Any:
+        if self.definition.is_async:
+            return await in_context(self.context, awaited(function))
+        await self._take_slot()
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self.threads, self.context.run, function)
+        finally:
+            self._free_slot()
+
+    async def _take_slot(self) -> None:
+        await self._scheduler.slot.acquire()
+        self._has_slot = True
+
+    def _free_slot(self) -> None:
+        if self._has_slot:
+            self._has_slot = False
+            self._scheduler.slot.release()
+
+    def _send_alone(self, sent: Iterable[tuple[Output, object]]) -> None:
+        async def send() -> None:
+            async with self._busy:  # as in a cluster, it doesn't overtake the current call
+                assert isinstance(self.turn, NamedTurn)
+                self.turn.send_alone(self._routed(sent))
+                self.flush()
+
+        self._soon(self._scheduler.spawn, send)
+
+    # -- asks -------------------------------------------------------------------------------------------------------------------
+
+    def _ask(self, call: ActorCall, sent: Tell) -> Asked:
+        call.check_open("ask")
+        ask = ask_of(sent)
+        asked = Asked(ask._replace(mail=without_margin(ask.mail)), blocks=not self.definition.is_async)
+        asked.give_up = partial(self._soon, self._give_up, asked)
+        self._soon(self._begin_ask, call, asked)
+        return asked
+
+    def _begin_ask(self, call: ActorCall, asked: Asked) -> None:
+        try:
+            call.check_open("ask")
+            assert self.turn is not None
+            self.turn.ask(asked, call.has_message)
+        except CoterieError as error:
+            asked.resolve(error)
+            return
+        if (waits := self.turn._waits) is not None:  # the limits of asks don't apply
+            waits._number = waits._size = 0
+        self._node.entry += 1
+        self.flush()
+        if not asked.reply.done:
+            self._free_slot()
+            self._scheduler.spawn(self._scheduler.expect(asked.ask.actor, key_in(asked.ask.mail.headers)))
+
+    def _give_up(self, asked: Asked, error: BaseException) -> None:
+        if self.turn is not None:
+            self.turn.stop_waiting(asked, error)
+            self.flush()
+
+    @property
+    def _is_waiting(self) -> bool:
+        return self.turn is not None and self.turn.call is CallPhase.WAITING
+
+    def _when_done(self, answer: LightFuture, callback: Callable[[LightFuture], object]) -> None:
+        super()._when_done(answer, callback)
+        if self._is_waiting and not answer.done:
+            answer.on_done(partial(self._scheduler.spawn, self._resume))
+
+    async def _resume(self) -> None:
+        """Give a call the answer to an ask. A plain one continues only with the slot."""
+        if not self.definition.is_async:
+            await self._take_slot()
+        has_waited = self._is_waiting
+        self.flush()
+        if self._is_waiting or not has_waited:  # another of its threads has asked too, or it has given up meanwhile
+            self._free_slot()
