@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from functools import cache, lru_cache, partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
 from coterie.actors.service import payloads
@@ -32,7 +32,7 @@ class Encoded(NamedTuple):
 
 
 def _name_of(value: object) -> str:
-    cls: Any = type(value)
+    cls = cast(type, type(value))
     return payloads.name_of(value) if cls in payloads.COLLECTIONS else _class_name(cls)
 
 
