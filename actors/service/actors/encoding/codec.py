@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from functools import cache, lru_cache, partial
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
 from coterie.actors.service import payloads
@@ -32,13 +32,7 @@ class Encoded(NamedTuple):
 
 
 def _name_of(value: object) -> str:
-    cls = cast(type, type(value))
-    return payloads.name_of(value) if cls in payloads.COLLECTIONS else _class_name(cls)
-
-
-@lru_cache(maxsize=4096)
-def _class_name(cls: type) -> str:
-    return BYTES if issubclass(cls, _BINARY) else payloads.class_name(cls)
+    return BYTES if isinstance(value, _BINARY) else payloads.name_of(value)
 
 
 def limited(what: str, data: bytes) -> bytes:
