@@ -120,7 +120,8 @@ def had_a_choice(call):
     return call["key"] and call["began"] == call["ended"] and call["began"] in SIDE_BY_SIDE
 
 
-@pytest.mark.parametrize("change", CHANGES)
+# The rollback of an added field removes one too, so the quick run leaves out the removals.
+@pytest.mark.parametrize("change", [pytest.param(each, marks=pytest.mark.long) if each.startswith("remove") else each for each in CHANGES])
 def test_no_acknowledged_value_changes_in_silence(cluster, site, change):
     deploy_and_roll_back(site, change)
     calls = site.calls()
