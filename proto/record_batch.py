@@ -35,7 +35,7 @@ RULES: Final = 7  # the commands from `set_task_policy` on, likewise
 TABLES: Final = 8  # the commands from `set_limits` on, likewise
 ACTORS: Final = 9  # the commands of actors, likewise
 CALLS: Final = 10  # the methods, tasks, keys and timers of actors, likewise
-DEPLOYS: Final = 11  # the stored retries of actors, and receipts that know their method, likewise
+DEPLOYS: Final = 11  # the stored retries and the journals of actors, and receipts that know their method, likewise
 RESERVED_TOPICS: Final = ("coterie.commands", "coterie.state")  # the channels of `command`
 MAX_NAME: Final = 255  # bytes of UTF-8 in a topic, and in a message id
 MAX_RECORDS: Final = 65_536  # records in a batch; this also limits the memory that the decoder reserves for a list
@@ -47,6 +47,7 @@ KEY_HEADER: Final = "\x1fk"  # the key of the actor for which a message is meant
 TIMER_HEADER: Final = "\x1ft"  # the timer that has sent a message
 NUMBER_HEADER: Final = "\x1fn"  # the `seq` that an actor sees, if a restore has made it differ from the place in the mailbox
 HIDDEN_HEADERS: Final = frozenset((CLASS_HEADER, ORDER_HEADER, KEY_HEADER, TIMER_HEADER, NUMBER_HEADER))
+IDENTITY_HEADER: Final = "dead-letter-identity"  # of an actor's message that runs again. A requeue publishes it, so it isn't hidden
 
 EntryKind = Literal["batch", "roster", "topics", "unknown"]
 Record = Any  # bytes, or [bytes, str | None, dict[str, str] | None]

@@ -30,7 +30,7 @@ from coterie.actors.state import messages as shared_state
 from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, MAILBOX, Mail, SendMail, ticket_of
 from coterie.actors.state.commands import Declined, Refused, decode_result
 from coterie.proto.dead_letter import FIELDS, PARTIAL, PREFIX, letter_headers
-from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER, Record, content_of, visible
+from coterie.proto.record_batch import CLASS_HEADER, IDENTITY_HEADER, KEY_HEADER, Record, content_of, visible
 from coterie.transport.logs import Log
 
 _LOG: Final = Log("coterie.handler")
@@ -357,12 +357,14 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
 
     def _send(self, request: Requeue, reply: LightFuture | None) -> None:
         try:
-            letter, class_name = self._find(request.letter)
+            letter, record = self._find(request.letter)
         except InvalidRequest as error:
             if reply is not None and not reply.done:
                 reply.fail(error)
             return
-        publish = requeued(letter, class_name)
+        publish = requeued(letter, _class_of(record))
+        if identity := (content_of(record)[1] or {}).get(IDENTITY_HEADER):  # an actor's message finds its outcomes by this
+            publish.headers = (publish.headers or {}) | {IDENTITY_HEADER: identity}
         publish.timeout = request.timeout
         (self._to_mailbox(publish, letter.key) if publish.topic.startswith(MAILBOX) else self._publish(publish)).pass_to(reply)
 
@@ -381,8 +383,8 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
 
         return then(self._state(shared_state.request(SendMail(actor, [mail]), publish.timeout)), published)
 
-    def _find(self, number: int) -> tuple[DeadLetter, str]:
-        """Return a letter, and the class of its record."""
+    def _find(self, number: int) -> tuple[DeadLetter, Record]:
+        """Return a letter, and its record."""
         first, end = self._bounds()
         if first <= number < end:
             for _, letter, record in self._backwards(number, number + 1):
@@ -391,7 +393,7 @@ class DeadLetterService(Actor[DeadLetters | Requeue]):
                         f"letter={number} has only a part of its value; correct the actor, and let it send the value again"
                     )
                 if letter is not None:
-                    return letter, _class_of(record)
+                    return letter, record
         held = f"{first} to {end - 1}" if end > first else "none"
         raise InvalidRequest(f"letter={number}: this node has no such dead letter; the numbers in {self._topic!r} are: {held}")
 

@@ -20,9 +20,10 @@ from coterie.actors.delivery.cluster_wide import ClusterConsumer, ClusterLinks
 from coterie.actors.delivery.consumer import DeliveryContext
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.disk.lmdb_env import Damaged
+from coterie.actors.handler_messages import FOR_HANDLER
 from coterie.actors.messages import ReplicationGap
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.actors.commands import Message, Page, decode_page, size_of
+from coterie.actors.state.actors.commands import Message, Page, decode_page, has_identity, size_of
 from coterie.actors.state.actors.mailbox import PAGE_BYTES, PAGE_MESSAGES
 from coterie.actors.state.messages import FetchMessages, StateRead
 from coterie.actors.state.tables import pack
@@ -101,6 +102,12 @@ class Feed:
                 return
             if message.entry > horizon or size >= PAGE_BYTES or len(messages) == PAGE_MESSAGES:
                 break
+            if (
+                not fetch.request.keeps_outcomes
+                and has_identity(message)
+                and (message.headers or {}).get(FOR_HANDLER) == fetch.request.actor
+            ):
+                break  # a process of 0.7.0 would miss its outcomes
             messages.append(message)
             size += size_of(message)
         if messages:
@@ -119,6 +126,8 @@ class Feed:
 
     def _in_order(self, mail: Page) -> Iterator[Message]:
         """Yield the waiting messages, until the place of a further one is unknown."""
+        if mail.more and not mail.messages:  # the next message waits for a newer process
+            return
         heap: list[tuple[Place, Message | None, Source]] = []
         if mail.messages:
             heap.append((mail.messages[0][:4], None, iter([*mail.messages, None] if mail.more else mail.messages)))

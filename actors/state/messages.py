@@ -209,6 +209,7 @@ class FetchMessages(Request[bytes]):
     Attributes:
         after: The last handled message of the mailbox.
         revision: The records follow the actor's positions as of this revision.
+        keeps_outcomes: As in a `Checkpoint`. Nodes before 0.8.0 ignore this field.
     """
 
     harmless = True
@@ -218,6 +219,7 @@ class FetchMessages(Request[bytes]):
     after: int
     revision: int
     timeout: float | None = None
+    keeps_outcomes: bool = False
 
 
 @attrs.define(frozen=True)

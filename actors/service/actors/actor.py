@@ -53,6 +53,16 @@ class StatefulActor(Generic[S]):
     def _create_actor_inbox() -> Any:
         return Inbox()
 
+    if not TYPE_CHECKING:
+        state = GuardedState()
+
+        def __init_subclass__(cls, **kwargs: object) -> None:
+            super().__init_subclass__(**kwargs)
+            own = [vars(base)["state"] for base in cls.__mro__ if base is not StatefulActor and "state" in vars(base)]
+            # A value would hide the guard, and the guard would hide the attribute of a later base class.
+            if own and not (hasattr(own[0], "__get__") and own[0] is inspect.getattr_static(cls, "state")):
+                cls.state = own[0] if hasattr(own[0], "__get__") else GuardedState(own[0])
+
     @classmethod
     def start(cls, *args: object, **kwargs: object) -> Never:
         """Raise InvalidRequest, because only the cluster starts such an actor."""
@@ -117,12 +127,4 @@ class AsyncClusterActor(StatefulActor[S], _ActorWithCoroutines):
     """
 
     node: AsyncActorNode
-    if not TYPE_CHECKING:
-        state = GuardedState()
-
-        def __init_subclass__(cls, **kwargs: object) -> None:
-            super().__init_subclass__(**kwargs)
-            if not hasattr(first := inspect.getattr_static(cls, "state"), "__get__"):  # it would hide the guard
-                cls.state = GuardedState(first)
-
     _coterie_awaits = True

@@ -1,6 +1,6 @@
 """The rules for asks between actors. Pure code.
 
-An ask is *open* until its reply exists, and then its answer is a row. Both stay until the caller's message ends, so a message that runs
+An ask is *open* until its reply exists, and then its answer is a row. Both stay for as long as `journals` says, so a message that runs
 again sends nothing twice. The open asks are the edges among which we look for circles.
 """
 
@@ -75,6 +75,7 @@ class Answer(NamedTuple):
 
 
 ANSWERS: Final = Kind[Answer](b"Q", pack, msgspec.msgpack.Decoder(Answer).decode)  # by key and id, for each actor
+KEPT: Final = Kind[Answer](b"Z", pack, ANSWERS.decode)  # likewise. From format 11 on, the outcomes of stored messages are here instead
 _decode_open: Final = msgspec.msgpack.Decoder(list[OpenAsk]).decode
 
 
@@ -115,7 +116,8 @@ class Asks:
 
     Attributes:
         open: {caller: {id: ask}}, oldest first. No inner dictionary is empty.
-        answers, waiters: By the name of the caller.
+        answers, kept, waiters: By the name of the caller.
+        on_answer: Called for each answer that goes into `kept`.
     """
 
     def __init__(self, tables: Tables, directory: Directory, changed: Callable[[Settled], object]) -> None:
@@ -124,12 +126,15 @@ class Asks:
         self._changed = changed
         self.open: dict[Party, dict[bytes, OpenAsk]] = {}
         self.answers: dict[str, Table[Answer]] = {}
+        self.kept: dict[str, Table[Answer]] = {}
+        self.on_answer: Callable[[OpenAsk, Output], object] = lambda ask, reply: None
         self.waiters: dict[str, Waiters] = {}
         self._by_ticket: dict[bytes, list[OpenAsk]] = {}  # callers share a ticket if they give the same `message_id`
         self._awaited: Counter[Party] = Counter()  # the edges that lead to each callee
 
     def add_actor(self, name: str) -> None:
         self.answers[name] = self._tables.open(ANSWERS, text_key(name))
+        self.kept[name] = self._tables.open(KEPT, text_key(name))
         self.waiters[name] = Waiters()
 
     # -- reads ------------------------------------------------------------------------------------------------------------------
@@ -155,8 +160,13 @@ class Asks:
         return known.reply if isinstance(known, Answer) else None
 
     def _stored(self, caller: Party, ask_id: bytes) -> Answer | None:
-        answers = self.answers.get(caller.actor)
-        return answers.get(text_key(caller.key) + ask_id) if answers else None
+        for answers in (self.kept.get(caller.actor), self.answers.get(caller.actor)):
+            if answers and (answer := answers.get(text_key(caller.key) + ask_id)) is not None:
+                return answer
+        return None
+
+    def waiting_for(self, ticket: bytes) -> list[OpenAsk]:
+        return self._by_ticket.get(ticket, [])
 
     def _path(self, start: Party, goal: Party) -> list[Party]:
         """Return a shortest chain of waiting actors from one to the other, or []."""
@@ -246,6 +256,11 @@ class Asks:
         elif (answer := self._stored(caller, ask_id)) is not None and not answer.origin.seq:
             self.answers[caller.actor].remove(text_key(caller.key) + ask_id)
 
+    def drop(self, caller: Party, ask_id: bytes) -> None:
+        """Forget an ask if it is open. Its callee still handles the message."""
+        if (ask := self.open.get(caller, {}).get(ask_id)) is not None:
+            self._remove(ask)
+
     def forget(self, caller: Party, has_ended: Callable[[Origin], bool]) -> None:
         """Drop the asks and the answers of calls that never run again."""
         for ask in [ask for ask in self.open.get(caller, {}).values() if has_ended(ask.origin)]:
@@ -276,7 +291,10 @@ class Asks:
     def _answer(self, ask: OpenAsk, reply: Output | None) -> None:
         self._remove(ask)
         answer = Answer(ask.origin, ask.digest, reply or Output("error", NO_OUTCOME, b""))
-        self.answers[ask.caller.actor].add(text_key(ask.caller.key) + ask.id, answer)
+        is_kept = ask.origin.seq and self._directory.clock.format >= DEPLOYS
+        (self.kept if is_kept else self.answers)[ask.caller.actor].add(text_key(ask.caller.key) + ask.id, answer)
+        if is_kept:
+            self.on_answer(ask, answer.reply)
         self._changed(Settled(ask.id))
 
     # -- the open asks ----------------------------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ The annotations are the checks: a command that doesn't fit them is refused on ev
 
 from __future__ import annotations
 
+import re
 from hashlib import blake2b
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
@@ -12,8 +13,9 @@ import msgspec
 from msgspec import Meta
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.handler_messages import REQUEUED
 from coterie.proto.command import UnknownCommand
-from coterie.proto.record_batch import ACTORS, CALLS, CLASS_HEADER, DEPLOYS, KEY_HEADER, MAX_NAME, TIMER_HEADER
+from coterie.proto.record_batch import ACTORS, CALLS, CLASS_HEADER, DEPLOYS, IDENTITY_HEADER, KEY_HEADER, MAX_NAME, TIMER_HEADER
 from coterie.transport.escaping import as_argument
 
 VERSIONS: Final = {9: 5, 10: 6, 11: 7}  # {the format of the log that a command needs: its version}
@@ -28,13 +30,14 @@ MAX_MAIL: Final = 256  # messages in one command
 MAX_OUTPUTS: Final = 1 << 17  # in one command
 MAX_KEY: Final = 1024  # bytes of a key in UTF-8
 MAX_STEPS: Final = 4096  # in one command
-MAX_ASKS: Final = 20_000  # of one call
+MAX_ASKS: Final = 20_000  # asks and steps of one message
 MAX_METHODS: Final = 256  # in `KeySteps.waiting_methods`
 SUSPICIOUS: Final = 2  # turns without progress, after which a message may be what ends them
 OVERHEAD: Final = 128  # bytes that a message or an output counts besides its data and headers
 
 NO_STATE: Final = b"\0lost"  # `coterie recover` stores this for a lost state. It is no JSON, so no class can read it
 STATE_IS_LOST: Final = "damage on a disk has destroyed the state; replace or delete this key"
+SAME_NAMES: Final = "keep the keys, the methods and the names of steps the same in each attempt, as with self.node.uuid"
 
 # An error that answers an ask has one of these as its `target`, unless the callee has raised it.
 DEADLOCK: Final = "deadlock"
@@ -53,6 +56,8 @@ Data = Annotated[bytes, Meta(max_length=MAX_DATA)]
 Number = Annotated[int, Meta(ge=0, le=1 << 62)]
 Seconds = Annotated[int, Meta(ge=0, le=1 << 20)]
 Ticket = Annotated[bytes, Meta(max_length=16)]  # identifies a message for repeats and for its reply. Empty: nothing does
+Id = Annotated[bytes, Meta(min_length=16, max_length=16)]  # of an ask or a step
+Timeout = Annotated[float, Meta(ge=0, le=1 << 40)]  # seconds that a call of the class may take. 0: it has no limit
 Headers = Annotated[dict[str, str], Meta(max_length=128)] | None
 # "retrying": a message fails. "hung": a call doesn't return. "failed": the instance could not start. "stopped": it has stopped itself.
 Condition = Literal["running", "retrying", "hung", "failed", "stopped"]
@@ -73,8 +78,8 @@ class Mail(NamedTuple):
 class Ask(NamedTuple):
     """A message for whose reply an actor waits. The same `id` sends it only once."""
 
-    id: Annotated[bytes, Meta(min_length=16, max_length=16)]
-    topic: Text  # this and `seq` name the caller's message
+    id: Id
+    topic: Text  # this and `seq` are those of the `Identity` of the caller's message
     seq: Number  # 0: the call has no stored message
     digest: Ticket  # of the arguments
     actor: Name
@@ -94,6 +99,31 @@ class Message(NamedTuple):
     headers: dict[str, str] | None = None
     asks: bool = False
     missed: int = 0  # how many of those missing records the actor should have got
+
+
+_IDENTITY: Final = re.compile(r"([01]) ([0-9]{1,18}) ([0-9]{1,18}\.[0-9]{1,20}) (.*)", re.DOTALL)
+
+
+class Identity(NamedTuple):
+    """Where and when a message has first arrived. It keeps that through a requeue."""
+
+    topic: str
+    seq: int
+    time: float  # so that its `uuid` differs from that of another cluster, or of one before a restore
+    is_kept: bool = False  # it had a journal when it failed. If that is gone, it must not run
+
+    def __str__(self) -> str:
+        return f"{self.is_kept:d} {self.seq} {self.time:.3f} {self.topic}"
+
+    @classmethod
+    def parse(cls, header: str) -> Identity | None:
+        found = _IDENTITY.fullmatch(header)
+        return None if found is None else cls(found[4], int(found[2]), float(found[3]), found[1] == "1")
+
+    @classmethod
+    def of(cls, message: Message) -> Identity:
+        earlier = cls.parse(message.headers[IDENTITY_HEADER]) if message.headers and has_identity(message) else None
+        return earlier or cls(message.topic, message.seq, message.time)
 
 
 class Waiting(NamedTuple):
@@ -153,6 +183,49 @@ class Output(NamedTuple):
     message_id: Name | None = None
     ticket: Ticket = b""  # this and `keep` are those of a `Mail`
     keep: Seconds = 0
+
+
+class Step(NamedTuple):
+    """An outside call whose result the cluster keeps. See `Ask` for the fields."""
+
+    id: Id
+    topic: Text
+    seq: Number
+    name: Name
+
+
+class Got(NamedTuple):
+    """The outcomes that a call has got, in their order."""
+
+    topic: Text
+    seq: Number
+    ids: list[Id]
+    is_final: bool  # the call has then begun another ask or step
+
+
+class Notes(msgspec.Struct, array_like=True):
+    """The part of a commit that concerns journals."""
+
+    results: list[tuple[Step, Output]] = []
+    got: list[Got] = []
+    ended: list[tuple[Text, Number]] = []  # the identities of the requeued records that the commit moves past
+    unused: Text = ""  # describes outcomes that the last attempt at a message has not asked for
+    steps: list[Step] = []  # those that begin. Like the asks, they belong to the call that follows the handled messages
+    meanings: dict[Id, Ticket] = {}  # of the asks
+
+
+class Recorded(NamedTuple):
+    """An entry of a journal, as the next attempt at its message reads it."""
+
+    id: bytes
+    digest: bytes
+    meaning: bytes
+    kind: bytes  # a digest of an ask's callee, key and label
+    callee: str  # "": a step, or an answer of format 10
+    label: str
+    size: int = 0  # of its outcome. 0: it has none
+    order: int = 0  # sorts the outcomes as the call has first got them. 0: unknown
+    is_void: bool = False  # it has left no effect in the cluster, so the attempt is free to do something else
 
 
 class Attempt(NamedTuple):
@@ -240,6 +313,12 @@ class ActorRecord(msgspec.Struct, array_like=True):
     needs_state: bool = False  # as in the latest `Checkpoint` or `KeySteps`
     dropped: str = ""  # describes the latest tell whose `message_id` another method had used
     dropped_at: float = 0.0
+    keeps_outcomes: bool = False  # as in the latest `Checkpoint`
+    timeout: float = 0.0  # as in that, or in the latest `KeySteps`
+    begun: tuple[tuple[str, int], ...] = ()  # the topic and seq of a named actor's waiting messages that have a journal
+    unused: str = ""  # the latest `Notes.unused`. It may quote the application's data
+    unused_at: float = 0.0
+    dismissed_at: int = 0  # when an operator last dismissed its dead letters, in milliseconds
 
 
 class RegisterActor(NamedTuple):
@@ -294,6 +373,9 @@ class Checkpoint(NamedTuple):
     # From format 11 on:
     retry: Retry | None = None  # each checkpoint repeats it while that message is the first
     needs_state: bool = False  # the class can have a state, but has no first one
+    keeps_outcomes: bool = False  # the process reads journals, unlike one of 0.7.0
+    timeout: Timeout = 0.0
+    notes: Notes | None = None
 
 
 class KeyStep(NamedTuple):
@@ -314,6 +396,7 @@ class KeyStep(NamedTuple):
     attempt: Attempt | None = None
     withdrawn: tuple[Ticket, ...] = ()
     asks: tuple[Ask, ...] = ()
+    notes: Notes | None = None  # from format 11 on
 
 
 class KeySteps(NamedTuple):
@@ -334,7 +417,9 @@ class KeySteps(NamedTuple):
     # From format 11 on:
     # Values of `CLASS_HEADER`, or "" for plain data. If there are any, the slots are also for keys whose first message is none of them.
     waiting_methods: Annotated[tuple[str, ...], Meta(max_length=MAX_METHODS)] = ()
-    needs_state: bool = False  # as in `Checkpoint`
+    needs_state: bool = False  # this and the next two are as in `Checkpoint`
+    keeps_outcomes: bool = False
+    timeout: Timeout = 0.0
 
 
 class RecallKeys(NamedTuple):
@@ -449,6 +534,7 @@ _VERSIONED: Final = msgspec.msgpack.Decoder(tuple[int, bytes])
 decode_page: Final = msgspec.msgpack.Decoder(Page).decode
 decode_actor: Final = msgspec.msgpack.Decoder(tuple[ActorRecord | None, bytes | None]).decode
 decode_deliveries: Final = msgspec.msgpack.Decoder(Deliveries).decode
+decode_journal: Final = msgspec.msgpack.Decoder(list[Recorded] | None).decode
 decode_outcomes: Final = msgspec.msgpack.Decoder(dict[bytes, Output | None]).decode
 
 
@@ -461,6 +547,12 @@ def method_in(headers: dict[str, str] | None) -> str:
     """Return the name of the method that a message calls, or ""."""
     name = label_in(headers)
     return name.removesuffix(METHOD) if name.endswith(METHOD) else ""
+
+
+def has_identity(message: Message) -> bool:
+    """Return whether a message has run before. A dead letter only quotes that header."""
+    headers = message.headers
+    return headers is not None and IDENTITY_HEADER in headers and (not message.topic or REQUEUED in headers)
 
 
 def key_in(headers: dict[str, str] | None) -> str:

@@ -6,7 +6,7 @@ granted while it has mail, so memory holds only the current grants, and a new wo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple
 
 import msgspec
@@ -14,7 +14,7 @@ import msgspec
 from coterie.actors.state.actors.commands import label_in
 from coterie.actors.state.actors.key_rows import AWAITED, COMMON, Head, KeyRows, SideLine
 from coterie.actors.state.tables import text_key
-from coterie.proto.record_batch import ACTORS
+from coterie.proto.record_batch import ACTORS, DEPLOYS
 
 MAX_PASSED: Final = 256  # keys that one command moves from one line to those of workers, and likewise to side lines
 
@@ -28,6 +28,7 @@ class Worker(msgspec.Struct, array_like=True):
     granted: int = 0  # the number of its latest grant
     only_awaited: bool = False  # so many of its calls wait that it takes only keys that another actor waits for
     waiting_methods: tuple[str, ...] = ()  # unless this is empty, it then also takes messages with other labels. From format 11 on
+    keeps_outcomes: bool = False  # likewise. False: its process has version 0.7.0
 
     def takes(self, label: str | None) -> bool:
         """Return whether it takes a message that no actor waits for. None: any such one."""
@@ -67,16 +68,24 @@ class Clock(msgspec.Struct):
 class Grants(dict[str, Grant]):
     """The grants of one class by key, and its workers."""
 
-    def __init__(self, rows: KeyRows, clock: Clock, changed: Callable[[KeysGranted], object], is_awaited: Callable[[str], bool]) -> None:
+    def __init__(
+        self,
+        rows: KeyRows,
+        clock: Clock,
+        changed: Callable[[KeysGranted], object],
+        is_awaited: Callable[[str], bool],
+        is_beyond_0_7: Callable[[Head], bool],
+    ) -> None:
         super().__init__()
         self._is_awaited = is_awaited
+        self._is_beyond_0_7 = is_beyond_0_7
         self._rows = rows
         self._clock = clock
         self._changed = changed
         self.workers: dict[str, Worker] = {}  # by lock
         self.held: dict[str, dict[str, Grant]] = {}  # {lock: {key: grant}}, oldest first
         self._weights: dict[str, int] = {}  # by lock, for the hash
-        self._own_lines: set[int] = set()  # of all workers
+        self._earlier: set[str] = set()  # the locks of the workers without `keeps_outcomes`
 
     @property
     def active(self) -> list[Worker]:
@@ -85,19 +94,32 @@ class Grants(dict[str, Grant]):
     def add_worker(self, worker: Worker) -> Worker:
         self.workers[worker.lock] = worker
         self.held[worker.lock] = {}
-        self._own_lines.add(worker.line)
+        if not worker.keeps_outcomes:
+            self._earlier.add(worker.lock)
         self._weights[worker.lock] = int.from_bytes(text_key(worker.process, worker.lock)[:8]) | 1
         return worker
 
     def remove_worker(self, lock: str) -> None:
         """Remove a worker that holds nothing."""
-        self._own_lines.remove(self.workers[lock].line)
+        self._earlier.discard(lock)
         del self.workers[lock], self.held[lock], self._weights[lock]
 
     def offer(self, worker: Worker, slots: int) -> None:
         if slots and not worker.slots:  # it may be able to read the states
             self.unpark()
         worker.slots = slots
+
+    def note_new(self, worker: Worker) -> None:
+        """Note that a worker reads journals."""
+        worker.keeps_outcomes = True
+        self._earlier.discard(worker.lock)
+        self.unpark()
+
+    def fit_for(self, head: Head) -> Collection[Worker]:
+        """Return the workers that would find all outcomes of a key's first message."""
+        if self._earlier and self._clock.format >= DEPLOYS and self._is_beyond_0_7(head):
+            return [worker for worker in self.workers.values() if worker.keeps_outcomes]
+        return self.workers.values()
 
     def unpark(self) -> None:
         """Give the parked keys a new try. Their line becomes one for any worker."""
@@ -115,7 +137,7 @@ class Grants(dict[str, Grant]):
 
     def place(self, head: Head) -> None:
         """Grant a key that is ready, or else let it wait in line."""
-        free = [] if head.declined or self._others_wait() else self._willing(self._free(self.workers.values()), head)
+        free = [] if head.declined or self._others_wait() else self._willing(self._free(self.fit_for(head)), head)
         if free:
             self._grant(head, self._preferred(head, free))
         else:
@@ -183,8 +205,12 @@ class Grants(dict[str, Grant]):
 
     def _grant_or_pass_on(self, head: Head, willing: list[Worker]) -> bool:
         """Grant a key, or return False if it must wait for a worker that hasn't declined it."""
-        able = [worker for worker in self.workers.values() if worker.line not in head.declined]
-        if candidates := [worker for worker in willing if worker in able] if able else willing:
+        if not (fit := list(self.fit_for(head))):
+            self._rows.set_error(head, "its message has stored outcomes that version 0.7.0 can't read; start a process of a later version")
+            self._rows.join(head, self._rows.counters.parked)
+            return False
+        able = [worker for worker in fit if worker.line not in head.declined] or fit
+        if candidates := [worker for worker in willing if worker in able]:
             self._grant(head, self._preferred(head, candidates))
             return True
         own = self._preferred(head, [worker for worker in able if worker.slots] or able).line
@@ -215,6 +241,6 @@ class Grants(dict[str, Grant]):
 
     def _grant(self, head: Head, worker: Worker) -> None:
         worker.granted += 1
-        last = self._own_lines <= {worker.line, *head.declined}
+        last = not [other for other in self.fit_for(head) if other is not worker and other.line not in head.declined]
         self.add(Grant(head.key, worker.lock, worker.granted, self._clock.revision, self._clock.time, last))
         self._changed(KeysGranted(worker.lock))

@@ -17,6 +17,7 @@ from coterie.actors.state.actors.commands import (
     SUSPICIOUS,
     ActorRecord,
     Delivery,
+    Identity,
     KeyStep,
     KeySteps,
     Mail,
@@ -26,15 +27,17 @@ from coterie.actors.state.actors.commands import (
     TimerChange,
     Waiting,
     fields_in,
+    has_identity,
     size_of,
 )
 from coterie.actors.state.actors.grants import Clock, Grant, Grants, KeysGranted, Worker
+from coterie.actors.state.actors.journals import Journals
 from coterie.actors.state.actors.key_rows import Counters, Head, KeyRows
 from coterie.actors.state.actors.schedule import Schedule
 from coterie.actors.state.actors.timers import Due, Timers
 from coterie.actors.state.locks import LockRequest
 from coterie.actors.state.tables import Tables, pack
-from coterie.proto.record_batch import DEPLOYS, KEY_HEADER
+from coterie.proto.record_batch import DEPLOYS, IDENTITY_HEADER, KEY_HEADER
 
 GRANT_MESSAGES: Final = 128  # that a worker gets with one grant
 GRANT_BYTES: Final = 256 << 10  # they end with the message that exceeds this
@@ -47,6 +50,7 @@ class Post(Protocol):
 
     clock: Clock
     asks: Asks
+    journals: Journals
     schedule: Schedule
 
     def emit(self, actor: ActorRecord, output: Output, letters: str) -> None: ...
@@ -66,7 +70,7 @@ class Keys:
         self.record = record
         self.rows = KeyRows(tables, record.name, counters)
         self.timers = timers
-        self.grants = Grants(self.rows, post.clock, changed, lambda key: post.asks.is_awaited(Party(record.name, key)))
+        self.grants = Grants(self.rows, post.clock, changed, lambda key: post.asks.is_awaited(Party(record.name, key)), self._is_beyond_0_7)
         self._post = post
         self._clock = post.clock
 
@@ -88,16 +92,29 @@ class Keys:
 
     def _delivery(self, grant: Grant) -> Delivery:
         head = self.rows.head(grant.key)
+        is_new = self.grants.workers[grant.lock].keeps_outcomes
         messages: list[Message] = []
         size = 0
         for waiting in islice(self.rows.messages(head), GRANT_MESSAGES):
-            messages.append(self.timers.checked(head.key, waiting.message))
+            if not is_new and has_identity(waiting.message):
+                break
+            messages.append(self.timers.checked(head.key, waiting.message) if messages else self._first(head, waiting.message, is_new))
             size += size_of(waiting.message)
             if size > GRANT_BYTES:
                 break
         state = self.rows.state_of(head) if head.state_bytes <= SMALL_STATE else None
         about_first = head.failures, head.fruitless, head.attempt, grant.last
         return Delivery(head.key, grant.number, grant.token, head.version, head.state_bytes, state, messages, *about_first)
+
+    def _first(self, head: Head, message: Message, is_new: bool) -> Message:
+        """Return a key's first message for its worker. No later one can have begun."""
+        if self._post.journals.find(Party(self.record.name, head.key), "", message.seq) is None:
+            return self.timers.checked(head.key, message)
+        # It has arrived, even if its timer is gone. The header lets the worker read the journal.
+        return message._replace(headers=(message.headers or {}) | {IDENTITY_HEADER: str(Identity.of(message))}) if is_new else message
+
+    def _is_beyond_0_7(self, head: Head) -> bool:
+        return self._post.journals.is_beyond_0_7(Party(self.record.name, head.key), next(self.rows.messages(head)).message)
 
     # -- mail -------------------------------------------------------------------------------------------------------------------
 
@@ -158,6 +175,9 @@ class Keys:
         if worker is None:
             worker = grants.add_worker(Worker(command.lock, holder.node, holder.process, self.rows.next_number()))
         grants.offer(worker, command.slots)
+        if command.keeps_outcomes and not worker.keeps_outcomes:
+            grants.note_new(worker)
+        self.record.timeout = command.timeout
         worker.only_awaited = command.only_awaited
         worker.waiting_methods = command.waiting_methods
         self.record.needs_state = command.needs_state
@@ -195,13 +215,13 @@ class Keys:
             self._end(worker, head, step)
         else:
             rows.save(head)
+        caller = Party(self.record.name, step.key)
         # Only now, because a key may send to itself.
-        for output in step.outputs:
+        for output in self._post.journals.end_messages(caller, step, handled, command.letters, worker.keeps_outcomes):
             self._post.emit(self.record, output, command.letters)
         for waiting in handled:
             self._post.answer(self.record, waiting, step.replies.get(waiting.message.seq), command.letters)
-        if step.asks or self._post.asks.has_any(self.record.name):
-            caller = Party(self.record.name, step.key)
+        if step.asks or step.notes is not None or self._post.asks.has_any(self.record.name):
             if handled or step.number == 1:
                 self._post.forget_asks(caller, handled[-1].message.seq if handled else 0, {})
             self._post.change_asks(caller, step, command.letters)
@@ -221,8 +241,8 @@ class Keys:
             present = {each.line for each in self.grants.workers.values()}
             head.declined = sorted(present.intersection(head.declined) | {worker.line})
         # A worker may have come since the grant, and only a later one would end the parking.
-        parks = step.ending == "park" and all(each.line in head.declined for each in self.grants.workers.values())
-        if not ((parks or step.ending == "retry") and head.waiting):
+        parks = step.ending == "park" and head.waiting and all(each.line in head.declined for each in self.grants.fit_for(head))
+        if not (parks or (step.ending == "retry" and head.waiting)):
             self._release(head)
             return
         rows.set_error(head, step.error or "unknown")

@@ -32,7 +32,9 @@ class Mailbox:
         for seq in range(max(after, self._actor.handled) + 1, self._actor.received + 1):
             if size >= PAGE_BYTES or len(messages) == PAGE_MESSAGES:
                 return Page(messages, more=True)
-            messages.append(self._timers.checked("", self.rows[number_key(seq)].message))
+            message = self.rows[number_key(seq)].message
+            # Once it has begun an ask or a step, the message of a timer has arrived.
+            messages.append(message if ("", seq) in self._actor.begun else self._timers.checked("", message))
             size += size_of(messages[-1])
         return Page(messages)
 

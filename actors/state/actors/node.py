@@ -3,6 +3,7 @@
     op        data                                        answer
     actor     [name]                                      [`ActorRecord` or nil, state or nil]
     key       [name, key, with timers, after which]       a `KeyReport`
+    journal   [name, key, topic, seq]                     [`Recorded`, …], or nil if that message has no journal
     key_page  [name, prefix, after, most, which, states]  a `KeyPage`
     mail      [name, after, wait]                         a `Page`, with all commands that the node had when it got the read
     grants    [name, lock, after, wait]                   the `Deliveries` of a worker
@@ -41,13 +42,14 @@ from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.tables import pack
 
-QUERIES: Final = ("actor", "mail", "outcomes", "answers", "grants", *key_queries.QUERIES)
+QUERIES: Final = ("actor", "journal", "mail", "outcomes", "answers", "grants", *key_queries.QUERIES)
 MAX_WAITERS: Final = 65_536
 MAX_WARNINGS: Final = 1000  # different ones about dropped tells
 TICK: Final = 0.25  # least seconds between two searches for callers whose time has passed
 
 _Wait = Annotated[float, msgspec.Meta(ge=0, le=60)]
 _MAIL: Final = msgspec.msgpack.Decoder(tuple[str, Number, _Wait])
+_JOURNAL: Final = msgspec.msgpack.Decoder(tuple[str, str, str, Number])
 _GRANTS: Final = msgspec.msgpack.Decoder(tuple[str, str, Number, _Wait])
 _OUTCOMES: Final = msgspec.msgpack.Decoder(tuple[Annotated[list[Ticket], msgspec.Meta(max_length=MAX_MAIL)], _Wait])
 _ANSWERS: Final = msgspec.msgpack.Decoder(tuple[str, Annotated[list[tuple[str, Ticket, Ticket]], msgspec.Meta(max_length=MAX_MAIL)], _Wait])
@@ -127,6 +129,10 @@ class ActorReads:
             if op == "actor":
                 (name,) = msgspec.msgpack.decode(data, type=tuple[str])
                 reply.set(pack((self._state.actors.get(name), self._state.actors.state_of(name))))
+                return
+            if op == "journal":
+                name, key, topic, seq = _JOURNAL.decode(data)
+                reply.set(pack(self._state.actors.journals.read(Party(name, key), topic, seq)))
                 return
             if op in key_queries.QUERIES:
                 reply.set(pack(key_queries.answer(self._state.actors, op, data, self._ports.wall())))

@@ -8,6 +8,7 @@ A class with keys has its own rules in `keys`, and shares the outbox, the receip
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -30,6 +31,7 @@ from coterie.actors.state.actors.commands import (
     KeyStep,
     KeySteps,
     Mail,
+    Notes,
     Output,
     Page,
     RecallKeys,
@@ -41,6 +43,7 @@ from coterie.actors.state.actors.commands import (
     TimerChange,
     Waiting,
     fields_in,
+    has_identity,
     id_is_used,
     key_in,
     label_in,
@@ -48,6 +51,7 @@ from coterie.actors.state.actors.commands import (
     wrong_address,
 )
 from coterie.actors.state.actors.grants import Clock, KeysGranted
+from coterie.actors.state.actors.journals import Journals
 from coterie.actors.state.actors.keys import Keys, decode_row
 from coterie.actors.state.actors.mailbox import PAGE_MESSAGES, Mailbox
 from coterie.actors.state.actors.receipts import Counters, Receipts, Settled
@@ -59,7 +63,7 @@ from coterie.actors.state.maps import MapTable
 from coterie.actors.state.positions import NEXT, PREFIX
 from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
 from coterie.proto.dead_letter import PARTIAL, letter_headers
-from coterie.proto.record_batch import CALLS, DEPLOYS, KEY_HEADER, RESERVED_TOPICS, TIMER_HEADER, is_name
+from coterie.proto.record_batch import CALLS, DEPLOYS, IDENTITY_HEADER, KEY_HEADER, RESERVED_TOPICS, TIMER_HEADER, is_name
 
 ACTOR_ROWS: Final = frozenset({"actors", "actors_10", "actors_11", "actor", "actor_keys", "actor_asks", "actor_row"})
 DELETED: Final = "deleted"  # a key in the map of positions
@@ -124,6 +128,7 @@ class ActorTable(dict[str, ActorRecord]):
         self.outbox = tables.open(_OUTBOX)
         self.sent = 0  # the outbox has the rows after this one, without holes
         self.clock = Clock()  # the caller sets it
+        self.journals = Journals(tables, self, self.asks, self.clock)
         self.keyed: dict[str, Keys] = {}  # the classes with keys. Their own mailbox and state stay empty
         self.timers: dict[str, Timers] = {}
         self.letters: dict[str, Letters] = {}  # from format 10 on
@@ -146,6 +151,10 @@ class ActorTable(dict[str, ActorRecord]):
         return self.clock.time
 
     # -- reads ------------------------------------------------------------------------------------------------------------------
+
+    @property
+    def needs_review(self) -> bool:
+        return bool(self.unreviewed or self.schedule.unreviewed or self.journals.orphans)
 
     def holder(self, name: str) -> LockRequest | None:
         """Return the process that has the turn."""
@@ -179,7 +188,16 @@ class ActorTable(dict[str, ActorRecord]):
 
     def mail(self, name: str, after: int) -> Page:
         """Return the first messages of a mailbox whose numbers are above `after`."""
-        return self._mailboxes[name].page(after) if name in self else Page([])
+        if (actor := self.get(name)) is None:
+            return Page([])
+        page = self._mailboxes[name].page(after)
+        if actor.keeps_outcomes or self.format < DEPLOYS:
+            return page
+        # A process of 0.7.0 would miss some outcomes, so the actor waits for a newer one.
+        if any(journal and journal.has_steps for journal in (self.journals.find(Party(name, ""), *each) for each in actor.begun)):
+            return Page([], more=True)
+        messages = list(takewhile(lambda message: not has_identity(message), page.messages))
+        return Page(messages, page.more or len(messages) < len(page.messages))
 
     # -- commands of processes --------------------------------------------------------------------------------------------------
 
@@ -195,6 +213,7 @@ class ActorTable(dict[str, ActorRecord]):
         if before < CALLS and any(name.startswith(PREFIX) and DELETED in entries for name, entries in self._maps.items()):
             self.numbered = 1 << 32  # format 9 has not counted the messages of deleted actors
         if before < DEPLOYS <= form:
+            self.journals.adopt()
             self.schedule.begin_review()  # no earlier format has noticed a wrong clock
             for name, keys in self.keyed.items():
                 keys.rows.count_large(0)
@@ -228,6 +247,7 @@ class ActorTable(dict[str, ActorRecord]):
         timers = self.timers[actor.name] = Timers(self._tables, actor.name, self.clock)
         self._mailboxes[actor.name] = Mailbox(actor, timers, self._tables, self.clock)
         self.asks.add_actor(actor.name)
+        self.journals.add_actor(actor.name)
 
     def _add_keys(self, name: str, counters: key_rows.Counters) -> Keys:
         keys = self.keyed[name] = Keys(self[name], counters, self.timers[name], self._tables, self, self._changed)
@@ -285,6 +305,8 @@ class ActorTable(dict[str, ActorRecord]):
             return False
         label = label_in(mail.headers)
         self.receipts.add(mail.ticket, label if self.clock.format >= DEPLOYS else None)
+        if mail.headers and IDENTITY_HEADER in mail.headers:
+            self.journals.requeued(Party(actor.name, key), mail.headers[IDENTITY_HEADER])
         self.asks.arrived(mail.ticket, label)
         return True
 
@@ -304,10 +326,10 @@ class ActorTable(dict[str, ActorRecord]):
             self._store(actor, command.state)
         self.receipts.counters.budget = command.reply_bytes
         self.receipts.advance(self.time, 16 + 2 * max(0, command.handled - actor.handled))  # so tickets go faster than they come
-        for output in command.outputs:
+        handled = [self._mailboxes[actor.name].pop() for _ in range(actor.handled, command.handled)]
+        for output in self.journals.end_messages(Party(actor.name, ""), command, handled, command.letters, command.keeps_outcomes):
             self.emit(actor, output, command.letters)
-        while actor.handled < command.handled:
-            waiting = self._mailboxes[actor.name].pop()
+        for waiting in handled:
             self.answer(actor, waiting, command.replies.get(waiting.message.seq), command.letters)
         for change in command.timers:
             self.change_timer(actor, "", change, len(self.timers[actor.name].rows) < command.most_timers, command.letters)
@@ -328,6 +350,8 @@ class ActorTable(dict[str, ActorRecord]):
         actor.fruitless = 0 if moved else actor.fruitless + (command.token != actor.token)
         actor.attempt = command.attempt
         actor.needs_state = command.needs_state
+        actor.keeps_outcomes = command.keeps_outcomes
+        actor.timeout = command.timeout
         if command.retry != actor.retry:  # a new turn repeats it, which must not prolong the pause
             actor.retry = command.retry
             actor.retry_at = self.time + command.retry.pause / 1000 if command.retry else 0.0
@@ -430,6 +454,7 @@ class ActorTable(dict[str, ActorRecord]):
         for name, due in self.schedule.take_unreviewed(command.most):
             (self.timers if due.name else self.keyed)[name].bring_forward(due)
         self.schedule.expect(self.clock.milliseconds)
+        self.journals.sweep(command.most)
         left = command.most
         for name in sorted(self.unreviewed):
             left -= self.keyed[name].rows.count_large(left)
@@ -444,6 +469,8 @@ class ActorTable(dict[str, ActorRecord]):
         def has_ended(origin: Origin) -> bool:
             if not origin.seq:
                 return origin.token != self.token_of(caller)
+            if self.format >= DEPLOYS:  # its journal decides
+                return False
             return origin.seq < moved.get(origin.topic, 0) if origin.topic else origin.seq <= handled
 
         self.asks.forget(caller, has_ended)
@@ -452,8 +479,11 @@ class ActorTable(dict[str, ActorRecord]):
         """Call this after the replies, which end the edges that lead to the caller."""
         for ask_id in effects.withdrawn:
             self.asks.withdraw(caller, ask_id)
+        notes = effects.notes or Notes()
+        self.journals.begin_steps(caller, notes)
         for ask in effects.asks:
-            if (output := self.asks.ask(caller, self.token_of(caller), ask)) is not None:
+            recorded = self.journals.begin_ask(caller, ask, notes.meanings.get(ask.id, b"")) if ask.seq and self.format >= DEPLOYS else ask
+            if (output := self.asks.ask(caller, self.token_of(caller), recorded)) is not None:
                 self.emit(self[caller.actor], output, letters)
 
     def hurry(self, party: Party) -> None:
@@ -586,6 +616,9 @@ class ActorTable(dict[str, ActorRecord]):
     def dismiss_letters(self, command: DismissLetters, index: int) -> Result:
         if command.actor not in self:
             return Refused(unknown_actor(command.actor))
+        if self.format >= DEPLOYS:
+            self[command.actor].dismissed_at = self.clock.milliseconds
+            self.journals.expire(command.actor)
         return Done(index) if self.letters.pop(command.actor, None) else NOTHING
 
     def lose_state(self, name: str) -> None:
@@ -612,10 +645,12 @@ class ActorTable(dict[str, ActorRecord]):
             if actor.mail_bytes < after_step:
                 return Counted(actor.received - actor.handled)
             self.discard(self._mailboxes[actor.name].pop())
+        if left := self.journals.drop_some(name):
+            return Counted(left)
         self._states.remove(text_key(name))
         self.timers.pop(name).clear("")
         self.asks.forget(Party(name, ""), lambda origin: True)
-        del self.asks.answers[name], self.asks.waiters[name]
+        del self.asks.answers[name], self.asks.kept[name], self.asks.waiters[name], self.journals[name]
         self.keyed.pop(name, None)
         self.unreviewed.discard(name)
         self.schedule.unreviewed.pop(name, None)
@@ -653,6 +688,8 @@ class ActorTable(dict[str, ActorRecord]):
             *(self._mark, self._states, self.outbox, receipts.tickets, receipts.expiring, receipts.replies),
             *(mailbox.rows for mailbox in self._mailboxes.values()),
             *self.asks.answers.values(),
+            *self.asks.kept.values(),
+            *self.journals.all_tables(),
             *(table for timers in self.timers.values() for table in (timers.rows, timers.due)),
             *(table for keys in self.keyed.values() for table in keys.rows.all_tables()),
         ]

@@ -41,7 +41,7 @@ class TimerFiring:
         if table.schedule.none_before != self._planned[0]:
             self._plan(table.schedule.none_before, self._ports.now())
         fire_at = max(self._planned[1], self._not_before)
-        return min(fire_at, self._review_at) if table.unreviewed or table.schedule.unreviewed else fire_at
+        return min(fire_at, self._review_at) if table.needs_review else fire_at
 
     def _plan(self, due: int, now: float) -> None:
         self._planned = due, math.inf if due == NEVER else now + min(CLOCK_CHECK, max(due / 1000 - self._ports.wall(), 0.0) + 0.001)
@@ -51,7 +51,7 @@ class TimerFiring:
             return
         wall = self._ports.wall() * 1000
         has_gone_back = table.format >= DEPLOYS and table.schedule.has_gone_back(wall)
-        if now >= self._review_at and (has_gone_back or table.unreviewed or table.schedule.unreviewed):
+        if now >= self._review_at and (has_gone_back or table.needs_review):
             self._review_at = math.inf
             self._ports.when_done(self._propose(ReviewActors(), None), self._reviewed)
         if now >= self._not_before and table.schedule.none_before <= wall and table.schedule.find_next() <= wall:

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import lru_cache
 from hashlib import blake2b
+from types import MethodType
 from typing import Final
 
+from coterie.actors.service.actors.encoding.defaults import CONTAINERS, Default, defaults_of
 from coterie.actors.service.actors.encoding.methods import MethodCall
+from coterie.actors.service.calls.signatures import signature_of
 from coterie.actors.service.payloads.shapes import has_fields
 from coterie.actors.service.payloads.writing import parts, write
 from coterie.proto.packing import pack
+from coterie.transport.interruptions import ignoring_errors
 
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 
@@ -40,3 +46,54 @@ def _in_order(value: object) -> bytes:
     with contextlib.suppress(TypeError, ValueError):  # only its own serializer can write it
         return write(value)
     return b""
+
+
+def meaning_of(content: object, digest: bytes) -> bytes:
+    """Like `digest_of`, but the same for a keyword as for a position, and without defaults.
+
+    Returns `digest` for a value that it can't take apart.
+    """
+    with ignoring_errors():
+        return blake2b(_of_call(content) if isinstance(content, MethodCall) else _of_value(content), digest_size=16).digest()
+    return digest
+
+
+@lru_cache(maxsize=4096)
+def _signature_of(method: Callable[..., object]) -> inspect.Signature:
+    return signature_of(MethodType(method, object))
+
+
+def _of_call(call: MethodCall) -> bytes:
+    signature = _signature_of(call.method)
+    arguments = signature.bind(*call.args, **call.kwargs).arguments
+    return _of_fields(arguments, {name: Default(signature.parameters[name].default, None) for name in arguments})
+
+
+def _of_fields(values: Mapping[str, object], defaults: Mapping[str, Default]) -> bytes:
+    meanings = {name: _of_value(value) for name, value in values.items()}
+    return pack(sorted(each for each in meanings.items() if each[1] != _of_default(defaults[each[0]], values[each[0]])))
+
+
+def _of_default(default: Default, value: object) -> bytes:
+    with ignoring_errors():  # it has no default, or its factory needs arguments
+        if default.factory is None:
+            return _of_value(default.value) if type(default.value) is type(value) or type(default.value) in _SCALARS else b""
+        # The others make ids and times, which belong to the meaning.
+        if isinstance(default.factory, type) or isinstance(value, CONTAINERS) or has_fields(type(value)):
+            return _of_value(default.factory())
+    return b""
+
+
+def _of_value(value: object) -> bytes:
+    cls: type = type(value)
+    if cls in _SCALARS:
+        return write(value)
+    if has_fields(cls):
+        defaults = defaults_of(cls)
+        extra = _of_value(getattr(value, "__pydantic_extra__", None) or None)
+        return pack((cls.__name__, _of_fields({name: getattr(value, name, None) for name in defaults}, defaults), extra))
+    if isinstance(value, Mapping):
+        return pack(dict(sorted((_of_value(key), _of_value(each)) for key, each in value.items())))
+    if isinstance(value, CONTAINERS):
+        return pack((sorted if isinstance(value, (set, frozenset)) else list)(map(_of_value, value)))
+    return write(value) + str(getattr(getattr(value, "tzinfo", None), "key", "")).encode()

@@ -16,7 +16,7 @@ from uuid import UUID
 
 import msgspec
 
-from coterie.actors.errors import Deadlock, HandlerFailed, InvalidRequest, UndecodablePayload, describe, meaning
+from coterie.actors.errors import CoterieError, Deadlock, HandlerFailed, InvalidRequest, UndecodablePayload, describe, meaning
 from coterie.actors.service.payloads.exact import ExactCodec
 from coterie.actors.state.actors.commands import Output
 from coterie.transport.interruptions import ignoring_errors
@@ -25,6 +25,7 @@ DETAILS: Final = "\x1fe"  # the header of a reply with `_Details`
 MAX_TRACEBACK: Final = 16_000  # characters
 MAX_VALUE: Final = 64 << 10  # bytes of one attribute
 MAX_ATTRIBUTES: Final = 16
+_UNSTORABLE: Final = "_coterie_unstorable"
 _AS_JSON: Final = (type(None), bool, int, str)
 _CONTAINERS: Final[dict[str, type]] = {each.__name__: each for each in (list, tuple, set, frozenset)}
 _AS_TEXT: Final[dict[type, tuple[Callable[[Any], str], Callable[[str], object]]]] = {
@@ -61,6 +62,16 @@ def is_answer(error: BaseException) -> bool:
     A group, as `asyncio.TaskGroup` raises it, is an answer if all its errors are.
     """
     return all(isinstance(each, HandlerFailed) and type(each) not in (HandlerFailed, Deadlock) for each in _ungrouped(error))
+
+
+def unstorable(error: CoterieError) -> CoterieError:
+    """Mark the error of a state, a reply or a result that can't be stored."""
+    vars(error)[_UNSTORABLE] = True  # a subclass would change the name in the error's text
+    return error
+
+
+def is_unstorable(error: BaseException) -> bool:
+    return any(_UNSTORABLE in vars(each) for each in _ungrouped(error))
 
 
 def _ungrouped(error: BaseException) -> Iterator[BaseException]:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
 from types import SimpleNamespace
-from typing import Any, Final, get_type_hints
+from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
 import pykka
 
@@ -14,6 +14,7 @@ from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.runtime.annotations import written_annotations
 from coterie.actors.service.actors.encoding.codec import Classes
 from coterie.actors.service.actors.encoding.methods import MethodCall, method_of
+from coterie.actors.service.calls.annotations import RESULT, Annotations
 from coterie.actors.state.actors.commands import Output
 from coterie.transport.logs import Log
 
@@ -44,10 +45,50 @@ def _decode_reply(actor: str, replies: Classes, reply: Output) -> object:
         value = replies.decode_reply(reply.data, reply.headers)
     except UndecodablePayload as error:
         raise UndecodablePayload(f"the actor {actor!r} has handled the message, but its reply doesn't fit: {error}") from None
+    warn_of_unknown_fields(f"a reply of the actor {actor!r}", replies, reply, value)
+    return value
+
+
+def warn_of_unknown_fields(what: str, replies: Classes, reply: Output, value: object) -> None:
     for field in replies.unknown_fields(reply.data, reply.headers, value):
         if _warned.setdefault(field, mark := object()) is mark:  # atomic, so one of several threads warns
-            _log.warning("a reply of the actor %r has the field %s, which this process lacks and drops; add it to the class", actor, field)
-    return value
+            _log.warning("%s has the field %s, which this process lacks and drops; add it to the class", what, field)
+
+
+def results_of(function: Callable[..., object], hint: object, step: str) -> Classes:
+    """Return the types of a step's results, by its annotation if `hint` is `...`.
+
+    Raises InvalidRequest.
+    """
+    try:
+        hint = _returned_by(function) if hint is ... else hint
+        try:
+            return _results_for(hint)
+        except TypeError:  # it has no hash
+            return Classes(hint, "its function")
+    except InvalidRequest as error:
+        raise InvalidRequest(f"the step {step!r} has not run: {error}; or give the type of its result with self.node.step_as") from None
+
+
+@lru_cache(maxsize=1024)
+def _results_for(hint: object) -> Classes:
+    return Classes(hint, "its function")
+
+
+def _returned_by(function: Callable[..., object]) -> object:
+    while isinstance(function, partial):
+        function = function.func
+    if isinstance(function, type):
+        return function
+    try:
+        hint = Annotations(function, {}).resolve(RESULT)
+    except InvalidRequest:
+        raise
+    except (ValueError, TypeError):  # some built-in functions have no signature
+        return object
+    while isinstance(origin := get_origin(hint), type) and issubclass(origin, Awaitable):
+        hint = get_args(hint)[-1]
+    return object if hint is inspect.Parameter.empty or isinstance(hint, TypeVar) else hint
 
 
 def receive_annotation(cls: type[pykka.Actor], name: str) -> object:

@@ -9,11 +9,13 @@ from __future__ import annotations
 import contextlib
 from collections import defaultdict
 from collections.abc import Callable
+from functools import cached_property
 from typing import Any, Protocol
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
 from coterie.actors.service import payloads
 from coterie.actors.service.actors.encoding.codec import ANY_JSON
+from coterie.actors.service.actors.encoding.defaults import is_constant
 from coterie.actors.service.calls.actor_call import warn_once
 from coterie.actors.service.payloads.exact import ExactCodec
 from coterie.actors.service.payloads.exact.containers import declared
@@ -87,6 +89,11 @@ class StateCodec:
         memory.data, state, memory.snapshot = self._exact.write(state, for_0_6, before=memory.snapshot)
         memory.for_0_6 = for_0_6
         return memory.data, state
+
+    @cached_property
+    def has_constant_first(self) -> bool:
+        """Whether the type's first state has no generated values."""
+        return is_constant(self.first())
 
     def encode_first(self, given: object, memory: StateMemory) -> bytes:
         """Encode the constructor's state, or the type's default for `...`."""

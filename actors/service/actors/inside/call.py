@@ -9,13 +9,14 @@ import queue
 import threading
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import pykka
 from pykka.messages import _ActorStop
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.runtime import green
+from coterie.actors.runtime import LightFuture, green
+from coterie.actors.service.actors.turns.asks import Asked
 from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change
 from coterie.actors.state.actors.commands import Output, TimerChange
 
@@ -34,6 +35,22 @@ class _Stage(Enum):
     FAILED = auto()
 
 
+class Keeper(Protocol):
+    """The part of a `Performer` that keeps the outcomes of a call."""
+
+    def begin_wait(self, call: ActorCall, asked: Asked) -> None: ...
+    def identify(self) -> str: ...
+
+
+class InsideStep(NamedTuple):
+    """Takes the place of a call while the function of one of its steps runs."""
+
+    actor_class: type
+    inbox: Inbox
+    name: str
+    is_open: bool = False  # the function may use the cluster object, like any outside service
+
+
 class ActorCall:
     """The effects of one call. Any thread may add some.
 
@@ -49,6 +66,7 @@ class ActorCall:
         self.key = key
         self.has_message = has_message
         self.timers: list[TimerChange] = []
+        self.steps: list[LightFuture[None]] = []  # of a coroutine. Each is resolved when its step has failed, or has a stored result
         self.deletes = False
         self.actor_class = actor_class
         self.inbox = inbox
@@ -165,7 +183,7 @@ class Inbox:
 
 
 class GuardedState:
-    """`self.state`, which raises in the tasks and threads that outlive a failed call.
+    """`self.state`, which raises in steps, and in tasks that outlive a failed call.
 
     `gather` and a timeout leave such tasks behind. The next message would commit their changes.
 
@@ -194,8 +212,16 @@ class GuardedState:
 
 
 def current_call(inbox: object) -> ActorCall | None:
-    """Return the caller's call if it is one of the actor with this inbox."""
+    """Return the caller's call if it is one of the actor with this inbox.
+
+    Raises InvalidRequest inside one of that actor's steps.
+    """
     call = CURRENT_CALL.get()
+    if isinstance(call, InsideStep) and call.inbox is inbox:
+        raise InvalidRequest(
+            f"the step {call.name!r} uses self.state, self.node or self.timers, but a repeat would skip it; "
+            "pass values as its arguments, and use its result outside the step"
+        )
     return call if isinstance(call, ActorCall) and call.inbox is inbox else None
 
 

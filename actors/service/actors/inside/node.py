@@ -5,30 +5,34 @@ from __future__ import annotations
 import contextlib
 import copy
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, overload
+from uuid import UUID
 
 import pykka
 
 from coterie.actors.errors import DeadlineExceeded, InvalidRequest
 from coterie.actors.messages import Publish, PublishMany, Request, Subscribe
 from coterie.actors.messages.fields import as_actor_name, to_seconds
-from coterie.actors.replication.publish_checks import check_timeout
+from coterie.actors.replication.publish_checks import check_name, check_timeout
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.service.actors.encoding.digests import meaning_of
 from coterie.actors.service.actors.encoding.methods import read_call
 from coterie.actors.service.actors.encoding.names import check_key
-from coterie.actors.service.actors.encoding.outputs import Enqueued, Sent, Tell
+from coterie.actors.service.actors.encoding.outputs import Enqueued, Sent, Tell, ask_of
 from coterie.actors.service.actors.encoding.replies import reply_decoder
 from coterie.actors.service.actors.hints import Awaited, Key, M, M_contra, P, R_co, Receives, T
+from coterie.actors.service.actors.inside.call import ActorCall, Keeper, current_call, open_call
+from coterie.actors.service.actors.inside.steps import StepRun
 from coterie.actors.service.actors.turns.asks import Asked
 from coterie.actors.service.link import Link, R
 from coterie.actors.state.actors.commands import Output
+from coterie.actors.state.tables import text_key
 
 if TYPE_CHECKING:
-    from uuid import UUID
-
     from coterie.actors.service.tasks.task import Task
     from coterie.actors.service.tasks.task_results import TaskResult
 
@@ -36,10 +40,50 @@ if TYPE_CHECKING:
 class _Node:
     """Its tells and tasks leave when the current message is stored."""
 
-    def __init__(self, link: Callable[[], Link], send: Callable[[Sent], object], ask_actor: Callable[[Tell], Asked]) -> None:
-        self._link = link
+    def __init__(self, link: Callable[[], Link], send: Callable[[Sent], object], inbox: object, keeper: Keeper | None) -> None:
+        self._get_link = link
         self._send = send
-        self._ask_actor = ask_actor
+        self._inbox = inbox
+        self._given_keeper = keeper
+
+    def _link(self) -> Link:
+        current_call(self._inbox)  # raises inside a step
+        return self._get_link()
+
+    @property
+    def _keeper(self) -> Keeper:
+        assert self._given_keeper is not None
+        return self._given_keeper
+
+    def _ask_actor(self, asked: Asked) -> None:
+        if (call := current_call(self._inbox)) is None:
+            raise InvalidRequest(
+                "an actor's ask works only inside one of its calls; from a thread, start it with asyncio.to_thread "
+                "or contextvars.copy_context().run, and outside a call use cluster.actor_named"
+            )
+        self._keeper.begin_wait(call, asked)
+
+    def _call_with_message(self, what: str) -> ActorCall:
+        call = open_call(self._inbox, what)
+        call.check_open(what)
+        if not call.has_message:
+            raise InvalidRequest(f"{what} needs a stored message, which on_start and a message to actor_ref lack; use it in a method")
+        return call
+
+    def _step(self, hint: object, name: str, function: Callable[..., object], args: Any, kwargs: Any) -> StepRun:
+        call = self._call_with_message("self.node.step")
+        given: object = function
+        if not callable(given):
+            raise InvalidRequest(f"the step {name!r:.80} has got a {type(given).__name__}; pass a function, and then its arguments")
+        return StepRun(self._keeper, call, name, partial(function, *args, **kwargs), hint)
+
+    def uuid(self, name: str) -> UUID:
+        """Return an id that depends only on the current message and this name.
+
+        It is the same whenever the message runs again, also after a requeue. It is not secret.
+        """
+        self._call_with_message("self.node.uuid")
+        return UUID(bytes=text_key(self._keeper.identify(), check_name("the name of a uuid", name)), version=4)
 
     def tell(self, message: Request[object] | Subscribe) -> None:
         """Publish with the current message. Any other request leaves at once."""
@@ -81,6 +125,28 @@ class ActorNode(_Node):
         """Make a request at once. It is repeated if the current message is."""
         return self._link().ask(message, block=block, timeout=timeout)
 
+    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a function, store its result, and return that.
+
+        If the current message runs again, it gets the stored result without a call. But a step that was running at a crash runs again,
+        so give outside services an idempotency key from `uuid`. An error isn't stored.
+
+        Args:
+            name: Alone identifies the step in its message. The arguments are neither stored nor compared.
+            function: Its annotation gives the type of the result. It can't use `self.state`, `self.node` or `self.timers`.
+
+        Raises:
+            InvalidRequest: This attempt has already used the name, or the result doesn't fit its type.
+            PayloadTooLarge: The result has over 1 MiB.
+        """
+        result: T = self._step(..., name, function, args, kwargs).run()
+        return result
+
+    def step_as(self, returns: type[T], name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like `step`, with the type of the result for a function that has no annotation."""
+        result: T = self._step(returns, name, function, args, kwargs).run()
+        return result
+
     @overload
     def actor_named(self, name: str | int | UUID, cls: type[Receives[M, Awaited[T]]], *, key: Key | None = None) -> InnerAddress[M, T]: ...
     @overload
@@ -94,11 +160,25 @@ class ActorNode(_Node):
 
 
 class AsyncActorNode(_Node):
-    """`AsyncClusterActor.node`. Only `ask` is a coroutine, here and in its addresses."""
+    """`AsyncClusterActor.node`. Only its asks and steps are coroutines."""
 
     async def ask(self, message: Request[R]) -> R:
         """Make a request at once. It is repeated if the current message is."""
         return await self._link().ask(message, block=False)
+
+    @overload
+    async def step(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    async def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+
+    async def step(self, name: str, function: Callable[..., object], /, *args: Any, **kwargs: Any) -> Any:
+        """See `ActorNode.step`. Several may run at once. A plain function runs in a thread."""
+        return await self._step(..., name, function, args, kwargs).arun()
+
+    async def step_as(self, returns: type[T], name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """See `ActorNode.step_as`."""
+        result: T = await self._step(returns, name, function, args, kwargs).arun()
+        return result
 
     @overload
     def actor_named(
@@ -116,7 +196,7 @@ class AsyncActorNode(_Node):
 
 class _InnerAddress(Generic[M_contra, R_co]):
     def __init__(
-        self, name: str | int | UUID, cls: type | None, key: Key | None, send: Callable[[Sent], object], ask: Callable[[Tell], Asked]
+        self, name: str | int | UUID, cls: type | None, key: Key | None, send: Callable[[Sent], object], ask: Callable[[Asked], None]
     ) -> None:
         self.name = as_actor_name(name)
         self.key = check_key(key)
@@ -152,12 +232,13 @@ class _InnerAddress(Generic[M_contra, R_co]):
         address = self.using(**options)  # type: ignore[arg-type]
         return Tell(self.name, content, address._message_id, self._cls, self.key), address._timeout
 
-    def _begin(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[Asked, float | None, Callable[[Output], object]]:
-        """Send an ask. Returns it, its timeout, and the decoder of its reply."""
+    def _encode(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[Asked, float | None, Callable[[Output], object]]:
+        """Encode an ask. Returns it, its timeout, and the decoder of its reply."""
         sent, timeout = self._read(args, kwargs)
         seconds = None if timeout is None else check_timeout(to_seconds(timeout), math.inf)
         decode = reply_decoder(self.name, self._cls, sent.message)
-        return self._ask(sent), seconds, decode
+        ask = ask_of(sent)
+        return Asked(ask, meaning=meaning_of(sent.message, ask.digest)), seconds, decode
 
     def _late(self) -> DeadlineExceeded:
         return DeadlineExceeded(f"the actor {self.name!r} has not answered in time, and may still handle the message; see `coterie actors`")
@@ -184,7 +265,8 @@ class InnerAddress(_InnerAddress[M_contra, R_co]):
             InvalidRequest: Nothing was sent, because the address is wrong, or the arguments differ from those of the first attempt.
             DeadlineExceeded: The `timeout` has passed. The callee may still handle the message.
         """
-        asked, seconds, decode = self._begin(args, kwargs)
+        asked, seconds, decode = self._encode(args, kwargs)
+        self._ask(asked)
         try:
             with contextlib.suppress(pykka.Timeout):
                 return decode(asked.reply.get(timeout=seconds))
@@ -208,10 +290,13 @@ class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
         """See `InnerAddress.ask`. A cancelled ask may still take effect."""
         import asyncio
 
-        asked, seconds, decode = self._begin(args, kwargs)
+        asked, seconds, decode = self._encode(args, kwargs)
+        arrival = asked.arrival()
+        self._ask(asked)
         timer = None if seconds is None else asyncio.get_running_loop().call_later(seconds, asked.give_up, self._late())
         try:
-            return decode(await asked.reply)
+            await arrival
+            return decode(asked.reply.get())
         finally:
             if timer is not None:
                 timer.cancel()

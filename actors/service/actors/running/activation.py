@@ -155,7 +155,7 @@ class Activation(Performer):
         engine = self._tenure.engine
         turn = self._turn
         memory = StateMemory(engine)
-        self._instance = Instance(self._definition, turn.state, turn.token, lambda: engine.link, self._send, memory, turn.key, self._ask)
+        self._instance = Instance(self._definition, turn.state, turn.token, lambda: engine.link, self._send, memory, turn.key, self)
         return self._instance
 
     def _failed_to_start(self, message: Message, error: BaseException) -> None:

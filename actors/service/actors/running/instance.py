@@ -17,17 +17,18 @@ import pykka
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload, describe
 from coterie.actors.handler import Record
+from coterie.actors.runtime.futures import gather
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.actors.actor import StatefulActor
 from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.encoding.codec import Classes
+from coterie.actors.service.actors.encoding.failures import unstorable
 from coterie.actors.service.actors.encoding.methods import MethodCall, never_awaited
-from coterie.actors.service.actors.encoding.outputs import Sent, Tell
+from coterie.actors.service.actors.encoding.outputs import Sent
 from coterie.actors.service.actors.encoding.state import StateCodec, StateMemory
-from coterie.actors.service.actors.inside.call import ActorCall, current_call, open_call
+from coterie.actors.service.actors.inside.call import ActorCall, Keeper, current_call, open_call
 from coterie.actors.service.actors.inside.node import ActorNode, AsyncActorNode
 from coterie.actors.service.actors.inside.timers import Timers
-from coterie.actors.service.actors.turns.asks import Asked
 from coterie.actors.service.actors.turns.turn import Effects
 from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change, warn_of_lost_context
 from coterie.actors.service.link import Link
@@ -62,7 +63,7 @@ class Instance:
         link, send: For `self.node`.
         memory: A new one, for this instance alone. None: no node of 0.6.0 remains.
         key: "" for a named actor.
-        ask: Begins an ask of a call. None: it can't ask other actors.
+        keeper: For the asks and steps of its calls. None: they make none.
     """
 
     def __init__(
@@ -74,7 +75,7 @@ class Instance:
         send: Callable[[Sent], object],
         memory: StateMemory | None = None,
         key: str = "",
-        ask: Callable[[ActorCall, Tell], Asked] | None = None,
+        keeper: Keeper | None = None,
     ) -> None:
         self._definition = definition
         self._key = key
@@ -82,6 +83,7 @@ class Instance:
         self._state = b""  # as of the last call that succeeded
         self._stored = stored  # it may lack what loading has generated
         self._memory = memory or StateMemory()
+        self._has_own_first_state = False  # from its constructor
         self._in_call = False
         self._was_read_late = False  # by a task that has outlived its call, and not checked since
         self._lacks_state = False  # since a rollback could not decode it
@@ -95,7 +97,7 @@ class Instance:
             self._equip(self.actor, self._codec, stored)
             # The actor gets no reference to this object, so both are freed without the garbage collector.
             inbox = self.actor.actor_inbox
-            self.actor.node = (AsyncActorNode if definition.is_async else ActorNode)(link, send, partial(_ask_actor, inbox, ask))
+            self.actor.node = (AsyncActorNode if definition.is_async else ActorNode)(link, send, inbox, keeper)
             self.actor.token = token
             inbox.refuses = bool(key)
             self._default("timers", Timers(definition.reader, partial(_change_timer, inbox)))
@@ -113,7 +115,9 @@ class Instance:
 
     def _equip(self, actor: StatefulActor[object], codec: StateCodec, stored: bytes | None) -> None:
         if stored is None:
-            self._state = codec.encode_first(getattr(actor, "state", ...), self._memory)
+            given = getattr(actor, "state", ...)
+            self._has_own_first_state = given is not ...
+            self._state = codec.encode_first(given, self._memory)
             actor.state = codec.decode(self._state)  # the constructor may give each instance the same object
             return
         try:
@@ -130,6 +134,19 @@ class Instance:
         if call is None and self._in_call and not self._key:  # a key refuses it
             warn_of_lost_context(self._definition.cls)
         return call is not None and call.add(outputs)
+
+    def take_generated(self) -> bytes | None:
+        """Return the state before the current call, if a repeat could find another one.
+
+        The caller must store it.
+        """
+        assert self._codec is not None
+        if self._state == self._stored or len(self._state) > MAX_DATA:
+            return None
+        if self._stored is None and not self._has_own_first_state and self._codec.has_constant_first:  # a question leaves no key
+            return None
+        self._stored = self._state
+        return self._state
 
     def work_for(self, data: bytes, headers: dict[str, str] | None, from_topic: bool, record: Record, asks: bool) -> Work:
         """Return the call that handles a message. Raises RejectRecord."""
@@ -163,15 +180,18 @@ class Instance:
         """
         call = self._begin(work)
         before = CURRENT_CALL.set(call)
+        timeout = self._definition.options.timeout
         try:
             result = work.function()
             if inspect.isawaitable(result):
-                timeout = self._definition.options.timeout
                 result = await (result if timeout is None else _within(timeout, result))
             check()
             return result, self._commit(call, work, result)
         except BaseException as error:
             self._roll_back(call, error)
+            if call.steps and isinstance(error, Exception):  # `gather` leaves them running, and the retry would run them again
+                with contextlib.suppress(TimeoutError):
+                    await _within(timeout, gather(call.steps))
             raise
         finally:
             if CURRENT_CALL.get() is call:  # the garbage collector may close this coroutine in another context
@@ -196,7 +216,7 @@ class Instance:
         """Check the state once the reading task has had its chance to change it."""
         if not self._was_read_late:
             self._was_read_late = True
-            with contextlib.suppress(RuntimeError):  # a thread has no loop, so the next call checks
+            with contextlib.suppress(RuntimeError, KeyError):  # a thread has no loop, so the next call checks
                 sys.modules["asyncio"].get_running_loop().call_soon(self._check_unchanged, context=Context())
 
     def _check_unchanged(self) -> None:
@@ -209,10 +229,14 @@ class Instance:
     def _commit(self, call: ActorCall, work: Work, result: object) -> Effects:
         assert self._codec is not None
         call.close()
-        reply = _reply(work, result)
-        state, self.actor.state = self._codec.encode(self.actor.state, self._memory)
-        is_too_large = len(state) > MAX_DATA and not call.deletes
-        storable = self._codec.within_limit(state, self._state, self._stored) if is_too_large else state
+        try:
+            reply = _reply(work, result)
+            state, self.actor.state = self._codec.encode(self.actor.state, self._memory)
+            is_too_large = len(state) > MAX_DATA and not call.deletes
+            storable = self._codec.within_limit(state, self._state, self._stored) if is_too_large else state
+        except (InvalidRequest, PayloadTooLarge) as error:
+            unstorable(error)
+            raise
         if (size := sum(map(size_of, call.outputs)) + sum(map(size_of, call.timers))) > MAX_SENT:
             raise PayloadTooLarge(f"one call has sent {size:,} bytes, and the limit is {MAX_SENT:,}; divide the work among messages")
         self.actor.record = None
@@ -248,22 +272,11 @@ def _change_timer(inbox: object, change: TimerChange) -> None:
     open_call(inbox, "self.timers").change_timer(change)
 
 
-def _ask_actor(inbox: object, ask: Callable[[ActorCall, Tell], Asked] | None, sent: Tell) -> Asked:
-    if ask is None:
-        raise InvalidRequest(f"a LocalActor is alone, so it can't ask the actor {sent.name!r}; test both in one LocalActors")
-    if (call := current_call(inbox)) is None:
-        raise InvalidRequest(
-            "an actor's ask works only inside one of its calls; from a thread, start it with asyncio.to_thread "
-            "or contextvars.copy_context().run, and outside a call use cluster.actor_named"
-        )
-    return ask(call, sent)
-
-
 def _reply(work: Work, result: object) -> Output | None:
     return None if work.replies is None else Output("reply", "", *work.replies.encode_reply(result))
 
 
-async def _within(seconds: float, awaitable: Any) -> object:
+async def _within(seconds: float | None, awaitable: Any) -> object:
     with IMPORTING:
         import asyncio
 

@@ -209,7 +209,7 @@ class NamedRunner(Tenure, Performer):
     def _create(self) -> Instance:
         engine = self.engine
         memory = StateMemory(engine)
-        self._instance = Instance(self._definition, self._state, self._turn.token, lambda: engine.link, self._send, memory, ask=self._ask)
+        self._instance = Instance(self._definition, self._state, self._turn.token, lambda: engine.link, self._send, memory, keeper=self)
         return self._instance
 
     @contextlib.contextmanager

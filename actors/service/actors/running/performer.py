@@ -20,17 +20,18 @@ from coterie.actors.runtime.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.actors.encoding.failures import is_answer
 from coterie.actors.service.actors.encoding.methods import MethodCall
-from coterie.actors.service.actors.encoding.outputs import Enqueued, Sent, Tell, ask_of, letters_of, outputs_of
+from coterie.actors.service.actors.encoding.outputs import Enqueued, Sent, Tell, letters_of, outputs_of
 from coterie.actors.service.actors.inside.call import ActorCall
 from coterie.actors.service.actors.running.instance import Instance, Work
 from coterie.actors.service.actors.running.tenure import LOG, Tenure
 from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Aborted, Asked
 from coterie.actors.service.actors.turns.turn import Effects, Turn, seq_of
 from coterie.actors.service.topics.function import SCOPES
-from coterie.actors.state.actors.commands import MAILBOX, Message, Output
+from coterie.actors.state.actors.commands import MAILBOX, Identity, Message, Output
+from coterie.actors.state.tables import text_key
 from coterie.actors.told import Outcome, TellCollector
 from coterie.actors.tracing import TRACING, attributes_of, context_of
-from coterie.proto.record_batch import visible
+from coterie.proto.record_batch import IDENTITY_HEADER, visible
 
 if TYPE_CHECKING:
     import asyncio
@@ -76,13 +77,21 @@ class Performer:
             self._tenure.change(self._turn.note, describe(error))
             return letters_of(sent, error, self._name, self._tenure.engine.link.node, self._tenure.rules)
 
-    def _ask(self, call: ActorCall, sent: Tell) -> Asked:
-        asked = Asked(ask_of(sent), blocks=not self._definition.is_async)
-        with self._tenure.mutex:
-            call.check_open("an actor's ask")  # under the lock, so the turn is still at this call
-            asked.give_up = partial(self._tenure.change, self._turn.stop_waiting, asked)
-            self._tenure.change(self._turn.ask, asked, call.has_message)
-        return asked
+    def begin_wait(self, call: ActorCall, asked: Asked) -> None:
+        """Begin an ask or a step."""
+        tenure = self._tenure
+        with tenure.mutex:
+            call.check_open("a step" if asked.step else "an actor's ask")  # under the mutex, so the turn is still at this call
+            assert self._instance is not None
+            asked.give_up = partial(tenure.change, self._turn.stop_waiting, asked)
+            if asked.step:
+                asked.end_step = partial(tenure.change, self._turn.end_step, asked)
+            tenure.change(self._turn.ask, asked, call.has_message, self._instance.take_generated())
+
+    def identify(self) -> str:
+        """Return a text that stands for the current message in all its attempts."""
+        assert self._turn.current is not None
+        return text_key(self._name, self._turn.key, str(Identity.of(self._turn.current)._replace(is_kept=False))).hex()
 
     # -- calls ------------------------------------------------------------------------------------------------------------------
 
@@ -174,7 +183,10 @@ class Performer:
 
     def _record_of(self, message: Message) -> Record:
         topic = message.topic or MAILBOX + self._name
-        return Record(topic, seq_of(message), message.entry, message.time, self._turn.attempt, visible(message.headers))
+        headers = visible(message.headers)
+        if headers and IDENTITY_HEADER in headers:  # a call that passed it on would give another message these outcomes
+            headers = {name: value for name, value in headers.items() if name != IDENTITY_HEADER} or None
+        return Record(topic, seq_of(message), message.entry, message.time, self._turn.attempt, headers)
 
     def _scope(self, record: Record) -> contextlib.AbstractContextManager[object]:
         """Enter the span of a call, and the scopes of integrations such as Sentry."""

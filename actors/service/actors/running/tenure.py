@@ -42,7 +42,17 @@ class Tenure(abc.ABC):
         self.rules = rules
         self._item = item
         ports = HolderPorts(clock.now, lambda message: engine.link.ask(message, block=False), self._when_done)
-        self._around = Surroundings(offer.name, engine.link.node, rules, ports, engine.admit, lambda: engine.has_format_11)
+        self._around = Surroundings(
+            actor=offer.name,
+            node=engine.link.node,
+            rules=rules,
+            ports=ports,
+            admit=engine.admit,
+            has_format_11=lambda: engine.has_format_11,
+            alert=self._alert,
+            sets_retries=definition.options.retries is not None,
+            timeout=definition.options.timeout or 0.0,
+        )
         self._repeats = Repeats(FAILURES_EVERY)
         self.mutex = threading.RLock()
         self.over: LightFuture[None] = LightFuture()
@@ -83,6 +93,10 @@ class Tenure(abc.ABC):
         """Log the rest of a sentence about the actor, at a limited rate for each kind."""
         if (held := self._repeats.held_back(kind)) is not None:
             LOG.warning("the actor %r %s%s", self.offer.name, text, not_logged(held), exc_info=error)
+
+    def _alert(self, text: str) -> None:
+        if (held := self._repeats.held_back(text[:100])) is not None:
+            LOG.error("the actor %r %s%s", self.offer.name, text, not_logged(held))
 
     def change(self, method: Callable[..., object], *args: object) -> None:
         """Call a method under the mutex, and flush."""

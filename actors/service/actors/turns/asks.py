@@ -1,10 +1,10 @@
-"""An ask of a call, and the reads that bring the answers. Pure code."""
+"""An ask or a step of a call, and the reads that bring the answers. Pure code."""
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
@@ -23,6 +23,7 @@ from coterie.actors.state.actors.commands import (
     REFUSED,
     Ask,
     Output,
+    Step,
     decode_outcomes,
     label_in,
 )
@@ -31,6 +32,7 @@ from coterie.proto.packing import pack
 
 READ_WAIT: Final = 5.0  # seconds that a read waits in the node
 RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster could not answer
+RUN: Final = Output("ask", "", b"")  # the outcome of a step's beginning, if the step has no result yet
 
 
 class Aborted(BaseException):
@@ -43,20 +45,38 @@ class Abandoned(Aborted):
 
 @attrs.define(eq=False)
 class Asked:
-    """An ask for which a call waits.
+    """An ask for which a call waits, or the beginning or the result of a step.
 
     Attributes:
+        step: The name of a step, whose `ask` has only an id and a place. "": it is an ask.
+        meaning: Recognizes the arguments of an ask after a deploy.
         blocks: False if the call is a coroutine.
         reply: Gets the callee's `Output`, or the error to raise.
         give_up: Ends the wait with this error, unless it has ended. Any thread may call it.
+        end_step: Calls `Waits.end_step`, likewise.
         answered: Takes the cluster's answer. None once the call needs none.
     """
 
     ask: Ask
+    step: str = ""
+    meaning: bytes = b""
     blocks: bool = attrs.field(default=True, kw_only=True)
     reply: LightFuture[Output] = attrs.field(factory=LightFuture)
     give_up: Callable[[BaseException], object] = lambda error: None
+    end_step: Callable[[Asked, Output | None], object] = lambda asked, result: None
     answered: Callable[[Output], object] | None = None
+
+    def as_step(self) -> Step:
+        return Step(self.ask.id, self.ask.topic, self.ask.seq, self.step)
+
+    def arrival(self) -> Awaitable[None]:
+        """Return what a coroutine awaits. Call it first, so that tasks wake in order."""
+        from coterie.actors.runtime.wakeups import waker
+
+        self.blocks = False
+        arrival, wake = waker()
+        self.reply.on_done(wake)
+        return arrival
 
     def resolve(self, outcome: Output | BaseException) -> None:
         if isinstance(outcome, Output) and outcome.kind == "error":
@@ -117,7 +137,7 @@ def _error_for(ask: Ask, answer: Output) -> BaseException:
     if answer.target == CHANGED:
         return InvalidRequest(
             f"this message runs again, and asks the actor {ask.actor!r} for {label_in(ask.mail.headers) or 'a value'} with other arguments than before, "
-            "so nothing was sent; derive values such as ids from self.record or self.state, or give the ask a message_id"
+            "so nothing was sent; take ids from self.node.uuid and other changing values from a step, or give the ask a message_id"
         )
     if answer.target == NO_OUTCOME:
         return AlreadyApplied(

@@ -17,7 +17,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Asked
 from coterie.actors.service.actors.turns.changed_timers import Revision
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import Checkpoint, KeySteps, Output, TimerChange
+from coterie.actors.state.actors.commands import Ask, Checkpoint, KeySteps, Notes, Output, TimerChange
 from coterie.actors.state.commands import Result, decode_result
 from coterie.actors.state.messages import outcomes_of, request
 
@@ -39,13 +39,29 @@ class Batch(msgspec.Struct, eq=False):
     replies: dict[int, Output] = {}  # by the number of their message
     outputs: list[Output] = []
     withdrawn: list[bytes] = []  # the ids of asks for which nobody waits any longer
-    asks: list[Asked] = []
+    asks: list[Asked] = []  # and the steps that begin
+    noted: Notes | None = None
     size: int = 0  # bytes of all but the state
     growth: int = 0  # bytes by which the state grows, less those of the messages that leave a mailbox
     error: str = ""
     missed: int = 0  # records that retention has removed
     gap: str = ""  # describes them
     waiters: list[Callable[[bool], object]] = []  # each gets True after the commit, or False if that is unknown
+
+    def notes(self) -> Notes:
+        if self.noted is None:
+            self.noted = Notes()
+        return self.noted
+
+    def seal(self) -> tuple[Ask, ...]:
+        """Complete the notes, and return the asks. Call it once, when the batch leaves."""
+        if not self.asks:
+            return ()
+        # An ask that is stored after the end of its message would be sent a second time.
+        self.asks = [asked for asked in self.asks if asked.answered is not None]
+        self.notes().steps = [asked.as_step() for asked in self.asks if asked.step]
+        self.notes().meanings = {asked.ask.id: asked.meaning for asked in self.asks if not asked.step}
+        return tuple(asked.ask for asked in self.asks if not asked.step)
 
 
 class Committer:

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from coterie.actors.service.actors.turns.asks import Answers
 from coterie.actors.service.actors.turns.commits import BATCH_TIME, Batch
-from coterie.actors.service.actors.turns.turn import CallPhase, Effects, Surroundings, Turn
+from coterie.actors.service.actors.turns.turn import CallPhase, Effects, Surroundings, Turn, TurnPhase
 from coterie.actors.state.actors.commands import Delivery, Ending, KeyStep, Message, Output
 
 
@@ -67,7 +67,7 @@ class KeyTurn(Turn):
             self.drop_call()
         self.ending = self.ending or ending
         self.close()
-        batch = self._open()
+        batch = self.batch()
         batch.error = error or batch.error
 
     def shed(self) -> int:
@@ -83,7 +83,7 @@ class KeyTurn(Turn):
     def _add(self, effects: Effects) -> None:
         super()._add(effects)
         if effects.deletes:
-            self._open().growth -= self._state_bytes
+            self.batch().growth -= self._state_bytes
             self.ending = "delete"
         elif effects.state is not None:
             self.version = self.token
@@ -104,6 +104,8 @@ class KeyTurn(Turn):
         return self.accepts and self.has_message and self._ports.now() < self._yield_at and self._owner.has_room_for(self._messages[0])
 
     def _waits_changed(self) -> None:
+        if self.call is CallPhase.IDLE and not self._messages and self.phase is TurnPhase.OPEN:  # its journal has shown that it had ended
+            self.end("done")
         self._owner.follow(self)
 
     def _opened(self) -> None:
@@ -128,7 +130,8 @@ class KeyTurn(Turn):
             pause=0 if self._retry is None else self._retry.pause,
             attempt=None if self._suspicion is None else self._suspicion.announced,
             withdrawn=tuple(batch.withdrawn),
-            asks=tuple(each.ask for each in batch.asks),
+            asks=batch.seal(),
+            notes=batch.noted if batch.noted is not None and self._around.has_format_11() else None,
         )
         return commit, batch
 

@@ -44,8 +44,8 @@ class KeyPhase(IntEnum):
     The first three lead straight to STORING if the worker gives the key back.
     """
 
-    LOADING = auto()  # it has a grant, and a read for its state is under way. Next: SUSPECT or READY
-    SUSPECT = auto()  # its message may have killed a process, and waits until its attempt is admitted and stored. Next: READY
+    LOADING = auto()  # it has a grant, and a read for its state is under way. Next: PREPARING or READY
+    PREPARING = auto()  # its message runs again. It waits for its journal, or as a suspect until its attempt is stored. Next: READY
     READY = auto()  # it has its state and a message, and waits for a slot. Next: RUNNING
     RUNNING = auto()  # it has a thread or a task, and uses a slot. Next: WAITING or STORING
     WAITING = auto()  # its call waits for other actors. It keeps its grant and its thread, but uses no slot. Next: ANSWERED or RUNNING
@@ -69,6 +69,7 @@ class _Capacity(NamedTuple):
 
     slots: int
     avoided: tuple[str, ...] | None = None  # the methods that it takes only for awaited keys. Empty: all. None: none
+    keeps_outcomes: bool = False
 
 
 class _Unsent(msgspec.Struct):
@@ -192,11 +193,17 @@ class KeyWorker:
 
     def follow(self, turn: KeyTurn) -> None:
         """Update the phase of a turn whose asks or admission have changed."""
+        if self._phases.get(turn, KeyPhase.LOADING) is KeyPhase.LOADING:  # it prepares only once it could run
+            return
         if turn.wake_at <= self._ports.now():
             turn.flush()
         self._scan_at = min(self._scan_at, turn.wake_at)
         before = self._phases.get(turn)
-        if before is KeyPhase.SUSPECT and turn.has_message:
+        if before is KeyPhase.PREPARING and turn.ending:
+            self._give_back(turn)
+        elif before is KeyPhase.PREPARING and turn.has_message and not turn.is_suspect:
+            self._queue(turn)
+        elif before is KeyPhase.PREPARING and turn.has_message:
             self._move(turn, KeyPhase.READY)  # without a limit, since going back would withdraw its attempt
             self._in[KeyPhase.READY].move_to_end(turn, last=False)
         elif before not in _IN_CALL:
@@ -282,11 +289,10 @@ class KeyWorker:
             self._send(now)
 
     def _scan(self, now: float) -> None:
-        """Flush the turns. Only suspects need that, and calls that wait during a stop."""
+        """Flush the turns. Only repeats and calls that wait ever need that."""
         self._scan_at = math.inf
         for turn in tuple(self.turns.values()):
-            if self._phases[turn] is not KeyPhase.LOADING:  # a suspect asks for its admission only once it could run
-                self.follow(turn)
+            self.follow(turn)
         self._scan_at = max(self._scan_at, now + SCAN_PAUSE)
 
     def _share_slots(self, now: float) -> None:
@@ -343,8 +349,8 @@ class KeyWorker:
             self._queue(turn)
 
     def _queue(self, turn: KeyTurn) -> None:
-        if turn.is_suspect:
-            self._move(turn, KeyPhase.SUSPECT)
+        if not turn.has_message:
+            self._move(turn, KeyPhase.PREPARING)
             self.follow(turn)
         else:
             self._move(turn, KeyPhase.READY, self._ports.now() + RETURN_AFTER)
@@ -363,20 +369,21 @@ class KeyWorker:
         if self._closing or self._rests or self._returns >= MAX_RETURNS:
             return _Capacity(0)
         lacks_space = self.committer.overdraft or self.committer.is_full  # other keys may free some
-        delayed = len(self._in[KeyPhase.SUSPECT]) + len(self._later) + (len(self._unsent) if lacks_space else 0)
+        delayed = len(self._in[KeyPhase.PREPARING]) + len(self._later) + (len(self._unsent) if lacks_space else 0)
         slots = self._terms.concurrency + self._ahead + len(self._in[KeyPhase.WAITING]) + min(delayed, MAX_DELAYED)
+        has_format_11 = self._around.has_format_11()
         if not self._is_at_limit:
-            return _Capacity(slots)
+            return _Capacity(slots, None, has_format_11)
         # It still takes any key that another actor waits for, or else a chain of asks could stall.
-        can_name_them = self._around.has_format_11() and len(self._waiting_methods) <= MAX_METHODS
-        return _Capacity(slots, tuple(self._waiting_methods) if can_name_them else ())
+        can_name_them = has_format_11 and len(self._waiting_methods) <= MAX_METHODS
+        return _Capacity(slots, tuple(self._waiting_methods) if can_name_them else (), has_format_11)
 
     @property
     def _must_offer(self) -> bool:
         """Whether its capacity needs a command, even without effects."""
         offered = self._offered
-        slots, avoided = self._capacity
-        if offered is None or avoided != offered.avoided or bool(slots) != bool(offered.slots):
+        slots, *terms = self._capacity
+        if offered is None or terms != list(offered[1:]) or bool(slots) != bool(offered.slots):
             return True
         return offered.slots < min(slots, len(self.turns) + len(self._later) + 1)  # more slots matter only once all are used
 
@@ -404,8 +411,9 @@ class KeyWorker:
             letters=self._around.rules.letters,
             only_awaited=capacity.avoided is not None,
             waiting_methods=capacity.avoided or (),
-            needs_state=self.needs_state and self._around.has_format_11(),
         )
+        if self._around.has_format_11():
+            command = command._replace(needs_state=self.needs_state, keeps_outcomes=True, timeout=self._around.timeout)
         self.committer.send(command, growth, partial(self._sent, chosen, capacity))
 
     def _choose(self) -> tuple[list[_Unsent], int]:

@@ -12,7 +12,18 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Answers, Asked
 from coterie.actors.service.actors.turns.commits import TIMEOUT, Batch, Committer
 from coterie.actors.service.actors.turns.turn import CallPhase, Surroundings, Turn, TurnPhase
-from coterie.actors.state.actors.commands import ActorRecord, Checkpoint, Condition, Message, Output, Tick, decode_actor, decode_page
+from coterie.actors.state.actors.commands import (
+    ActorRecord,
+    Checkpoint,
+    Condition,
+    Identity,
+    Message,
+    Output,
+    Tick,
+    decode_actor,
+    decode_page,
+    has_identity,
+)
 from coterie.actors.state.commands import Done, Refused, Result
 from coterie.actors.state.messages import FetchMessages, StateRead
 from coterie.proto.packing import pack
@@ -35,6 +46,7 @@ class NamedTurn(Turn):
         super().__init__(around, Answers(record.name, around.ports), "", token, record)
         if record.retry is not None:  # a wrong clock must not prolong the pause
             self._pause(record.retry, min(record.retry_at - wall, record.retry.pause / 1000))
+        self._begun.update(record.begun)
         self._name = record.name
         self._topics = topics
         self._since = record.since
@@ -48,6 +60,7 @@ class NamedTurn(Turn):
 
         self.committer = Committer(around.ports)
         self._sent: Checkpoint | None = None  # that of `_storing`. A repeat must be the same command
+        self._is_known_as_new = True  # False: the latest checkpoint looked like one of 0.7.0, so the node withholds some messages
         self._began = record.revision  # earlier turns have set the timers up to this generation
         self._revision = record.revision  # of the last stored checkpoint
         self._moved = 0  # the revision of the last one that changed the map of positions. The first one does, with its token
@@ -60,13 +73,13 @@ class NamedTurn(Turn):
         super().begin()
         self._running_since = self._ports.now()
 
-    def ask(self, asked: Asked, has_message: bool) -> None:
+    def ask(self, asked: Asked, has_message: bool, state: bytes | None = None) -> None:
         asked.ask = asked.ask._replace(starts=self._starting)
-        super().ask(asked, has_message)
+        super().ask(asked, has_message, state)
 
     def _waits_changed(self) -> None:
         self._running_since = self._ports.now()  # waiting for another actor is no hang
-        if self._condition == "hung":
+        if self._condition == "hung" and self._waits is not None:
             self.report("running")
         super()._waits_changed()
 
@@ -100,7 +113,7 @@ class NamedTurn(Turn):
         """Let the status show the condition of the actor."""
         if condition != self._condition:
             self._condition = condition
-            self._open()
+            self.batch()
 
     def _is_void(self, message: Message) -> bool:
         if not message.topic:
@@ -116,9 +129,11 @@ class NamedTurn(Turn):
         message = super()._pass(reply)
         if not message.topic:
             self._last = message.seq
+        elif has_identity(message) and not self._is_void(message):  # the rules don't see the headers of records
+            self.batch().notes().ended.append(Identity.of(message)[:2])
         if message.missed and not self._predates_actor(message):
-            self._open().missed += message.missed
-            self._open().gap = f"records {message.seq - message.missed + 1} to {message.seq} of {message.topic!r}"
+            self.batch().missed += message.missed
+            self.batch().gap = f"records {message.seq - message.missed + 1} to {message.seq} of {message.topic!r}"
         return message
 
     # -- time -------------------------------------------------------------------------------------------------------------------
@@ -129,7 +144,8 @@ class NamedTurn(Turn):
 
     @property
     def hung_at(self) -> float:
-        return self._running_since + HUNG if self.call is CallPhase.RUNNING and self._condition != "hung" else math.inf
+        may_hang = self.call is CallPhase.RUNNING and self._condition != "hung"
+        return self._running_since + self._around.timeout + HUNG if may_hang else math.inf
 
     @property
     def _send_at(self) -> float:
@@ -155,6 +171,8 @@ class NamedTurn(Turn):
         now = self._ports.now()
         if now >= self.hung_at:
             self.report("hung")
+        if not self._is_known_as_new and self._around.has_format_11():
+            self.batch()
         if now >= self._send_at:
             self._commit()
         if now >= self._next_fetch:
@@ -192,9 +210,14 @@ class NamedTurn(Turn):
             attempt=None if self._suspicion is None else self._suspicion.announced,
             timers=tuple(batch.timers.values()),
             withdrawn=tuple(batch.withdrawn),
-            asks=tuple(each.ask for each in batch.asks),
+            asks=batch.seal(),
         )
-        return checkpoint._replace(retry=self._retry, needs_state=self.needs_state) if self._around.has_format_11() else checkpoint
+        self._is_known_as_new = self._around.has_format_11()
+        if not self._is_known_as_new:
+            return checkpoint
+        return checkpoint._replace(
+            retry=self._retry, needs_state=self.needs_state, keeps_outcomes=True, timeout=self._around.timeout, notes=batch.noted
+        )
 
     def _stored(self, batch: Batch, result: Result | None) -> None:
         if self.lost or result is None:
@@ -226,7 +249,7 @@ class NamedTurn(Turn):
     def _fetch(self, consistency: Consistency) -> None:
         message: Request[bytes]
         if self._topics:  # the node waits until it has this turn's first checkpoint
-            message = FetchMessages(self._name, self._topics, self._last, self._moved, TIMEOUT)
+            message = FetchMessages(self._name, self._topics, self._last, self._moved, TIMEOUT, keeps_outcomes=self._is_known_as_new)
         else:
             message = StateRead("mail", pack((self._name, self._last, MAIL_WAIT)), TIMEOUT, consistency)
         self._fetch_at = None

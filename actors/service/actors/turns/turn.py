@@ -10,25 +10,45 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
+from functools import partial
 from typing import Final, NamedTuple
 
-from coterie.actors.errors import Deadlock, InvalidRequest, RejectRecord, describe, meaning
+from coterie.actors.errors import Deadlock, InvalidRequest, RejectRecord, VersionMismatch, describe, meaning
 from coterie.actors.handler_messages import FOR_HANDLER
-from coterie.actors.service.actors.encoding.failures import is_answer, reply_for
-from coterie.actors.service.actors.turns.asks import Abandoned, Answers, Asked
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.encoding.failures import is_answer, is_unstorable, reply_for
+from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, RUN, Abandoned, Answers, Asked
 from coterie.actors.service.actors.turns.changed_timers import ChangedTimers
-from coterie.actors.service.actors.turns.commits import BATCH_BYTES, BATCH_TIME, Batch
+from coterie.actors.service.actors.turns.commits import BATCH_BYTES, BATCH_TIME, TIMEOUT, Batch
+from coterie.actors.service.actors.turns.replay import Replay
 from coterie.actors.service.actors.turns.suspects import Admission, Suspicion, at_once
 from coterie.actors.service.actors.turns.waits import Waits
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import MAILBOX, SUSPICIOUS, ActorRecord, Delivery, Message, Output, Retry, TimerChange, size_of
-from coterie.actors.state.messages import DeliveryRules
+from coterie.actors.state.actors.commands import (
+    MAILBOX,
+    SAME_NAMES,
+    SUSPICIOUS,
+    ActorRecord,
+    Delivery,
+    Identity,
+    Message,
+    Output,
+    Retry,
+    TimerChange,
+    decode_journal,
+    has_identity,
+    label_in,
+    size_of,
+)
+from coterie.actors.state.messages import DeliveryRules, StateRead
 from coterie.proto.dead_letter import PREFIX, letter_headers
-from coterie.proto.record_batch import KEY_HEADER, NUMBER_HEADER, ORDER_HEADER, TIMER_HEADER
+from coterie.proto.packing import pack
+from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER, NUMBER_HEADER, ORDER_HEADER, TIMER_HEADER
 
 DEATHS: Final = 5  # turns that must end at one message before it fails. Fewer could be bad luck
 LONGEST_RETRY: Final = 600.0  # seconds up to which the pause between attempts doubles
 LEAVING_WAIT: Final = 2.0  # seconds for which a call still waits for other actors once its turn is closing. They may be stopping too
+_CALL_HAS_ENDED: Final = "the call that made this ask or step has ended, and it may or may not take effect; await it in the call"
 _NOT_IN_LETTERS: Final = (PREFIX, ORDER_HEADER, TIMER_HEADER, NUMBER_HEADER)
 
 
@@ -51,6 +71,9 @@ class Surroundings(NamedTuple):
     ports: HolderPorts
     admit: Callable[[int], Admission] = at_once  # lets a message run that may have ended so many turns
     has_format_11: Callable[[], bool] = lambda: True  # False: nodes of 0.7.0 may remain, which refuse newer fields
+    alert: Callable[[str], object] = lambda text: None  # logs the rest of a sentence about the actor as an error
+    sets_retries: bool = False  # the class has its own `retries`
+    timeout: float = 0.0  # of the class's calls, if it has one
 
 
 class CallPhase(Enum):
@@ -58,8 +81,8 @@ class CallPhase(Enum):
 
     IDLE = auto()  # no call runs. `take` and `begin` lead to RUNNING
     RUNNING = auto()  # a call runs, and none of its effects is in a batch. Its message is still the first one
-    WAITING = auto()  # likewise, but it lacks the outcome of an ask. It is RUNNING again once it has got them all
-    ABANDONED = auto()  # its asks have raised `Abandoned`. However it ends, it has no effect, and the next turn repeats its message
+    WAITING = auto()  # likewise, but it lacks the outcome of an ask, and none of its steps runs
+    ABANDONED = auto()  # its asks and steps raise `Abandoned`. However it ends, it has no effect, and the next turn repeats its message
 
 
 class TurnPhase(Enum):
@@ -101,7 +124,11 @@ class Turn:
         self._paused_until: float | None = None  # the end of the pause after that failure
         self._suspicion: Suspicion | None = None  # only while the first message may have killed a process
         if stored.fruitless >= SUSPICIOUS or stored.attempt is not None:
-            self._suspicion = Suspicion(stored.fruitless, stored.attempt, around.ports, around.admit, self._when_stored, self._follow_waits)
+            self._suspicion = Suspicion(stored.fruitless, stored.attempt, around.ports, around.admit, self._when_stored, self.follow_waits)
+        self._begun: set[tuple[str, int]] = set()  # the topic and seq of the messages that may have a journal, unless a header says so
+        self._replay: Replay | None = None  # of the first message's journal, for one attempt
+        self._lacks_journal = False  # the first message waits until that is read
+        self._read_at = math.inf  # when to read it
 
         self.needs_state = False
         self.call = CallPhase.IDLE
@@ -125,7 +152,8 @@ class Turn:
     @property
     def has_message(self) -> bool:
         """Whether it has a first message that may run now."""
-        return bool(self._messages) and self._paused_until is None and (self._suspicion is None or self._suspicion.may_run)
+        is_ready = bool(self._messages) and self._paused_until is None and not self._lacks_journal
+        return is_ready and (self._suspicion is None or self._suspicion.may_run)
 
     def begin(self) -> None:
         """Begin a call without a stored message."""
@@ -146,6 +174,8 @@ class Turn:
             return
         self._add(effects)
         if self.current is not None:
+            if self._replay is not None:
+                self._report_unused(self.current, self._replay)
             self._pass(effects.reply)
         self._end_call()
 
@@ -157,6 +187,8 @@ class Turn:
         message = self.current
         if not (message is not None and message.asks and is_answer(error)):
             self.note(describe(error))
+        if self._waits is not None:
+            self._waits.note_order(is_final=False)
         if message is not None:
             self._fail(message, error)
         self._end_call()
@@ -177,14 +209,14 @@ class Turn:
     def _add(self, effects: Effects) -> None:
         """Take the effects of a call, apart from its reply."""
         if effects.state is not None:
-            batch = self._open()
+            batch = self.batch()
             batch.state = effects.state
             batch.growth += len(effects.state) - self._state_bytes
             self._state_bytes = len(effects.state)
         if effects.outputs:
             self._send(effects.outputs)
         for change in effects.timers:
-            batch = self._open()
+            batch = self.batch()
             before = batch.timers.get(change.name)
             # The cluster sees only the last change of a batch, so that must say if an earlier one has ended the period.
             batch.timers[change.name] = change._replace(anew=True) if before and (before.anew or before.every != change.every) else change
@@ -192,13 +224,13 @@ class Turn:
             self._timers.note(change, batch.revision)
 
     def _send(self, outputs: Sequence[Output]) -> None:
-        batch = self._open()
+        batch = self.batch()
         batch.outputs += outputs
         batch.size += sum(map(size_of, outputs))
 
     def note(self, error: str) -> None:
         """Store the actor's last error."""
-        self._open().error = error
+        self.batch().error = error
 
     # -- the first message ------------------------------------------------------------------------------------------------------
 
@@ -209,18 +241,32 @@ class Turn:
         self._skip()
 
     def _skip(self) -> None:
+        """Move past the messages that need no call, and prepare the next one."""
         while self._messages and self._is_void(self._messages[0]):
             self._pass()
+        if self._messages and self._replay is None and not self._lacks_journal and self._has_begun(self._messages[0]):
+            self._lacks_journal = True
+            if self._batch is None and self._storing is None:
+                self._plan_read(True)
+            else:  # the journal must have the latest attempt
+                self._when_stored(self._plan_read)
+
+    def _has_begun(self, message: Message) -> bool:
+        """Return whether an earlier attempt may have begun an ask or a step."""
+        return (message.topic, message.seq) in self._begun or has_identity(message)
 
     def _is_void(self, message: Message) -> bool:
         """Return whether a message needs no call, since it is lost or its timer is gone."""
-        return message.data is None or (bool(self._timers) and not message.topic and self._timers.has_replaced(message))
+        is_replaced = bool(self._timers) and not message.topic and self._timers.has_replaced(message)
+        return message.data is None or (is_replaced and not self._has_begun(message))  # half of its work may be done
 
     def _pass(self, reply: Output | None = None) -> Message:
         """Move past the first message, and return it."""
         message = self._messages.popleft()
-        batch = self._open()
+        batch = self.batch()
         self._forget_failures()
+        self._replay = None
+        self._begun.discard((message.topic, message.seq))
         if self._suspicion is not None:
             self._suspicion.clear()
             if not self._messages:  # any message of the first page may have been the deadly one, but no later one
@@ -243,12 +289,17 @@ class Turn:
         rules = self._around.rules
         # A retry would get the same `Deadlock`, while the rest of the circle waits.
         is_final = isinstance(meaning(error), (RejectRecord, Deadlock)) or 0 < rules.attempts <= self.attempt
+        # It would repeat the outside calls, and end in the same way.
+        is_final |= is_unstorable(error) and rules.attempts > 0 and not self._around.sets_retries
         if message.asks:  # its caller decides whether to try again
+            if self._replay is not None:
+                self._report_unused(message, self._replay)
             self._pass(reply_for(error))
         elif is_final:
             self._give_up(message, describe(error))
         else:
             pause = min(rules.retry * 2 ** min(self.attempt - 1, 64), max(rules.retry, LONGEST_RETRY)) if rules.doubles else rules.retry
+            self._replay = None
             self._pause(Retry(message.topic, message.seq, self.attempt, round(pause * 1000)), pause)
 
     def _pause(self, retry: Retry, seconds: float) -> None:
@@ -279,36 +330,99 @@ class Turn:
         topic = message.topic or MAILBOX + around.actor
         own = {name: value for name, value in (message.headers or {}).items() if not name.startswith(_NOT_IN_LETTERS)}
         own |= {KEY_HEADER: self.key} if self.key else {}
+        own |= {IDENTITY_HEADER: str(Identity.of(message))} if around.has_format_11() else {}
         failure = letter_headers(topic, seq_of(message), message.entry, message.time, around.node, self.attempt, reason)
         return Output("publish", around.rules.letters, message.data or b"", own | failure | {FOR_HANDLER: around.actor})
 
-    # -- asks of the current call -----------------------------------------------------------------------------------------------
+    # -- the journal of the first message -----------------------------------------------------------------------------------------
 
-    def ask(self, asked: Asked, has_message: bool) -> None:
-        """Store an ask soon, with all earlier effects. Raises as `Waits.add` does.
+    def _plan_read(self, is_stored: bool) -> None:
+        self._read_at = -math.inf
+        self._waits_changed()
+
+    def _read_journal(self) -> None:
+        self._read_at = math.inf
+        identity = Identity.of(self._messages[0])
+        # Not "local": a node that is behind would hide an outcome, and its effect would be repeated.
+        read = StateRead("journal", pack((self._around.actor, self.key, identity.topic, identity.seq)), TIMEOUT)
+        self._ports.when_done(self._ports.ask(read), partial(self._take_journal, identity))
+
+    def _take_journal(self, identity: Identity, read: LightFuture) -> None:
+        if self.phase is not TurnPhase.OPEN:
+            return
+        if read.error is not None:
+            self._read_at = self._ports.now() + RETRY_PAUSE
+        elif (journal := decode_journal(read.get())) is not None or not identity.is_kept:
+            self._lacks_journal = False
+            self._replay = Replay(self._call_of(identity), journal or ())
+        else:
+            text = "has not run a requeued message, because it has already ended, or its outcomes have expired; send a new one if needed"
+            self._around.alert(text)
+            self.note(f"it {text}")
+            self._lacks_journal = False
+            self._pass(Output("error", "", f"it {text}".encode()) if self._messages[0].asks else None)
+            self._skip()
+        self._waits_changed()
+
+    def _call_of(self, identity: Identity) -> tuple[str, ...]:
+        return self.key, "message", identity.topic, str(identity.seq)
+
+    def _report_unused(self, message: Message, replay: Replay) -> None:
+        if unused := replay.describe_unused():
+            text = f"{label_in(message.headers) or 'on_receive':.200} has ended without the outcome of {unused}"
+            self.batch().notes().unused = text
+            self._around.alert(f"may have repeated an effect: {text}, which an earlier attempt had; {SAME_NAMES}")
+
+    # -- asks and steps of the current call ---------------------------------------------------------------------------------------
+
+    def ask(self, asked: Asked, has_message: bool, state: bytes | None = None) -> None:
+        """Store an ask or the beginning of a step soon, with all earlier effects.
 
         Args:
             has_message: False also in the `on_start` of a key, although that runs after `take`.
+            state: As before this call, if it has generated values that are not stored yet.
+
+        Raises:
+            VersionMismatch: Nodes of 0.7.0 remain, which have no steps. See `Waits.add` for the other errors.
         """
+        if state is not None:
+            self._add(Effects(state))
         if self.phase is TurnPhase.LOST or self.call is CallPhase.ABANDONED:
             asked.resolve(self._abandon())
             return
-        message = self.current if has_message else None
-        if self._waits is None:
-            self._calls += 1
-            call = ("call", str(self.token), str(self._calls)) if message is None else ("message", message.topic, str(message.seq))
-            self._waits = Waits((self.key, *call), asked.blocks, self._ports.now, self._open, self._follow_waits)
-        if message is not None:
-            asked.ask = asked.ask._replace(topic=message.topic, seq=message.seq)
-        self._waits.add(asked)
-        if self._suspicion is not None:
+        if asked.step and not self._around.has_format_11():
+            raise VersionMismatch(f"the step {asked.step!r} has not run, because it needs version 0.8.0 on all nodes; upgrade them")
+        self._waits = self._waits or self._new_waits(self.current if has_message else None, asked.blocks)
+        self._waits.add(asked, is_closing=self.phase is TurnPhase.CLOSING)
+        if self._suspicion is not None and not asked.step:  # a step runs in this process, so it can be blamed
             self._suspicion.make_way(self._waits, self.current)
-        self._follow_waits()
+        self.follow_waits()
+
+    def _new_waits(self, message: Message | None, blocks: bool) -> Waits:
+        self._calls += 1
+        if message is None:
+            return Waits(self, self._ports.now, None, Replay((self.key, "call", str(self.token), str(self._calls))), blocks)
+        if self._around.has_format_11():
+            self._begun.add((message.topic, message.seq))
+        identity = Identity.of(message)
+        return Waits(self, self._ports.now, identity, self._replay or Replay(self._call_of(identity)), blocks)
+
+    def read_outcome(self, asked: Asked) -> None:
+        self._answers.expect(self.key, asked)
 
     def stop_waiting(self, asked: Asked, error: BaseException) -> None:
         """End a wait, because the call has timed out or cancelled it."""
         if self._waits is not None:
-            self._waits.settle(asked, error)
+            self._waits.give_up(asked, error)
+            self.follow_waits()
+
+    def end_step(self, begun: Asked, asked: Asked, result: Output | None) -> None:
+        """End the step that `begun` has begun. See `Waits.end_step`."""
+        if self._waits is not None and self._waits.steps.get(begun.step) is begun:
+            self._waits.end_step(asked, result)
+            self.follow_waits()
+        elif result is not None:
+            asked.resolve(Abandoned(self.lost) if self.lost else InvalidRequest(_CALL_HAS_ENDED))
 
     @property
     def may_resume(self) -> bool:
@@ -320,15 +434,19 @@ class Turn:
         """Let the call continue with its outcomes. It needs `may_resume`."""
         assert self._waits is not None
         self._waits.release()
-        self._follow_waits()
+        self.follow_waits()
 
-    def _follow_waits(self) -> None:
+    def follow_waits(self) -> None:
         """Move the call between RUNNING and WAITING, after any change of its asks."""
         waits = self._waits
-        if waits is not None and self.may_resume and (waits.open or waits.has_given_up):  # only the last answer waits for a slot
-            waits.release()
+        is_waiting = False
+        if waits is not None:
+            lacks_slot = self.call is CallPhase.WAITING and not (waits.open or waits.has_given_up)  # only the last answer waits for one
+            if self.may_resume and not lacks_slot:
+                waits.release()
+            is_waiting = not waits.running and bool(waits.asking or waits.held)
         if self.call in (CallPhase.RUNNING, CallPhase.WAITING):
-            self.call = CallPhase.WAITING if waits is not None and (waits.open or waits.held) else CallPhase.RUNNING
+            self.call = CallPhase.WAITING if is_waiting else CallPhase.RUNNING
         self._waits_changed()
 
     def _waits_changed(self) -> None:
@@ -339,14 +457,15 @@ class Turn:
     def _end_waits(self, error: Abandoned | None = None) -> None:
         if (waits := self._waits) is not None:
             self._waits = None
-            text = "the call that made this ask has ended, and the ask may or may not take effect; await it in the call"
-            waits.end(error or InvalidRequest(text))
-            self._follow_waits()
+            waits.end(error or InvalidRequest(_CALL_HAS_ENDED))
+            self.follow_waits()
 
     def _abandon(self) -> Abandoned:
         """Stop a call at its asks. The next turn runs it again, and repeats no ask."""
         error = Abandoned(self.lost or "its process is stopping")
         self.call = CallPhase.ABANDONED
+        if self._waits is not None:
+            self._waits.note_order(is_final=False)
         self._end_waits(error)
         return error
 
@@ -354,26 +473,37 @@ class Turn:
 
     @property
     def wake_at(self) -> float:
+        order_at = math.inf if self._waits is None else self._waits.wake_at
         if self.phase is not TurnPhase.OPEN:
-            return self._abandon_at
+            return min(order_at, self._abandon_at)
         if self._paused_until is not None:
-            return self._paused_until
-        return self._suspicion.wake_at(self._waits) if self._suspicion is not None and self._messages else math.inf
+            return min(order_at, self._paused_until)
+        suspect_at = self._suspicion.wake_at(self._waits) if self._suspicion is not None and self._messages else math.inf
+        return min(order_at, self._read_at, suspect_at)
 
     @property
     def _abandon_at(self) -> float:
-        if self._waits is None or self.call is not CallPhase.WAITING or self.current is None:  # no turn could repeat the last kind
+        waits = self._waits
+        if waits is None or self.current is None:  # no turn could repeat a call without a stored message
             return math.inf
-        return max(self._closed_at, self._waits.since) + LEAVING_WAIT
+        if waits.running:  # a step has the whole grace period, since it would otherwise run twice
+            return math.inf
+        if waits.is_stopped:
+            return -math.inf
+        return max(self._closed_at, waits.since) + LEAVING_WAIT if self.call is CallPhase.WAITING else math.inf
 
     def flush(self) -> None:
         """Do what has become due."""
+        if self._waits is not None and self._ports.now() >= self._waits.wake_at:
+            self._waits.flush()
         if self.phase is not TurnPhase.OPEN:
             if self._ports.now() >= self._abandon_at:
                 self._abandon()
             return
         if self._paused_until is not None and self._ports.now() >= self._paused_until:
             self._paused_until = None
+        if self._lacks_journal and self._paused_until is None and self._ports.now() >= self._read_at:
+            self._read_journal()
         if self._suspicion is not None and self._messages and self._paused_until is None:
             self._suspicion.flush(self._waits, self._messages[0])
 
@@ -393,7 +523,7 @@ class Turn:
             return
         self.phase = TurnPhase.LOST
         self.lost = why
-        if self.call is CallPhase.WAITING:
+        if self._waits is not None:
             self._abandon()
         for batch in (self._storing, self._batch):
             for waiter in batch.waiters if batch else ():
@@ -403,7 +533,8 @@ class Turn:
 
     # -- storing ----------------------------------------------------------------------------------------------------------------
 
-    def _open(self) -> Batch:
+    def batch(self) -> Batch:
+        """Return the batch that collects effects. From now on, it must be stored."""
         if self._batch is None:
             self._batch = Batch(self._ports.now())
             self._opened()
@@ -416,7 +547,7 @@ class Turn:
         if self.lost:
             waiter(False)
         else:
-            self._open().waiters.append(waiter)
+            self.batch().waiters.append(waiter)
 
     @property
     def store_at(self) -> float:
@@ -425,14 +556,12 @@ class Turn:
         if batch is None or self._storing is not None or self.lost:
             return math.inf
         more_follow = self.call is not CallPhase.IDLE or (self.accepts and self.has_message)
-        is_urgent = batch.asks or batch.withdrawn or self.call is CallPhase.WAITING
+        is_urgent = self._waits is not None or batch.withdrawn
         return batch.since + BATCH_TIME if more_follow and not is_urgent else -math.inf
 
     def _begin_storing(self) -> Batch:
-        batch = self._storing = self._open()
+        batch = self._storing = self.batch()
         self._batch = None
-        if batch.asks:  # an ask that is stored after the end of its message would be sent a second time
-            batch.asks = [asked for asked in batch.asks if asked.answered is not None]
         return batch
 
     def _end_storing(self) -> None:
@@ -440,7 +569,10 @@ class Turn:
         assert batch is not None
         self._storing = None
         for asked in batch.asks:
-            self._answers.expect(self.key, asked)
+            if not asked.step:
+                self.read_outcome(asked)
+            elif asked.answered is not None:
+                asked.answered(RUN)
         for waiter in batch.waiters:
             waiter(True)
 

@@ -1,105 +1,263 @@
-"""How one call waits for the outcomes of its asks. Pure code.
+"""How one call waits for the outcomes of its asks and steps. Pure code.
 
-An ask is *open* until it has an outcome. That is then *held* until the call may continue, which can need a slot or an admission.
+A wait is *open* until it has an outcome whose place in the order has come. That outcome is then *held* until the call may continue, which
+can need a slot or an admission. A step waits twice: until its beginning is stored, and until its result is.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge
-from coterie.actors.service.actors.turns.asks import Abandoned, Asked
-from coterie.actors.service.actors.turns.commits import Batch
-from coterie.actors.state.actors.commands import MAX_ASKS, Output, id_is_used, key_in, label_in, size_of
-from coterie.actors.state.tables import text_key
+from coterie.actors.service.actors.encoding.failures import unstorable
+from coterie.actors.service.actors.turns.asks import RUN, Abandoned, Asked
+from coterie.actors.service.actors.turns.commits import BATCH_BYTES, Batch
+from coterie.actors.service.actors.turns.replay import Replay
+from coterie.actors.state.actors.commands import CHANGED, MAX_ASKS, Got, Identity, Output, size_of
 
 MAX_WAITING_BYTES: Final = 12 << 20  # of the asks for which one call waits. They must fit into one request
+MAX_RESULT_BYTES: Final = 64 << 20  # of the steps of one message
+ORDER_WAIT: Final = 2.0  # seconds for which a coroutine that runs again may take to make its next stored ask
+ERROR_LEAD: Final = 0.05  # seconds by which a callee's first error precedes the further outcomes of a coroutine
+
+
+class Waiter(Protocol):
+    """The part of a `Turn` that the waits of its call use."""
+
+    def batch(self) -> Batch: ...
+    def read_outcome(self, asked: Asked) -> None: ...
+    def follow_waits(self) -> None: ...
 
 
 class Waits:
-    """The asks of one call, from its first one until the call ends.
+    """The asks and steps of one call, from its first one on. Call `flush` at `wake_at`.
 
     Args:
-        call: Identifies the call. It is the same in each attempt at a message.
+        message: None if the call has no stored one.
         blocks: False if the call is a coroutine, whose other tasks run while one waits.
-        batch: Returns the batch that the turn stores next.
-        arrived: Called after each outcome. The turn then calls `release`, now or later.
 
     Attributes:
+        asking: The number of the open waits that are asks.
+        running: The ids of the steps that have begun, and have neither failed nor a stored result.
+        is_stopped: Whether it waits for a step that may not begin.
         has_given_up: Whether a held outcome is the call's own timeout or cancellation.
         since: When the call last began to wait.
         held_since, released_at: When the oldest held outcome has arrived, and when the call last got some.
     """
 
-    def __init__(
-        self, call: tuple[str, ...], blocks: bool, now: Callable[[], float], batch: Callable[[], Batch], arrived: Callable[[], object]
-    ) -> None:
-        self._call = call
+    def __init__(self, turn: Waiter, now: Callable[[], float], message: Identity | None, replay: Replay, blocks: bool) -> None:
+        self._turn = turn
         self._now = now
-        self._batch = batch
-        self._arrived = arrived
+        self._message = message
+        self._replay = replay
         self.blocks = blocks
         self.open: dict[Asked, None] = {}
         self.held: dict[Asked, Output | BaseException] = {}
+        self.asking = 0
         self.has_given_up = False
         self.since = self.held_since = self.released_at = math.inf
-        self._counts: Counter[tuple[str, ...]] = Counter()  # of the asks so far, by callee and method
-        self._sharing: Counter[bytes] = Counter()  # the open asks with each id. Those with the same `message_id` share one
-        self._labels: dict[bytes, str] = {}  # the method of each `message_id`
-        self._number = 0  # of all asks so far
+        self._sharing: Counter[bytes] = Counter()  # the open waits with each id. Asks with the same `message_id` share one
+        self._number = len(replay.stored)  # of the message's asks and steps
         self._size = 0  # of the open asks
-        self._freed = 0  # bytes of the answered ones, which have left their mailboxes
+        self._freed = 0  # bytes that leave the disks with the message
 
-    def add(self, asked: Asked) -> None:
-        """Give an ask the id that it has in each attempt, and store it soon.
+        self._unmatched: dict[Asked, None] = {}  # open asks without an id. The other tasks may yet use the stored asks of their method
+        self._early: dict[bytes, dict[Asked, Output]] = {}  # by id, the outcomes of open waits whose place has not come
+        self._moved_at = 0.0  # when the call last asked, or an outcome last came
+        self._has_error = False
+        self._lead_until: float | None = None  # no further outcome is held meanwhile
+        self._got: list[bytes] = []  # the ids of the outcomes since the latest new ask or step
+
+        self.running: set[bytes] = set()
+        self.is_stopped = False
+        self.steps: dict[str, Asked] = {}  # by name, the beginnings of those that run or have a result
+        self._results: deque[tuple[Asked, Output]] = deque()  # for which the batch has no room yet
+        self._result_bytes = sum(each.size for each in replay.stored.values() if not each.callee)
+
+    # -- beginning --------------------------------------------------------------------------------------------------------------
+
+    def add(self, asked: Asked, is_closing: bool) -> None:
+        """Begin an ask or a step, or read its stored outcome.
 
         Raises:
-            InvalidRequest, PayloadTooLarge: The call has exceeded a limit.
+            InvalidRequest, PayloadTooLarge: The call has exceeded a limit, or has used a name or an id twice.
         """
-        ask = asked.ask
-        size = size_of(ask.mail)
-        if self._number == MAX_ASKS:
-            raise InvalidRequest(f"one call has asked {MAX_ASKS:,} times, which is the limit; divide the work among messages, or use tell")
-        if self._size + size > MAX_WAITING_BYTES:
+        if self._message is not None:
+            asked.ask = asked.ask._replace(topic=self._message.topic, seq=self._message.seq)
+        if asked.step in self.steps:
+            raise InvalidRequest(f"this call already has a step {asked.step!r}; give each step its own name, as in f'charge {{customer}}'")
+        if self._size + size_of(asked.ask.mail) > MAX_WAITING_BYTES:
             raise PayloadTooLarge(f"the asks for which one call waits exceed {MAX_WAITING_BYTES:,} bytes; make fewer at once")
-        label = label_in(ask.mail.headers)
-        if ask.mail.ticket and (earlier := self._labels.setdefault(ask.mail.ticket, label)) != label:  # the cluster would see a repeat
-            raise InvalidRequest(id_is_used(ask.actor, earlier, label))
-        self._number += 1
-        self._size += size
-        if ask.mail.ticket and ask.seq:
-            asked.ask = ask._replace(id=text_key(*self._call, ask.mail.ticket.hex()), digest=b"")
+        is_identified = self._replay.identify(asked)
+        if asked.ask.id not in self._replay.stored:
+            self._count(asked)
+        self._open(asked)
+        if is_identified:
+            self._begin(asked, is_closing)
         else:
-            kind = (ask.actor, key_in(ask.mail.headers), label)
-            self._counts[kind] += 1
-            asked.ask = ask._replace(id=text_key(*self._call, *kind, str(self._counts[kind])))
-        if not self.open and not self.held:
-            self.since = self._now()
-        self.open[asked] = None
-        self._sharing[asked.ask.id] += 1
-        asked.answered = partial(self.settle, asked)
-        batch = self._batch()
-        batch.asks.append(asked)
-        batch.size += size
+            self._unmatched[asked] = None
+        self._advance()
 
-    def settle(self, asked: Asked, outcome: Output | BaseException) -> None:
-        """End a wait with the cluster's answer, or with the caller's own error."""
+    def _count(self, asked: Asked) -> None:
+        if self._number >= MAX_ASKS:
+            raise InvalidRequest(
+                f"one call has {MAX_ASKS:,} asks and steps, which is the limit; divide the work among messages, or use tell"
+            )
+        if asked.step and self._result_bytes >= MAX_RESULT_BYTES:
+            text = f"the steps of this call have returned {self._result_bytes:,} bytes, and the limit is {MAX_RESULT_BYTES:,}"
+            raise unstorable(PayloadTooLarge(f"{text}; return less, or divide the work among messages"))
+        self._number += 1
+
+    def _open(self, asked: Asked) -> None:
+        self._moved_at = self._now()
+        if not self.open and not self.held:
+            self.since = self._moved_at
+        self.open[asked] = None
+        self.asking += not asked.step
+        self._size += size_of(asked.ask.mail)
+        self._sharing[asked.ask.id] += 1
+        asked.answered = partial(self._answered, asked)
+
+    def _begin(self, asked: Asked, is_closing: bool = False) -> None:
+        if asked.step:
+            self.steps[asked.step] = asked
+        if (stored := self._replay.stored.get(asked.ask.id)) is not None and stored.size:
+            self._turn.read_outcome(asked)
+            return
+        if asked.step and is_closing:  # the end of the grace period could cut it off, and it would run twice
+            self.is_stopped = True
+            return
+        if asked.step:
+            self.running.add(asked.ask.id)
+        self.note_order(is_final=True)
+        batch = self._turn.batch()
+        batch.asks.append(asked)
+        batch.size += size_of(asked.ask.mail) + len(asked.step)
+
+    def note_order(self, is_final: bool) -> None:
+        """Store in which order the call has got its latest outcomes."""
+        if self._got and self._message is not None:
+            self._turn.batch().notes().got.append(Got(self._message.topic, self._message.seq, self._got, is_final))
+        self._got = []
+
+    # -- the end of a step ------------------------------------------------------------------------------------------------------
+
+    def end_step(self, asked: Asked, result: Output | None) -> None:
+        """Store the result of a step, for which `asked` waits. None: it has failed."""
+        if result is None:
+            self.running.discard(asked.ask.id)
+            del self.steps[asked.step]
+            return
+        self._open(asked)
+        self._result_bytes += size_of(result)
+        self._results.append((asked, result))
+        self._store_results()
+
+    def _store_results(self) -> None:
+        while self._results:
+            batch = self._turn.batch()
+            results = batch.notes().results
+            if results and batch.size >= BATCH_BYTES:  # the rest follows once these are stored
+                return
+            asked, result = self._results.popleft()
+            results.append((asked.as_step(), result))
+            batch.size += size_of(result)
+            batch.waiters.append(partial(self._result_stored, asked, result))
+
+    def _result_stored(self, asked: Asked, result: Output, stored: bool) -> None:
+        if stored:  # otherwise the turn is lost, and has ended this wait
+            self.running.discard(asked.ask.id)
+            self._store_results()
+            self._answered(asked, result)
+
+    # -- outcomes ---------------------------------------------------------------------------------------------------------------
+
+    def _answered(self, asked: Asked, outcome: Output) -> None:
+        stored = self._replay.stored.get(asked.ask.id)
+        is_overdue = stored is not None and stored.size and asked.ask.id not in self._replay.order
+        self._moved_at = self._now()
+        if asked in self.open and (self.blocks or outcome is RUN or is_overdue):
+            self._hold(asked, outcome)
+        elif asked in self.open:
+            self._early.setdefault(asked.ask.id, {})[asked] = outcome
+        self._advance()
+        self._turn.follow_waits()
+
+    def give_up(self, asked: Asked, error: BaseException) -> None:
+        """End a wait with the caller's own error, unless its outcome has come."""
+        if asked.ask.id in self._early:
+            self._hold_early(asked.ask.id)
         if asked in self.open:
-            self._close(asked)
-            if isinstance(outcome, Output):
-                self._freed += size_of(asked.ask.mail)
-            elif not self._sharing[asked.ask.id]:  # otherwise the cluster could see a circle where nobody waits
-                self._batch().withdrawn.append(asked.ask.id)
-            if not self.held:
-                self.held_since = self._now()
-            self.held[asked] = outcome
-        if asked in self.held:  # if its answer has come before its timeout, it keeps that answer
-            self.has_given_up |= isinstance(outcome, BaseException)
-            self._arrived()
+            self._hold(asked, error)
+            if asked.ask.id and not asked.step and not self._sharing[asked.ask.id]:
+                self._turn.batch().withdrawn.append(asked.ask.id)  # otherwise the cluster could see a circle where nobody waits
+        self.has_given_up |= asked in self.held
+        self._advance()
+
+    def _advance(self) -> None:
+        """Hold the outcomes whose place has come. New ones follow all stored ones."""
+        order = self._replay.order
+        while self._early and self._lead_until is None:
+            first = next(iter(order or self._early))
+            if first in self._early:
+                self._hold_early(first)
+            elif first in self._replay.unused or self._sharing[first]:
+                break
+            order.pop(first, None)
+        while self._unmatched and self._replay.identify(asked := next(iter(self._unmatched))):
+            self._match(asked)
+        if self._unmatched and self.blocks:  # it has no other tasks
+            self._refuse_unmatched()
+
+    def _match(self, asked: Asked) -> None:
+        del self._unmatched[asked]
+        self._sharing[asked.ask.id] += 1
+        self._begin(asked)
+
+    def _refuse_unmatched(self) -> None:
+        for asked in tuple(self._unmatched):
+            if self._replay.identify(asked):
+                self._match(asked)
+            else:
+                self._hold(asked, Output("error", CHANGED, b""))
+
+    def _hold_early(self, ask_id: bytes) -> None:
+        for asked, outcome in self._early.pop(ask_id).items():
+            self._hold(asked, outcome)
+            # If the error ends the call, no other task should begin an ask on the way out. That would make the error final.
+            if outcome.kind == "error" and self.open and not self._has_error:
+                self._has_error = True
+                self._lead_until = self._now() + ERROR_LEAD
+
+    def _hold(self, asked: Asked, outcome: Output | BaseException) -> None:
+        self._close(asked)
+        if not self.held:
+            self.held_since = self._now()
+        self.held[asked] = outcome
+
+    @property
+    def wake_at(self) -> float:
+        if self._lead_until is not None:
+            return self._lead_until
+        return self._moved_at + ORDER_WAIT if self._early or self._unmatched else math.inf
+
+    def flush(self) -> None:
+        """Stop waiting for stored asks that the call doesn't make."""
+        order = self._replay.order
+        if self._lead_until is not None:
+            self._lead_until = None
+        elif self._early:
+            while order and next(iter(order)) not in self._early:
+                order.popitem(last=False)
+        elif not self.held:
+            self._refuse_unmatched()
+        self._moved_at = self._now()
+        self._advance()
+        self._turn.follow_waits()
 
     def release(self) -> None:
         """Let the call continue with the held outcomes."""
@@ -108,22 +266,29 @@ class Waits:
         self.has_given_up = False
         self.released_at = self._now()
         for asked, outcome in held.items():
+            if isinstance(outcome, Output) and outcome is not RUN and asked.ask.id:
+                self._freed += size_of(asked.ask.mail) + (size_of(outcome) + len(asked.step) if asked.step else 0)
+                self._got.append(asked.ask.id)
             asked.resolve(outcome)
 
     def end(self, error: BaseException) -> None:
-        """Fail the open asks. The cluster keeps them, since their message may run again."""
+        """Fail the open waits. The cluster keeps the asks, since their message may run again."""
+        self._early.clear()
+        self._results.clear()
         for asked in tuple(self.open):
             self._close(asked)
             asked.resolve(error)
         if isinstance(error, Abandoned):  # the call must not continue, not even with an answer
             self.held = dict.fromkeys(self.held, error)
         self.release()
-        self._batch().growth -= self._freed
+        self._turn.batch().growth -= self._freed
 
     def _close(self, asked: Asked) -> None:
         del self.open[asked]
+        self.asking -= not asked.step
+        self._unmatched.pop(asked, None)
         self._sharing[asked.ask.id] -= 1
         self._size -= size_of(asked.ask.mail)
         asked.answered = None
-        if not asked.ask.seq:  # a call without a stored message never runs again, so the cluster can drop the answer
-            self._batch().withdrawn.append(asked.ask.id)
+        if self._message is None:  # the call never runs again, so the cluster can drop the answer
+            self._turn.batch().withdrawn.append(asked.ask.id)

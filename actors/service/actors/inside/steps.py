@@ -1,0 +1,147 @@
+"""Runs a step: a function whose result the cluster stores with the current message.
+
+Its beginning is stored first, with all earlier effects. So whatever the function was given is the same if the message runs again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import Awaitable, Callable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from opentelemetry.trace import SpanKind
+
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
+from coterie.actors.replication.publish_checks import check_name
+from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime.databases import FreshConnections
+from coterie.actors.service.actors.encoding.failures import unstorable
+from coterie.actors.service.actors.encoding.methods import never_awaited
+from coterie.actors.service.actors.encoding.replies import results_of, warn_of_unknown_fields
+from coterie.actors.service.actors.inside.call import ActorCall, InsideStep, Keeper
+from coterie.actors.service.actors.turns.asks import RUN, Asked
+from coterie.actors.service.calls.actor_call import CURRENT_CALL
+from coterie.actors.service.calls.wrappers import layers
+from coterie.actors.state.actors.commands import Ask, Mail, Output
+from coterie.actors.tracing import TRACING, current_context
+
+if TYPE_CHECKING:
+    import asyncio
+
+
+class StepRun:
+    """One use of `self.node.step`. Raises InvalidRequest.
+
+    Args:
+        hint: The type of the result. `...`: as the function's annotation says.
+    """
+
+    def __init__(self, keeper: Keeper, call: ActorCall, name: str, function: Callable[[], Any], hint: object) -> None:
+        self._keeper = keeper
+        self._call = call
+        self._name = check_name("the name of a step", name)
+        self._function = function
+        self._results = results_of(function, hint, name)
+        self._begun = Asked(Ask(b"", "", 0, b"", "", Mail(b"")), step=name)
+        self._stored = Asked(self._begun.ask, step=name)
+        self._ended: LightFuture[None] = LightFuture()
+
+    def run(self) -> Any:
+        self._keeper.begin_wait(self._call, self._begun)
+        try:
+            if (outcome := self._begun.reply.get()) is not RUN:
+                return self._decode(outcome)
+            with self._inside():
+                result = self._function()
+            if inspect.iscoroutine(result):
+                result.close()
+                raise InvalidRequest(never_awaited(self._call.actor_class, f"the step {self._name!r}"))
+            self._store(result)
+        except BaseException as error:
+            self._fail(error)
+            raise
+        return self._decode(self._stored.reply.get())
+
+    async def arun(self) -> Any:
+        import asyncio
+
+        begun = self._begun.arrival()
+        stored = self._stored.arrival()
+        self._keeper.begin_wait(self._call, self._begun)
+        self._call.steps.append(self._ended)
+        thread = None
+        try:
+            await begun
+            if (outcome := self._begun.reply.get()) is not RUN:
+                self._ended.set(None)
+                return self._decode(outcome)
+            with self._inside():
+                if any(map(inspect.iscoroutinefunction, layers(self._function))):
+                    result = self._function()
+                else:
+                    thread = asyncio.ensure_future(asyncio.to_thread(self._call_in_thread))
+                    result = await asyncio.shield(thread)
+                    thread = None
+                if isinstance(result, Awaitable):
+                    result = await result
+            self._store(result)
+        except BaseException as error:
+            if thread is not None and isinstance(error, asyncio.CancelledError):  # nothing stops a thread, so its result still counts
+                thread.add_done_callback(self._thread_ended)
+            else:
+                self._fail(error)
+            raise
+        await stored
+        return self._decode(self._stored.reply.get())
+
+    def _call_in_thread(self) -> object:
+        with FreshConnections(shared=True):
+            return self._function()
+
+    def _thread_ended(self, thread: asyncio.Future[object]) -> None:
+        try:
+            self._store(thread.result())
+        except BaseException as error:  # noqa: BLE001 - nobody waits for this step
+            self._fail(error)
+
+    @contextlib.contextmanager
+    def _inside(self) -> Iterator[None]:
+        CURRENT_CALL.set(inside := InsideStep(self._call.actor_class, self._call.inbox, self._name))
+        try:
+            with self._span() if TRACING.on else contextlib.nullcontext():
+                yield
+        finally:
+            if CURRENT_CALL.get() is inside:  # the garbage collector may close a coroutine in another context
+                CURRENT_CALL.set(self._call)
+
+    def _span(self) -> contextlib.AbstractContextManager[object]:
+        parent = current_context()
+        return TRACING.current(
+            TRACING.start(f"step {self._name}", SpanKind.INTERNAL, [parent] if parent else [], {"coterie.step": self._name})
+        )
+
+    def _store(self, result: object) -> None:
+        try:
+            output = Output("reply", "", *self._results.encode_reply(result))
+        except (InvalidRequest, PayloadTooLarge) as error:
+            remedy = "" if isinstance(error, PayloadTooLarge) else "; self.node.step_as can give the type too"
+            raise unstorable(type(error)(f"the step {self._name!r} has run, but its result can't be stored: {error}{remedy}")) from None
+        self._stored.ask = self._begun.ask
+        self._stored.reply.on_done(lambda: self._ended.set(None))
+        self._begun.end_step(self._stored, output)
+
+    def _fail(self, error: BaseException) -> None:
+        self._begun.give_up(error)
+        self._begun.end_step(self._begun, None)
+        if not self._ended.done:
+            self._ended.set(None)
+
+    def _decode(self, outcome: Output) -> object:
+        try:
+            value = self._results.decode_reply(outcome.data, outcome.headers)
+        except UndecodablePayload as error:
+            text = f"the step {self._name!r} has run, but its stored result doesn't fit: {error}; let its type accept the earlier results"
+            raise UndecodablePayload(text) from None
+        warn_of_unknown_fields(f"the result of the step {self._name!r}", self._results, outcome, value)
+        return value

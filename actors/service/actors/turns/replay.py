@@ -1,0 +1,111 @@
+"""Recognizes the asks and steps of a message that runs again. Pure code.
+
+A first attempt gives its asks the ids of version 0.7.0, so processes of both versions can continue each other's calls.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Sequence
+from itertools import count, takewhile
+
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.service.actors.turns.asks import Asked
+from coterie.actors.state.actors.commands import Recorded, id_is_used, key_in, label_in
+from coterie.actors.state.tables import text_key
+
+_Kind = tuple[str, str, str]  # the callee of an ask, its key, and the method
+
+
+class Replay:
+    """The journal of a message, as one attempt uses it up.
+
+    Args:
+        call: Identifies the message, or a call without one.
+
+    Attributes:
+        stored: By id, as of the beginning of the attempt.
+        unused: Those of them that the attempt has not asked for yet.
+        order: The ids of the stored outcomes that it has not got yet, in their first order.
+    """
+
+    def __init__(self, call: tuple[str, ...], journal: Sequence[Recorded] = ()) -> None:
+        self._call = call
+        self.stored = {each.id: each for each in journal}
+        self.unused = dict(self.stored)
+        self.order = OrderedDict.fromkeys(each.id for each in sorted(journal, key=lambda each: each.order) if each.order)
+        self._by_kind: defaultdict[bytes, list[Recorded]] = defaultdict(list)
+        for each in journal:
+            self._by_kind[each.kind].append(each)
+        self._equal: defaultdict[tuple[_Kind, bytes], deque[Recorded]] = defaultdict(deque)  # by meaning, and by digest
+        self._expected: dict[_Kind, set[bytes]] = {}  # the unused asks that may have had an effect
+        self._counts: Counter[_Kind] = Counter()
+        self._labels: dict[bytes, str] = {}  # the method of each id that comes from a `message_id`
+
+    def identify(self, asked: Asked) -> bool:
+        """Give an ask or a step its id. Raises InvalidRequest.
+
+        Returns:
+            False if an ask has no match, while one for the same method of that callee is unused. Its arguments may have changed.
+        """
+        ask = asked.ask
+        kind = (ask.actor, key_in(ask.mail.headers), label_in(ask.mail.headers))
+        if asked.step:
+            asked.ask = ask._replace(id=text_key(*self._call, "step", asked.step))
+        elif ask.mail.ticket and ask.seq:
+            asked.ask = ask._replace(id=self._id_of_ticket(ask.mail.ticket, kind), digest=b"")
+        elif (match := self._match(kind, asked.meaning) or self._match(kind, ask.digest)) is not None:
+            asked.ask = ask._replace(id=match.id, digest=match.digest)
+            self._expected[kind].discard(match.id)
+        elif self._expected[kind]:
+            return False
+        else:
+            asked.ask = ask._replace(id=self._new_id(kind))
+        self.unused.pop(asked.ask.id, None)
+        return True
+
+    def _id_of_ticket(self, ticket: bytes, kind: _Kind) -> bytes:
+        actor, _, label = kind
+        ask_id = text_key(*self._call, ticket.hex())
+        stored = self.stored.get(ask_id)
+        if (earlier := self._labels.setdefault(ask_id, stored.label if stored and stored.meaning else label)) != label:
+            raise InvalidRequest(id_is_used(actor, earlier, label))  # the cluster would see a repeat
+        return ask_id
+
+    def _match(self, kind: _Kind, arguments: bytes) -> Recorded | None:
+        if kind not in self._expected:
+            self._index(kind)
+        equal = self._equal.get((kind, arguments))
+        while equal and equal[0].id not in self.unused:
+            equal.popleft()
+        return equal[0] if equal else None
+
+    def _index(self, kind: _Kind) -> None:
+        # The answers of format 10 don't name their callee, so only their ids can find them.
+        numbered = takewhile(self.stored.__contains__, (self._id(kind, number) for number in count(1)))
+        ids = dict.fromkeys([*numbered, *(each.id for each in self._by_kind.get(text_key(*kind), ()))])
+        asks = [self.stored[each] for each in ids if self.stored[each].digest]  # the others have a `message_id`
+        self._expected[kind] = {each.id for each in asks if not each.is_void}
+        for each in asks:
+            for arguments in filter(None, (each.meaning, each.digest)):
+                self._equal[kind, arguments].append(each)
+
+    def _new_id(self, kind: _Kind) -> bytes:
+        while True:
+            self._counts[kind] += 1
+            if (ask_id := self._id(kind, self._counts[kind])) not in self.stored:
+                return ask_id
+
+    def _id(self, kind: _Kind, number: int) -> bytes:
+        return text_key(*self._call, *kind, str(number))
+
+    def describe_unused(self) -> str:
+        """Name the asks and steps that have had an effect, but not in this attempt."""
+        names = list(dict.fromkeys(_name_of(each) for each in self.unused.values() if not each.is_void))
+        return ", ".join(names[:3]) + (f", and {len(names) - 3:,} more" if names[3:] else "")
+
+
+def _name_of(recorded: Recorded) -> str:
+    if recorded.callee:
+        return f"the ask of {recorded.label or 'a value':.200} to the actor {recorded.callee!r:.200}"
+    return f"the step {recorded.label!r:.200}" if recorded.label else "an ask that version 0.7.0 has stored"
