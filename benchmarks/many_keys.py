@@ -25,7 +25,7 @@ from benchmarks.rows import Row, absolute, info, ratio, report
 from coterie import Cluster
 from coterie.actors.service.actors.encoding.methods import MethodCall, encode_content
 from coterie.actors.state.actors.commands import KEYS as WORKER_LOCKS
-from coterie.actors.state.actors.commands import MAX_MAIL, KeyStep, KeySteps, Mail, SendMail, TimerChange
+from coterie.actors.state.actors.commands import MAX_MAIL, KeyCommit, KeyCommits, Mail, SendMail, TimerChange
 from coterie.actors.state.commands import Done, decode_result, encode
 from coterie.actors.state.messages import request_encoded
 from coterie.proto.record_batch import KEY_HEADER
@@ -41,12 +41,12 @@ def key_of(number: int) -> str:
     return f"device-{number * 2654435761 % (1 << 32):08x}"  # not in the order of their rows
 
 
-def step_of(number: int) -> KeyStep:
+def step_of(number: int) -> KeyCommit:
     timer = TimerChange("alarm", *ALARM, after=int(1000 * (DAY + number % 5000)))
-    return KeyStep(key_of(number), grant=number + 1, number=1, handled=1, state=b"1", replies={}, outputs=[], timers=(timer,))
+    return KeyCommit(key_of(number), grant=number + 1, number=1, handled=1, state=b"1", replies={}, outputs=[], timers=(timer,))
 
 
-def execute(cluster: Cluster, *commands: SendMail | KeySteps) -> None:
+def execute(cluster: Cluster, *commands: SendMail | KeyCommits) -> None:
     for outcome in cluster.ref.ask(request_encoded([encode(each) for each in commands], TIMEOUT)).outcomes:
         if not (isinstance(outcome, bytes) and isinstance(decode_result(outcome), Done)):
             raise RuntimeError(f"the node has refused a command: {outcome!r}")
@@ -87,12 +87,12 @@ class Fleet:
             with self._served() as cluster:
                 cluster.actor_named("device", Device, key=key_of(0)).ask(Device.count, 0)
             with self.server.connect() as cluster, cluster.lock(f"{WORKER_LOCKS}filler", ttl=60) as lock:
-                offer = KeySteps("device", lock.name, lock.token, MAX_MAIL, [], "letters")
+                offer = KeyCommits("device", lock.name, lock.token, MAX_MAIL, [], "letters")
                 execute(cluster, offer)
                 for first in range(0, self.count, MAX_MAIL):
                     numbers = range(first, min(first + MAX_MAIL, self.count))
                     mail = [Mail(b"0", {KEY_HEADER: key_of(number)}) for number in numbers]
-                    execute(cluster, SendMail("device", mail), offer._replace(steps=[step_of(number) for number in numbers]))
+                    execute(cluster, SendMail("device", mail), offer._replace(commits=[step_of(number) for number in numbers]))
 
     def rate(self, messages: int) -> float:
         """Return the answers per second of random keys."""

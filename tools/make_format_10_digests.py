@@ -13,7 +13,7 @@ import random
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from coterie.actors.buffer.storage import MemoryStorage
 from coterie.actors.state.actors import commands as actors
@@ -30,6 +30,14 @@ KEYS = (*"abcdefghijk", "ü" * 300)
 ENDINGS: tuple[actors.Ending, ...] = ("", "", "done", "done", "done", "delete", "retry", "decline", "decline", "park")
 
 T = TypeVar("T")
+
+
+def _renamed(owner: object, name: str, in_0_7: str) -> Any:
+    return getattr(owner, name if hasattr(owner, name) else in_0_7)
+
+
+KeyCommit = _renamed(actors, "KeyCommit", "KeyStep")
+KeyCommits = _renamed(actors, "KeyCommits", "KeySteps")
 
 
 class ActorStream:
@@ -102,11 +110,11 @@ class ActorStream:
         actor = self._pick(("cart", "cart", "bank"))
         return actors.Ask(text_key(key, self._pick("12")), "", self._pick((seq, seq, 0)), b"", actor, self._mail(actor))
 
-    def _step(self, key: str, grant: int, number: int, messages: list[actors.Message]) -> actors.KeyStep:
+    def _step(self, key: str, grant: int, number: int, messages: list[actors.Message]) -> KeyCommit:
         self._digest.update(pack(messages))
         ending = self._pick(ENDINGS)
         handled = messages[: self._pick((1, 9) if ending in ("done", "delete") else (0, 0, 1))]
-        return actors.KeyStep(
+        return KeyCommit(
             key=key,
             grant=grant,
             number=number,
@@ -126,9 +134,12 @@ class ActorStream:
         if (holder := self._state.locks.holder(lock)) is None:
             return Acquire(lock, "n1", lock[-1], 1, 10.0)
         keys = self._state.actors.keyed["cart"]
-        steps = [self._step(each.key, each.grant, keys.grants[each.key].step + 1, each.messages) for each in keys.deliveries(lock, 0)]
+        steps = [
+            self._step(each.key, each.grant, _renamed(keys.grants[each.key], "commit", "step") + 1, each.messages)
+            for each in _renamed(keys, "granted_keys", "deliveries")(lock, 0)
+        ]
         slots = self._pick((0, 1, 2, 4, 16))
-        return actors.KeySteps("cart", lock, holder.token, slots, steps, "letters", 1000, only_awaited=bool(self._few()))
+        return KeyCommits("cart", lock, holder.token, slots, steps, "letters", 1000, only_awaited=bool(self._few()))
 
     def _checkpoint(self) -> Command:
         table = self._state.actors

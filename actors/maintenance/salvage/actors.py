@@ -24,7 +24,7 @@ from coterie.actors.state.actors.commands import (
     ActorRecord,
     Checkpoint,
     FireTimers,
-    KeySteps,
+    KeyCommits,
     Message,
     Output,
     ReviewActors,
@@ -160,10 +160,10 @@ class Actors(Part):
         elif isinstance(command, Checkpoint) and command.actor in self._miscounted:
             if (actor := self._actors.get(command.actor)) is not None and command.handled > actor.handled:
                 raise _built_on_loss(command.actor)
-        elif isinstance(command, KeySteps):
+        elif isinstance(command, KeyCommits):
             if command.waiting_methods and command.actor in self._keys:
                 self._keys[command.actor].note_choice_by_label()
-            return self._screen_steps(command) if command.steps else command
+            return self._screen_commits(command) if command.commits else command
         return command
 
     def _fill_tells(self, command: SentOutbox) -> None:
@@ -179,7 +179,7 @@ class Actors(Part):
                 self._actors.outbox.replace(number_key(tell.row), NO_OUTPUT._replace(output=output))
                 self._receivers.add(tell.actor)
 
-    def _screen_steps(self, command: KeySteps) -> KeySteps:
+    def _screen_commits(self, command: KeyCommits) -> KeyCommits:
         if miscounted := self._miscounted.intersection(self._actors.keyed):  # the messages of all classes share one counter
             raise _built_on_loss(min(miscounted))
         if (keys := self._keys.get(command.actor)) is None:

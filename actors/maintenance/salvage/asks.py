@@ -11,7 +11,7 @@ from typing import Final
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.salvage.part import Remains
 from coterie.actors.state.actors.asks import ANSWERS, OpenAsk, Party
-from coterie.actors.state.actors.commands import DEADLOCK, DEADLOCK_AFTER_SENDING, Ask, Checkpoint, KeySteps, Output
+from coterie.actors.state.actors.commands import DEADLOCK, DEADLOCK_AFTER_SENDING, Ask, Checkpoint, KeyCommits, Output
 from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.commands import Command
 from coterie.actors.state.tables import text_key
@@ -84,8 +84,8 @@ class OldAsks:
 
 
 def _asks_in(command: Command) -> list[tuple[Party, Ask]]:
-    if isinstance(command, KeySteps):
-        return [(Party(command.actor, step.key), ask) for step in command.steps for ask in step.asks]
+    if isinstance(command, KeyCommits):
+        return [(Party(command.actor, commit.key), ask) for commit in command.commits for ask in commit.asks]
     return [(Party(command.actor, ""), ask) for ask in command.asks] if isinstance(command, Checkpoint) else []
 
 

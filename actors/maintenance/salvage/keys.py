@@ -14,7 +14,7 @@ from coterie.actors.maintenance.salvage.losses import Loss
 from coterie.actors.maintenance.salvage.part import Remains, first_texts
 from coterie.actors.maintenance.salvage.timers import OldTimers, message_of
 from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import NO_STATE, STATE_IS_LOST, KeyStep, KeySteps, Message, Waiting, size_of
+from coterie.actors.state.actors.commands import NO_STATE, STATE_IS_LOST, KeyCommit, KeyCommits, Message, Waiting, size_of
 from coterie.actors.state.actors.key_rows import (
     AWAITED,
     COMMON,
@@ -206,33 +206,33 @@ class OldKeys:
 
     # -- later commands ---------------------------------------------------------------------------------------------------------
 
-    def has_grants_of(self, command: KeySteps) -> bool:
+    def has_grants_of(self, command: KeyCommits) -> bool:
         held = self._keys.grants.held.get(command.lock, {})
-        return all(step.key in held and held[step.key].number == step.grant for step in command.steps)
+        return all(commit.key in held and held[commit.key].number == commit.grant for commit in command.commits)
 
-    def screen(self, command: KeySteps) -> KeySteps:
-        if self._with_lost_mail.isdisjoint(step.key for step in command.steps):
+    def screen(self, command: KeyCommits) -> KeyCommits:
+        if self._with_lost_mail.isdisjoint(commit.key for commit in command.commits):
             return command
-        return command._replace(steps=list(map(self._renumbered, command.steps)))
+        return command._replace(commits=list(map(self._renumbered, command.commits)))
 
-    def _renumbered(self, step: KeyStep) -> KeyStep:
+    def _renumbered(self, commit: KeyCommit) -> KeyCommit:
         """Give the replies to lost messages the numbers of those that stand for them."""
-        if step.key not in self._with_lost_mail or (head := self._rows.find(step.key)) is None:
-            return step
-        messages = [waiting.message for waiting in islice(self._rows.messages(head), step.handled)]
-        unknown = sorted(step.replies.keys() - {message.seq for message in messages})
+        if commit.key not in self._with_lost_mail or (head := self._rows.find(commit.key)) is None:
+            return commit
+        messages = [waiting.message for waiting in islice(self._rows.messages(head), commit.handled)]
+        unknown = sorted(commit.replies.keys() - {message.seq for message in messages})
         numbers = dict(zip(unknown, (message.seq for message in messages if message.data is None), strict=False))
-        return step._replace(replies={numbers.get(seq, seq): reply for seq, reply in step.replies.items()})
+        return commit._replace(replies={numbers.get(seq, seq): reply for seq, reply in commit.replies.items()})
 
     def waiting_tickets(self) -> set[bytes]:
-        """Return those of `lost_mail` that no later step has handled."""
+        """Return those of `lost_mail` that no later commit has handled."""
         heads = filter(None, map(self._rows.find, self._with_lost_mail))
         return {waiting.ticket for head in heads for waiting in self._rows.messages(head) if waiting.message.data is None}
 
     def finish(self) -> Iterator[Loss]:
         rows = self._rows
         for key in self._lost_states:
-            if (head := rows.find(key)) is not None and rows.state_of(head) == NO_STATE:  # no later step has had a state
+            if (head := rows.find(key)) is not None and rows.state_of(head) == NO_STATE:  # no later commit has had a state
                 rows.set_error(head, STATE_IS_LOST)
                 rows.save(head)
                 yield Loss("keys", self._name, key, "its state is lost, and its messages wait until you replace or delete this key")

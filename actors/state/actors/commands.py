@@ -29,9 +29,9 @@ LARGE_STATE: Final = MAX_DATA * 4 // 5  # bytes above which the status warns
 MAX_MAIL: Final = 256  # messages in one command
 MAX_OUTPUTS: Final = 1 << 17  # in one command
 MAX_KEY: Final = 1024  # bytes of a key in UTF-8
-MAX_STEPS: Final = 4096  # in one command
+MAX_COMMITS: Final = 4096  # in one command
 MAX_ASKS: Final = 20_000  # asks and steps of one message
-MAX_METHODS: Final = 256  # in `KeySteps.waiting_methods`
+MAX_METHODS: Final = 256  # in `KeyCommits.waiting_methods`
 SUSPICIOUS: Final = 2  # turns without progress, after which a message may be what ends them
 OVERHEAD: Final = 128  # bytes that a message or an output counts besides its data and headers
 
@@ -61,7 +61,7 @@ Timeout = Annotated[float, Meta(ge=0, le=1 << 40)]  # seconds that a call of the
 Headers = Annotated[dict[str, str], Meta(max_length=128)] | None
 # "retrying": a message fails. "hung": a call doesn't return. "failed": the instance could not start. "stopped": it has stopped itself.
 Condition = Literal["running", "retrying", "hung", "failed", "stopped"]
-# How a step ends its grant. "": it doesn't. "retry": after a pause. "decline": another worker must try. "park": none can read the state.
+# How a commit ends its grant. "": it doesn't. "retry": after a pause. "decline": another worker must try. "park": none can read the state.
 Ending = Literal["", "done", "delete", "retry", "decline", "park"]
 
 
@@ -245,7 +245,7 @@ class Retry(NamedTuple):
     pause: Number  # milliseconds
 
 
-class Delivery(NamedTuple):
+class GrantedKey(NamedTuple):
     """A grant on its way to a worker. See `key_rows.Head` and `grants.Grant`."""
 
     key: str
@@ -261,10 +261,10 @@ class Delivery(NamedTuple):
     last: bool = True
 
 
-class Deliveries(NamedTuple):
+class GrantPage(NamedTuple):
     """The next grants of a worker."""
 
-    grants: list[Delivery]
+    grants: list[GrantedKey]
     slots: int  # as the cluster knows them
     rests: bool = False  # its node is slow, and other workers should get the keys
 
@@ -310,11 +310,11 @@ class ActorRecord(msgspec.Struct, array_like=True):
     # From format 11 on. Processes of 0.7.0 skip further fields of a `Struct`, but refuse those of a `NamedTuple`.
     retry: Retry | None = None
     retry_at: float = 0.0  # when its pause ends. After a wrong clock, that may be further away than the whole pause
-    needs_state: bool = False  # as in the latest `Checkpoint` or `KeySteps`
+    needs_state: bool = False  # as in the latest `Checkpoint` or `KeyCommits`
     dropped: str = ""  # describes the latest tell whose `message_id` another method had used
     dropped_at: float = 0.0
     keeps_outcomes: bool = False  # as in the latest `Checkpoint`
-    timeout: float = 0.0  # as in that, or in the latest `KeySteps`
+    timeout: float = 0.0  # as in that, or in the latest `KeyCommits`
     begun: tuple[tuple[str, int], ...] = ()  # the topic and seq of a named actor's waiting messages that have a journal
     unused: str = ""  # the latest `Notes.unused`. It may quote the application's data
     unused_at: float = 0.0
@@ -378,12 +378,12 @@ class Checkpoint(NamedTuple):
     notes: Notes | None = None
 
 
-class KeyStep(NamedTuple):
+class KeyCommit(NamedTuple):
     """The effects of some messages of a key. See `Checkpoint`."""
 
     key: Key
     grant: Number
-    number: Number  # among the steps of that grant, from 1. It makes a repeat harmless
+    number: Number  # among the commits of that grant, from 1. It makes a repeat harmless
     handled: Number  # how many messages
     state: Data | None
     replies: dict[Number, Output]
@@ -399,17 +399,17 @@ class KeyStep(NamedTuple):
     notes: Notes | None = None  # from format 11 on
 
 
-class KeySteps(NamedTuple):
-    """Offer slots for the keys of a class, and store steps of their grants.
+class KeyCommits(NamedTuple):
+    """Offer slots for the keys of a class, and store commits of their grants.
 
-    Returns Done, Declined with the steps whose grant has ended, or Taken if the sender has lost its lock.
+    Returns Done, Declined with the commits whose grant has ended, or Taken if the sender has lost its lock.
     """
 
     actor: Name
     lock: Name
     token: Number  # of that lock
     slots: Annotated[int, Meta(ge=0, le=1 << 20)]
-    steps: Annotated[list[KeyStep], Meta(max_length=MAX_STEPS)]
+    commits: Annotated[list[KeyCommit], Meta(max_length=MAX_COMMITS)]
     letters: Name
     reply_bytes: Number = 256 << 20
     most_timers: Number = 100_000  # of one key
@@ -506,10 +506,10 @@ class BeginFormat11(NamedTuple):
 
 
 BeginFormat = BeginFormat10 | BeginFormat11
-_OF_FORMAT_10 = BeginFormat10 | KeySteps | RecallKeys | FireTimers | ChangeKey | DismissLetters
+_OF_FORMAT_10 = BeginFormat10 | KeyCommits | RecallKeys | FireTimers | ChangeKey | DismissLetters
 _FIELDS_IN_9: Final[dict[type, int]] = {RegisterActor: 3, SendMail: 4, Checkpoint: 16}
 # To add a field to one of these, append it with a default. Any other value then needs format 11.
-_FIELDS_IN_10: Final[dict[type[Any], int]] = {Checkpoint: 20, KeyStep: 15, KeySteps: 9}
+_FIELDS_IN_10: Final[dict[type[Any], int]] = {Checkpoint: 20, KeyCommit: 15, KeyCommits: 9}
 _LATER_DEFAULTS: Final = {kind: tuple(map(kind._field_defaults.get, kind._fields[count:])) for kind, count in _FIELDS_IN_10.items()}
 _OF_FORMAT_11 = BeginFormat11 | ReviewActors
 ActorCommand = _OF_FORMAT_11 | _OF_FORMAT_10 | RegisterActor | SendMail | Checkpoint | SentOutbox | ReplaceState | DeleteActor
@@ -522,7 +522,7 @@ ACTOR_OPS: Final[dict[str, type[Any]]] = {
     "sent_outbox": SentOutbox,
     "replace_state": ReplaceState,
     "delete_actor": DeleteActor,
-    "key_steps": KeySteps,
+    "key_steps": KeyCommits,
     "recall_keys": RecallKeys,
     "fire_timers": FireTimers,
     "review_actors": ReviewActors,
@@ -533,7 +533,7 @@ _DECODERS: Final = {op: msgspec.msgpack.Decoder(kind) for op, kind in ACTOR_OPS.
 _VERSIONED: Final = msgspec.msgpack.Decoder(tuple[int, bytes])
 decode_page: Final = msgspec.msgpack.Decoder(Page).decode
 decode_actor: Final = msgspec.msgpack.Decoder(tuple[ActorRecord | None, bytes | None]).decode
-decode_deliveries: Final = msgspec.msgpack.Decoder(Deliveries).decode
+decode_grants: Final = msgspec.msgpack.Decoder(GrantPage).decode
 decode_journal: Final = msgspec.msgpack.Decoder(list[Recorded] | None).decode
 decode_outcomes: Final = msgspec.msgpack.Decoder(dict[bytes, Output | None]).decode
 
@@ -583,7 +583,7 @@ def _has_new_fields(command: Checkpoint) -> bool:
 
 
 def _needs_format_11(command: tuple[object, ...]) -> bool:
-    for part in (command, *command.steps) if isinstance(command, KeySteps) else (command,):
+    for part in (command, *command.commits) if isinstance(command, KeyCommits) else (command,):
         kind = type(part)
         if kind in _FIELDS_IN_10 and part[_FIELDS_IN_10[kind] :] != _LATER_DEFAULTS[kind]:
             return True
@@ -595,9 +595,9 @@ def encode_for_actor(command: tuple[object, ...]) -> bytes:
     form = format_for_actor(command)
     counts = {ACTORS: _FIELDS_IN_9, CALLS: _FIELDS_IN_10}.get(form, {})
     fields = list(command[: counts.get(type(command))])
-    if isinstance(command, KeySteps):
-        count = counts.get(KeyStep)
-        fields[KeySteps._fields.index("steps")] = [step[:count] for step in command.steps]
+    if isinstance(command, KeyCommits):
+        count = counts.get(KeyCommit)
+        fields[KeyCommits._fields.index("commits")] = [each[:count] for each in command.commits]
     return msgspec.msgpack.encode((VERSIONS[form], msgspec.msgpack.encode(fields)))
 
 

@@ -42,7 +42,7 @@ class Grant(msgspec.Struct, array_like=True):
     token: int
     since: float
     last: bool  # all other workers have declined the key
-    step: int = 0  # the number of the latest one
+    commit: int = 0  # the number of the latest one
 
 
 class KeysGranted(NamedTuple):

@@ -22,7 +22,7 @@ from coterie.actors.state.actors.commands import (
     Ask,
     Checkpoint,
     Identity,
-    KeyStep,
+    KeyCommit,
     Message,
     Notes,
     Output,
@@ -233,7 +233,7 @@ class Journals(dict[str, JournalRows]):
     # -- the end of a message ---------------------------------------------------------------------------------------------------
 
     def end_messages(
-        self, party: Party, effects: Checkpoint | KeyStep, handled: Sequence[Waiting], letters: str, is_new: bool
+        self, party: Party, effects: Checkpoint | KeyCommit, handled: Sequence[Waiting], letters: str, is_new: bool
     ) -> list[Output]:
         """Free the journals of the messages that a commit ends, or give them a new owner.
 

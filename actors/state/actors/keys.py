@@ -1,7 +1,7 @@
 """The rules for the keys of one class. Pure code.
 
 Each key is an actor with a mailbox, a state and timers. `grants` gives it to a worker while it has mail, and that worker stores its effects
-in steps. A step is fenced by its grant, as a checkpoint is by its turn.
+in commits. A commit is fenced by its grant, as a checkpoint is by its turn.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from coterie.actors.state.actors.asks import Asks, Party
 from coterie.actors.state.actors.commands import (
     SUSPICIOUS,
     ActorRecord,
-    Delivery,
+    GrantedKey,
     Identity,
-    KeyStep,
-    KeySteps,
+    KeyCommit,
+    KeyCommits,
     Mail,
     Message,
     Output,
@@ -58,7 +58,7 @@ class Post(Protocol):
     def discard(self, waiting: Waiting) -> None: ...
     def change_timer(self, actor: ActorRecord, key: str, change: TimerChange, may_add: bool, letters: str) -> int: ...
     def forget_asks(self, caller: Party, handled: int, moved: Mapping[str, int]) -> None: ...
-    def change_asks(self, caller: Party, effects: KeyStep, letters: str) -> None: ...
+    def change_asks(self, caller: Party, effects: KeyCommit, letters: str) -> None: ...
 
 
 class Keys:
@@ -81,16 +81,16 @@ class Keys:
         counters = self.rows.counters
         return counters.is_sorting or (counters.uncounted is not None and self._clock.format >= DEPLOYS)
 
-    def deliveries(self, lock: str, after: int) -> Iterator[Delivery]:
+    def granted_keys(self, lock: str, after: int) -> Iterator[GrantedKey]:
         """Yield a worker's grants whose numbers are above `after`."""
         new = []
         for grant in reversed(self.grants.held.get(lock, {}).values()):
             if grant.number <= after:
                 break
             new.append(grant)
-        return map(self._delivery, reversed(new))
+        return map(self._granted_key, reversed(new))
 
-    def _delivery(self, grant: Grant) -> Delivery:
+    def _granted_key(self, grant: Grant) -> GrantedKey:
         head = self.rows.head(grant.key)
         is_new = self.grants.workers[grant.lock].keeps_outcomes
         messages: list[Message] = []
@@ -104,7 +104,7 @@ class Keys:
                 break
         state = self.rows.state_of(head) if head.state_bytes <= SMALL_STATE else None
         about_first = head.failures, head.fruitless, head.attempt, grant.last
-        return Delivery(head.key, grant.number, grant.token, head.version, head.state_bytes, state, messages, *about_first)
+        return GrantedKey(head.key, grant.number, grant.token, head.version, head.state_bytes, state, messages, *about_first)
 
     def _first(self, head: Head, message: Message, is_new: bool) -> Message:
         """Return a key's first message for its worker. No later one can have begun."""
@@ -168,8 +168,8 @@ class Keys:
 
     # -- workers ----------------------------------------------------------------------------------------------------------------
 
-    def work(self, command: KeySteps, holder: LockRequest) -> list[int]:
-        """Store the steps of a worker. Returns the places of those without a grant."""
+    def work(self, command: KeyCommits, holder: LockRequest) -> list[int]:
+        """Store the commits of a worker. Returns the places of those without a grant."""
         grants = self.grants
         worker = grants.workers.get(command.lock)
         if worker is None:
@@ -184,47 +184,47 @@ class Keys:
         self.record.node = holder.node
         self.record.stored_at = self._clock.time
         refused = []
-        for place, step in enumerate(command.steps):
-            grant = grants.held[command.lock].get(step.key)
-            if grant is None or grant.number != step.grant:
+        for place, commit in enumerate(command.commits):
+            grant = grants.held[command.lock].get(commit.key)
+            if grant is None or grant.number != commit.grant:
                 refused.append(place)
-            elif step.number > grant.step:  # otherwise it is a repeat
-                grant.step = step.number
-                self._step(worker, grant, step, command)
+            elif commit.number > grant.commit:  # otherwise it is a repeat
+                grant.commit = commit.number
+                self._commit(worker, grant, commit, command)
         return refused
 
-    def _step(self, worker: Worker, grant: Grant, step: KeyStep, command: KeySteps) -> None:
+    def _commit(self, worker: Worker, grant: Grant, commit: KeyCommit, command: KeyCommits) -> None:
         rows = self.rows
-        head = rows.head(step.key)
-        handled = [rows.pop(head) for _ in range(min(step.handled, head.waiting))]
+        head = rows.head(commit.key)
+        handled = [rows.pop(head) for _ in range(min(commit.handled, head.waiting))]
         for waiting in handled:
             head.timers += self.timers.handled(head.key, waiting.message)
         if handled:
             head.since = self._clock.time
             self._forget_troubles(head)
-        head.failures = step.failures
-        head.attempt = step.attempt
-        if step.error:
-            self.record.error = step.error
+        head.failures = commit.failures
+        head.attempt = commit.attempt
+        if commit.error:
+            self.record.error = commit.error
             self.record.error_at = self._clock.time
-        if step.state is not None:
-            rows.set_state(head, step.state, grant.token)
-        for change in step.timers:
+        if commit.state is not None:
+            rows.set_state(head, commit.state, grant.token)
+        for change in commit.timers:
             head.timers += self._post.change_timer(self.record, head.key, change, head.timers < command.most_timers, command.letters)
-        if step.ending or not head.waiting:  # a grant must not outlast its key's head
-            self._end(worker, head, step)
+        if commit.ending or not head.waiting:  # a grant must not outlast its key's head
+            self._end(worker, head, commit)
         else:
             rows.save(head)
-        caller = Party(self.record.name, step.key)
+        caller = Party(self.record.name, commit.key)
         # Only now, because a key may send to itself.
-        for output in self._post.journals.end_messages(caller, step, handled, command.letters, worker.keeps_outcomes):
+        for output in self._post.journals.end_messages(caller, commit, handled, command.letters, worker.keeps_outcomes):
             self._post.emit(self.record, output, command.letters)
         for waiting in handled:
-            self._post.answer(self.record, waiting, step.replies.get(waiting.message.seq), command.letters)
-        if step.asks or step.notes is not None or self._post.asks.has_any(self.record.name):
-            if handled or step.number == 1:
+            self._post.answer(self.record, waiting, commit.replies.get(waiting.message.seq), command.letters)
+        if commit.asks or commit.notes is not None or self._post.asks.has_any(self.record.name):
+            if handled or commit.number == 1:
                 self._post.forget_asks(caller, handled[-1].message.seq if handled else 0, {})
-            self._post.change_asks(caller, step, command.letters)
+            self._post.change_asks(caller, commit, command.letters)
 
     def _forget_troubles(self, head: Head) -> None:
         head.failures = head.fruitless = 0
@@ -232,24 +232,24 @@ class Keys:
         head.declined = []
         self.rows.set_error(head, "")
 
-    def _end(self, worker: Worker, head: Head, step: KeyStep) -> None:
+    def _end(self, worker: Worker, head: Head, commit: KeyCommit) -> None:
         rows = self.rows
         self.grants.end(head.key)
-        if step.ending == "delete":
+        if commit.ending == "delete":
             self._erase(head)
-        if step.ending in ("decline", "park") and head.waiting:
+        if commit.ending in ("decline", "park") and head.waiting:
             present = {each.line for each in self.grants.workers.values()}
             head.declined = sorted(present.intersection(head.declined) | {worker.line})
         # A worker may have come since the grant, and only a later one would end the parking.
-        parks = step.ending == "park" and head.waiting and all(each.line in head.declined for each in self.grants.fit_for(head))
-        if not (parks or (step.ending == "retry" and head.waiting)):
+        parks = commit.ending == "park" and head.waiting and all(each.line in head.declined for each in self.grants.fit_for(head))
+        if not (parks or (commit.ending == "retry" and head.waiting)):
             self._release(head)
             return
-        rows.set_error(head, step.error or "unknown")
+        rows.set_error(head, commit.error or "unknown")
         if parks:
             rows.join(head, rows.counters.parked)
         else:
-            self._pause(head, step.pause)
+            self._pause(head, commit.pause)
         rows.save(head)
 
     def _erase(self, head: Head) -> None:

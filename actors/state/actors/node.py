@@ -6,7 +6,7 @@
     journal   [name, key, topic, seq]                     [`Recorded`, …], or nil if that message has no journal
     key_page  [name, prefix, after, most, which, states]  a `KeyPage`
     mail      [name, after, wait]                         a `Page`, with all commands that the node had when it got the read
-    grants    [name, lock, after, wait]                   the `Deliveries` of a worker
+    grants    [name, lock, after, wait]                   the `GrantPage` of a worker
     outcomes  [[ticket, …], wait]                         {ticket: its reply or nil}, without the tickets that still wait
     answers   [name, [[key, id, digest], …], wait]        {id: its answer}, for the asks of that actor which have one
 
@@ -29,7 +29,7 @@ from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.actors import key_queries
 from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import MAX_MAIL, Deliveries, Delivery, Number, Output, SentOutbox, Ticket, size_of
+from coterie.actors.state.actors.commands import MAX_MAIL, GrantedKey, GrantPage, Number, Output, SentOutbox, Ticket, size_of
 from coterie.actors.state.actors.grants import KeysGranted
 from coterie.actors.state.actors.key_rows import AWAITED
 from coterie.actors.state.actors.mailbox import PAGE_BYTES
@@ -171,19 +171,19 @@ class ActorReads:
     def _grants(self, name: str, lock: str, after: int) -> tuple[object, bool]:
         keys = self._state.actors.keyed.get(name)
         if keys is None or (worker := keys.grants.workers.get(lock)) is None:
-            return Deliveries([], 0), False
-        grants: list[Delivery] = []
+            return GrantPage([], 0), False
+        grants: list[GrantedKey] = []
         size = 0
-        for delivery in keys.deliveries(lock, after):
-            grants.append(delivery)
-            size += len(delivery.state or b"") + sum(map(size_of, delivery.messages))
+        for granted in keys.granted_keys(lock, after):
+            grants.append(granted)
+            size += len(granted.state or b"") + sum(map(size_of, granted.messages))
             if size >= PAGE_BYTES:
                 break
         topology = self._topology
         rests = self._node in topology.slow and bool(topology.fast_quorum) and keys.rows.lines.keys().isdisjoint((worker.line, AWAITED))
         if rests:
             rests = any(each is not worker and each.node not in topology.live - topology.fast for each in keys.grants.active)
-        return Deliveries(grants, worker.slots, rests), bool(grants)
+        return GrantPage(grants, worker.slots, rests), bool(grants)
 
     def _outcomes(self, tickets: list[bytes]) -> tuple[object, bool]:
         receipts = self._state.actors.receipts

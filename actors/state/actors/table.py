@@ -28,8 +28,8 @@ from coterie.actors.state.actors.commands import (
     DismissLetters,
     FireTimers,
     GaveUp,
-    KeyStep,
-    KeySteps,
+    KeyCommit,
+    KeyCommits,
     Mail,
     Notes,
     Output,
@@ -388,15 +388,15 @@ class ActorTable(dict[str, ActorRecord]):
 
     # -- keys -------------------------------------------------------------------------------------------------------------------
 
-    def key_steps(self, command: KeySteps, index: int) -> Result:
+    def commit_keys(self, command: KeyCommits, index: int) -> Result:
         keys = self.keyed.get(command.actor)
         holder = self._locks.holder(command.lock)
         if keys is None or holder is None or holder.token != command.token or not command.lock.startswith(KEYS):
             return Taken()
-        if command.steps and not _are_valid(command.steps, command.letters):
+        if command.commits and not _are_valid(command.commits, command.letters):
             return Refused("a step has an invalid output")
         self.receipts.counters.budget = command.reply_bytes
-        self.receipts.advance(self.time, 16 + 2 * sum([min(step.handled, PAGE_MESSAGES) for step in command.steps]))
+        self.receipts.advance(self.time, 16 + 2 * sum([min(each.handled, PAGE_MESSAGES) for each in command.commits]))
         self.stirred[command.actor] = None
         refused = keys.work(command, holder)
         return Declined(refused) if refused else Done(index)
@@ -475,7 +475,7 @@ class ActorTable(dict[str, ActorRecord]):
 
         self.asks.forget(caller, has_ended)
 
-    def change_asks(self, caller: Party, effects: Checkpoint | KeyStep, letters: str) -> None:
+    def change_asks(self, caller: Party, effects: Checkpoint | KeyCommit, letters: str) -> None:
         """Call this after the replies, which end the edges that lead to the caller."""
         for ask_id in effects.withdrawn:
             self.asks.withdraw(caller, ask_id)
@@ -725,7 +725,7 @@ def _plain(value: object) -> object:
     return msgspec.structs.astuple(value) if isinstance(value, msgspec.Struct) else value
 
 
-def _are_valid(effects: Sequence[Checkpoint | KeyStep], letters: str) -> bool:
+def _are_valid(effects: Sequence[Checkpoint | KeyCommit], letters: str) -> bool:
     """Return whether the outputs fit into a log entry, which the leader can't refuse."""
     outputs = [output for each in effects for output in each.outputs]
     reply_kinds = {reply.kind for each in effects for reply in each.replies.values()}

@@ -19,8 +19,8 @@ from coterie.actors.state.actors.commands import (
     DEADLOCK_AFTER_SENDING,
     Ask,
     Checkpoint,
-    KeyStep,
-    KeySteps,
+    KeyCommit,
+    KeyCommits,
     Message,
     Output,
     key_in,
@@ -105,16 +105,16 @@ class AskTruth(Truth):
         encoded = decode_command(record)
         command = decode(encoded.op, encoded.data, self.state.format)
         grants = actors.keyed[KEYED].grants if KEYED in actors else {}
-        before = [(grant, grant.step) for grant in grants.values()]
+        before = [(grant, grant.commit) for grant in grants.values()]
         actors.asks.ask = self._observe
         super()._apply(record, new)
         if isinstance(command, Checkpoint) and actors[command.actor].revision == self.commands:
             place = command.actor, ""
             self._step(place, command, sum(each.seq <= command.handled for each in self._mailboxes[place]), command.token)
-        elif isinstance(command, KeySteps):
+        elif isinstance(command, KeyCommits):
             seen["offers only to awaited keys"] += command.only_awaited
-            stored = {(grant.key, grant.number, grant.step): grant.token for grant, step in before if grant.step > step}
-            for step in command.steps:
+            stored = {(grant.key, grant.number, grant.commit): grant.token for grant, step in before if grant.commit > step}
+            for step in command.commits:
                 if token := stored.get((step.key, step.grant, step.number)):
                     self._step((KEYED, step.key), step, step.handled, token)
         for place in self._world.places:
@@ -137,7 +137,7 @@ class AskTruth(Truth):
         self._refused.append({each for each, answer in answers.items() if answer.target in (DEADLOCK, DEADLOCK_AFTER_SENDING)})
         return output
 
-    def _step(self, place: Place, step: KeyStep | Checkpoint, handled: int, token: int) -> None:
+    def _step(self, place: Place, step: KeyCommit | Checkpoint, handled: int, token: int) -> None:
         kernel = self._kernel
         for call in json.loads(step.state or b"[]"):
             value = self.calls[call]
@@ -149,7 +149,7 @@ class AskTruth(Truth):
             kernel.seen["messages that end while they wait"] += any(each.seq == message.seq for each in self._edges(place))
             self._waits[place] = {ask: wait for ask, wait in self._waits[place].items() if wait.seq != message.seq}
         kernel.seen["replies behind a publish"] += bool(step.replies and step.outputs)
-        if isinstance(step, KeyStep) and step.ending:
+        if isinstance(step, KeyCommit) and step.ending:
             self._end_starts(place, 0)
         for ask_id in step.withdrawn:
             if (wait := self._waits[place].get(ask_id)) is not None:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from coterie.actors.errors import AlreadyApplied, DeadlineExceeded, HandlerFailed, Indeterminate
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.service.actors.turns.turn import DEATHS
-from coterie.actors.state.actors.commands import ChangeKey, Checkpoint, KeySteps, Message, Tick
+from coterie.actors.state.actors.commands import ChangeKey, Checkpoint, KeyCommits, Message, Tick
 from coterie.actors.state.commands import decode
 from coterie.actors.state.state import SharedState
 from coterie.proto.command import STATE_TOPIC, decode_command
@@ -219,13 +219,13 @@ class KeyTruth(Truth):
             for message in left:
                 self._pass(place, message, Granted("", command.token, False), 0)
         elif left:
-            steps = [step for step in command.steps if step.key == key] if isinstance(command, KeySteps) else []
+            steps = [step for step in command.commits if step.key == key] if isinstance(command, KeyCommits) else []
             own = [(step, self._grants[command.lock, step.grant]) for step in steps if (command.lock, step.grant) in self._grants]
             kernel.require(bool(own), f"holders: {place} has lost {left} to a command without its grant")
             for message in left:
                 self._pass(place, message, own[0][1], self._deaths[key])
-        if isinstance(command, KeySteps) and key:
-            for step in (step for step in command.steps if step.key == key and (command.lock, step.grant) in self._grants):
+        if isinstance(command, KeyCommits) and key:
+            for step in (step for step in command.commits if step.key == key and (command.lock, step.grant) in self._grants):
                 kernel.seen[f"steps that end with {step.ending or 'nothing'}"] += 1
                 self._deaths[key] = step.attempt.number if step.attempt else 0
 

@@ -25,7 +25,7 @@ SMALL_LIMITS = (
     (keys, "GRANT_MESSAGES", 2),
     (keys, "SMALL_STATE", 4),
     (key_runner, "MAX_IDLE", 0),
-    (key_worker, "MAX_STEPS", 1),
+    (key_worker, "MAX_COMMITS", 1),
     (named_turn, "MANY_TIMERS", 0),
     (upkeep, "SILENCE", 0.4),
 )

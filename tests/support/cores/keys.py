@@ -11,10 +11,10 @@ from coterie.actors.buffer.storage import MemoryStorage
 from coterie.actors.state.actors import key_queries
 from coterie.actors.state.actors.commands import (
     KEYS,
-    Delivery,
     FireTimers,
-    KeyStep,
-    KeySteps,
+    GrantedKey,
+    KeyCommit,
+    KeyCommits,
     Mail,
     RegisterActor,
     SendMail,
@@ -67,24 +67,24 @@ class Carts:
     def leave(self, worker: str) -> None:
         self.do(BreakLock(KEYS + worker))
 
-    def held(self, worker: str) -> dict[str, Delivery]:
-        return {each.key: each for each in self.keys.deliveries(KEYS + worker, 0)}
+    def held(self, worker: str) -> dict[str, GrantedKey]:
+        return {each.key: each for each in self.keys.granted_keys(KEYS + worker, 0)}
 
     def holder(self, key: str) -> str | None:
         grant = self.keys.grants.get(key)
         return None if grant is None else grant.lock.removeprefix(KEYS)
 
-    def steps(self, worker: str, *steps: KeyStep, slots: int | None = None, **limits: int) -> KeySteps:
+    def steps(self, worker: str, *steps: KeyCommit, slots: int | None = None, **limits: int) -> KeyCommits:
         slots = self.keys.grants.workers[KEYS + worker].slots if slots is None else slots
-        return KeySteps("cart", KEYS + worker, self._state().locks.holder(KEYS + worker).token, slots, list(steps), "letters", **limits)
+        return KeyCommits("cart", KEYS + worker, self._state().locks.holder(KEYS + worker).token, slots, list(steps), "letters", **limits)
 
-    def work(self, worker: str, *steps: KeyStep, **options: Any) -> Any:
+    def work(self, worker: str, *steps: KeyCommit, **options: Any) -> Any:
         return self.do(self.steps(worker, *steps, **options))
 
-    def step(self, key: str, *timers: TimerChange, **fields: Any) -> KeyStep:
+    def step(self, key: str, *timers: TimerChange, **fields: Any) -> KeyCommit:
         """Return the next step of a key's grant. By default it handles one message."""
         grant = self.keys.grants[key]
-        return KeyStep(key, grant.number, grant.step + 1, 1, None, {}, [], timers)._replace(**fields)
+        return KeyCommit(key, grant.number, grant.commit + 1, 1, None, {}, [], timers)._replace(**fields)
 
     def handle(self, key: str, *timers: TimerChange, **fields: Any) -> Any:
         return self.work(self.holder(key), self.step(key, *timers, **fields))

@@ -33,7 +33,7 @@ FORMAT_TIMEOUT: Final = 5.0  # seconds
 T = TypeVar("T")
 
 
-class Step(NamedTuple):
+class Alarm(NamedTuple):
     """Call a function at a time of `clock`."""
 
     when: float
@@ -44,7 +44,7 @@ def _format_query() -> StateRead:
     return StateRead("format", pack(()), FORMAT_TIMEOUT, "local")
 
 
-class Engine(Actor[Step]):
+class Engine(Actor[Alarm]):
     """Any thread may call `soon`, `at` and `admit`."""
 
     concern = "actors"
@@ -58,17 +58,17 @@ class Engine(Actor[Step]):
         self.has_format_11 = False  # likewise for 0.7.0
         self._watches_format = False
         self._suspects = Suspects()
-        self._steps: list[tuple[float, int, Step]] = []  # a heap
+        self._alarms: list[tuple[float, int, Alarm]] = []  # a heap
         self._numbers = itertools.count()
 
     def _actor_registry_entry(self) -> None:
         """Stay out of `stop_all`, since the actors that it stops need this thread."""
 
     def soon(self, run: Callable[[], object]) -> None:
-        self.ref.send(Step(-math.inf, run))
+        self.ref.send(Alarm(-math.inf, run))
 
     def at(self, when: float, run: Callable[[], object]) -> None:
-        self.ref.send(Step(when, run))
+        self.ref.send(Alarm(when, run))
 
     def admit(self, deaths: int) -> Admission:
         """Ask to run a message that may have killed so many processes."""
@@ -135,15 +135,15 @@ class Engine(Actor[Step]):
             answer.fail(error)
         answer.on_done(lambda: self.soon(partial(then, answer)))
 
-    def on_receive(self, message: Step) -> None:
-        heapq.heappush(self._steps, (message.when, next(self._numbers), message))
+    def on_receive(self, message: Alarm) -> None:
+        heapq.heappush(self._alarms, (message.when, next(self._numbers), message))
 
     def flush(self) -> None:
         now = clock.now()
-        while self._steps and self._steps[0][0] <= now:
+        while self._alarms and self._alarms[0][0] <= now:
             try:
-                heapq.heappop(self._steps)[2].run()
+                heapq.heappop(self._alarms)[2].run()
             except Exception:
-                self.log.exception("a step for an actor has failed; please report this")
+                self.log.exception("the upkeep of an actor has failed; please report this")
         self._suspects.advance(now)
-        self.wake_at(clock.for_timer(min(self._suspects.wake_at, self._steps[0][0] if self._steps else math.inf)))
+        self.wake_at(clock.for_timer(min(self._suspects.wake_at, self._alarms[0][0] if self._alarms else math.inf)))

@@ -72,7 +72,7 @@ class LocalNode:
         self._seqs: Counter[str] = Counter()  # by topic
         self.records: dict[str, deque[actors.Message]] = {}  # that each actor has yet to handle
         self._granted: Counter[str] = Counter()  # the number of each class's latest grant
-        self._grants: dict[Party, actors.Delivery] = {}  # whose turns have not begun
+        self._grants: dict[Party, actors.GrantedKey] = {}  # whose turns have not begun
 
     def apply(self, op: str, data: bytes) -> bytes:
         """Apply an encoded command, answer the reads that wait, and empty the outbox."""
@@ -131,13 +131,13 @@ class LocalNode:
         self.do(commands.Acquire(prefix + name, NAME, NAME, 1, 10))
         self.tokens[name] = self._state.revision
 
-    def store_keys(self, name: str, *steps: actors.KeyStep) -> None:
-        self.do(actors.KeySteps(name, actors.KEYS + name, self.tokens[name], UNLIMITED, list(steps), RULES.letters))
+    def store_keys(self, name: str, *steps: actors.KeyCommit) -> None:
+        self.do(actors.KeyCommits(name, actors.KEYS + name, self.tokens[name], UNLIMITED, list(steps), RULES.letters))
 
-    def take_grant(self, party: Party) -> actors.Delivery | None:
+    def take_grant(self, party: Party) -> actors.GrantedKey | None:
         name = party.actor
         while party not in self._grants:
-            page = actors.decode_deliveries(self.query("grants", name, actors.KEYS + name, self._granted[name], 0))
+            page = actors.decode_grants(self.query("grants", name, actors.KEYS + name, self._granted[name], 0))
             if not page.grants:
                 return None
             self._granted[name] = page.grants[-1].grant

@@ -17,7 +17,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Asked
 from coterie.actors.service.actors.turns.changed_timers import Revision
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import Ask, Checkpoint, KeySteps, Notes, Output, TimerChange
+from coterie.actors.state.actors.commands import Ask, Checkpoint, KeyCommits, Notes, Output, TimerChange
 from coterie.actors.state.commands import Result, decode_result
 from coterie.actors.state.messages import outcomes_of, request
 
@@ -89,7 +89,7 @@ class Committer:
         """The bytes that the next command may add to the disks."""
         return OVERDRAFT - self.overdraft if self.is_full else math.inf
 
-    def send(self, command: Checkpoint | KeySteps, growth: int, then: Callable[[Result | None], object]) -> None:
+    def send(self, command: Checkpoint | KeyCommits, growth: int, then: Callable[[Result | None], object]) -> None:
         """Send a command that adds `growth` bytes to the disks.
 
         If `then` gets None, the command may or may not have taken effect. Send its effects again, since the cluster recognizes a repeat.

@@ -8,7 +8,7 @@ from typing import Protocol
 from coterie.actors.service.actors.turns.asks import Answers
 from coterie.actors.service.actors.turns.commits import BATCH_TIME, Batch
 from coterie.actors.service.actors.turns.turn import CallPhase, Effects, Surroundings, Turn, TurnPhase
-from coterie.actors.state.actors.commands import Delivery, Ending, KeyStep, Message, Output
+from coterie.actors.state.actors.commands import Ending, GrantedKey, KeyCommit, Message, Output
 
 
 class TurnOwner(Protocol):
@@ -31,7 +31,7 @@ class KeyTurn(Turn):
         confirmed: Whether the cluster has stored that batch.
     """
 
-    def __init__(self, around: Surroundings, answers: Answers, granted: Delivery, owner: TurnOwner) -> None:
+    def __init__(self, around: Surroundings, answers: Answers, granted: GrantedKey, owner: TurnOwner) -> None:
         super().__init__(around, answers, granted.key, granted.token, granted)
         self.grant = granted.grant
         self.state = granted.state
@@ -111,11 +111,11 @@ class KeyTurn(Turn):
     def _opened(self) -> None:
         self._owner.collect(self)
 
-    def next_commit(self) -> tuple[KeyStep, Batch]:
+    def next_commit(self) -> tuple[KeyCommit, Batch]:
         """Begin to store the batch. Returns its part of a command too."""
         batch = self._begin_storing()
         self._batches += 1
-        commit = KeyStep(
+        commit = KeyCommit(
             key=self.key,
             grant=self.grant,
             number=self._batches,
@@ -135,7 +135,7 @@ class KeyTurn(Turn):
         )
         return commit, batch
 
-    def stored(self, commit: KeyStep) -> None:
+    def stored(self, commit: KeyCommit) -> None:
         if not self.lost:
             self.confirmed = bool(commit.ending)
             self._end_storing()

@@ -19,7 +19,16 @@ from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Answers
 from coterie.actors.service.actors.turns.commits import BATCH_BYTES, TIMEOUT, Committer
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.service.actors.turns.turn import CallPhase, Surroundings
-from coterie.actors.state.actors.commands import MAX_METHODS, MAX_STEPS, Delivery, KeyStep, KeySteps, Message, decode_deliveries, label_in
+from coterie.actors.state.actors.commands import (
+    MAX_COMMITS,
+    MAX_METHODS,
+    GrantedKey,
+    KeyCommit,
+    KeyCommits,
+    Message,
+    decode_grants,
+    label_in,
+)
 from coterie.actors.state.actors.key_queries import decode_key
 from coterie.actors.state.commands import Declined, Done, Refused, Result
 from coterie.actors.state.messages import StateRead
@@ -65,7 +74,7 @@ class Terms(NamedTuple):
 
 
 class _Capacity(NamedTuple):
-    """The keys that a worker offers to take. See `KeySteps`."""
+    """The keys that a worker offers to take. See `KeyCommits`."""
 
     slots: int
     avoided: tuple[str, ...] | None = None  # the methods that it takes only for awaited keys. Empty: all. None: none
@@ -74,7 +83,7 @@ class _Capacity(NamedTuple):
 
 class _Unsent(msgspec.Struct):
     turn: KeyTurn
-    commit: KeyStep
+    commit: KeyCommit
     size: int  # in a command
     growth: int  # on the disks
 
@@ -113,7 +122,7 @@ class KeyWorker:
 
         self._poll_at: float | None = -math.inf  # None while a read for grants is under way
         self._after = 0  # the number of the latest grant
-        self._later: dict[str, Delivery] = {}  # grants that wait for the end of their key's earlier turn
+        self._later: dict[str, GrantedKey] = {}  # grants that wait for the end of their key's earlier turn
 
         self.committer = Committer(around.ports)
         self._collecting: dict[KeyTurn, None] = {}  # they have a batch that has not left yet, in any phase
@@ -314,7 +323,7 @@ class KeyWorker:
             self._poll_at = self._ports.now() + RETRY_PAUSE
             return
         self._poll_at = -math.inf
-        page = decode_deliveries(answer.get())
+        page = decode_grants(answer.get())
         self._rests = page.rests
         if not page.slots and self.committer.ready_at is not None:  # its node may have recalled them
             self._offered = _Capacity(0)
@@ -327,7 +336,7 @@ class KeyWorker:
             if not before.ending:
                 self._lose_turn(before, TAKEN)
 
-    def _begin(self, granted: Delivery) -> None:
+    def _begin(self, granted: GrantedKey) -> None:
         turn = self.turns[granted.key] = KeyTurn(self._around, self._answers, granted, self)
         if turn.ending or self._closing:
             self._give_back(turn)
@@ -402,12 +411,12 @@ class KeyWorker:
             self._finished.popleft()
         self._ahead = len(self._finished)
         capacity = self._capacity
-        command = KeySteps(
+        command = KeyCommits(
             actor=self._around.actor,
             lock=self._terms.lock,
             token=self._terms.token,
             slots=capacity.slots,
-            steps=[each.commit for each in chosen],
+            commits=[each.commit for each in chosen],
             letters=self._around.rules.letters,
             only_awaited=capacity.avoided is not None,
             waiting_methods=capacity.avoided or (),
@@ -423,7 +432,7 @@ class KeyWorker:
             unsent.sort(key=lambda each: each.growth)
         count = size = growth = 0
         room = self.committer.room
-        for each in unsent[:MAX_STEPS]:
+        for each in unsent[:MAX_COMMITS]:
             if size > BATCH_BYTES or growth + each.growth > room:
                 break
             count += 1

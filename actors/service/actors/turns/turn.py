@@ -29,7 +29,7 @@ from coterie.actors.state.actors.commands import (
     SAME_NAMES,
     SUSPICIOUS,
     ActorRecord,
-    Delivery,
+    GrantedKey,
     Identity,
     Message,
     Output,
@@ -108,7 +108,7 @@ class Turn:
         needs_state: Whether the instance can't start before an operator gives it a state.
     """
 
-    def __init__(self, around: Surroundings, answers: Answers, key: str, token: int, stored: ActorRecord | Delivery) -> None:
+    def __init__(self, around: Surroundings, answers: Answers, key: str, token: int, stored: ActorRecord | GrantedKey) -> None:
         self._around = around
         self._ports = around.ports
         self._answers = answers

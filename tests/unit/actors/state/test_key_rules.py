@@ -10,7 +10,7 @@ from coterie.actors.state.actors.commands import (
     ChangeKey,
     Checkpoint,
     DeleteActor,
-    KeySteps,
+    KeyCommits,
     Mail,
     Output,
     RecallKeys,
@@ -223,7 +223,7 @@ def test_a_worker_that_is_silent_for_a_while_has_declined_nothing(carts, heir):
     carts.send("bob")
     assert list(carts.held("old")) == ["bob"]
     if heir == "new":
-        carts.do(KeySteps("cart", KEYS + "new", carts.state.locks.holder(KEYS + "new").token, 1, [], "letters"))
+        carts.do(KeyCommits("cart", KEYS + "new", carts.state.locks.holder(KEYS + "new").token, 1, [], "letters"))
     else:
         carts.leave("new")
     assert carts.held(heir)["ada"].last

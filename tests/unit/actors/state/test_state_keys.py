@@ -1,6 +1,6 @@
 """The rules for keys, at moments that are hard to hit in a cluster."""
 
-from coterie.actors.state.actors.commands import KEYS, FireTimers, KeyStep, KeySteps, Mail, RegisterActor, SendMail, Tick, TimerChange
+from coterie.actors.state.actors.commands import KEYS, FireTimers, KeyCommit, KeyCommits, Mail, RegisterActor, SendMail, Tick, TimerChange
 from coterie.actors.state.commands import Acquire, decode_result, encode
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.state import SharedState
@@ -24,17 +24,17 @@ class Carts:
         self.work(worker)
 
     def work(self, worker, *steps):
-        self.do(KeySteps("cart", KEYS + worker, self.state.locks.holder(KEYS + worker).token, 4, list(steps), "dead-letters"))
+        self.do(KeyCommits("cart", KEYS + worker, self.state.locks.holder(KEYS + worker).token, 4, list(steps), "dead-letters"))
 
     def send(self):
         self.do(SendMail("cart", [Mail(b"1", {KEY_HEADER: "ada"})]))
 
     def grants(self, worker):
-        return list(self.state.actors.keyed["cart"].deliveries(KEYS + worker, 0))
+        return list(self.state.actors.keyed["cart"].granted_keys(KEYS + worker, 0))
 
     def step(self, worker, handled, **fields):
         (grant,) = self.grants(worker)
-        self.work(worker, KeyStep("ada", grant.grant, 1, handled, None, {}, [], **fields))
+        self.work(worker, KeyCommit("ada", grant.grant, 1, handled, None, {}, [], **fields))
 
     def wait(self, seconds):
         self.state.actors.clock.time += seconds

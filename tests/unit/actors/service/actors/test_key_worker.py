@@ -6,7 +6,7 @@ from coterie.actors.service.actors.turns.asks import Asked
 from coterie.actors.service.actors.turns.key_worker import KeyWorker, Terms
 from coterie.actors.service.actors.turns.turn import Surroundings
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import SUSPICIOUS, Ask, Deliveries, Delivery, Mail, Message, Output
+from coterie.actors.state.actors.commands import SUSPICIOUS, Ask, GrantedKey, GrantPage, Mail, Message, Output
 from coterie.actors.state.commands import Done, encode_result
 from coterie.actors.state.messages import DeliveryRules, StateRead
 from coterie.actors.state.tables import pack
@@ -29,8 +29,8 @@ def test_a_suspect_gets_one_answer_although_another_never_comes():
     ports = HolderPorts(lambda: times[-1], answer, lambda future, then: future.on_done(lambda: then(future)))
     worker = KeyWorker(Surroundings("a", "n1", DeliveryRules(), ports), Terms("lock", 5, 1), lambda key, version: False, lambda turn: None)
     flush()
-    grant = Delivery("k", 1, 6, 0, 0, None, [Message(9, 0, "", 1, 0.0, b"1", None)], fruitless=SUSPICIOUS)
-    reads["grants"].set(pack(Deliveries([grant], 1)))
+    grant = GrantedKey("k", 1, 6, 0, 0, None, [Message(9, 0, "", 1, 0.0, b"1", None)], fruitless=SUSPICIOUS)
+    reads["grants"].set(pack(GrantPage([grant], 1)))
     flush()
     times.append(1.0)
     flush()
