@@ -74,6 +74,7 @@ class Surroundings(NamedTuple):
     alert: Callable[[str], object] = lambda text: None  # logs the rest of a sentence about the actor as an error
     sets_retries: bool = False  # the class has its own `retries`
     timeout: float = 0.0  # of the class's calls, if it has one
+    limits_asks: bool = True  # False in the test helpers
 
 
 class CallPhase(Enum):
@@ -393,7 +394,7 @@ class Turn:
         if asked.step and not self._around.has_format_11():
             raise VersionMismatch(f"the step {asked.step!r} has not run, because it needs version 0.8.0 on all nodes; upgrade them")
         self._waits = self._waits or self._new_waits(self.current if has_message else None, asked.blocks)
-        self._waits.add(asked, is_closing=self.phase is TurnPhase.CLOSING)
+        self._waits.add(asked, is_closing=self.phase is TurnPhase.CLOSING, is_limited=self._around.limits_asks)
         if self._suspicion is not None and not asked.step:  # a step runs in this process, so it can be blamed
             self._suspicion.make_way(self._waits, self.current)
         self.follow_waits()

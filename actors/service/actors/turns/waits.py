@@ -80,7 +80,7 @@ class Waits:
 
     # -- beginning --------------------------------------------------------------------------------------------------------------
 
-    def add(self, asked: Asked, is_closing: bool) -> None:
+    def add(self, asked: Asked, is_closing: bool, is_limited: bool) -> None:
         """Begin an ask or a step, or read its stored outcome.
 
         Raises:
@@ -90,10 +90,10 @@ class Waits:
             asked.ask = asked.ask._replace(topic=self._message.topic, seq=self._message.seq)
         if asked.step in self.steps:
             raise InvalidRequest(f"this call already has a step {asked.step!r}; give each step its own name, as in f'charge {{customer}}'")
-        if self._size + size_of(asked.ask.mail) > MAX_WAITING_BYTES:
+        if is_limited and self._size + size_of(asked.ask.mail) > MAX_WAITING_BYTES:
             raise PayloadTooLarge(f"the asks for which one call waits exceed {MAX_WAITING_BYTES:,} bytes; make fewer at once")
         is_identified = self._replay.identify(asked)
-        if asked.ask.id not in self._replay.stored:
+        if (is_limited or asked.step) and asked.ask.id not in self._replay.stored:
             self._count(asked)
         self._open(asked)
         if is_identified:
