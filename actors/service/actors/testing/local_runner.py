@@ -23,7 +23,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.encoding.failures import reply_for
-from coterie.actors.service.actors.encoding.outputs import Sent, Tell, outputs_of
+from coterie.actors.service.actors.encoding.outputs import Sent, outputs_of
 from coterie.actors.service.actors.inside.call import ActorCall
 from coterie.actors.service.actors.running.instance import Instance, Work
 from coterie.actors.service.actors.testing.local_node import NAME, RULES, LocalNode, without_margin
@@ -34,7 +34,7 @@ from coterie.actors.service.actors.turns.named_turn import NamedTurn
 from coterie.actors.service.actors.turns.turn import Effects, Surroundings, Turn
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import MAILBOX, Message, Output, decode_actor
+from coterie.actors.state.actors.commands import MAILBOX, Identity, Message, Output, decode_actor
 from coterie.actors.state.messages import FetchMessages, StateRead
 from coterie.proto.record_batch import visible
 
@@ -56,7 +56,9 @@ class LocalRunner:
         self._context = Context()
         self._values: dict[int, object] = {}  # for `route`, by the id of each output of the current call
         self._now = 0.0  # the clock of its turns
-        self._around = Surroundings(party.actor, NAME, RULES, HolderPorts(lambda: self._now, self._request, self._when_done))
+        self._around = Surroundings(
+            party.actor, NAME, RULES, HolderPorts(lambda: self._now, self._request, self._when_done), limits_asks=False
+        )
         self._answers = Answers(party.actor, self._around.ports)  # of a key
         self._has_batch = False  # likewise
         self._fetch: LightFuture[bytes] = LightFuture()  # of a named actor
@@ -69,15 +71,22 @@ class LocalRunner:
         """The context variables for the next call or hook."""
         return Context() if self.party.key else self._context
 
-    def create(self, stored: bytes | None, ask: Callable[[ActorCall, Tell], Asked] | None = None) -> Instance:
+    def create(self, stored: bytes | None) -> Instance:
         token = self._node.tokens[self.party.actor] if self.turn is None else self.turn.token
-        self.instance = Instance(self.definition, stored, token, no_node, self._send, key=self.party.key, ask=ask)
+        self.instance = Instance(self.definition, stored, token, no_node, self._send, key=self.party.key, keeper=self)
         return self.instance
 
     def call(self, work: Work) -> object:
         assert self.instance is not None
         self._values.clear()
         return self.instance.acall(work) if self.definition.is_async else self.instance.call(work)
+
+    def begin_wait(self, call: ActorCall, asked: Asked) -> None:
+        raise InvalidRequest(f"a LocalActor is alone, so it can't ask the actor {asked.ask.actor!r}; test both in one LocalActors")
+
+    def identify(self) -> str:
+        assert self.turn is not None and self.turn.current is not None
+        return repr((self.party, Identity.of(self.turn.current)._replace(is_kept=False)))
 
     def _send(self, sent: Sent) -> None:
         outputs = outputs_of(sent, RULES)

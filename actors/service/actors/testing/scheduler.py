@@ -19,7 +19,6 @@ from pykka.messages import _ActorStop
 from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.definition import ActorClass, Offer
-from coterie.actors.service.actors.encoding.outputs import Tell, ask_of
 from coterie.actors.service.actors.inside.call import ActorCall, Envelope, fail
 from coterie.actors.service.actors.running.contexts import in_context
 from coterie.actors.service.actors.running.instance import Instance, Work
@@ -156,7 +155,7 @@ class _ScheduledRunner(LocalRunner):
         self.begin_start()
         effects = Effects()
         try:
-            instance: Instance = await self._run(partial(self.create, self._node.state_of(self.party), self._ask))
+            instance: Instance = await self._run(partial(self.create, self._node.state_of(self.party)))
             if self.definition.state is not None:
                 instance.actor.actor_inbox.arrived = partial(self._soon, self.post, None)
             _, effects = await self._run(partial(self.call, instance.start))
@@ -232,13 +231,11 @@ class _ScheduledRunner(LocalRunner):
 
     # -- asks -------------------------------------------------------------------------------------------------------------------
 
-    def _ask(self, call: ActorCall, sent: Tell) -> Asked:
+    def begin_wait(self, call: ActorCall, asked: Asked) -> None:
         call.check_open("ask")
-        ask = ask_of(sent)
-        asked = Asked(ask._replace(mail=without_margin(ask.mail)), blocks=not self.definition.is_async)
+        asked.ask = asked.ask._replace(mail=without_margin(asked.ask.mail))
         asked.give_up = partial(self._soon, self._give_up, asked)
         self._soon(self._begin_ask, call, asked)
-        return asked
 
     def _begin_ask(self, call: ActorCall, asked: Asked) -> None:
         try:
@@ -248,8 +245,6 @@ class _ScheduledRunner(LocalRunner):
         except CoterieError as error:
             asked.resolve(error)
             return
-        if (waits := self.turn._waits) is not None:  # the limits of asks don't apply
-            waits._number = waits._size = 0
         self._node.entry += 1
         self.flush()
         if not asked.reply.done:
