@@ -41,7 +41,7 @@ nav:
       - Actors and messages:
           - Actors: guide/actors.md
           - Keys and timers: guide/keys.md
-          - Actors that ask each other: guide/asks.md
+          - Asks and steps: guide/asks.md
           - The supervisor: guide/supervisor.md
           - Topics: guide/topics.md
           - Dead letters: guide/dead-letters.md
@@ -97,6 +97,7 @@ nav:
       - Features in detail:
           - Actors in detail: reference/actor-details.md
           - Keys and timers in detail: reference/key-details.md
+          - Asks and steps in detail: reference/ask-details.md
           - The supervisor in detail: reference/supervisor-details.md
           - Topics in detail: reference/topic-details.md
           - Handlers: reference/handlers.md
