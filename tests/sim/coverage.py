@@ -264,7 +264,7 @@ ASKS = {
         "ids of several callers",
         "messages that end while they wait",
     ),
-    "outcomes": ("replies", "replies behind a publish", "errors as replies", "wrong addresses", "deadlocks after sending"),
+    "outcomes": ("replies", "replies behind a publish", "errors as replies", "wrong addresses", "deadlocks after sending", "unused outcomes"),
     "starts": ("asks in on_start", "circles that spare a start"),
     "repeats": ("calls failed", "asks made again", "outcomes given again", "changed arguments", "waits that a new turn continues"),
     "circles": ("circles of one", "circles of two", "longer circles", "circles of one chain", "circles of unrelated messages"),

@@ -10,6 +10,8 @@ import json
 from collections import defaultdict, deque
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
+from itertools import islice
 from typing import Any, NamedTuple
 
 from coterie.actors.errors import Deadlock, HandlerFailed, InvalidRequest
@@ -27,6 +29,7 @@ from coterie.actors.state.actors.commands import (
 )
 from coterie.actors.state.commands import decode
 from coterie.actors.state.state import SharedState
+from coterie.actors.state.tables import text_key
 from coterie.proto.command import decode_command
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from tests.sim.state.key_rules import KEYED, Place, mailbox_of
@@ -142,6 +145,10 @@ class AskTruth(Truth):
         for call in json.loads(step.state or b"[]"):
             value = self.calls[call]
             kernel.require(self._effects.setdefault(value, call) == call, f"once: {value} has a second effect in {place}")
+        if step.notes is not None and step.notes.unused:
+            kernel.seen["unused outcomes"] += 1
+            ended = [_value_of(message) for message in islice(self._mailboxes[place], handled)]
+            kernel.require(any(self._may_deviate(place, value) for value in ended), f"alert: {ended} have used all their outcomes")
         for _ in range(handled):
             message = self._mailboxes[place].popleft()
             kernel.seen["messages handled"] += 1
@@ -156,6 +163,15 @@ class AskTruth(Truth):
                 wait.waits = False
         for ask in step.asks:
             self._ask(place, ask, token)
+
+    def _may_deviate(self, place: Place, value: int) -> bool:
+        """Return whether the last attempt at a message may have left out an ask."""
+        return value not in self._effects or any(each.changes for asks in self._world.plan_of(place, value) for each in asks)
+
+    def alerted(self, text: str) -> None:
+        """Check an error that a turn logs. `_step` checks those about unused outcomes."""
+        if "has ended without the outcome" not in text:
+            self._kernel.after(0.0, partial(self._kernel.fail, f"alert: an actor {text}"))
 
     def _end_starts(self, place: Place, token: int) -> None:
         """End the waits of `on_start` in earlier turns."""
@@ -293,3 +309,12 @@ class AskTruth(Truth):
     def finish(self) -> None:
         left = [place for place in self._world.places if self.state.actors.asks.is_awaited(Party(*place))]
         self._kernel.require(not left, f"rows: {left} still count as awaited")
+        actors = self.state.actors
+        entries = {text_key(name) + row for name, rows in actors.journals.items() for row, _ in rows.entries.items()}
+        for name, rows in actors.journals.items():
+            outcomes = 0
+            for row, journal in rows.journals.items():
+                has_owner = journal.letter_at or entries.intersection(journal.holders)
+                self._kernel.require(bool(has_owner), f"rows: no dead letter needs {journal}")
+                outcomes += sum(entry.size > 0 for entry in actors.journals.entries(name, row))
+            self._kernel.require(outcomes == len(actors.asks.kept[name]), f"rows: {name} has outcomes without a journal")

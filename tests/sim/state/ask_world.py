@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from unittest import mock
 
 from coterie.actors.service.actors.definition import ActorClass
+from coterie.actors.service.actors.running.tenure import Tenure
 from coterie.actors.service.actors.turns import key_worker
 from tests.sim.state.ask_hosts import Asker, AskProcess
 from tests.sim.state.ask_rules import AskTruth, Question
@@ -48,6 +49,7 @@ class AskWorld(KeyWorld):
     def run(self) -> None:
         with ExitStack() as stack:
             stack.callback(self._close_loops)
+            stack.enter_context(mock.patch.object(Tenure, "_alert", self.truth.alerted))
             if self.kernel.chance(0.5):  # one call that waits is then too many
                 stack.enter_context(mock.patch.multiple(key_worker, MIN_ASKING=1, ASKING_PER_CALL=0))
             super().run()

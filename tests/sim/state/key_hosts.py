@@ -121,7 +121,6 @@ class KeyHost:
     """
 
     has_format_10 = has_format_11 = True
-    has_format_11 = True
     admit = staticmethod(at_once)
 
     def __init__(self, process: KeyProcess, name: str = KEYED) -> None:
