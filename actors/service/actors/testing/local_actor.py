@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from contextvars import Context, ContextVar, Token, copy_context
 from functools import partial
 from typing import Any, Concatenate, Generic, NamedTuple, cast, overload
@@ -92,6 +93,11 @@ class LocalActor(Generic[S]):
         self._instance: Instance = self._where_it_runs(partial(self._runner.create, stored))
         self._run(lambda: self._instance.start)
 
+    def _restart(self, stored: bytes | None) -> None:
+        self._instance.actor.actor_stopped.set()
+        self._where_it_runs(self._instance.actor.on_stop)
+        self._start(stored)
+
     @property
     def timers(self) -> dict[str, LocalTimer]:
         """Its timers by name. Only `advance` moves their clock."""
@@ -136,6 +142,13 @@ class LocalActor(Generic[S]):
         """Let time pass for the timers, and handle the messages of those that become due."""
         for _ in self._node.advance(seconds(duration)):
             self._handle()
+
+    def repeat_after(self, point: str | int) -> AbstractContextManager[None]:
+        """Run a message of the `with` block again, after the step with this name or number.
+
+        See `LocalActors.repeat_after`.
+        """
+        return self._node.repeats.after(point)
 
     def run_inbox(self) -> None:
         """Handle the messages that have been sent to `actor_ref` so far."""
@@ -184,12 +197,16 @@ class LocalActor(Generic[S]):
             work = prepare()
             result, effects = self._where_it_runs(partial(self._runner.call, work))
         except BaseException as error:
-            self._runner.fail(error)
-            raise
+            if not self._runner.must_repeat or isinstance(error, KeyboardInterrupt):
+                self._runner.fail(error)
+                raise
+        if self._runner.must_repeat:
+            self._runner.hand_over()
+            self._restart(self._runner.stored)
+            return self._handle()
         self._runner.commit(effects)
         if effects.deletes:
-            self._where_it_runs(self._instance.actor.on_stop)
-            self._start(None)
+            self._restart(None)
         self.deleted = effects.deletes
         errors, self._node.errors = self._node.errors, []
         if errors:

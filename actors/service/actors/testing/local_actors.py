@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, cast, overload
 
@@ -149,6 +150,21 @@ class LocalActors:
     def advance(self, duration: Duration) -> None:
         """Let time pass for all timers, and handle those that become due, in order."""
         self._do(partial(self._scheduler.advance, seconds(duration)))
+
+    def repeat_after(self, point: str | int | Callable[..., object]) -> AbstractContextManager[None]:
+        """Run a message of the `with` block again, as after a takeover.
+
+        The first call that passes the point loses its turn before its next ask or step, or else before its commit. A new instance then
+        handles the message, with the stored state and outcomes.
+
+        Args:
+            point: The name of a step, a method that an actor asks, or a number. That counts the completed asks and steps of all actors
+                in the block, from 1.
+
+        Raises:
+            AssertionError: At the end of the block, if no message has reached the point, or if the repeat has left an outcome unused.
+        """
+        return self._node.repeats.after(point)
 
     def stop(self) -> None:
         """Call each `on_stop`, and end the threads."""

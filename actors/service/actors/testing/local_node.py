@@ -16,6 +16,7 @@ from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.running.tenure import LOG
+from coterie.actors.service.actors.testing.repeats import Repeats
 from coterie.actors.state import commands
 from coterie.actors.state.actors import commands as actors
 from coterie.actors.state.actors.asks import Party
@@ -62,6 +63,7 @@ class LocalNode:
         self._reads = ActorReads(NAME, self._state, ports, CommandProgress(0.0), lambda *_: LightFuture())
         self.entry = 0  # of the log. Each sender begins a new one, so that it orders the messages of all actors
         self.errors: list[BaseException] = []  # that no caller gets
+        self.repeats = Repeats()
         self.began = math.ceil(time.time() * 1000)
         self.passed = 0.0  # seconds, by `advance`
         self._now = self.began  # their sum, in milliseconds
@@ -89,6 +91,8 @@ class LocalNode:
                 elif output.kind == "publish":
                     self.publish(output, order)
             self.do(actors.SentOutbox(self.table.sent + len(self.table.outbox), 0, 0))
+        if self.table.needs_review:
+            self.do(actors.ReviewActors())
         return result
 
     def do(self, command: commands.Command) -> commands.Result:
@@ -161,7 +165,9 @@ class LocalNode:
         topic = record.target
         self._seqs[topic] += 1
         for name in self.subscribers(topic):
-            self.records[name].append(actors.Message(self.entry, order, topic, self._seqs[topic], 0.0, record.data, record.headers))
+            self.records[name].append(
+                actors.Message(self.entry, order, topic, self._seqs[topic], self._now / 1000, record.data, record.headers)
+            )
 
     def fetch(self, name: str) -> bytes:
         """Return the next `Page` of a named actor, from its mailbox and its topics."""

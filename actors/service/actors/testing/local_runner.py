@@ -5,18 +5,20 @@ It has no thread. Its user runs `create`, `call` and the hooks where they belong
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import inspect
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextvars import Context
 from functools import partial
-from typing import Any, Never
+from typing import Any, Final, Never
 
 import msgpack
 
-from coterie.actors.errors import InvalidRequest
+from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.handler import Record
 from coterie.actors.messages import Applied, Publish, PublishMany
 from coterie.actors.runtime import LightFuture
@@ -31,16 +33,20 @@ from coterie.actors.service.actors.turns.asks import Answers, Asked
 from coterie.actors.service.actors.turns.commits import BATCH_TIME
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.service.actors.turns.named_turn import NamedTurn
-from coterie.actors.service.actors.turns.turn import Effects, Surroundings, Turn
+from coterie.actors.service.actors.turns.turn import CallPhase, Effects, Surroundings, Turn
+from coterie.actors.service.actors.turns.waits import ERROR_LEAD, ORDER_WAIT
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import MAILBOX, Identity, Message, Output, decode_actor
 from coterie.actors.state.messages import FetchMessages, StateRead
 from coterie.proto.record_batch import visible
 
+ROUNDS: Final = 20  # of the event loop, in which the tasks of a call react to an outcome
+PATIENCE: Final = 0.1  # seconds that a repeat may pause, beyond twice the time of its first attempt
+
 
 class LocalRunner:
-    """A call begins with `take`, `begin_start` or `turn.begin`, and ends with `commit` or `fail`.
+    """A call begins with `take`, `begin_start` or `turn.begin`, and ends with `commit`, `fail` or `hand_over`.
 
     Args:
         route: Gets each committed output, with the value of a record or else its `Sent`. Returns whether the node gets it too.
@@ -56,13 +62,20 @@ class LocalRunner:
         self._context = Context()
         self._values: dict[int, object] = {}  # for `route`, by the id of each output of the current call
         self._now = 0.0  # the clock of its turns
-        self._around = Surroundings(
-            party.actor, NAME, RULES, HolderPorts(lambda: self._now, self._request, self._when_done), limits_asks=False
-        )
+        ports = HolderPorts(lambda: self._now, self._request, self._when_done)
+        self._around = Surroundings(party.actor, NAME, RULES, ports, alert=self._alert, limits_asks=False)
         self._answers = Answers(party.actor, self._around.ports)  # of a key
         self._has_batch = False  # likewise
         self._fetch: LightFuture[bytes] = LightFuture()  # of a named actor
         self._callbacks: deque[Callable[[], object]] = deque()  # of answered requests. They wait for `flush`
+        self._lock = threading.RLock()  # a call may run steps in several threads
+        self._task: asyncio.Task[object] | None = None  # during the call of a coroutine
+        self._waking: asyncio.Task[None] | None = None
+        self._began = 0.0  # the latest call, in real time
+        self._patience = 0.0  # the real seconds that stand for ORDER_WAIT
+        self._takeovers = 0
+        self.must_repeat = False  # the call has passed the point of `repeat_after`, so `hand_over` must end it
+        self.stored: bytes | None = None  # the state. The node lacks the one with which a `LocalActor` starts
 
     # -- where the actor runs ---------------------------------------------------------------------------------------------------
 
@@ -73,22 +86,45 @@ class LocalRunner:
 
     def create(self, stored: bytes | None) -> Instance:
         token = self._node.tokens[self.party.actor] if self.turn is None else self.turn.token
-        self.instance = Instance(self.definition, stored, token, no_node, self._send, key=self.party.key, keeper=self)
+        self.stored = stored
+        send = partial(self._send, self._takeovers)
+        self.instance = Instance(self.definition, stored, token, no_node, send, key=self.party.key, keeper=self)
         return self.instance
 
     def call(self, work: Work) -> object:
         assert self.instance is not None
         self._values.clear()
-        return self.instance.acall(work) if self.definition.is_async else self.instance.call(work)
+        self._began = time.monotonic()
+        return self._acall(self.instance, work) if self.definition.is_async else self.instance.call(work)
+
+    async def _acall(self, instance: Instance, work: Work) -> object:
+        self._task = asyncio.current_task()
+        try:
+            return await instance.acall(work)
+        finally:
+            self._task = None
+            self._plan_wake()
 
     def begin_wait(self, call: ActorCall, asked: Asked) -> None:
+        if not asked.step:
+            self._prepare_ask(asked)
+        turn = self.turn  # before the check, so that it is the turn of this call
+        call.check_open("a step" if asked.step else "an actor's ask")
+        assert turn is not None
+        asked.give_up = partial(self._soon, self._change, turn.stop_waiting, asked)
+        asked.end_step = partial(self._soon, self._change, self._end_step, turn, call, asked)
+        self._soon(self._change, self._begin_wait, turn, call, asked)
+
+    def _prepare_ask(self, asked: Asked) -> None:
         raise InvalidRequest(f"a LocalActor is alone, so it can't ask the actor {asked.ask.actor!r}; test both in one LocalActors")
 
     def identify(self) -> str:
         assert self.turn is not None and self.turn.current is not None
-        return repr((self.party, Identity.of(self.turn.current)._replace(is_kept=False)))
+        return repr((*self.party, str(Identity.of(self.turn.current)._replace(is_kept=False))))
 
-    def _send(self, sent: Sent) -> None:
+    def _send(self, takeovers: int, sent: Sent) -> None:
+        if takeovers != self._takeovers:  # a task has outlived the instance that has lost its turn
+            return
         outputs = outputs_of(sent, RULES)
         sent = copy.deepcopy(sent)  # it may be a part of the state, which changes later
         values = sent.data if isinstance(sent, PublishMany) else [sent.data if isinstance(sent, Publish) else sent]
@@ -106,6 +142,70 @@ class LocalRunner:
     def _routed(self, sent: Iterable[tuple[Output, object]]) -> list[Output]:
         self._node.entry += 1
         return [without_margin(output) for output, value in sent if self._route(output, value)]
+
+    # -- asks and steps ---------------------------------------------------------------------------------------------------------
+
+    def _soon(self, function: Callable[..., object], *args: object) -> None:
+        """Call a function where it may use the node."""
+        with self._lock:
+            function(*args)
+
+    def _change(self, function: Callable[..., object], *args: object) -> None:
+        function(*args)
+        if self._is_calling:  # a step may outlive its call
+            self.flush()
+
+    @property
+    def _is_calling(self) -> bool:
+        return self.turn is not None and self.turn.call is not CallPhase.IDLE
+
+    def _begin_wait(self, turn: Turn, call: ActorCall, asked: Asked) -> None:
+        try:
+            call.check_open("a step" if asked.step else "an actor's ask")
+            assert self.instance is not None
+            if self.must_repeat:
+                self._lose(turn)
+            generated = self.instance.take_generated()
+            self.stored = generated or self.stored
+            self._node.entry += 1
+            turn.ask(asked, call.has_message, generated)
+        except CoterieError as error:
+            asked.resolve(error)
+
+    def _end_step(self, turn: Turn, call: ActorCall, begun: Asked, asked: Asked, result: Output | None) -> None:
+        turn.end_step(begun, asked, result)
+        if asked.answered is not None and result is not None:  # the turn has accepted it
+            self._completed(call, asked)
+
+    def _completed(self, call: ActorCall, asked: Asked) -> None:
+        if call.has_message and self._is_calling and self._node.repeats.is_point(asked):
+            self.must_repeat = True
+
+    def _lose(self, turn: Turn) -> None:
+        if (task := self._task) is not None and not turn.lost:  # as in a cluster. The call may end before that
+            task.get_loop().call_soon_threadsafe(lambda: self._task is task and task.cancel())
+        turn.lose("the test runs its message again")
+
+    def _plan_wake(self) -> None:
+        """Shorten the pauses in which a turn keeps outcomes from a coroutine."""
+        if self._waking is not None:
+            self._waking.cancel()
+            self._waking = None
+        if self._task is not None and self.turn is not None and self.turn.wake_at <= self._now + ORDER_WAIT:
+            self._waking = asyncio.create_task(self._wake(self.turn.wake_at), context=Context())
+
+    async def _wake(self, moment: float) -> None:
+        if moment > self._now + ERROR_LEAD:
+            cancelled = threading.Event()
+            try:
+                await asyncio.to_thread(cancelled.wait, self._patience)  # the test may have frozen the clock of the event loop
+            finally:
+                cancelled.set()
+        for _ in range(ROUNDS):
+            await asyncio.sleep(0)
+        with self._lock:
+            self._now = max(self._now, moment)
+            self.flush()
 
     # -- calls ------------------------------------------------------------------------------------------------------------------
 
@@ -129,6 +229,7 @@ class LocalRunner:
             self.turn = KeyTurn(self._around, self._answers, granted, self)
             if self.instance is not None:
                 self.instance.actor.token = granted.token
+            self.flush()  # it may have to read a journal
         elif isinstance(self.turn, NamedTurn) and not self.turn.has_message:
             self._fetch.set(self._node.fetch(self.party.actor))
             self.flush()
@@ -146,13 +247,28 @@ class LocalRunner:
         effects = effects._replace(outputs=self._routed((each, self._values[id(each)]) for each in effects.outputs))
         for change in effects.timers:
             self._node.ranks[*self.party, change.name] = next(self._node.numbers)
-        if isinstance(self.turn, KeyTurn) and starts:
-            self.turn.started(effects)
-        elif self.turn is not None:  # a `LocalActor` starts its key without a message
-            if self.turn.current is not None and self.turn.current.topic:
-                self._node.records[self.party.actor].popleft()
-            self.turn.succeeded(effects)
-        self.flush()
+        self.stored = effects.state or self.stored
+        with self._lock:
+            if isinstance(self.turn, KeyTurn) and starts:
+                self.turn.started(effects)
+            elif self.turn is not None:  # a `LocalActor` starts its key without a message
+                if self.turn.current is not None and self.turn.current.topic:
+                    self._node.records[self.party.actor].popleft()
+                self.turn.succeeded(effects)
+            self.flush()
+
+    def hand_over(self) -> None:
+        """End a call and its turn without an effect. A new instance must take the message."""
+        assert self.turn is not None
+        with self._lock:
+            self._lose(self.turn)
+            self.turn.drop_call()
+            if isinstance(self.turn, KeyTurn):
+                self.turn.end("done")
+            self.flush()
+        self.must_repeat = False
+        self._takeovers += 1
+        self._patience = min(ORDER_WAIT, PATIENCE + 2 * (time.monotonic() - self._began))
 
     def fail(self, error: BaseException) -> None:
         """End a call that has had no effect. Nothing is retried."""
@@ -165,18 +281,20 @@ class LocalRunner:
         while self._callbacks:
             self._callbacks.popleft()()
             self._store()
+        self._plan_wake()
 
     def _store(self) -> None:
         turn = self.turn
-        if isinstance(turn, NamedTurn):
+        if isinstance(turn, NamedTurn) and not self._is_calling:
             self._now += BATCH_TIME  # so that no batch waits for further messages
+        if turn is not None:
             turn.flush()
-        elif isinstance(turn, KeyTurn) and self._has_batch:
+        while isinstance(turn, KeyTurn) and self._has_batch:
             self._has_batch = False
             step, _ = turn.next_commit()
             self._node.store_keys(self.party.actor, step)
             turn.stored(step)
-            self.turn = None if turn.confirmed else turn
+            self.turn = None if step.ending else turn
         self._answers.flush()
 
     # -- for the turns ----------------------------------------------------------------------------------------------------------
@@ -192,6 +310,9 @@ class LocalRunner:
 
     def _when_done(self, answer: LightFuture, callback: Callable[[LightFuture], object]) -> None:
         answer.on_done(partial(self._callbacks.append, partial(callback, answer)))
+
+    def _alert(self, text: str) -> None:
+        self._node.repeats.faults.append(f"the actor {self.party} {text}")
 
     def collect(self, turn: KeyTurn) -> None:
         self._has_batch = True

@@ -16,7 +16,7 @@ from typing import Any
 
 from pykka.messages import _ActorStop
 
-from coterie.actors.errors import CoterieError, InvalidRequest
+from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.definition import ActorClass, Offer
 from coterie.actors.service.actors.inside.call import ActorCall, Envelope, fail
@@ -26,7 +26,7 @@ from coterie.actors.service.actors.testing.local_node import LocalNode, without_
 from coterie.actors.service.actors.testing.local_runner import LocalRunner, awaited
 from coterie.actors.service.actors.turns.asks import Asked
 from coterie.actors.service.actors.turns.named_turn import NamedTurn
-from coterie.actors.service.actors.turns.turn import CallPhase, Effects
+from coterie.actors.service.actors.turns.turn import CallPhase, Effects, Turn
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import Output, key_in
 from coterie.transport.interruptions import ignoring_errors
@@ -110,12 +110,16 @@ class _ScheduledRunner(LocalRunner):
     def __init__(self, scheduler: Scheduler, party: Party, definition: ActorClass) -> None:
         super().__init__(scheduler.node, party, definition, scheduler.route)
         self._scheduler = scheduler
-        self._soon = partial(asyncio.get_running_loop().call_soon_threadsafe, context=Context())
+        self._loop = asyncio.get_running_loop()
         self.threads = scheduler.key_threads if party.key else ThreadPoolExecutor(1, "coterie/local-actor")
         self._planned: deque[int | None] = deque()  # see `post`
         self._done = 0  # the calls that have left `_planned`
         self._busy = asyncio.Lock()
         self._has_slot = False
+        self._unsent: list[Asked] = []  # the asks whose callee has no call planned yet
+
+    def _soon(self, function: Callable[..., object], *args: object) -> None:
+        self._loop.call_soon_threadsafe(function, *args, context=Context())
 
     # -- calls ------------------------------------------------------------------------------------------------------------------
 
@@ -129,7 +133,12 @@ class _ScheduledRunner(LocalRunner):
         async with self._busy:
             while self._done < number:
                 self._done += 1
-                await asyncio.create_task(self._handle(self._planned.popleft()))  # a call may cancel its own task
+                entry = self._planned.popleft()
+                await asyncio.create_task(self._handle(entry))  # a call may cancel its own task
+                if self.must_repeat:
+                    self.hand_over()
+                    await self.stop()
+                    await asyncio.create_task(self._handle(entry))
 
     async def _handle(self, entry: int | None) -> None:
         message = None if entry is None else self.take(entry)
@@ -142,6 +151,8 @@ class _ScheduledRunner(LocalRunner):
             elif not instance.actor.actor_inbox.empty():
                 await self._handle_envelope(instance.actor, instance.actor.actor_inbox.get())
         except BaseException as error:  # noqa: BLE001 - also the `pytest.fail` of an actor must reach the test
+            if self.must_repeat:
+                return
             if not (message is not None and message.asks and isinstance(error, Exception)):
                 self._note(error)
             self.fail(error)
@@ -188,6 +199,8 @@ class _ScheduledRunner(LocalRunner):
 
     async def _perform(self, work: Work) -> object:
         result, effects = await self._run(partial(self.call, work))
+        if self.must_repeat:
+            return None
         self.commit(effects)
         if effects.deletes:
             await self.stop()
@@ -231,30 +244,23 @@ class _ScheduledRunner(LocalRunner):
 
     # -- asks -------------------------------------------------------------------------------------------------------------------
 
-    def begin_wait(self, call: ActorCall, asked: Asked) -> None:
-        call.check_open("ask")
+    def _prepare_ask(self, asked: Asked) -> None:
         asked.ask = asked.ask._replace(mail=without_margin(asked.ask.mail))
-        asked.give_up = partial(self._soon, self._give_up, asked)
-        self._soon(self._begin_ask, call, asked)
 
-    def _begin_ask(self, call: ActorCall, asked: Asked) -> None:
-        try:
-            call.check_open("ask")
-            assert self.turn is not None
-            self.turn.ask(asked, call.has_message)
-        except CoterieError as error:
-            asked.resolve(error)
-            return
-        self._node.entry += 1
-        self.flush()
-        if not asked.reply.done:
-            self._free_slot()
-            self._scheduler.spawn(self._scheduler.expect(asked.ask.actor, key_in(asked.ask.mail.headers)))
+    def _begin_wait(self, turn: Turn, call: ActorCall, asked: Asked) -> None:
+        super()._begin_wait(turn, call, asked)
+        if not asked.step and not asked.reply.done:
+            asked.reply.on_done(partial(self._completed, call, asked))
+            self._unsent.append(asked)
 
-    def _give_up(self, asked: Asked, error: BaseException) -> None:
-        if self.turn is not None:
-            self.turn.stop_waiting(asked, error)
-            self.flush()
+    def flush(self) -> None:
+        super().flush()
+        waiting = [asked for asked in self._unsent if not asked.reply.done]
+        self._unsent = [asked for asked in waiting if not asked.ask.id]  # a repeat holds back an ask that matches no stored one
+        for ask in (asked.ask for asked in waiting if asked.ask.id):
+            if not self._node.table.refusal_for(ask.actor, ask.mail.headers):
+                self._free_slot()
+                self._scheduler.spawn(self._scheduler.expect(ask.actor, key_in(ask.mail.headers)))
 
     @property
     def _is_waiting(self) -> bool:
@@ -262,7 +268,7 @@ class _ScheduledRunner(LocalRunner):
 
     def _when_done(self, answer: LightFuture, callback: Callable[[LightFuture], object]) -> None:
         super()._when_done(answer, callback)
-        if self._is_waiting and not answer.done:
+        if answer is not self._fetch and not answer.done:
             answer.on_done(partial(self._scheduler.spawn, self._resume))
 
     async def _resume(self) -> None:

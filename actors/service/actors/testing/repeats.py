@@ -1,0 +1,62 @@
+"""Chooses the message that a test runs again, and judges its second attempt."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.service.actors.turns.asks import Asked
+from coterie.actors.state.actors.commands import method_in
+
+Point = str | int | Callable[..., object]
+
+
+class Repeats:
+    """Follows the asks and steps of all actors during a block of `repeat_after`."""
+
+    def __init__(self) -> None:
+        self._point: str | int | None = None  # None outside a block
+        self._seen: list[str] = []  # up to the point
+        self._is_reached = False
+        self.faults: list[str] = []
+
+    @contextlib.contextmanager
+    def after(self, point: Point) -> Iterator[None]:
+        if self._point is not None:
+            raise InvalidRequest("blocks of repeat_after can't be nested; use one for each message")
+        if isinstance(point, str):
+            self._point = f"the step {point!r}"
+        elif type(point) is int and point > 0:
+            self._point = point
+        elif callable(point) and hasattr(point, "__name__") and not isinstance(point, type):
+            self._point = f"an ask of {point.__name__}"
+        else:
+            raise InvalidRequest(f"repeat_after has got {point!r:.80}; pass the name of a step, a method, or a number from 1")
+        self._seen = []
+        self._is_reached = False
+        self.faults = []
+        try:
+            yield
+        except Exception:
+            self._check()  # the test may expect this error, which must not hide a fault
+            raise
+        else:
+            self._check()
+        finally:
+            self._point = None
+
+    def _check(self) -> None:
+        if not self._is_reached:
+            point = f"ask or step number {self._point}" if isinstance(self._point, int) else self._point
+            raise AssertionError(f"no message has completed {point}, so none ran again; completed: {', '.join(self._seen) or 'none':.1000}")
+        if self.faults:
+            raise AssertionError(f"{self.faults[0]}. The arguments of an ask must stay the same too")
+
+    def is_point(self, asked: Asked) -> bool:
+        """Note that an ask or a step has ended. Returns whether its message must run again."""
+        if self._point is None or self._is_reached:
+            return False
+        self._seen.append(f"the step {asked.step!r}" if asked.step else f"an ask of {method_in(asked.ask.mail.headers) or 'on_receive'}")
+        self._is_reached = self._point in (self._seen[-1], len(self._seen))
+        return self._is_reached
