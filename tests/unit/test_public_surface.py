@@ -215,3 +215,76 @@ def test_pyright_checks_the_calls_of_methods(tmp_path: Path) -> None:
     report = json.loads(check("pyright", tmp_path, "--outputjson", "--pythonpath", sys.executable, text=METHODS))
     errors = {found["range"]["start"]["line"] + 1 for found in report["generalDiagnostics"] if found["severity"] == "error"}
     assert errors == WRONG_CALLS, report
+
+
+STEPS = """
+from dataclasses import dataclass
+from enum import Enum
+from typing import assert_type
+
+from coterie import AsyncClusterActor, Cluster, ClusterActor
+
+cluster = Cluster.from_env()
+
+class Status(Enum):
+    NEW = "new"
+    PAID = "paid"
+
+@dataclass
+class Charge:
+    id: str
+
+class Bank:
+    async def charge(self, cents: int, *, idempotency_key: str) -> Charge:
+        return Charge(idempotency_key)
+
+bank = Bank()
+
+def send_receipt(order: str, charge: str) -> bool:
+    return True
+
+@cluster.actor(name="order", each="key")
+class Order(AsyncClusterActor[Status]):
+    async def place(self, cents: int) -> str:
+        payment = self.node.uuid("payment")
+        charge = await self.node.step("charge", bank.charge, cents, idempotency_key=str(payment))
+        await self.node.step("mail", send_receipt, self.key, charge.id)
+        self.state = Status.PAID
+        return charge.id
+
+class Async(AsyncClusterActor[int]):
+    async def run(self) -> None:
+        assert_type(await self.node.step("a", bank.charge, 1, idempotency_key="k"), Charge)
+        assert_type(await self.node.step("b", send_receipt, "o", "c"), bool)
+        assert_type(await self.node.step_as(list[int], "c", send_receipt, "o", "c"), list[int])
+        await self.node.step("d", bank.charge, "1", idempotency_key="k")  # wrong
+        await self.node.step("e", bank.charge, 1, idempotency_key=self.node.uuid("k"))  # wrong
+        await self.node.step("f", bank.charge, 1)  # wrong
+        await self.node.step("g", send_receipt, "o", 1)  # wrong
+        await self.node.step_as(int, "h", send_receipt, "o", 1)  # wrong
+
+class Plain(ClusterActor[int]):
+    def run(self) -> None:
+        assert_type(self.node.step("a", send_receipt, "o", charge="c"), bool)
+        assert_type(self.node.step_as(int, "b", send_receipt, "o", "c"), int)
+        self.node.step("c", send_receipt, "o", 1)  # wrong
+        self.node.step("d", send_receipt, "o")  # wrong
+        self.node.step("e", send_receipt("o", "c"))  # wrong
+        self.node.step_as(int, "f", send_receipt, "o", 1)  # wrong
+"""
+WRONG_STEPS = {number for number, line in enumerate(STEPS.splitlines(), 1) if line.endswith("# wrong")}
+
+
+@pytest.mark.long
+def test_strict_mypy_checks_the_arguments_of_steps(tmp_path: Path) -> None:
+    report = check("mypy", tmp_path, "--strict", "--follow-imports=silent", text=STEPS)
+    assert set(map(int, re.findall(r"program\.py:(\d+): error", report))) == WRONG_STEPS, report
+
+
+@pytest.mark.long
+def test_pyright_checks_the_arguments_of_steps(tmp_path: Path) -> None:
+    if shutil.which("node") is None:
+        pytest.skip("pyright needs Node.js")
+    report = json.loads(check("pyright", tmp_path, "--outputjson", "--pythonpath", sys.executable, text=STEPS))
+    errors = {found["range"]["start"]["line"] + 1 for found in report["generalDiagnostics"] if found["severity"] == "error"}
+    assert errors == WRONG_STEPS, report
