@@ -34,6 +34,7 @@ class Replay:
         self.stored = {each.id: each for each in journal}
         self.unused = dict(self.stored)
         self.order = OrderedDict.fromkeys(each.id for each in sorted(journal, key=lambda each: each.order) if each.order)
+        self._unanswered = [each.id for each in journal if each.callee and not each.size]
         self._by_kind: defaultdict[bytes, list[Recorded]] = defaultdict(list)
         for each in journal:
             self._by_kind[each.kind].append(each)
@@ -98,6 +99,12 @@ class Replay:
 
     def _id(self, kind: _Kind, number: int) -> bytes:
         return text_key(*self._call, *kind, str(number))
+
+    def take_unanswered(self) -> list[bytes]:
+        """Return the ids of the unused asks without an answer, but only once."""
+        ids = [each for each in self._unanswered if each in self.unused]
+        self._unanswered = []
+        return ids
 
     def describe_unused(self) -> str:
         """Name the asks and steps that have had an effect, but not in this attempt."""

@@ -34,7 +34,7 @@ class Waiter(Protocol):
 
 
 class Waits:
-    """The asks and steps of one call, from its first one on. Call `flush` at `wake_at`.
+    """The asks and steps of one call. Call `flush` at `wake_at`.
 
     Args:
         message: None if the call has no stored one.
@@ -272,7 +272,7 @@ class Waits:
             asked.resolve(outcome)
 
     def end(self, error: BaseException) -> None:
-        """Fail the open waits. The cluster keeps the asks, since their message may run again."""
+        """Fail the open waits. The cluster keeps the asks for the next attempt."""
         self._early.clear()
         self._results.clear()
         for asked in tuple(self.open):
@@ -286,7 +286,9 @@ class Waits:
     def _close(self, asked: Asked) -> None:
         del self.open[asked]
         self.asking -= not asked.step
-        self._unmatched.pop(asked, None)
+        if asked in self._unmatched:  # the call goes on without the stored ask, which must close no circle
+            del self._unmatched[asked]
+            self._turn.batch().withdrawn += self._replay.take_unanswered()
         self._sharing[asked.ask.id] -= 1
         self._size -= size_of(asked.ask.mail)
         asked.answered = None
