@@ -221,6 +221,8 @@ class ClassHost(HandlerActor):
             yield from self._ask(RegisterHandler(self.actor_ref))
         yield from self._create()
         self._release_peers()
+        with contextlib.suppress(CoterieError):  # in a new cluster, the very first message should find today's rules
+            yield from self._wait(self._engine.learn_format())
         until = clock.now() + REGISTRATION_WAIT
         while self.handler_topics and not self.registered.done and (left := until - clock.now()) > 0:
             with contextlib.suppress(CoterieError):  # once it has positions, any host can continue there

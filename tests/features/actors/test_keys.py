@@ -294,14 +294,13 @@ def test_an_address_must_fit_its_class(cluster, run):
 def test_a_caller_learns_that_another_method_has_used_its_message_id(cluster, run, caplog, key):
     run(Cart, f"reused-{key}", each="key" if key else None)
     cart = cluster.actor_named(f"reused-{key}", Cart, key=key)
-    cart.ask(Cart.add, "map")  # in a new cluster, receipts name their method only once format 11 has begun, which this waits for
     cart = cart.using(message_id="one")
-    assert cart.ask(Cart.add, "book") == 2
+    assert cart.ask(Cart.add, "book") == 1
     with pytest.raises(InvalidRequest, match="message_id") as refusal:
         cart.ask(Cart.close)
     assert "close" in str(refusal.value)
     caplog.clear()
     cart.tell(Cart.close)
     assert any("message_id" in each.message and "close" in each.message for each in caplog.records if each.module == "mailer")
-    assert cart.ask(Cart.add, "book") == 2
-    assert cart.using(message_id="two").ask(Cart.add, "pen") == 3
+    assert cart.ask(Cart.add, "book") == 1
+    assert cart.using(message_id="two").ask(Cart.add, "pen") == 2
