@@ -539,7 +539,7 @@ decode_outcomes: Final = msgspec.msgpack.Decoder(dict[bytes, Output | None]).dec
 
 
 def label_in(headers: dict[str, str] | None) -> str:
-    """Return a message's *label*: its method and "()", its class, or "" for plain data."""
+    """Return a message's *label*: its method and "()", its class, or else ""."""
     return headers.get(CLASS_HEADER, "") if headers else ""
 
 

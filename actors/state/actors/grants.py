@@ -170,7 +170,7 @@ class Grants(dict[str, Grant]):
         self._serve((AWAITED, COMMON))
 
     def _serve(self, origins: tuple[int, ...]) -> None:
-        """Grant the keys of some lines and their side lines in the order of their arrival."""
+        """Grant the keys of some lines and their side lines, oldest first."""
         rows = self._rows
         workers = list(self.workers.values())
         takers = [worker for worker in workers if worker.line in origins] or workers
@@ -204,7 +204,7 @@ class Grants(dict[str, Grant]):
         return first
 
     def _grant_or_pass_on(self, head: Head, willing: list[Worker]) -> bool:
-        """Grant a key, or return False if it must wait for a worker that hasn't declined it."""
+        """Grant a key, or return False if it must wait for another worker."""
         if not (fit := list(self.fit_for(head))):
             self._rows.set_error(head, "its message has stored outcomes that version 0.7.0 can't read; start a process of a later version")
             self._rows.join(head, self._rows.counters.parked)

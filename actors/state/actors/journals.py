@@ -67,7 +67,7 @@ class Entry(msgspec.Struct, array_like=True):
 
 
 class Journal(msgspec.Struct, array_like=True):
-    """It has an owner: its waiting message, its dead letter, or the callers in `holders`."""
+    """Its owner is its waiting message, its dead letter, or its `holders`."""
 
     topic: str
     seq: int
@@ -137,7 +137,7 @@ class Journals(dict[str, JournalRows]):
         return IDENTITY_HEADER in (message.headers or ()) or (journal is not None and journal.has_steps)
 
     def read(self, party: Party, topic: str, seq: int) -> list[Recorded] | None:
-        """Return a message's asks and steps in the order of their beginning, if it has any."""
+        """Return a message's asks and steps, oldest first, if it has any."""
         if party.actor not in self or (journal := self.find(party, topic, seq)) is None:
             return None
         entries = sorted(self.entries(party.actor, journal_key(party.key, topic, seq)), key=lambda entry: entry.begun)
@@ -380,7 +380,7 @@ class Journals(dict[str, JournalRows]):
             most -= 1 + self._free(name, row)
 
     def drop_some(self, name: str) -> int:
-        """Free some journals of an actor that is being deleted. Returns how many are left."""
+        """Free some journals of a deleted actor. Returns how many are left."""
         for row in [row for row, _ in islice(self[name].journals.items(), SWEEP_STEP)]:
             self._free(name, row)
         return len(self[name].journals)

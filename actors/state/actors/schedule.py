@@ -1,4 +1,4 @@
-"""Says when the timers of all actors are due, and notices a clock that has gone back.
+"""Says when the timers of all actors are due, and notices a wrong clock.
 
 Pure code. A clock that was ahead has planned ticks and retries too late. A *review* then walks through all timers, and brings those forward.
 """

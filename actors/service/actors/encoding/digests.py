@@ -49,7 +49,7 @@ def _in_order(value: object) -> bytes:
 
 
 def meaning_of(content: object, digest: bytes) -> bytes:
-    """Like `digest_of`, but the same for a keyword as for a position, and without defaults.
+    """Like `digest_of`, but of the arguments by name, and without defaults.
 
     Returns `digest` for a value that it can't take apart.
     """

@@ -27,14 +27,14 @@ class Incoming(NamedTuple):
 
 
 class MessageReader(NamedTuple):
-    """Reads messages for a class, given the types that its `on_receive` takes and returns."""
+    """Reads messages for a class, given the types of its `on_receive`."""
 
     cls: type[pykka.Actor]
     messages: Classes
     replies: Classes
 
     def read(self, data: bytes, headers: dict[str, str] | None, from_topic: bool = False, asks: bool = False) -> Incoming:
-        """Decode a message. Raises RejectRecord, or InvalidRequest for the type of its reply."""
+        """Decode a message. Raises RejectRecord, or InvalidRequest for its reply's type."""
         try:
             if from_topic or not (called := method_in(headers)):
                 if self.cls.on_receive is pykka.Actor.on_receive:

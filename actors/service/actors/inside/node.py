@@ -172,7 +172,7 @@ class AsyncActorNode(_Node):
     async def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
 
     async def step(self, name: str, function: Callable[..., object], /, *args: Any, **kwargs: Any) -> Any:
-        """See `ActorNode.step`. Several may run at once. A plain function runs in a thread."""
+        """See `ActorNode.step`. A plain function runs in a thread."""
         return await self._step(..., name, function, args, kwargs).arun()
 
     async def step_as(self, returns: type[T], name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> T:

@@ -1,4 +1,4 @@
-"""Runs a step: a function whose result the cluster stores with the current message.
+"""Runs a step: a function whose result stays with the current message.
 
 Its beginning is stored first, with all earlier effects. So whatever the function was given is the same if the message runs again.
 """

@@ -156,7 +156,7 @@ class KeyRunner(Tenure):
                 self._wake_by(max(turn.store_at, clock.now() + BATCH_TIME))
 
     def _end_turn(self, turn: KeyTurn) -> None:
-        """Follow the end of a thread's job or a task. Turns that end together share a flush."""
+        """Follow the end of a job. Turns that end together share a flush."""
         with self.mutex:
             self._apply(self._done, turn)
             if not (isinstance(self._place, Tasks) and self._worker.is_running):

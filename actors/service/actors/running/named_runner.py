@@ -48,7 +48,7 @@ _WAKE: Final = Envelope(None)
 
 
 class NamedRunner(Tenure, Performer):
-    """One turn of a named actor in this process. It has `ended` once its instance has."""
+    """One turn of a named actor. It has `ended` once its instance has."""
 
     def __init__(self, offer: Offer, definition: ActorClass, engine: Engine, granted: GrantedTurn) -> None:
         Tenure.__init__(self, offer, definition, engine, granted.item, granted.rules)

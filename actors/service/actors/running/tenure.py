@@ -17,6 +17,7 @@ from coterie.actors.service.actors.definition import ActorClass, Offer
 from coterie.actors.service.actors.running.engine import Engine
 from coterie.actors.service.actors.turns.turn import Effects, Surroundings, Turn
 from coterie.actors.service.holder import HolderPorts
+from coterie.actors.service.link.reference import prompt_asker
 from coterie.actors.service.shared.keeper import Confirm, TaskLock
 from coterie.actors.state.messages import DeliveryRules
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
@@ -41,7 +42,7 @@ class Tenure(abc.ABC):
         self.engine = engine
         self.rules = rules
         self._item = item
-        ports = HolderPorts(clock.now, lambda message: engine.link.ask(message, block=False), self._when_done)
+        ports = HolderPorts(clock.now, prompt_asker(engine.link), self._when_done)
         self._around = Surroundings(
             actor=offer.name,
             node=engine.link.node,

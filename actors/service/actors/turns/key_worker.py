@@ -1,4 +1,4 @@
-"""Gets the grants of one class, shares its slots, and stores the effects. Pure code.
+"""Gets the grants of one class, and stores their effects. Pure code.
 
 One read for further grants is always under way, and at most one command. So under load, each has many keys.
 """
@@ -368,7 +368,7 @@ class KeyWorker:
 
     @property
     def _is_at_limit(self) -> bool:
-        """Whether it has no room for further calls that wait, each of which may keep a thread."""
+        """Whether it has no room for further calls that wait, and may keep a thread."""
         waiting = len(self._in[KeyPhase.WAITING]) + len(self._in[KeyPhase.ANSWERED])
         return waiting >= max(MIN_ASKING, ASKING_PER_CALL * self._terms.concurrency)
 
