@@ -27,7 +27,7 @@ from coterie.actors.state.actors.commands import (
     method_in,
     unknown_actor,
 )
-from coterie.actors.state.actors.key_queries import MAX_PAGE, KeyReport, decode_key, decode_key_page
+from coterie.actors.state.actors.key_queries import MAX_PAGE, KeyReport, Outcome, decode_key_details, decode_key_page
 from coterie.actors.state.actors.timers import Timer
 from coterie.actors.state.commands import Counted, decode_result
 from coterie.actors.state.messages import StateCommand, StateRead, request
@@ -80,14 +80,30 @@ def state_document(name: str, answer: bytes) -> Document:
 def read_key(query: Document) -> StateRead:
     """Convert the query of GET /actor-key."""
     key = _text(query, "key", required="key" in query)
-    return StateRead("key", pack((_name(query), key, True, _text(query, "after"))))
+    return StateRead("key_details", pack((_name(query), key, True, _text(query, "after"))))
 
 
 def key_document(answer: bytes) -> Document:
-    report = decode_key(answer)
+    report, outcomes, has_more = decode_key_details(answer)
     if report.refusal:
         raise InvalidRequest(report.refusal.replace("pass key=… to actor_named", "name the key (coterie actors … --key)"))
-    return (_summary(report) if report.head is not None else {"key": None, "waitsFor": _callees(report)}) | _contents(report)
+    summary = _summary(report) if report.head is not None else {"key": None, "waitsFor": _callees(report)}
+    return summary | _contents(report) | {"outcomes": [_outcome(each) for each in outcomes], "moreOutcomes": has_more}
+
+
+def _outcome(outcome: Outcome) -> Document:
+    actor, key = outcome.callee or ("", "")
+    return {
+        "kind": "step" if outcome.label and not actor else "ask",
+        "name": outcome.label or None,
+        "actor": actor or None,
+        "key": key or None,
+        "condition": "stored" if outcome.size else "running" if outcome.owner == "message" else "unfinished",
+        "bytes": outcome.size,
+        "topic": outcome.topic or None,
+        "seq": outcome.seq,
+        "keptBy": outcome.owner,
+    }
 
 
 @named("actor", "prefix", "after", "limit", "stuck", "whole", name="actor")

@@ -313,7 +313,7 @@ class ActorStatus:
             A function has only a host and processes. The numbers of a class with keys are about all of its keys together.
         host: The node or client whose process has the turn, or "". A class with keys has none.
         condition: starting, running, retrying (a message fails), hung, failed (it can't start), stopped (it has stopped itself),
-            absent (no process has it), or blocked (only a function or a running instance has its name, and gets no records).
+            absent (no process has it), or blocked (a function, a running instance or too old a process has the turn).
         processes: Number of processes that have the turn or wait for it.
         topics: The pattern of its topics, or "".
         waiting: Messages in its mailbox, and records of its topics that it has not handled. None if that is unknown.
@@ -323,7 +323,7 @@ class ActorStatus:
         missed: Records that retention has removed before the actor got them.
         gap: Describes the latest of those.
         problems: The kinds of its present warnings: failed, stopped, retrying, hung, absent, blocked, full, gap, stuck_keys, hung_keys,
-            asking, behind, late, letters, large, dropped.
+            asking, behind, late, letters, large, dropped, unused.
         keys: Keys that have a state, timers or waiting messages. None unless it is a class with keys, like the next two.
         active_keys: Keys that a process is handling now.
         stuck_keys: Keys whose next message keeps failing, or whose state no process can read.

@@ -79,16 +79,18 @@ def list_keys(target: Target, name: str, prefix: str, stuck: bool, largest: bool
 @target_options("15s")
 @OUTPUT
 def show(target: Target, name: str, key: str | None, output: str | None) -> None:
-    """Show the timers of a key or a named actor, and the asks that it waits for.
+    """Show the timers, asks and steps of a key or a named actor.
 
-    Exit code 1: the key has no state, timers or waiting messages.
+    Exit code 1: the key has no state, timers, waiting messages or outcomes.
     """
     answer = _get(target, "actor-key", name, key=key)
-    if key is not None and answer["key"] is None:
+    if key is not None and answer["key"] is None and not answer.get("outcomes"):  # a node of 0.7.0 has no such field
         raise CommandError(f"actor {name}: this key has no state, timers or waiting messages; see `coterie actors keys`", REFUSED)
     answer["timers"] = sorted(_timers(target, name, answer), key=lambda timer: (timer["due"], timer["name"]))
     del answer["nextTimer"]
-    print_answer(answer if key is not None else {field: answer[field] for field in ("timers", "waitsFor")}, "key_view", output)
+    if answer["key"] is None:
+        answer = {field: answer[field] for field in ("timers", "waitsFor", "outcomes", "moreOutcomes") if field in answer}
+    print_answer(answer, "key_view", output)
 
 
 def _timers(target: Target, name: str, answer: Document) -> Iterator[Document]:

@@ -240,14 +240,25 @@ def key_view(document: Document) -> RenderableType:
         data = arguments.encode() if timer["method"] else base64.b64decode(timer["data"])
         every = f"{timer['every']:.10g} s" if timer["every"] else ""
         table.add_row(*map(Text, (timer["name"], due, every, timer["method"] or "on_receive", _preview(data))))
-    timers = table if document["timers"] else Text("no timers")
+    lists = Group(table if document["timers"] else Text("no timers"), *_outcome_lines(document))
     waits = tuple(("waits for", each) for each in _callees(document))
     if "key" not in document:
-        return Group(_facts(waits), Text(), timers) if waits else timers
+        return Group(_facts(waits), Text(), lists) if waits else lists
     state = "-" if document["data"] is None else f"{_preview(base64.b64decode(document['data']))} ({_size(document['stateBytes'])})"
     state = "destroyed by damage on a disk" if "lost" in document else state
     facts = ("key", document["key"]), ("condition", _key_condition(document)), ("waiting", document["waiting"]), ("state", state)
-    return Group(_facts((*facts, *waits)), Text(), timers)
+    return Group(_facts((*facts, *waits)), Text(), lists)
+
+
+def _outcome_lines(document: Document) -> list[RenderableType]:
+    if not document.get("outcomes"):
+        return []
+    table = _table("message", "kept by", "kind", "name", "callee", "condition")
+    for each in document["outcomes"]:
+        message = f"{each['topic'] or 'mailbox'} {each['seq']}"
+        callee = (each["actor"] or "") + (f", key {each['key']}" if each["key"] else "")
+        table.add_row(*map(Text, (message, each["keptBy"], each["kind"], each["name"] or "-", callee, each["condition"])))
+    return [Text(), table, *([Text("further outcomes are not shown")] if document["moreOutcomes"] else [])]
 
 
 def jobs_view(document: Document) -> RenderableType:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterator
+from functools import cache, partial
 from itertools import groupby, islice
 from typing import Annotated, Final, Literal, NamedTuple
 
@@ -17,13 +18,14 @@ from coterie.actors.state.actors.keys import Keys
 from coterie.actors.state.actors.mailbox import PAGE_BYTES
 from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.actors.timers import Timer, Timers, timer_key
-from coterie.actors.state.tables import text_key
+from coterie.actors.state.tables import END, text_key
 
-QUERIES: Final = ("key", "key_page")
+QUERIES: Final = ("key", "key_details", "key_page")
 MAX_PAGE: Final = 1000  # keys that one read looks at
 MAX_TIMERS: Final = 1000  # in one report
+MAX_OUTCOMES: Final = 1000  # likewise
 MAX_CALLEES: Final = 16  # in one report, or one row of the status
-HUNG: Final = 30.0  # seconds after which the status reports a key that has kept its grant, or an ask
+HUNG: Final = 30.0  # seconds beyond any `timeout`, after which the status reports a key that has kept its grant, or an ask
 
 Which = Literal["stored", "stuck", "all"]  # "all" includes the keys that have only mail so far, and "stuck" those that hang
 
@@ -51,6 +53,26 @@ class KeyReport(NamedTuple):
     callees: tuple[Callee, ...] = ()
 
 
+class Outcome(NamedTuple):
+    """An ask or a step of a message that can run again."""
+
+    topic: str
+    seq: int
+    begun: int  # orders those of one message
+    owner: Literal["message", "letter", "caller"]
+    callee: Party | None  # None: a step, or an answer of format 10, which has no label either
+    label: str
+    size: int  # 0: it has no result
+
+
+class KeyDetails(NamedTuple):
+    """For operators. `KeyReport` can't grow, since processes of 0.7.0 would refuse it."""
+
+    report: KeyReport
+    outcomes: list[Outcome]
+    has_more: bool
+
+
 class KeyPage(NamedTuple):
     keys: list[KeyReport]
     next: str = ""  # the `after` of the next page, which may be empty. "": there is none
@@ -67,12 +89,51 @@ class _KeyQuery(NamedTuple):
 _KEY: Final = msgspec.msgpack.Decoder(_KeyQuery)
 _PAGE: Final = msgspec.msgpack.Decoder(tuple[str, str, str, Annotated[int, msgspec.Meta(ge=1, le=MAX_PAGE)], Which, bool])
 decode_key: Final = msgspec.msgpack.Decoder(KeyReport).decode
+decode_key_details: Final = msgspec.msgpack.Decoder(KeyDetails).decode
 decode_key_page: Final = msgspec.msgpack.Decoder(KeyPage).decode
 
 
-def answer(table: ActorTable, op: str, data: bytes, wall: float = 0.0) -> KeyReport | KeyPage:
+def answer(table: ActorTable, op: str, data: bytes, wall: float = 0.0) -> KeyReport | KeyDetails | KeyPage:
     """Raises msgspec.DecodeError."""
+    if op == "key_details":
+        return _details(table, _KEY.decode(data))
     return _key(table, *_KEY.decode(data)) if op == "key" else _page(table, wall, *_PAGE.decode(data))
+
+
+def patience_for(table: ActorTable, name: str) -> float:
+    """Return the longest `timeout` among an actor and all that it waits for."""
+    reached = {name}
+    unvisited = [name]
+    longest = 0.0
+    while unvisited:
+        if (record := table.get(unvisited.pop())) is not None:
+            longest = max(longest, record.timeout)
+            callees = table.asks.waiters[record.name].by_callee.keys() - reached
+            reached |= callees
+            unvisited += callees
+    return longest
+
+
+def _details(table: ActorTable, query: _KeyQuery) -> KeyDetails:
+    report = _key(table, *query)
+    found = [] if report.refusal else list(islice(_outcomes(table, query.name, query.key), MAX_OUTCOMES + 1))
+    return KeyDetails(report, sorted(found[:MAX_OUTCOMES], key=lambda each: each[:3]), len(found) > MAX_OUTCOMES)
+
+
+def _outcomes(table: ActorTable, name: str, key: str) -> Iterator[Outcome]:
+    prefix = text_key(key)
+    # The latest message comes first, so that old letters don't push it beyond the limit.
+    for row, journal in table.journals[name].journals.items(prefix, prefix + END, reverse=True):
+        for entry in table.journals.entries(name, row):
+            yield Outcome(
+                topic=journal.topic,
+                seq=journal.seq,
+                begun=entry.begun,
+                owner="message" if journal.waits else "letter" if journal.letter_at else "caller",
+                callee=entry.callee,
+                label=entry.label,
+                size=entry.size,
+            )
 
 
 def _key(table: ActorTable, name: str, key: str, with_timers: bool, after: str) -> KeyReport:
@@ -121,7 +182,7 @@ def _page(table: ActorTable, wall: float, name: str, prefix: str, after: str, mo
         )
     found = []
     size = 0
-    heads = _stuck(keys, prefix, after, wall) if which == "stuck" else keys.rows.listed(prefix, after, False)
+    heads = _stuck(table, keys, prefix, after, wall) if which == "stuck" else keys.rows.listed(prefix, after, False)
     for seen, head in enumerate(heads, 1):
         if head.key.startswith(prefix) and (which != "stored" or head.version or head.timers):
             report = _report(keys, head, whole)._replace(callees=_callees(table, name, head.key))
@@ -133,9 +194,16 @@ def _page(table: ActorTable, wall: float, name: str, prefix: str, after: str, mo
     return KeyPage(found)
 
 
-def _stuck(keys: Keys, prefix: str, after: str, wall: float) -> Iterator[Head]:
+def _stuck(table: ActorTable, keys: Keys, prefix: str, after: str, wall: float) -> Iterator[Head]:
     """Yield the keys that have an error or an old grant, in the order of their rows."""
-    old = (key for key, grant in keys.grants.items() if grant.since + HUNG <= wall and key.startswith(prefix))
+    patience = cache(partial(patience_for, table))
+
+    def is_old(grant: Grant) -> bool:
+        age = wall - grant.since - HUNG
+        asks = table.asks.edges(Party(keys.record.name, grant.key))
+        return age >= keys.record.timeout and all(age >= patience(ask.callee.actor) for ask in asks)
+
+    old = (key for key, grant in keys.grants.items() if is_old(grant) and key.startswith(prefix))
     hung = map(keys.rows.head, sorted((key for key in old if row_key(key) > row_key(after)), key=row_key))
     merged = heapq.merge(keys.rows.listed(prefix, after, True), hung, key=lambda head: row_key(head.key))
     return (next(same) for _, same in groupby(merged, lambda head: head.key))

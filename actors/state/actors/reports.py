@@ -18,16 +18,17 @@ from coterie.actors.messages import ActorStatus
 from coterie.actors.messages.status import ACTOR_ERROR
 from coterie.actors.runtime.durations import brief_duration
 from coterie.actors.state.actors.asks import Waiters
-from coterie.actors.state.actors.commands import KEYS, LARGE_STATE, MAX_DATA, ActorRecord, SendMail, lost_to_damage
-from coterie.actors.state.actors.key_queries import HUNG, MAX_CALLEES
+from coterie.actors.state.actors.commands import KEYS, LARGE_STATE, MAX_DATA, SAME_NAMES, ActorRecord, SendMail, lost_to_damage
+from coterie.actors.state.actors.key_queries import HUNG, MAX_CALLEES, patience_for
 from coterie.actors.state.actors.keys import Keys
-from coterie.actors.state.actors.table import DELETED
+from coterie.actors.state.actors.table import DELETED, ActorTable
 from coterie.actors.state.actors.timers import NEVER
 from coterie.actors.state.locks import LockRequest
 from coterie.actors.state.maps import StoredValue
 from coterie.actors.state.positions import BEGUN, NEXT, PREFIX, TOKEN, number
 from coterie.actors.state.state import SharedState
 from coterie.proto.command import CHANNELS
+from coterie.proto.record_batch import DEPLOYS
 from coterie.transport.escaping import as_argument
 
 STALLED_AFTER: Final = 30.0  # seconds for which messages may wait without progress. A deploy or a takeover takes less
@@ -35,6 +36,7 @@ GAVE_UP_FOR: Final = 60.0  # seconds of the warning, since the next instance may
 REFUSED_FOR: Final = 10.0  # seconds. A refused function tries again several times a second
 GAP_FOR: Final = 900.0  # seconds of the warning
 DROPPED_FOR: Final = 900.0  # likewise
+UNUSED_FOR: Final = 900.0  # likewise
 LONG_WAIT: Final = 300.0  # seconds for which a message may wait although its actor works, as for tasks
 ON_TIME: Final = 1.0  # seconds by which timers may be late on a busy cluster
 SAMPLE: Final = 8  # keys of each line, of each worker and of the stuck ones, among which we look for the oldest message
@@ -89,6 +91,9 @@ class ActorFacts(NamedTuple):
     next_due: int = NEVER  # milliseconds
     letters: int = 0
     asks: AskFacts = AskFacts()
+    patience: float = 0.0  # see `patience_for`
+    is_outdated: bool = False  # a named actor runs in a process that can't read journals
+    is_withheld: bool = False  # so that process doesn't get the next message of the mailbox
 
     def stored(self, key: str) -> int:
         return number(self.positions[key].value) if key in self.positions else 0
@@ -150,6 +155,7 @@ def _facts(state: SharedState, name: str) -> ActorFacts:
     waiters = table.asks.waiters[name]
     # An edge outlasts its caller's process. Without one, the callee is not what holds the actor up.
     runs = table.runs(table[name]) if keys is None else bool(processes)
+    is_outdated = keys is None and runs and table.format >= DEPLOYS and not table[name].keeps_outcomes
     return ActorFacts(
         name=name,
         record=copy.copy(table[name]),
@@ -162,7 +168,15 @@ def _facts(state: SharedState, name: str) -> ActorFacts:
         next_due=table.timers[name].next_due,
         letters=table.letters[name].number if name in table.letters else 0,
         asks=_ask_facts(waiters) if runs else AskFacts(),
+        patience=patience_for(table, name),
+        is_outdated=is_outdated,
+        is_withheld=is_outdated and _is_withheld(table, name),
     )
+
+
+def _is_withheld(table: ActorTable, name: str) -> bool:
+    page = table.mail(name, 0)
+    return page.more and not page.messages
 
 
 def _ask_facts(waiters: Waiters) -> AskFacts:
@@ -253,8 +267,8 @@ class ActorMonitor:
             if facts.keys is None:
                 row, problems = self._of_named(row, facts, record, backlog, now, wall, hosts)
             else:
-                row, problems = self._of_keys(row, facts.keys, facts.asks, now, hosts)
-            if row.oldest_ask is not None and min(self._lasted(now, "asking", row.name), row.oldest_ask) >= HUNG:
+                row, problems = self._of_keys(row, facts.keys, facts.asks, HUNG + record.timeout, now, hosts)
+            if row.oldest_ask is not None and min(self._lasted(now, "asking", row.name), row.oldest_ask) >= HUNG + facts.patience:
                 problems["asking"] = _why_asking(row)
             if facts.keys is not None and facts.keys.at_limit and facts.asks.callees:
                 problems["asking"] = _why_at_limit(facts.keys, facts.asks)
@@ -262,7 +276,7 @@ class ActorMonitor:
             is_late = (
                 row.timer_delay > ON_TIME and self._lasted(now, "late", row.name) >= STALLED_AFTER and row.timer_delay >= STALLED_AFTER
             )
-            problems |= _shared_problems(row, is_late, is_explained=not problems.keys() <= {"gap"})
+            problems |= _shared_problems(row, facts.patience, is_late, is_explained=not problems.keys() <= {"gap"})
             problems |= _risks(record, facts.keys, wall)
             rows.append(attrs.evolve(row, problems=tuple(problems)))
             warnings += (f"the actor {facts.name!r} {text}" for text in problems.values())
@@ -282,7 +296,8 @@ class ActorMonitor:
         token = facts.holder.token if facts.holder is not None else 0
         progress = record.handled + backlog.passed[facts.name]
         could_go_on = bool(waiting) and not facts.asks.callees
-        stalled = could_go_on and self._lasted(now, "waiting", facts.name, token, progress) >= STALLED_AFTER
+        limit = STALLED_AFTER + (record.timeout if token else 0.0)  # without a process, no call takes time
+        stalled = could_go_on and self._lasted(now, "waiting", facts.name, token, progress) >= limit
         row = attrs.evolve(
             row,
             kind="function" if facts.is_function else "class",
@@ -294,9 +309,11 @@ class ActorMonitor:
             missed=record.missed,
             gap=record.gap,
         )
-        return row, dict(_problems(row, record, stalled, wall, hosts))
+        return row, dict(_problems(row, facts, record, stalled, wall, hosts))
 
-    def _of_keys(self, row: ActorStatus, keys: KeyFacts, asks: AskFacts, now: float, hosts: Hosts) -> tuple[ActorStatus, dict[str, str]]:
+    def _of_keys(
+        self, row: ActorStatus, keys: KeyFacts, asks: AskFacts, limit: float, now: float, hosts: Hosts
+    ) -> tuple[ActorStatus, dict[str, str]]:
         row = attrs.evolve(
             row,
             kind="keys",
@@ -308,9 +325,9 @@ class ActorMonitor:
             stuck_keys=keys.stuck,
             asking_keys=asks.callers,
         )
-        hung = [grant for grant in keys.grants if self._lasted(now, "granted", grant.lock, grant.number) >= HUNG]
+        hung = [grant for grant in keys.grants if self._lasted(now, "granted", grant.lock, grant.number) >= limit]
         is_absent = bool(keys.waiting) and not row.processes and self._lasted(now, "absent", row.name) >= STALLED_AFTER
-        return row, dict(_key_problems(row, keys, hung, is_absent, hosts))
+        return row, dict(_key_problems(row, keys, hung, limit, is_absent, hosts))
 
 
 def _host(facts: ActorFacts) -> str:
@@ -336,7 +353,7 @@ def _row(facts: ActorFacts, record: ActorRecord, wall: float) -> ActorStatus:
 def _condition(facts: ActorFacts, record: ActorRecord, stalled: bool, wall: float) -> str:
     if record.lost:
         return "stopped"
-    if record.refused_on and wall < record.refused_at + REFUSED_FOR:
+    if facts.is_withheld or (record.refused_on and wall < record.refused_at + REFUSED_FOR):
         return "blocked"
     if facts.holder is None:
         return "absent"
@@ -348,7 +365,9 @@ def _condition(facts: ActorFacts, record: ActorRecord, stalled: bool, wall: floa
     return record.condition if began or record.condition in ("failed", "stopped") else "starting"
 
 
-def _problems(actor: ActorStatus, record: ActorRecord, stalled: bool, wall: float, hosts: Hosts) -> Iterator[tuple[str, str]]:
+def _problems(
+    actor: ActorStatus, facts: ActorFacts, record: ActorRecord, stalled: bool, wall: float, hosts: Hosts
+) -> Iterator[tuple[str, str]]:
     """Yield the kind and the text of each warning. Errors follow `ACTOR_ERROR`."""
     if record.lost:
         yield "stopped", lost_to_damage(record)
@@ -367,7 +386,10 @@ def _problems(actor: ActorStatus, record: ActorRecord, stalled: bool, wall: floa
         text = f"keeps failing on a message on {actor.host}, and later ones wait; correct the cause, or raise RejectRecord to skip it"
         yield "retrying", text + ACTOR_ERROR + actor.last_error
     elif actor.condition == "hung":
-        yield "hung", _why_hung(actor, record, hosts)
+        yield "hung", _why_hung(actor, record, hosts, facts.is_outdated)
+    elif facts.is_withheld:
+        cause = f"its process on {actor.host} has version 0.7.0 or earlier, and can't read the stored outcomes of its next message"
+        yield "blocked", f"waits, because {cause}; upgrade that process, or stop it so that a newer one takes over"
     elif actor.condition == "blocked":
         remedy = f"register its class, or stop that process and run `coterie actors delete {name}`"
         yield "blocked", f"has a state, so the running instance or function with its name on {record.refused_on} gets no records; {remedy}"
@@ -380,7 +402,9 @@ def _problems(actor: ActorStatus, record: ActorRecord, stalled: bool, wall: floa
         yield "gap", f"has missed {record.gap}, which retention had removed; check its state, and keep more with `coterie topics retain`"
 
 
-def _key_problems(actor: ActorStatus, keys: KeyFacts, hung: list[OldestGrant], is_absent: bool, hosts: Hosts) -> Iterator[tuple[str, str]]:
+def _key_problems(
+    actor: ActorStatus, keys: KeyFacts, hung: list[OldestGrant], limit: float, is_absent: bool, hosts: Hosts
+) -> Iterator[tuple[str, str]]:
     """Like `_problems`. Only an error may quote a key."""
     name = as_argument(actor.name)
     see = f"see `coterie actors keys --stuck {name}`"
@@ -393,14 +417,14 @@ def _key_problems(actor: ActorStatus, keys: KeyFacts, hung: list[OldestGrant], i
         remedy = f"{see}, then end that process, or run `coterie locks break {as_argument(hung[0].lock)}`"
         if hosts.short_of_room:
             remedy = "the disks are nearly full, so only work that frees space is stored; free space on them"
-        yield "hung_keys", f"has a key whose call has not ended for {HUNG:g} s on {hung[0].node}; {remedy}"
+        yield "hung_keys", f"has a key whose call has not ended for {limit:g} s on {hung[0].node}; {remedy}"
     if keys.is_full:
         yield "full", "has reached a limit for its keys, timers or waiting messages, and refuses senders; delete keys, or send less"
 
 
-def _shared_problems(actor: ActorStatus, is_late: bool, is_explained: bool) -> Iterator[tuple[str, str]]:
+def _shared_problems(actor: ActorStatus, patience: float, is_late: bool, is_explained: bool) -> Iterator[tuple[str, str]]:
     """Like `_problems`. If another warning explains a long wait, that needs none."""
-    if actor.oldest_wait is not None and actor.oldest_wait >= LONG_WAIT and not is_explained:
+    if actor.oldest_wait is not None and actor.oldest_wait >= LONG_WAIT + patience and not is_explained:
         remedy = "start more processes, or raise its concurrency" if actor.kind == "keys" else "make it faster, or send less"
         yield "behind", f"is behind: a message has waited for {brief_duration(actor.oldest_wait)}; {remedy}"
     if is_late:
@@ -422,6 +446,16 @@ def _risks(record: ActorRecord, keys: KeyFacts | None, wall: float) -> Iterator[
         yield "large", f"has a state of {record.state_bytes:,} bytes, which is {limit}; {remedy}"
     if record.dropped and wall < record.dropped_at + DROPPED_FOR:
         yield "dropped", f"has dropped a tell of {_short(record.dropped)}; give each message its own message_id"
+    if record.unused and wall < record.unused_at + UNUSED_FOR:
+        yield "unused", _why_unused(record.unused)
+
+
+def _why_unused(unused: str) -> str:
+    """The name of a step may quote the application's data, so it counts as an error."""
+    public, has_step, _ = unused.partition("the step ")
+    if has_step:
+        return f"may have repeated an effect: {_short(public)}a step; {SAME_NAMES}{ACTOR_ERROR}{_short(unused)}"
+    return f"may have repeated an effect: {_short(unused)}; {SAME_NAMES}"
 
 
 def _why_at_limit(keys: KeyFacts, asks: AskFacts) -> str:
@@ -440,7 +474,7 @@ def _why_asking(actor: ActorStatus) -> str:
     return f"{wait}; see `coterie actors show {name}`, {remedy}"
 
 
-def _why_hung(actor: ActorStatus, record: ActorRecord, hosts: Hosts) -> str:
+def _why_hung(actor: ActorStatus, record: ActorRecord, hosts: Hosts, is_outdated: bool) -> str:
     remedy = f"end that process, or run `coterie locks break {as_argument(PREFIX + actor.name)}`"
     if record.condition == "hung":
         return f"hangs on {actor.host}: a call does not return; {remedy}"
@@ -452,7 +486,10 @@ def _why_hung(actor: ActorStatus, record: ActorRecord, hosts: Hosts) -> str:
         remedy = (
             f"if the log of its process says that it waits for an upgrade, upgrade {', '.join(sorted(hosts.outdated))}; otherwise {remedy}"
         )
-    return f"hangs on {actor.host}: it has handled no waiting message for {STALLED_AFTER:g} s, so its process may be frozen; {remedy}"
+    if is_outdated and actor.topics:  # only the node that reads the records knows whether it holds one back
+        remedy = f"if a requeued record waits, upgrade that process, since version 0.7.0 can't read its outcomes; otherwise {remedy}"
+    limit = STALLED_AFTER + record.timeout
+    return f"hangs on {actor.host}: it has handled no waiting message for {limit:g} s, so its process may be frozen; {remedy}"
 
 
 def _why_absent(name: str, hosts: Hosts) -> str:

@@ -31,6 +31,7 @@ from coterie.actors.state.actors.commands import (
     KeyCommit,
     KeyCommits,
     Mail,
+    Message,
     Notes,
     Output,
     Page,
@@ -185,6 +186,10 @@ class ActorTable(dict[str, ActorRecord]):
         """Return when the first message of a named actor's mailbox has arrived."""
         first = self._mailboxes[name].rows.first()
         return None if first is None else first.message.time
+
+    def waiting_mail(self, name: str) -> Iterator[Message]:
+        """Yield the messages in a named actor's mailbox, whichever process has it."""
+        return (waiting.message for waiting in self._mailboxes[name].rows)
 
     def mail(self, name: str, after: int) -> Page:
         """Return the first messages of a mailbox whose numbers are above `after`."""
@@ -650,6 +655,9 @@ class ActorTable(dict[str, ActorRecord]):
         self._states.remove(text_key(name))
         self.timers.pop(name).clear("")
         self.asks.forget(Party(name, ""), lambda origin: True)
+        if self.format >= DEPLOYS:  # a key may have asked with the commit that removed its head
+            for caller in [caller for caller in self.asks.open if caller.actor == name]:
+                self.asks.forget(caller, lambda origin: True)
         del self.asks.answers[name], self.asks.kept[name], self.asks.waiters[name], self.journals[name]
         self.keyed.pop(name, None)
         self.unreviewed.discard(name)

@@ -88,6 +88,35 @@ def keys(node: LocalNode, query: str = "") -> list[str]:
     return [each["key"] for each in json.loads(call(node, f"actor-keys?actor=cart&{query}")[1])["keys"]]
 
 
+class Checkout(Cart):
+    def buy(self, is_rejected: bool) -> None:
+        self.node.step(ODD, int)
+        self.node.actor_named("cart", Cart, key="bob").ask(Cart.add, "pen")
+        if is_rejected:
+            raise RejectRecord("no")
+        self.node.step("mail", self.gate.wait, TIMEOUT)
+
+
+@pytest.mark.parametrize("key", [None, "ada"])
+def test_an_operator_sees_the_outcomes_of_a_letter_and_of_a_running_call(node: LocalNode, key: str | None) -> None:
+    def outcomes() -> list[tuple[str, ...]]:
+        found = json.loads(call(node, "actor-key?actor=checkout" + (f"&key={key}" if key else ""))[1])["outcomes"]
+        return [(each["keptBy"], each["kind"], each["name"], each["key"], each["condition"]) for each in found]
+
+    gate = threading.Event()
+    node.register(Checkout, name="checkout", each=key and "key", args=(gate,))
+    checkout = node.actor_named("checkout", Checkout, key=key)
+    checkout.tell(Checkout.buy, True)
+    kept = [("letter", "step", ODD, None, "stored"), ("letter", "ask", "add()", "bob", "stored")]
+    eventually(lambda: outcomes() == kept)
+    table = run(node, "actors", "show", "checkout", *(("--key", key) if key else ()), "--output", "table")
+    assert "letter ask add() cart, key bob stored" in " ".join(table.split()) and "\x1b" not in table
+    checkout.tell(Checkout.buy, False)
+    eventually(lambda: outcomes()[4:] == [("message", "step", "mail", None, "running")])
+    gate.set()
+    eventually(lambda: outcomes() == kept)
+
+
 class Vehicle(pydantic.BaseModel, extra="allow"):
     pass
 
