@@ -16,7 +16,8 @@ from coterie.actors.buffer.format import KEY_SHARED, block_key, unpack_document,
 from coterie.actors.disk.lmdb_env import META, unpack_sealed, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.maintenance.findings import Reporter
-from coterie.actors.state.actors.asks import ANSWERS
+from coterie.actors.state.actors.asks import ANSWERS, KEPT
+from coterie.actors.state.actors.journals import ENTRIES, JOURNALS, LETTERS, ORPHANS
 from coterie.actors.state.actors.key_rows import HEADS, LINES, mail_key, row_key
 from coterie.actors.state.actors.timers import DUE, TIMERS, Due, due_key, timer_key
 from coterie.actors.state.stores.entries import ttl_class
@@ -25,7 +26,7 @@ from coterie.actors.state.tasks.commands import TaskRecord
 from coterie.proto.command_state import CHUNKS, decode_block
 from coterie.proto.errors import WireError
 
-_WITH_NAME: Final = (b"d", b"v", b"g", b"M", b"H", b"I", b"J", b"K", b"N", b"D", b"Q")  # a digest follows these letters
+_WITH_NAME: Final = [letter.encode() for letter in "dvgMHIJKNDQUVWZ"]  # a digest follows these letters
 _PREFIX_BYTES: Final = {b"t": 18, b"r": 18, b"L": 25, b"x": 3} | dict.fromkeys(_WITH_NAME, 17)  # 1 for all other letters
 _MAPS: Final = b"z"  # the stored state doesn't count these rows
 _DELAYED: Final = b"\xf1"
@@ -105,6 +106,7 @@ class References:
         yield from self._targets_of_tasks(key, body)
         yield from self._targets_of_others(key, body)
         yield from _targets_of_keys(key, body)
+        yield from _targets_of_journals(key, body)
 
     def _targets_of_tasks(self, key: bytes, body: bytes) -> Iterator[tuple[bytes, bytes | None]]:
         match key[:1]:
@@ -206,6 +208,28 @@ def _targets_of_head(actor: bytes, body: bytes) -> Iterator[tuple[bytes, bytes |
         yield b"L" + actor + number_key(head.line) + number_key(head.place), None
     if head.retry_at:
         yield b"D" + actor + due_key(Due(head.retry_at, head.key, "")), None
+
+
+def _targets_of_journals(key: bytes, body: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+    actor = key[1:17]
+    party = key[1:33]  # the digests of the actor and of its key
+    match key[:1]:
+        case b"U":
+            yield b"S" + actor, None
+            if letter_at := JOURNALS.decode(body).letter_at:
+                yield b"W" + actor + number_key(letter_at) + key[17:], pack(key[17:])
+        case b"V":
+            entry = ENTRIES.decode(body)
+            yield b"U" + key[1:].removesuffix(entry.id), None
+            if entry.size:
+                yield b"Z" + party + entry.id, None
+        case b"W":
+            yield b"U" + actor + LETTERS.decode(body), None
+        case b"Y":
+            ORPHANS.decode(body)  # it may outlast its journal
+        case b"Z":
+            origin = KEPT.decode(body).origin
+            yield b"V" + party + text_key(origin.topic) + number_key(origin.seq) + key[33:], None
 
 
 def _name(key: bytes) -> str:

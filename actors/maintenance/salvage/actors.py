@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from coterie.actors.maintenance.salvage.asks import OldAsks
+from coterie.actors.maintenance.salvage.journals import OldJournals
 from coterie.actors.maintenance.salvage.keys import OldKeys
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.salvage.part import Part, Remains
@@ -56,7 +57,8 @@ class Actors(Part):
         self._receivers: set[str] = set()  # of those
         self._timers = {name: OldTimers(old, state.actors, name) for name in state.actors}
         self._keys = {name: OldKeys(old, state, name, self._timers[name]) for name in state.actors.keyed}
-        self._asks = OldAsks(old, state.actors)
+        self._journals = OldJournals(old, state.actors, NO_ANSWER)
+        self._asks = OldAsks(old, state.actors, self._journals)
         self._miscounted: set[str] = set()  # the actors whose mailboxes may have had other messages
 
     def load(self) -> Iterator[None]:
@@ -99,6 +101,9 @@ class Actors(Part):
                 self._receipts.add(outgoing.output.ticket)
             yield
         yield from self._load_receipts()
+        yield from self._journals.load()
+        for name in self._journals.damaged.intersection(self._keys):  # a key with steps avoids workers of 0.7.0
+            self._keys[name].grants_are_exact = False
         yield from self._asks.load(set(self._orphans))
         for name in self._asks.doubtful_callees.intersection(self._keys):  # an awaited key passes others
             self._keys[name].grants_are_exact = False
@@ -221,6 +226,7 @@ class Actors(Part):
             else:
                 self._receipts.settle(ticket, KEEP, NO_ANSWER)
         yield from self._asks.finish(NO_ANSWER)
+        yield from self._journals.finish()
         for number, name in self._outputs.items():
             text = "a record, message, task or reply is lost" if number > self._actors.sent else "a message, task or reply may be lost"
             yield Loss("outbox", name, str(number), text)

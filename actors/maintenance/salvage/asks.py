@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Set
 from typing import Final
 
+from coterie.actors.maintenance.salvage.journals import OldJournals
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.salvage.part import Remains
 from coterie.actors.state.actors.asks import ANSWERS, OpenAsk, Party
@@ -27,7 +28,8 @@ class OldAsks:
         doubtful_callees: The actors that those still wait for. Such an edge may now last longer than it did the first time.
     """
 
-    def __init__(self, old: Remains, actors: ActorTable) -> None:
+    def __init__(self, old: Remains, actors: ActorTable, journals: OldJournals) -> None:
+        self._journals = journals
         self._old = old
         self._actors = actors
         self._asks = actors.asks
@@ -61,7 +63,7 @@ class OldAsks:
         self._check_circles()
         self._latest = _asks_in(command)
         for caller, ask in self._latest:
-            if caller.actor in self._lost and not self._is_known(caller, ask):
+            if self._journals.is_doubtful(caller, ask) or (caller.actor in self._lost and not self._is_known(caller, ask)):
                 raise _built_on_loss(caller.actor)
 
     def _is_known(self, caller: Party, ask: Ask) -> bool:
