@@ -144,7 +144,7 @@ class LocalActor(Generic[S]):
             self._handle()
 
     def repeat_after(self, point: str | int) -> AbstractContextManager[None]:
-        """Run a message of the `with` block again, after the step with this name or number.
+        """Run a message of the `with` block again, after a step with this name or number.
 
         See `LocalActors.repeat_after`.
         """

@@ -54,7 +54,7 @@ class Repeats:
             raise AssertionError(f"{self.faults[0]}. The arguments of an ask must stay the same too")
 
     def is_point(self, asked: Asked) -> bool:
-        """Note that an ask or a step has ended. Returns whether its message must run again."""
+        """Note a completed ask or step. Returns whether its message must run again."""
         if self._point is None or self._is_reached:
             return False
         self._seen.append(f"the step {asked.step!r}" if asked.step else f"an ask of {method_in(asked.ask.mail.headers) or 'on_receive'}")
