@@ -1,4 +1,4 @@
-"""Runs the rules and the reads of a node in memory, with a clock that only a test moves."""
+"""Runs the rules of a node in memory, with a clock that only a test moves."""
 
 from __future__ import annotations
 

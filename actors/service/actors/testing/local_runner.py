@@ -1,4 +1,4 @@
-"""Connects the instance of a named actor or of one key to its turns on a `LocalNode`.
+"""Connects a named actor or one key to its turns on a `LocalNode`.
 
 It has no thread. Its user runs `create`, `call` and the hooks where they belong, and all else in one place.
 """
@@ -46,7 +46,9 @@ PATIENCE: Final = 0.1  # seconds that a repeat may pause, beyond twice the time 
 
 
 class LocalRunner:
-    """A call begins with `take`, `begin_start` or `turn.begin`, and ends with `commit`, `fail` or `hand_over`.
+    """Makes the calls of one instance, and keeps their outcomes.
+
+    A call begins with `take`, `begin_start` or `turn.begin`, and ends with `commit`, `fail` or `hand_over`.
 
     Args:
         route: Gets each committed output, with the value of a record or else its `Sent`. Returns whether the node gets it too.
@@ -258,7 +260,7 @@ class LocalRunner:
             self.flush()
 
     def hand_over(self) -> None:
-        """End a call and its turn without an effect. A new instance must take the message."""
+        """Drop a call and its turn. A new instance must take the message."""
         assert self.turn is not None
         with self._lock:
             self._lose(self.turn)
