@@ -217,7 +217,9 @@ class Journals(dict[str, JournalRows]):
         entries = self[name].entries
         for step, result in notes.results:
             row = journal_key(party.key, step.topic, step.seq)
-            if (entry := entries.get(row + step.id)) is not None and entry.callee is None and not entry.size:
+            # All journals of a key share `kept`, so an id that another one uses must not get a second outcome.
+            is_used = step.id in self._asks.open.get(party, ()) or self._asks.outcome(party, step.id, b"") is not None
+            if (entry := entries.get(row + step.id)) is not None and entry.callee is None and step.seq and not is_used:
                 self._asks.kept[name].add(row[:16] + step.id, Answer(Origin(step.topic, step.seq, 0), b"", result))
                 self._note_outcome(name, row, entry, result)
         for got in notes.got:
