@@ -296,6 +296,7 @@ class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
         timer = None if seconds is None else asyncio.get_running_loop().call_later(seconds, asked.give_up, self._late())
         try:
             await arrival
+            asked.seen()
             return decode(asked.reply.get())
         finally:
             if timer is not None:

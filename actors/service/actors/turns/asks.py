@@ -54,6 +54,7 @@ class Asked:
         reply: Gets the callee's `Output`, or the error to raise.
         give_up: Ends the wait with this error, unless it has ended. Any thread may call it.
         end_step: Calls `Waits.end_step`, likewise.
+        seen: A coroutine calls it when it wakes with the outcome.
         answered: Takes the cluster's answer. None once the call needs none.
     """
 
@@ -64,6 +65,7 @@ class Asked:
     reply: LightFuture[Output] = attrs.field(factory=LightFuture)
     give_up: Callable[[BaseException], object] = lambda error: None
     end_step: Callable[[Asked, Output | None], object] = lambda asked, result: None
+    seen: Callable[[], object] = lambda: None
     answered: Callable[[Output], object] | None = None
 
     def as_step(self) -> Step:

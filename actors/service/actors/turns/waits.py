@@ -71,6 +71,7 @@ class Waits:
         self._has_error = False
         self._lead_until: float | None = None  # no further outcome is held meanwhile
         self._got: list[bytes] = []  # the ids of the outcomes since the latest new ask or step
+        self._errors: deque[bytes] = deque()  # likewise, of the errors that a task has seen. Any thread appends
 
         self.running: set[bytes] = set()
         self.is_stopped = False
@@ -139,9 +140,11 @@ class Waits:
         batch.size += size_of(asked.ask.mail) + len(asked.step)
 
     def note_order(self, is_final: bool) -> None:
-        """Store in which order the call has got its latest outcomes."""
-        if self._got and self._message is not None:
-            self._turn.batch().notes().got.append(Got(self._message.topic, self._message.seq, self._got, is_final))
+        """Store the order of the latest outcomes. `is_final`: an ask or a step follows."""
+        errors = [self._errors.popleft() for _ in range(len(self._errors))] if is_final else []
+        if (self._got or errors) and (message := self._message) is not None:
+            notes = [Got(message.topic, message.seq, self._got, False), Got(message.topic, message.seq, errors, True)]
+            self._turn.batch().notes().got += [each for each in notes if each.ids]
         self._got = []
 
     # -- the end of a step ------------------------------------------------------------------------------------------------------
@@ -250,10 +253,12 @@ class Waits:
         order = self._replay.order
         if self._lead_until is not None:
             self._lead_until = None
+        elif self.held or (order and self._sharing[next(iter(order))]):
+            pass  # the delay is ours: the call lacks an admission, or the node is slow with the next outcome
         elif self._early:
-            while order and next(iter(order)) not in self._early:
+            while order and not self._sharing[next(iter(order))]:
                 order.popitem(last=False)
-        elif not self.held:
+        else:
             self._refuse_unmatched()
         self._moved_at = self._now()
         self._advance()
@@ -264,11 +269,15 @@ class Waits:
         held = self.held
         self.held = {}
         self.has_given_up = False
-        self.released_at = self._now()
+        self.released_at = self._moved_at = self._now()
         for asked, outcome in held.items():
             if isinstance(outcome, Output) and outcome is not RUN and asked.ask.id:
                 self._freed += size_of(asked.ask.mail) + (size_of(outcome) + len(asked.step) if asked.step else 0)
                 self._got.append(asked.ask.id)
+                if outcome.kind == "error":  # tasks wake one by one, and the ask of an earlier one doesn't follow this error
+                    asked.seen = partial(self._errors.append, asked.ask.id)
+                if self.blocks:
+                    asked.seen()
             asked.resolve(outcome)
 
     def end(self, error: BaseException) -> None:
