@@ -133,6 +133,66 @@ TRACING.finished.drain(30)
         (span,) = [each for each in spans.read(tmp_path) if (each["name"], each["parent"]) == (f"actor {name}", span["id"])]
 
 
+def test_a_trace_has_a_span_for_each_step(tmp_path):
+    lines = f"""
+import asyncio
+from tests.support.processes import spans
+from coterie import AsyncClusterActor
+from coterie.actors.tracing import TRACING
+
+def request(name: str) -> None:
+    tracer.start_span(name).end()
+
+class Mailer(AsyncClusterActor[None]):
+    async def send(self) -> None:
+        await asyncio.gather(*(self.node.step(name, request, name) for name in ("mail", "text")))
+
+class Order(ClusterActor[None]):
+    def place(self) -> None:
+        self.node.step("charge", request, "charge")
+        self.node.actor_named("mailer", Mailer).ask(Mailer.send)
+
+os.environ[spans.VARIABLE] = {str(tmp_path)!r}
+tracer = spans.trace_to_files("n1")
+node.ask(RegisterHandler(Mailer, name="mailer"))
+node.ask(RegisterHandler(Order, name="order", each="key"))
+with tracer.start_as_current_span("request"):
+    node.actor_named("order", Order, key="a").ask(Order.place)
+TRACING.finished.drain(30)
+"""
+    run(tmp_path / "a", free_address(), lines)
+    found = {each["name"]: each for each in spans.read(tmp_path, "")}
+    for name, actor in (("charge", "order"), ("mail", "mailer"), ("text", "mailer")):
+        step = found[f"step {name}"]
+        assert (found[name]["parent"], step["parent"]) == (step["id"], found[f"actor {actor}"]["id"])
+
+
+def test_a_backup_has_the_outcomes_of_a_dead_letter(tmp_path):
+    order = """
+from coterie import Cluster, RejectRecord
+from tests.support.waiting import eventually
+
+class Order(ClusterActor[str]):
+    def place(self) -> None:
+        self.state = self.node.step("charge", str, sys.argv[1])
+        if sys.argv[1].endswith("a"):
+            raise RejectRecord("not yet")
+
+node.ask(RegisterHandler(Order, name="order", each="key"))
+order = node.actor_named("order", Order, key="k")
+with Cluster(data_dir=sys.argv[1], worker=False) as cluster:
+    """
+    address = free_address()
+    first, backup, second = (str(tmp_path / name) for name in ("a", "backup", "b"))
+    run(first, address, order + "order.tell(Order.place); eventually(lambda: cluster.dead_letters().letters)")
+    restore = ("restore", backup, second, "--id", "n1", "--raft-addr", address)
+    for command in (("check", first), ("backup", first, backup), restore, ("check", second)):
+        done = clusterctl(*command)
+        assert done.returncode == 0, done.stderr
+    requeue = "cluster.requeue(cluster.dead_letters().letters[0].letter); print(eventually(order.state))"
+    assert run(second, address, order + requeue) == [first]
+
+
 def test_a_trace_follows_a_chain_of_asks(tmp_path):
     lines = f"""
 from tests.support.processes import spans
