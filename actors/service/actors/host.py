@@ -42,7 +42,7 @@ OFFER_WAIT: Final = 2.0  # seconds for which a registration, and this process's 
 RELEASE_WAIT: Final = 2.0  # seconds for the cluster to confirm that the turn is free
 
 T = TypeVar("T")
-Steps = Generator[None, None, T]  # work that yields while it waits. The engine resumes it whenever something may have changed
+Routine = Generator[None, None, T]  # work that yields while it waits. The engine resumes it whenever something may have changed
 
 
 class _Leaving(Exception):
@@ -98,7 +98,7 @@ class ClassHost(HandlerActor):
         if offer.concurrency:  # otherwise only the processes of an earlier version could get its first messages, and would fail them
             hold_back(engine.link, offer.name, self._offered)
             engine.at(clock.now() + OFFER_WAIT, self._note_offer)
-        self._steps = self._live(expect(engine.link, offer.name))
+        self._routine = self._live(expect(engine.link, offer.name))
 
     # -- any thread -------------------------------------------------------------------------------------------------------------
 
@@ -144,13 +144,13 @@ class ClassHost(HandlerActor):
     # -- the engine's thread: waiting -------------------------------------------------------------------------------------------
 
     def _resume(self) -> None:
-        next(self._steps, None)
+        next(self._routine, None)
 
     def _check_staying(self) -> None:
         if self._left_at < math.inf:
             raise _Leaving
 
-    def _wait(self, future: LightFuture[T]) -> Steps[T]:
+    def _wait(self, future: LightFuture[T]) -> Routine[T]:
         """Return the result of a future. Raises its error, or `_Leaving`."""
         future.on_done(self._wake)
         while not future.done and self._left_at == math.inf:
@@ -158,10 +158,10 @@ class ClassHost(HandlerActor):
         self._check_staying()
         return future.get()
 
-    def _ask(self, message: Request[T]) -> Steps[T]:
+    def _ask(self, message: Request[T]) -> Routine[T]:
         return self._wait(self._engine.link.ask(message, block=False))
 
-    def _pause(self, seconds: float) -> Steps[None]:
+    def _pause(self, seconds: float) -> Routine[None]:
         until = clock.now() + seconds
         if seconds > 0:
             self._engine.at(until, self._resume)
@@ -169,7 +169,7 @@ class ClassHost(HandlerActor):
             yield
         self._check_staying()
 
-    def _outlast(self, future: LightFuture[Any], seconds: float = math.inf) -> Steps[None]:
+    def _outlast(self, future: LightFuture[Any], seconds: float = math.inf) -> Routine[None]:
         """Wait for a future, even while this process leaves."""
         until = clock.now() + seconds
         future.on_done(self._wake)
@@ -180,7 +180,7 @@ class ClassHost(HandlerActor):
 
     # -- the engine's thread: the life of a registration ------------------------------------------------------------------------
 
-    def _live(self, expecting: contextlib.ExitStack) -> Steps[None]:
+    def _live(self, expecting: contextlib.ExitStack) -> Routine[None]:
         try:
             with expecting:
                 yield from self._register()
@@ -210,7 +210,7 @@ class ClassHost(HandlerActor):
         if not self.created.done:
             self.created.set(None)
 
-    def _register(self) -> Steps[None]:
+    def _register(self) -> Routine[None]:
         if (problem := self._definition.without_first_state()) is not None:
             stored: bytes | None = b""
             with contextlib.suppress(CoterieError):  # the instance then reports the fault
@@ -230,7 +230,7 @@ class ClassHost(HandlerActor):
                     return
             yield from self._pause(POLL_PAUSE)
 
-    def _create(self) -> Steps[None]:
+    def _create(self) -> Routine[None]:
         """Create the mailbox, however long that takes. Raises a permanent refusal."""
         warned = False
         while True:
@@ -252,7 +252,7 @@ class ClassHost(HandlerActor):
                 raise InvalidRequest(result.text)
             return
 
-    def _take_turns(self) -> Steps[None]:
+    def _take_turns(self) -> Routine[None]:
         item, granted = self._queue()
         self._offered.on_done(self._answer) if self._offer.concurrency else self._answer()
         pause = 0.0
@@ -290,7 +290,7 @@ class ClassHost(HandlerActor):
         item.awaits_repair = False  # so that an unfit node's grant is released
         return item, item.keeper.ask(Take(item), block=False)
 
-    def _run(self, item: TaskLock) -> Steps[Tenure | None]:
+    def _run(self, item: TaskLock) -> Routine[Tenure | None]:
         """Run an instance until the end of the turn. Returns None if none began."""
         rules = self._engine.link.ask(GetDeliveryRules(), block=False)
         record, state = yield from self._stored()
@@ -316,7 +316,7 @@ class ClassHost(HandlerActor):
         yield from self._outlast(runner.over)
         return runner
 
-    def _stored(self) -> Steps[tuple[ActorRecord | None, bytes | None]]:
+    def _stored(self) -> Routine[tuple[ActorRecord | None, bytes | None]]:
         return decode_actor((yield from self._ask(StateRead("actor", pack([self.handler_name])))))
 
 

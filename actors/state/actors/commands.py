@@ -236,7 +236,7 @@ class Attempt(NamedTuple):
     number: Number  # of turns in a row that have reached this message. 0: its coroutine waits for another actor
 
 
-class Retry(NamedTuple):
+class StoredRetry(NamedTuple):
     """The first message of a named actor has failed, and will run again."""
 
     topic: Text
@@ -308,7 +308,7 @@ class ActorRecord(msgspec.Struct, array_like=True):
     attempt: Attempt | None = None
     lost: str = ""  # what damage on a disk has destroyed. No instance runs until an operator replaces the state
     # From format 11 on. Processes of 0.7.0 skip further fields of a `Struct`, but refuse those of a `NamedTuple`.
-    retry: Retry | None = None
+    retry: StoredRetry | None = None
     retry_at: float = 0.0  # when its pause ends. After a wrong clock, that may be further away than the whole pause
     needs_state: bool = False  # as in the latest `Checkpoint` or `KeyCommits`
     dropped: str = ""  # describes the latest tell whose `message_id` another method had used
@@ -371,7 +371,7 @@ class Checkpoint(NamedTuple):
     withdrawn: tuple[Ticket, ...] = ()  # the ids of asks for which it has stopped waiting
     asks: tuple[Ask, ...] = ()  # of the call that follows these messages
     # From format 11 on:
-    retry: Retry | None = None  # each checkpoint repeats it while that message is the first
+    retry: StoredRetry | None = None  # each checkpoint repeats it while that message is the first
     needs_state: bool = False  # the class can have a state, but has no first one
     keeps_outcomes: bool = False  # the process reads journals, unlike one of 0.7.0
     timeout: Timeout = 0.0

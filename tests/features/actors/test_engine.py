@@ -106,3 +106,50 @@ def test_keys_that_wait_for_a_slow_callee_stop_no_other_method(cluster, run, mon
     assert key_worker.ASKING_PER_CALL <= waiting() < 30
     gate.set()
     eventually(lambda: cluster.actor_named("slow-stock", Stock).state() == 30)
+
+
+def test_a_method_that_asks_a_quick_callee_runs_beside_those_that_wait(cluster, run, monkeypatch):
+    class Shopper(ClusterActor[int]):
+        def on_start(self):
+            self.node.actor_named("quick", Cart).ask(Cart.count)
+
+        def buy(self) -> None:
+            self.node.actor_named("slow", Stock).ask(Stock.take)
+
+        def view(self) -> int:
+            return 7
+
+    monkeypatch.setattr(key_worker, "MIN_ASKING", 1)
+    gate = threading.Event()
+    run(Stock, "slow", args=(gate,))
+    run(Cart, "quick")
+    run(Shopper, "shoppers", each="key", concurrency=1)
+    cluster.actor_named("shoppers", Shopper, key="warm").ask(Shopper.view)
+    for key in range(20):
+        cluster.actor_named("shoppers", Shopper, key=key).tell(Shopper.buy)
+    eventually(lambda: any("'shoppers'" in each and "'slow'" in each for each in cluster.status().warnings))
+    assert [cluster.actor_named("shoppers", Shopper, key=key).using(timeout=10).ask(Shopper.view) for key in ("warm", "cold")] == [7, 7]
+    gate.set()
+
+
+def test_each_key_stops_although_on_stop_raises_the_error_of_an_abandoned_ask(cluster, run):
+    class Joining(ClusterActor[None]):
+        def buy(self) -> None:
+            try:
+                asking.put(self.key)
+                self.node.actor_named("absent", Cart).ask(Cart.count)
+            except BaseException as error:  # noqa: BLE001 - as the future of a thread would keep it
+                self.error = error
+
+        def on_stop(self):
+            stopped.append(self.key)
+            raise self.error
+
+    asking, stopped = queue.Queue(), []
+    run(Cart, "absent").stop()
+    process = run(Joining, "joining", each="key")
+    for key in "abc":
+        cluster.actor_named("joining", Joining, key=key).tell(Joining.buy)
+        asking.get(timeout=TIMEOUT)
+    process.stop()
+    assert sorted(stopped) == ["a", "b", "c"]

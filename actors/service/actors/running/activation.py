@@ -20,7 +20,7 @@ from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.state.actors.commands import Message
 
 
-class _PassedOn(Aborted):
+class _Declined(Aborted):
     """This process can't handle the key's next message, and has ended the turn."""
 
 
@@ -63,7 +63,7 @@ class Activation(Performer):
                     Context().run(self._start, message)
                 if self._instance is not None:
                     Context().run(self._handle_stored, self._instance, message)
-        except (_PassedOn, Abandoned):  # the message stays in the mailbox
+        except (_Declined, Abandoned):  # the message stays in the mailbox, and `KeyWorker.done` gives the key back
             self._stop_outdated()
 
     def _start(self, message: Message) -> None:
@@ -102,7 +102,7 @@ class Activation(Performer):
                     await in_context(copy_context(), self._astart(message))
                 if self._instance is not None:
                     await in_context(copy_context(), self._ahandle_stored(self._instance, message))
-        except (_PassedOn, Abandoned):
+        except (_Declined, Abandoned):
             await self._astop_outdated()
         self._task = None
 
@@ -161,14 +161,14 @@ class Activation(Performer):
     def _failed_to_start(self, message: Message, error: BaseException) -> None:
         if self._instance is None and isinstance(error, (UnreadableState, NoFirstState)):  # that is no fault of the message
             self._turn.needs_state = isinstance(error, NoFirstState)
-            self._pass_on()
+            self._decline()
             self._tenure.warn("unreadable", f"can't read the state of a key, whose messages wait: {error}")
-            self._tenure.change(self._turn.end, "park", describe(error))
-            raise _PassedOn from None
+            self._tenure.change(self._turn.give_back, "park", describe(error))
+            raise _Declined from None
         self.retire_instance()
         self._failed(message, error)
 
-    def _pass_on(self) -> None:
+    def _decline(self) -> None:
         if not self._turn.is_last_resort:
-            self._tenure.change(self._turn.end, "decline")
-            raise _PassedOn from None
+            self._tenure.change(self._turn.give_back, "decline")
+            raise _Declined from None

@@ -44,9 +44,9 @@ class Threads:
         while (jobs := self._next()) is not None:
             try:
                 jobs[0]()
-            finally:
-                with self._lock:
+                with self._lock:  # not after an error, which ends this thread
                     self._idle += 1
+            finally:
                 jobs[1]()
         close_old_connections(everything=True)
 

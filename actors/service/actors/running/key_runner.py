@@ -46,14 +46,14 @@ class KeyRunner(Tenure):
         offered: Resolved when the cluster counts this process among those that have the class.
     """
 
-    def __init__(self, offer: Offer, definition: ActorClass, engine: Engine, item: TaskLock, rules: DeliveryRules) -> None:
-        super().__init__(offer, definition, engine, item, rules)
+    def __init__(self, offer: Offer, definition: ActorClass, engine: Engine, lock: TaskLock, rules: DeliveryRules) -> None:
+        super().__init__(offer, definition, engine, lock, rules)
         self.ended = self.over  # a call that hangs holds up only its own thread
         self.offered: LightFuture[None] = LightFuture()
         name = f"actor-{offer.name}"
         self._place = Tasks(name, engine.loop, self._loop_ended) if definition.is_async else Threads(name)
         self._has_on_stop = definition.cls.on_stop is not pykka.Actor.on_stop
-        self._worker = KeyWorker(self._around, Terms(item.name, item.token, offer.concurrency), self._has_instance, self._interrupt)
+        self._worker = KeyWorker(self._around, Terms(lock.name, lock.token, offer.concurrency), self._has_instance, self._interrupt)
         self._worker.needs_state = definition.without_first_state() is not None
         self._kept: OrderedDict[str, _Kept] = OrderedDict()  # by key, the one that has been idle longest first
         self._taken: dict[KeyTurn, Activation] = {}  # they still run, while their key goes on with another instance

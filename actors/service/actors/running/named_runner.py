@@ -37,7 +37,7 @@ from coterie.actors.state.messages import DeliveryRules
 class GrantedTurn(NamedTuple):
     """The turn, and what the cluster had when this process got it."""
 
-    item: TaskLock
+    lock: TaskLock
     record: ActorRecord
     state: bytes | None
     rules: DeliveryRules
@@ -51,10 +51,10 @@ class NamedRunner(Tenure, Performer):
     """One turn of a named actor. It has `ended` once its instance has."""
 
     def __init__(self, offer: Offer, definition: ActorClass, engine: Engine, granted: GrantedTurn) -> None:
-        Tenure.__init__(self, offer, definition, engine, granted.item, granted.rules)
+        Tenure.__init__(self, offer, definition, engine, granted.lock, granted.rules)
         Performer.__init__(self, self)
         self._state = granted.state
-        self._turn: NamedTurn = NamedTurn(self._around, granted.record, granted.item.token, offer.topics, granted.time)
+        self._turn: NamedTurn = NamedTurn(self._around, granted.record, granted.lock.token, offer.topics, granted.time)
         self._local: deque[Envelope] = deque()  # from the inbox
         self._after_stored = True  # whether the latest call had a stored message
         self._idle = False  # whether the instance waits for its inbox

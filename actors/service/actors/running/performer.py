@@ -171,7 +171,7 @@ class Performer:
         try:
             yield
         except BaseException as error:
-            if self._is_interruption(error):
+            if self._is_interruption(error) and not isinstance(error, Aborted):  # a hook may repeat the error of an earlier ask
                 raise
             self._tenure.warn("hook", f"failed while it stopped: {describe(error)}", error)
 
@@ -224,14 +224,14 @@ class Performer:
         try:
             work = instance.work_for(message.data or b"", message.headers, bool(message.topic), record, message.asks)
         except RejectRecord:
-            self._pass_on()
+            self._decline()
             raise
         for field in work.unknown:
-            self._pass_on()
+            self._decline()
             self._warn_of_field(field)
         return work
 
-    def _pass_on(self) -> None:
+    def _decline(self) -> None:
         """Raise `Aborted` if another process may understand the message better."""
 
     def _warn_of_field(self, field: str) -> None:

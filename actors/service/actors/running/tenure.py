@@ -31,17 +31,17 @@ class Tenure(abc.ABC):
 
     Attributes:
         mutex: Guards the turns, and the fields of this object. No call of the application holds it.
-        over: Resolved when the lock can be released.
-        ended: Resolved when this process may take the lock again.
+        over: Resolved when nothing further will be stored, so the lock can be released. A call may still hang.
+        ended: Resolved when this process may take the lock again. A named actor's instance must have stopped for that.
         gave_up: Whether it could not start, or its instance has stopped itself.
     """
 
-    def __init__(self, offer: Offer, definition: ActorClass, engine: Engine, item: TaskLock, rules: DeliveryRules) -> None:
+    def __init__(self, offer: Offer, definition: ActorClass, engine: Engine, lock: TaskLock, rules: DeliveryRules) -> None:
         self.offer = offer
         self.definition = definition
         self.engine = engine
         self.rules = rules
-        self._item = item
+        self._lock = lock
         ports = HolderPorts(clock.now, prompt_asker(engine.link), self._when_done)
         self._around = Surroundings(
             actor=offer.name,
@@ -82,7 +82,7 @@ class Tenure(abc.ABC):
         """Do what has become possible, and call `_wake_by` or resolve `over`."""
 
     def start(self) -> None:
-        self._item.gone.on_done(lambda: self.change(self._lose, self._item.why))
+        self._lock.gone.on_done(lambda: self.change(self._lose, self._lock.why))
 
     def leave(self) -> None:
         """End after the current calls, but within the grace period."""
@@ -138,14 +138,14 @@ class Tenure(abc.ABC):
 
     def _holds(self) -> bool:
         """Return whether the lease proves that it has the lock. Otherwise, find out."""
-        if self._item.valid:
+        if self._lock.valid:
             return True
         if not self._confirming:
             self._confirming = True
-            self._when_done(self._item.keeper.ask(Confirm(self._item), block=False), self._confirmed)
+            self._when_done(self._lock.keeper.ask(Confirm(self._lock), block=False), self._confirmed)
         return False
 
     def _confirmed(self, answer: LightFuture) -> None:
         self._confirming = False
         if answer.error is not None or not answer.get():
-            self._lose(self._item.why or "its lease has ended")
+            self._lose(self._lock.why or "its lease has ended")

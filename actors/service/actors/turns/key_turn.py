@@ -40,13 +40,14 @@ class KeyTurn(Turn):
         self.is_suspect = self._suspicion is not None
         self.ending: Ending = ""
         self.confirmed = False
+        self.waits_in = ""  # the method under which its worker counts it as waiting
         self.attempt = granted.failures + 1
         self._owner = owner
         self._batches = 0  # that have left
         self._yield_at = math.inf
         self._take_page(granted.messages[:1] if self.is_suspect else granted.messages)
         if not self._messages:
-            self.end("done")
+            self.give_back()
 
     def begin(self) -> None:
         super().begin()
@@ -61,8 +62,8 @@ class KeyTurn(Turn):
             self._add(effects)
         self._end_waits()
 
-    def end(self, ending: Ending, error: str = "") -> None:
-        """Give the key back. A call that has begun has no effect, and its message stays."""
+    def give_back(self, ending: Ending = "done", error: str = "") -> None:
+        """End the grant. A call that has begun has no effect, and its message stays."""
         if self.call is not CallPhase.IDLE:
             self.drop_call()
         self.ending = self.ending or ending
@@ -88,9 +89,9 @@ class KeyTurn(Turn):
         elif effects.state is not None:
             self.version = self.token
 
-    def _pass(self, reply: Output | None = None) -> Message:
+    def _move_past(self, reply: Output | None = None) -> Message:
         self.is_last_resort = False  # no other worker has seen the next message
-        return super()._pass(reply)
+        return super()._move_past(reply)
 
     def _end_call(self) -> None:
         if self._retry is not None:  # the cluster keeps the time of the pause, so that it needs no slot
@@ -98,14 +99,14 @@ class KeyTurn(Turn):
         if not self.ending:
             super()._end_call()
         if self.ending or not self._messages or not self._continues():
-            self.end("done")
+            self.give_back()
 
     def _continues(self) -> bool:
         return self.accepts and self.has_message and self._ports.now() < self._yield_at and self._owner.has_room_for(self._messages[0])
 
     def _waits_changed(self) -> None:
         if self.call is CallPhase.IDLE and not self._messages and self.phase is TurnPhase.OPEN:  # its journal has shown that it had ended
-            self.end("done")
+            self.give_back()
         self._owner.follow(self)
 
     def _opened(self) -> None:

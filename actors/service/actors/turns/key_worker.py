@@ -6,7 +6,7 @@ One read for further grants is always under way, and at most one command. So und
 from __future__ import annotations
 
 import math
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from enum import IntEnum, auto
 from functools import partial
@@ -50,7 +50,8 @@ TAKEN: Final = "the cluster has ended its grant"
 class KeyPhase(IntEnum):
     """Where a turn stands in its worker. Only `KeyWorker._move` changes it.
 
-    The first three lead straight to STORING if the worker gives the key back.
+    A *slot* is one call of the `concurrency`. A call that times out or is abandoned becomes RUNNING even without a free one.
+    The first three phases lead straight to STORING if the worker gives the key back.
     """
 
     LOADING = auto()  # it has a grant, and a read for its state is under way. Next: PREPARING or READY
@@ -76,7 +77,7 @@ class Terms(NamedTuple):
 class _Capacity(NamedTuple):
     """The keys that a worker offers to take. See `KeyCommits`."""
 
-    slots: int
+    slots: int  # grants, so also for keys that use no slot here
     avoided: tuple[str, ...] | None = None  # the methods that it takes only for awaited keys. Empty: all. None: none
     keeps_outcomes: bool = False
 
@@ -118,6 +119,7 @@ class KeyWorker:
         self._phases: dict[KeyTurn, KeyPhase] = {}
         # The turns in each phase, oldest first. A READY or ANSWERED one has the time at which it stops waiting for a slot.
         self._in: dict[KeyPhase, OrderedDict[KeyTurn, float]] = {phase: OrderedDict() for phase in KeyPhase}
+        self._waiting_methods: Counter[str] = Counter()  # of the WAITING turns. None has the count 0
         self._scan_at = math.inf  # no turn needs a `flush` earlier
 
         self._poll_at: float | None = -math.inf  # None while a read for grants is under way
@@ -129,7 +131,6 @@ class KeyWorker:
         self._unsent: list[_Unsent] = []  # batches that a command had no room for, or may not have stored
 
         self._offered: _Capacity | None = _Capacity(0)  # as the cluster knows it. None: unknown
-        self._waiting_methods: dict[str, None] = {}  # those that this worker has seen wait
         self._rests = False  # its node is slow
         self._returns = 0  # since a call has ended or begun to wait
         self._ahead = 0
@@ -139,6 +140,11 @@ class KeyWorker:
         """Let a turn enter a phase. None: it is gone."""
         if (before := self._phases.pop(turn, None)) is not None:
             del self._in[before][turn]
+        if before is KeyPhase.WAITING:
+            self._waiting_methods -= Counter([turn.waits_in])
+        if phase is KeyPhase.WAITING and turn.current is not None:
+            turn.waits_in = label_in(turn.current.headers)
+            self._waiting_methods[turn.waits_in] += 1
         if phase is not None:
             self._phases[turn] = phase
             self._in[phase][turn] = until
@@ -170,7 +176,7 @@ class KeyWorker:
     def close(self) -> None:
         """Begin no further call, and give each key back once its call has ended."""
         self._closing = True
-        self._scan_at = -math.inf  # from now on, calls wait for other actors only for a short time
+        self._scan_at = -math.inf  # so that `Turn.flush` abandons the calls that still wait after `LEAVING_WAIT`
         for turn in self.turns.values():
             if self._phases[turn] in _IN_CALL:
                 turn.close()
@@ -201,7 +207,7 @@ class KeyWorker:
         self._collecting[turn] = None
 
     def follow(self, turn: KeyTurn) -> None:
-        """Update the phase of a turn whose asks or admission have changed."""
+        """Let a turn do what is due, and then update its phase."""
         if self._phases.get(turn, KeyPhase.LOADING) is KeyPhase.LOADING:  # it prepares only once it could run
             return
         if turn.wake_at <= self._ports.now():
@@ -222,8 +228,6 @@ class KeyWorker:
         elif not turn.may_resume:
             self._move(turn, KeyPhase.WAITING)
             self._returns = 0
-            assert turn.current is not None
-            self._waiting_methods[label_in(turn.current.headers)] = None
         elif before is not KeyPhase.ANSWERED:
             self._move(turn, KeyPhase.ANSWERED, self._ports.now() + RESUME_AFTER)
 
@@ -237,7 +241,7 @@ class KeyWorker:
         """End the grant with the next batch. Unhandled messages stay in the mailbox."""
         self._move(turn, KeyPhase.STORING)
         if not turn.ending:
-            turn.end("done")
+            turn.give_back()
 
     def _lose_turn(self, turn: KeyTurn, why: str) -> None:
         if turn.lost:
@@ -385,7 +389,7 @@ class KeyWorker:
             return _Capacity(slots, None, has_format_11)
         # It still takes any key that another actor waits for, or else a chain of asks could stall.
         can_name_them = has_format_11 and len(self._waiting_methods) <= MAX_METHODS
-        return _Capacity(slots, tuple(self._waiting_methods) if can_name_them else (), has_format_11)
+        return _Capacity(slots, tuple(sorted(self._waiting_methods)) if can_name_them else (), has_format_11)
 
     @property
     def _must_offer(self) -> bool:

@@ -125,8 +125,8 @@ class NamedTurn(Turn):
     def _predates_actor(self, message: Message) -> bool:
         return 0 < message.entry < self._since
 
-    def _pass(self, reply: Output | None = None) -> Message:
-        message = super()._pass(reply)
+    def _move_past(self, reply: Output | None = None) -> Message:
+        message = super()._move_past(reply)
         if not message.topic:
             self._last = message.seq
         elif has_identity(message) and not self._is_void(message):  # the rules don't see the headers of records

@@ -19,7 +19,7 @@ from coterie.actors.state.actors.commands import SUSPICIOUS, Attempt, Message
 
 AT_ONCE: Final = (4096, 64, 8, 1)  # suspects that may run together, by the deaths that have counted against them
 LONGEST_RUN: Final = 600.0  # seconds after which a suspect that hangs no longer holds up the others
-WAITING: Final = 0  # the number of an attempt whose coroutine waits for another actor. Its other tasks may still run
+UNCOUNTED: Final = 0  # the number of an attempt whose coroutine waits for another actor. Its other tasks may still run
 LONGEST_PAUSE: Final = 30.0  # seconds before a message runs again whose process has died in such a wait
 HOLD_TIME: Final = 2.0  # seconds for which a suspect's outcomes wait for those of its other asks, and for which it then runs with them
 
@@ -82,17 +82,17 @@ class Suspicion:
         self._admission: Admission | None = None  # for the next attempt, or the current one
 
     @property
-    def has_asked(self) -> bool:
+    def has_applied(self) -> bool:
         """Whether it has an admission, or waits for one."""
         return self._admission is not None
 
     def inherit(self, message: Message) -> bool:
         """Return whether the previous turn has ended at this message, and count that."""
         earlier = self.announced
-        if earlier is None or self.has_asked or (earlier.topic, earlier.seq) != (message.topic, message.seq):
+        if earlier is None or self.has_applied or (earlier.topic, earlier.seq) != (message.topic, message.seq):
             return False
         self.deaths = earlier.number
-        if earlier.number == WAITING:  # the callee may as well be the cause, so it gets time to run without its caller
+        if earlier.number == UNCOUNTED:  # the callee may as well be the cause, so it gets time to run without its caller
             doublings = min(self._fruitless - SUSPICIOUS, 64)
             self._not_before = self._ports.now() + min(2.0**doublings, LONGEST_PAUSE)
         return True
@@ -100,8 +100,8 @@ class Suspicion:
     def wake_at(self, waits: Waits | None) -> float:
         """Return when to call `flush`, given the asks of the current call."""
         if waits is None or not waits.open:
-            return math.inf if self.has_asked else self._not_before
-        if self.has_asked:  # it has continued with some outcomes, or is about to
+            return math.inf if self.has_applied else self._not_before
+        if self.has_applied:  # it has continued with some outcomes, or is about to
             return math.inf if waits.held else waits.released_at + HOLD_TIME
         # A suspect that waits can't be blamed, so it gets its outcomes only with a new attempt. It may need only the first one.
         return waits.held_since + HOLD_TIME if waits.held else math.inf
@@ -121,8 +121,8 @@ class Suspicion:
 
     def make_way(self, waits: Waits, message: Message | None) -> None:
         """Let the callee of a waiting call run, which may need an admission itself."""
-        if self.has_asked:
-            self.withdraw(None if waits.blocks else message)
+        if self.has_applied:
+            self.retract(None if waits.blocks else message)
 
     def _admitted(self, admission: Admission, attempt: Attempt, _: LightFuture) -> None:
         if admission is self._admission:
@@ -133,7 +133,7 @@ class Suspicion:
         self.may_run |= stored and admission is self._admission
         self._allowed()
 
-    def withdraw(self, waiting: Message | None = None) -> None:
+    def retract(self, waiting: Message | None = None) -> None:
         """End the announced attempt. Until that is stored, another death would blame it.
 
         Args:
@@ -143,12 +143,12 @@ class Suspicion:
         self._admission = None
         self.may_run = False
         if admission is not None or self.announced is not None:
-            self.announced = None if waiting is None else Attempt(waiting.topic, waiting.seq, WAITING)
+            self.announced = None if waiting is None else Attempt(waiting.topic, waiting.seq, UNCOUNTED)
             self._store(lambda stored: admission and admission.leave())
 
     def clear(self) -> None:
         """Move past the first message."""
-        self.withdraw()
+        self.retract()
         self.deaths = 0
         self._not_before = -math.inf
 

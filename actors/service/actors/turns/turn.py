@@ -33,7 +33,7 @@ from coterie.actors.state.actors.commands import (
     Identity,
     Message,
     Output,
-    Retry,
+    StoredRetry,
     TimerChange,
     decode_journal,
     has_identity,
@@ -83,7 +83,7 @@ class CallPhase(Enum):
     IDLE = auto()  # no call runs. `take` and `begin` lead to RUNNING
     RUNNING = auto()  # a call runs, and none of its effects is in a batch. Its message is still the first one
     WAITING = auto()  # likewise, but it lacks the outcome of an ask, and none of its steps runs
-    ABANDONED = auto()  # its asks and steps raise `Abandoned`. However it ends, it has no effect, and the next turn repeats its message
+    ABANDONED = auto()  # its asks and steps raise `Abandoned`. It has no effect however it ends, and the turn is then IDLE for good
 
 
 class TurnPhase(Enum):
@@ -121,7 +121,7 @@ class Turn:
 
         self._messages: deque[Message] = deque()  # the first one stays until it is handled
         self.attempt = 1
-        self._retry: Retry | None = None  # the latest failure of the first message. It is stored, so it outlasts this turn
+        self._retry: StoredRetry | None = None  # the latest failure of the first message. It is stored, so it outlasts this turn
         self._paused_until: float | None = None  # the end of the pause after that failure
         self._suspicion: Suspicion | None = None  # only while the first message may have killed a process
         if stored.fruitless >= SUSPICIOUS or stored.attempt is not None:
@@ -177,7 +177,7 @@ class Turn:
         if self.current is not None:
             if self._replay is not None:
                 self._report_unused(self.current, self._replay)
-            self._pass(effects.reply)
+            self._move_past(effects.reply)
         self._end_call()
 
     def failed(self, error: BaseException) -> None:
@@ -197,7 +197,7 @@ class Turn:
     def drop_call(self) -> None:
         """Become IDLE. A message that the call has not ended stays the first one."""
         if self._suspicion is not None and self.current is not None:  # its process has survived it
-            self._suspicion.withdraw()
+            self._suspicion.retract()
         self.call = CallPhase.IDLE
         self.current = None
         if self._waits is not None:
@@ -244,7 +244,7 @@ class Turn:
     def _skip(self) -> None:
         """Move past the messages that need no call, and prepare the next one."""
         while self._messages and self._is_void(self._messages[0]):
-            self._pass()
+            self._move_past()
         if self._messages and self._replay is None and not self._lacks_journal and self._has_begun(self._messages[0]):
             self._lacks_journal = True
             if self._batch is None and self._storing is None:
@@ -261,7 +261,7 @@ class Turn:
         is_replaced = bool(self._timers) and not message.topic and self._timers.has_replaced(message)
         return message.data is None or (is_replaced and not self._has_begun(message))  # half of its work may be done
 
-    def _pass(self, reply: Output | None = None) -> Message:
+    def _move_past(self, reply: Output | None = None) -> Message:
         """Move past the first message, and return it."""
         message = self._messages.popleft()
         batch = self.batch()
@@ -295,15 +295,15 @@ class Turn:
         if message.asks:  # its caller decides whether to try again
             if self._replay is not None:
                 self._report_unused(message, self._replay)
-            self._pass(reply_for(error))
+            self._move_past(reply_for(error))
         elif is_final:
-            self._give_up(message, describe(error))
+            self._fail_for_good(message, describe(error))
         else:
             pause = min(rules.retry * 2 ** min(self.attempt - 1, 64), max(rules.retry, LONGEST_RETRY)) if rules.doubles else rules.retry
             self._replay = None
-            self._pause(Retry(message.topic, message.seq, self.attempt, round(pause * 1000)), pause)
+            self._pause(StoredRetry(message.topic, message.seq, self.attempt, round(pause * 1000)), pause)
 
-    def _pause(self, retry: Retry, seconds: float) -> None:
+    def _pause(self, retry: StoredRetry, seconds: float) -> None:
         self._retry = retry
         self.attempt = retry.failures + 1
         self._paused_until = self._ports.now() + seconds
@@ -316,15 +316,15 @@ class Turn:
         self.note(reason)
         if self._around.rules.attempts and deaths >= DEATHS:
             self.attempt = deaths
-            self._give_up(message, reason)
+            self._fail_for_good(message, reason)
 
-    def _give_up(self, message: Message, reason: str) -> None:
+    def _fail_for_good(self, message: Message, reason: str) -> None:
         if message.asks:
-            self._pass(Output("error", "", reason.encode()))
+            self._move_past(Output("error", "", reason.encode()))
             return
         if message.topic != self._around.rules.letters:  # otherwise each dead letter would cause another one
             self._send([self._letter(message, reason)])
-        self._pass()
+        self._move_past()
 
     def _letter(self, message: Message, reason: str) -> Output:
         around = self._around
@@ -361,7 +361,7 @@ class Turn:
             self._around.alert(text)
             self.note(f"it {text}")
             self._lacks_journal = False
-            self._pass(Output("error", "", f"it {text}".encode()) if self._messages[0].asks else None)
+            self._move_past(Output("error", "", f"it {text}".encode()) if self._messages[0].asks else None)
             self._skip()
         self._waits_changed()
 
@@ -462,7 +462,7 @@ class Turn:
             self.follow_waits()
 
     def _abandon(self) -> Abandoned:
-        """Stop a call at its asks. The next turn runs it again, and repeats no ask."""
+        """Stop a call at its asks. The next turn runs it again, with its `Replay`."""
         error = Abandoned(self.lost or "its process is stopping")
         self.call = CallPhase.ABANDONED
         if self._waits is not None:
@@ -515,8 +515,8 @@ class Turn:
         if self.phase is TurnPhase.OPEN:
             self.phase = TurnPhase.CLOSING
             self._closed_at = self._ports.now()
-        if self._suspicion is not None and self._suspicion.has_asked and self.current is None:
-            self._suspicion.withdraw()  # an attempt that has not begun must not be blamed
+        if self._suspicion is not None and self._suspicion.has_applied and self.current is None:
+            self._suspicion.retract()  # an attempt that has not begun must not be blamed
 
     def lose(self, why: str) -> None:
         """Store nothing further."""
@@ -530,7 +530,7 @@ class Turn:
             for waiter in batch.waiters if batch else ():
                 waiter(False)
         if self._suspicion is not None:
-            self._suspicion.withdraw()
+            self._suspicion.retract()
 
     # -- storing ----------------------------------------------------------------------------------------------------------------
 

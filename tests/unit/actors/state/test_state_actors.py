@@ -19,9 +19,9 @@ from coterie.actors.state.actors.commands import (
     Output,
     RegisterActor,
     ReplaceState,
-    Retry,
     SendMail,
     SentOutbox,
+    StoredRetry,
     size_of,
 )
 from coterie.actors.state.commands import (
@@ -382,7 +382,7 @@ def test_the_leader_begins_format_11_when_the_last_member_can_read_it():
 
 
 def test_a_pause_outlasts_turns_until_the_state_is_replaced(replica):
-    retry = Retry("", 1, 2, 30_000)
+    retry = StoredRetry("", 1, 2, 30_000)
     replica.store(retry=retry, state=b"1")
     end = replica.time + 30
     replica.time += 10
