@@ -266,7 +266,7 @@ class LocalRunner:
             self._lose(self.turn)
             self.turn.drop_call()
             if isinstance(self.turn, KeyTurn):
-                self.turn.end("done")
+                self.turn.give_back()
             self.flush()
         self.must_repeat = False
         self._takeovers += 1
