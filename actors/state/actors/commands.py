@@ -200,7 +200,7 @@ class Got(NamedTuple):
     topic: Text
     seq: Number
     ids: list[Id]
-    is_final: bool  # the call has then begun another ask or step
+    is_final: bool  # they are errors and timeouts, after which the call has begun another ask or step. Their order doesn't count
 
 
 class Notes(msgspec.Struct, array_like=True):

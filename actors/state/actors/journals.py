@@ -62,7 +62,7 @@ class Entry(msgspec.Struct, array_like=True):
     got: int = 0  # when the call got that. A crash may lose this, but only if nothing has followed
     size: int = 0  # of the outcome. 0: it has none
     round: int = 0  # that of the journal when the call last asked
-    is_final: bool = False  # the call has begun another ask or step after this outcome
+    is_final: bool = False  # the call has begun another ask or step after its error or its timeout
     failure: Failure | None = None
 
 
@@ -225,7 +225,8 @@ class Journals(dict[str, JournalRows]):
         for got in notes.got:
             row = journal_key(party.key, got.topic, got.seq)
             for entry in filter(None, (entries.get(row + each) for each in got.ids)):
-                entry.got = entry.got or self._next_count(name, row)
+                if not got.is_final:
+                    entry.got = entry.got or self._next_count(name, row)
                 entry.is_final |= got.is_final
                 entries.replace(row + entry.id, entry)
         if notes.unused:

@@ -11,7 +11,7 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from coterie import AsyncClusterActor, ClusterActor, HandlerFailed, RejectRecord
+from coterie import AsyncClusterActor, ClusterActor, DeadlineExceeded, HandlerFailed, RejectRecord
 from tests.support.actors import letters
 from tests.support.waiting import TIMEOUT, eventually
 
@@ -354,3 +354,26 @@ def test_a_state_that_cannot_be_stored_is_retried_only_on_request(scene, key, re
     scene.start(lambda actor: "x" * (1 << 20), key, retries=retries)
     scene.tell()
     assert [letter.attempts for letter in letters(scene.cluster, scene.name)] == [attempts]
+
+
+def test_a_late_error_is_final_if_the_caller_has_gone_on_after_its_timeout(scene):
+    def before(actor):
+        if actor.key == "b":
+            runs.append(refunded.wait(TIMEOUT))
+            assert len(runs) > 1
+
+    def script(actor):
+        try:
+            scene.account(actor, "b").using(timeout=None if refunded.is_set() else 0.5).ask(Account.add, 100)
+        except (DeadlineExceeded, HandlerFailed):
+            scene.account(actor, "a").ask(Account.add, 100)
+            refunded.set()
+            raise
+
+    runs, refunded = [], threading.Event()
+    scene.open_bank(before)
+    scene.start(script)
+    scene.tell()
+    scene.requeue()
+    eventually(lambda: len(letters(scene.cluster, scene.name)) == 2 or scene.address.state().results)
+    assert scene.books("ab") == [100, 0]

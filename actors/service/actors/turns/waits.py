@@ -198,6 +198,7 @@ class Waits:
             self._hold(asked, error)
             if asked.ask.id and not asked.step and not self._sharing[asked.ask.id]:
                 self._turn.batch().withdrawn.append(asked.ask.id)  # otherwise the cluster could see a circle where nobody waits
+                self._errors.append(asked.ask.id)  # the call may make up for it, as it does after the callee's error
         self.has_given_up |= asked in self.held
         self._advance()
 
