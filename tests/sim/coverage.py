@@ -279,6 +279,16 @@ ASKS = {
     "faults": ("stops", "processes killed", "processes paused", "nodes cut off", "locks broken", "leaderships lost"),
     "storage": ("commits", "crashes during a commit", "tables loaded", "snapshots with open asks"),
 }
+STEPS = {
+    "messages": tuple(f"messages from {source}" for source in ("tells", "asks", "topics", "timers", "actors")),
+    "calls": ("calls in threads", "gathers", "task groups", "calls failed", "refunds"),
+    "repeats": ("outcomes given again", "timers replaced during their call"),
+    "steps": ("steps in threads", "steps in coroutines", "steps failed", "steps run again", "steps that end during a stop"),
+    "letters": ("dead letters", "requeues to mailboxes", "requeues to topics", "letters that fail again", "requeues that come too late"),
+    "callees": ("callees run again", "callees of callees run again"),
+    "faults": ("stops", "processes killed", "processes paused", "locks broken", "leaderships lost", "upgrades with open asks"),
+    "storage": ("commits", "tables loaded", "snapshots with journals"),
+}
 ACTORS = {
     "turns": ("turns begun", "turns lost", "turns handed over", "failed starts", "checkpoints stored", "checkpoints without the turn"),
     "calls": ("messages handled", "records handled", "timers fired", "calls failed", "calls discarded"),
@@ -295,6 +305,7 @@ def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
         "state": STATE,
         "clients": MOVING,
         "tasks": TASKS,
+        "steps": STEPS,
         "actors": ACTORS,
         "keys": KEYS,
         "asks": ASKS,

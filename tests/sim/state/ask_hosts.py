@@ -1,6 +1,6 @@
 """The processes of the `asks` world, with the real `KeyRunner` and `NamedRunner`.
 
-Their actors are coroutines, which run as asyncio's real tasks on a simulated event loop.
+Coroutines run as asyncio's real tasks on a simulated event loop. The blocking actors of `steps` run in threads that take turns.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from coterie.actors.errors import DeadlineExceeded, Deadlock
 from coterie.actors.messages import Publish
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.actor import AsyncClusterActor
+from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.running.key_places import Tasks
 from coterie.actors.service.actors.running.key_runner import KeyRunner
 from coterie.actors.service.actors.running.named_runner import GrantedTurn, NamedRunner
@@ -25,6 +26,7 @@ from coterie.proto.packing import pack
 from tests.sim.state.actor_hosts import PlannedError
 from tests.sim.state.actor_rules import RULES
 from tests.sim.state.ask_rules import Question, value_in
+from tests.sim.state.blocking import BlockingThread
 from tests.sim.state.event_loop import Loop
 from tests.sim.state.key_hosts import KeyHost, KeyProcess
 from tests.sim.state.key_rules import KEYED, Place
@@ -125,7 +127,10 @@ class _Runner(NamedRunner):
     """Has no thread that watches its loop."""
 
     def _start_thread(self) -> None:
-        self.engine.event_loop.start(self._watch())
+        if self.definition.is_async:
+            self.engine.event_loop.start(self._watch())
+        else:
+            self.engine.run(self._live, lambda: None)
 
     async def _watch(self) -> None:
         await self._alive()
@@ -142,9 +147,16 @@ class AskHost(KeyHost):
     def event_loop(self) -> Loop:
         return self._process.loop
 
+    def run(self, job: Callable[[], object], then: Callable[[], object]) -> None:
+        BlockingThread(self._thread, lambda: (job(), then())).start()
+
+    def _definition(self) -> ActorClass:
+        return self._world.classes[self._name]
+
     def _run(self, lock: Any) -> None:
-        offer: Any = SimpleNamespace(name=self._name, concurrency=self._world.concurrency, grace=GRACE, topics="")
-        definition = self._world.classes[self._name]
+        topics = self._world.patterns.get(self._name, "")
+        offer: Any = SimpleNamespace(name=self._name, concurrency=self._world.concurrency, grace=GRACE, topics=topics)
+        definition = self._definition()
 
         def has_read(answer: LightFuture) -> None:
             if answer.error is None:
@@ -152,9 +164,9 @@ class AskHost(KeyHost):
             else:
                 self._end()
 
-        if self._name == KEYED:
+        if self._has_keys:
             runner = KeyRunner(offer, definition, self, lock, RULES)
-            runner._place = _Tasks(self.event_loop)
+            runner._place = _Tasks(self.event_loop) if definition.is_async else self
             self._watch(runner)
         else:
             self._thread.when_done(self._process.ask(StateRead("actor", pack([self._name]))), has_read)

@@ -14,6 +14,7 @@ from coterie.actors.service.actors.running.tenure import Tenure
 from coterie.actors.service.actors.turns import key_worker
 from tests.sim.state.ask_hosts import Asker, AskProcess
 from tests.sim.state.ask_rules import AskTruth, Question
+from tests.sim.state.blocking import abort_threads
 from tests.sim.state.key_rules import KEYED, Place
 from tests.sim.state.key_world import KeyWorld, size_of
 from tests.sim.state.machine import simulated
@@ -56,6 +57,7 @@ class AskWorld(KeyWorld):
 
     def _close_loops(self) -> None:
         with simulated(self.kernel, self.time, self.begun, self.warnings):
+            abort_threads()
             for process in self.all_processes.values():
                 process.loop.close()
 

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from coterie.actors.runtime import clock
+from tests.sim.state.blocking import BlockingThread
 from tests.sim.state.machine import Thread
 
 
@@ -36,6 +37,18 @@ class Loop(asyncio.AbstractEventLoop):
 
     def create_future(self) -> asyncio.Future:
         return asyncio.Future(loop=self)
+
+    def run_in_executor(self, executor: None, func: Callable[..., object], *args: object) -> asyncio.Future:
+        future = self.create_future()
+
+        def job() -> None:
+            try:
+                self.call_soon(future.set_result, func(*args))
+            except Exception as error:  # noqa: BLE001 - the future raises it
+                self.call_soon(future.set_exception, error)
+
+        BlockingThread(self._thread, job).start()
+        return future
 
     def call_soon(self, callback: Callable[..., object], *args: object, context: Context | None = None) -> asyncio.Handle:
         handle = asyncio.Handle(callback, args, self, context)

@@ -128,6 +128,7 @@ class KeyHost:
         self._process = process
         self._world = process.world
         self._kernel = process.kernel
+        self._has_keys = name not in process.world.patterns
         self._thread = process.socket
         self._runner: Any = None
         self._item: Any = None
@@ -140,7 +141,7 @@ class KeyHost:
             else:
                 self._thread.after(PAUSE, self.register)
 
-        self._thread.when_done(self._process.command(RegisterActor(self._name, keyed=self._name == KEYED)), registered)
+        self._thread.when_done(self._process.command(RegisterActor(self._name, keyed=self._has_keys)), registered)
 
     def _ask_keeper(self, method: Callable[..., object]) -> LightFuture:
         reply = LightFuture()
@@ -149,7 +150,7 @@ class KeyHost:
 
     def _queue(self) -> None:
         number = self._world.number()
-        name = f"{KEYS}{number}" if self._name == KEYED else PREFIX + self._name
+        name = f"{KEYS}{number}" if self._has_keys else PREFIX + self._name
         self._item = LockItem(name, self._process.id, number, None, self._kernel.random.choice(self._world.ttls), clock.now)
         self._thread.when_done(self._ask_keeper(self._process.keeper.requests.take), self._start)
 

@@ -1,0 +1,132 @@
+"""Deliberate bugs that the `steps` world must find."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from coterie.actors.service.actors.inside import node
+from coterie.actors.service.actors.running.instance import Instance
+from coterie.actors.service.actors.running.performer import Performer
+from coterie.actors.service.actors.turns.replay import Replay
+from coterie.actors.service.actors.turns.turn import Turn
+from coterie.actors.state.actors import journals
+from coterie.actors.state.actors.journals import Journal, Journals
+from tests.sim.state.bugs import Patch
+
+
+def _changed_reads(change: Callable[[Any], Any]) -> Patch:
+    original = journals._recorded
+    return journals, "_recorded", lambda *args: change(original(*args))
+
+
+def step_ignores_its_result() -> Patch:
+    """A repeat runs a step whose result is stored."""
+    return _changed_reads(lambda recorded: recorded if recorded.callee else recorded._replace(size=0, order=0))
+
+
+def stop_cuts_a_step_off() -> Patch:
+    """A graceful stop abandons a call while its step runs."""
+    return Turn, "_abandon_at", property(lambda self: float("inf") if self._waits is None else 0.0)
+
+
+def thread_ignores_its_journal() -> Patch:
+    """A blocking call begins each attempt as if it were the first."""
+    original = Turn._new_waits
+
+    def new_waits(self: Turn, message: Any, blocks: bool) -> Any:
+        if blocks:
+            self._replay = None
+        return original(self, message, blocks)
+
+    return Turn, "_new_waits", new_waits
+
+
+def callee_runs_again_as_a_new_message() -> Patch:
+    """After a requeue, a failed callee has neither its outcomes nor its uuids."""
+    original = journals._again
+    return journals, "_again", lambda ask, failure: original(ask, failure._replace(identity=None))
+
+
+def repeat_asks_anew() -> Patch:
+    """A repeat recognizes none of its stored asks."""
+    return Replay, "_index", lambda self, kind: self._expected.setdefault(kind, set())
+
+
+def letter_loses_its_outcomes() -> Patch:
+    """A dead letter keeps no outcomes."""
+    return Journals, "_keep_for_letter", lambda self, party, letter, *rest: letter
+
+
+def error_outlasts_the_requeue() -> Patch:
+    """A requeue gets the first error of a callee that has recovered."""
+    return Journal, "may_retry", lambda self, entry: False
+
+
+def refunded_ask_runs_again() -> Patch:
+    """A requeue runs a failed callee again, although its caller has refunded that payment."""
+    return Journal, "may_retry", lambda self, entry: entry.failure is not None and entry.size > 0 and entry.round < self.round
+
+
+def replaced_timer_drops_its_call() -> Patch:
+    """A timer's message is dropped after half of its payments."""
+    original = Turn._is_void
+    return Turn, "_is_void", lambda self, message: original(self, message) or (not message.topic and self._timers.has_replaced(message))
+
+
+def outcomes_come_in_any_order() -> Patch:
+    """The legs of a `gather` continue in another order when their message runs again."""
+    return _changed_reads(lambda recorded: recorded._replace(order=0))
+
+
+def deploy_changes_an_ask() -> Patch:
+    """An ask is known by its encoding, which a keyword or a new field changes."""
+    return node, "meaning_of", lambda content, digest: digest
+
+
+def generated_default_is_not_stored() -> Patch:
+    """A key's generated field commits only with its first successful call."""
+    return Instance, "take_generated", lambda self: None
+
+
+def uuid_depends_on_the_turn() -> Patch:
+    """`self.node.uuid` gives another value in the next turn."""
+    original = Performer.identify
+    return Performer, "identify", lambda self: f"{original(self)} {self._turn.token}"
+
+
+def record_keeps_its_journal() -> Patch:
+    """The outcomes of a topic's record stay after it is handled."""
+    original = Journals._free
+
+    def free(self: Journals, name: str, row: bytes) -> int:
+        journal = self[name].journals.get(row)
+        return 0 if journal is not None and journal.topic else original(self, name, row)
+
+    return Journals, "_free", free
+
+
+def failed_callee_keeps_its_journal() -> Patch:
+    """The outcomes of a failed callee stay after its caller has ended."""
+    return Journals, "_let_go", lambda self, name, row, entry: setattr(entry, "failure", None)
+
+
+# {bug: the rule that it breaks}
+BROKEN: dict[Callable[[], Patch], str] = {
+    step_ignores_its_result: "step",
+    stop_cuts_a_step_off: "step",
+    thread_ignores_its_journal: "step",
+    callee_runs_again_as_a_new_message: "key",
+    repeat_asks_anew: "once",
+    letter_loses_its_outcomes: "step",
+    error_outlasts_the_requeue: "requeue",
+    refunded_ask_runs_again: "repeat",
+    replaced_timer_drops_its_call: "money",
+    outcomes_come_in_any_order: "repeat",
+    deploy_changes_an_ask: "repeat",
+    generated_default_is_not_stored: "key",
+    uuid_depends_on_the_turn: "key",
+    record_keeps_its_journal: "rows",
+    failed_callee_keeps_its_journal: "rows",
+}
+STEP_BUGS = {bug.__name__: bug for bug in BROKEN}

@@ -1,0 +1,286 @@
+"""Checks that a message which runs again keeps its work.
+
+The model follows the stored states and what the application sees. It reads the journals only to check that they are gone.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from coterie.actors.service.actors.turns.turn import CallPhase, Turn, TurnPhase
+from coterie.actors.state.actors.asks import Party
+from coterie.actors.state.actors.commands import Checkpoint, Identity, KeyCommit, KeyCommits, Message
+from coterie.actors.state.commands import decode
+from coterie.actors.state.state import SharedState
+from coterie.proto.command import STATE_TOPIC, decode_command
+from coterie.proto.raft_messages import COMMAND, LogEntry
+from coterie.proto.record_batch import ORDER_HEADER, decode_timed
+from tests.sim.state.actor_rules import RULES, position
+from tests.sim.state.ask_rules import SNAPSHOT_EVERY
+from tests.sim.state.key_rules import Place, mailbox_of
+from tests.sim.state.node import records_of
+from tests.sim.state.truth import Truth
+
+FUTILE = 6  # dead letters of a message in a row, although nothing has failed anew
+
+
+@dataclass(eq=False, repr=False)
+class Payment:
+    """A message or a step. Those with the same root form a tree."""
+
+    value: int
+    payee: Place | None  # None: the bank, in a step
+    source: str = ""  # of a root: "tell", "ask", "topic" or "timer"
+    parent: Payment | None = None
+    name: str = ""  # unique only among the payments of its parent
+    has_id: bool = False
+    refund: Payment | None = None  # follows its error
+    failures: int = 0  # that are still to come
+    fails_before: int = 0  # a stage of its plan, or else at its end
+    plan: list[list[Leg]] | None = None  # the legs of one stage run at once
+    children: list[Payment] = field(default_factory=list)
+
+    key: str = ""  # for idempotency, as its payee first saw it
+    effect: Attempt | None = None  # the stored attempt at a message, or the one whose step has a stored result
+    runs: list[Attempt] = field(default_factory=list)  # of a step, only those that have not failed
+    is_final: bool = False  # its caller has begun another payment after its error
+    is_confirmed: bool = False  # to the sender of a root
+    requeues: int = 0
+    futile: int = 0
+
+    @property
+    def root(self) -> Payment:
+        return self if self.parent is None else self.parent.root
+
+    def __repr__(self) -> str:
+        return f"<{self.value} to {self.payee or 'the bank'} from {self.source or self.parent.value}>"
+
+
+Leg = list[Payment]
+
+
+@dataclass(eq=False, repr=False)
+class Attempt:
+    number: int
+    message: Payment
+    turn: Turn
+    stored: Message
+    paid: set[Payment] = field(default_factory=set)
+    errors: list[Payment] = field(default_factory=list)
+    has_ended: bool = False
+
+
+class StepTruth(Truth):
+    """The committed history of all payments.
+
+    Attributes:
+        topics: The records of each topic.
+        published: The ids of the requeues among them.
+        handed_over: The turns of named actors that have ended without being lost.
+        duplicates: The number of requeues that came after the cluster had forgotten their id.
+    """
+
+    def __init__(self, world: Any) -> None:
+        super().__init__(world)
+        self.payments: dict[int, Payment] = {}
+        self.topics: defaultdict[str, list[Message]] = defaultdict(list)
+        self.published: set[str] = set()
+        self.handed_over: set[Turn] = set()
+        self.duplicates = 0
+        self._attempts: dict[int, Attempt] = {}
+        self._latest: dict[Place, Attempt] = {}
+        self._booked: defaultdict[Place, list[int]] = defaultdict(list)
+        self._uuids: dict[str, Payment] = {}
+
+    def report(self, text: str) -> None:
+        """Fail outside the current call, which would take that for its own failure."""
+        self._kernel.after(0.0, partial(self._kernel.fail, text))
+
+    # -- the log ------------------------------------------------------------------------------------------------------------------
+
+    def entry_committed(self, entry: LogEntry) -> None:
+        if entry.index <= self._entries or entry.kind != COMMAND:
+            return
+        for batch in decode_timed(entry.data)[1]:
+            for record in batch.records if batch.topic != STATE_TOPIC else ():
+                self._append(entry.index, batch.topic, *((record, None, None) if isinstance(record, bytes) else record))
+        self.committed(entry.index, records_of(entry.data))
+
+    def _append(self, index: int, topic: str, data: bytes, message_id: str | None, headers: dict[str, str] | None) -> None:
+        if message_id in self.published:
+            return
+        if message_id:
+            self.published.add(message_id)
+        records = self.topics[topic]
+        records.append(
+            Message(index, int((headers or {}).get(ORDER_HEADER, 0)), topic, len(records) + 1, self._world.wall(), data, headers)
+        )
+        if topic == RULES.letters:
+            root = self.payments[int(data)]
+            root.futile += 1
+            self._kernel.seen["dead letters"] += 1
+            self._kernel.require(root.futile < FUTILE, f"requeue: {root} keeps failing, although its callees have recovered")
+            self._world.operator.take(root, records[-1])
+        elif topic != "news":
+            self.payments[int(data)].is_confirmed = True
+
+    def _apply(self, record: bytes, new: bool) -> None:
+        actors = self.state.actors
+        encoded = decode_command(record)
+        command = decode(encoded.op, encoded.data, self.state.format)
+        grants = actors.keyed[command.actor].grants if isinstance(command, KeyCommits) else {}
+        before = [(grant, grant.commit) for grant in grants.values()]
+        was_upgrading = self._world.is_upgrading
+        super()._apply(record, new)
+        self._kernel.seen["upgrades with open asks"] += was_upgrading and not self._world.is_upgrading and bool(actors.asks.open)
+        if isinstance(command, Checkpoint) and actors[command.actor].revision == self.commands:
+            self._stored((command.actor, ""), command)
+        elif isinstance(command, KeyCommits):
+            stored = {(grant.key, grant.number, grant.commit) for grant, number in before if grant.commit > number}
+            for commit in command.commits:
+                if (commit.key, commit.grant, commit.number) in stored:
+                    self._stored((command.actor, commit.key), commit)
+        if self.commands % SNAPSHOT_EVERY == 0 and any(actors.journals.all_tables()):  # the nodes must end with the same state
+            self._kernel.seen["snapshots with journals"] += 1
+            self.state = SharedState.restored(self.state.snapshot())
+
+    def _stored(self, place: Place, commit: Checkpoint | KeyCommit) -> None:
+        kernel = self._kernel
+        for step, result in commit.notes.results if commit.notes else ():
+            attempt = self._attempts[int(result.data)]
+            self._take_effect(next(each for each in attempt.message.children if each.name == step.name), attempt)
+        if commit.notes and commit.notes.unused:
+            has_failed = any(reply.kind == "error" for reply in commit.replies.values())
+            kernel.require(has_failed, f"repeat: in {place}, {commit.notes.unused}")
+        if commit.state is None:
+            return
+        ledger = json.loads(commit.state)
+        before = self._booked[place]
+        booked = self._booked[place] = ledger["attempts"]
+        kernel.require(booked[: len(before)] == before, f"money: {place} has lost bookings")
+        for attempt in map(self._attempts.get, booked[len(before) :]):
+            message = attempt.message
+            self._take_effect(message, attempt)
+            kernel.seen[f"messages from {message.source or 'actor'}s"] += 1
+            journal = self.state.actors.journals.find(Party(*place), *Identity.of(attempt.stored)[:2])
+            kernel.require(journal is None, f"rows: {message} has succeeded, but still has its journal")
+
+    def _take_effect(self, payment: Payment, attempt: Attempt) -> None:
+        self._kernel.require(payment.effect is None, f"once: {payment} has a second effect")
+        payment.effect = attempt
+
+    # -- the application ----------------------------------------------------------------------------------------------------------
+
+    def begin_attempt(self, message: Payment, key: str, turn: Turn) -> Attempt:
+        attempt = Attempt(self._world.number(), message, turn, turn.current)
+        self._kernel.note("app", "attempt", (attempt.number, message, turn.token, self._world.plan_of(message)))
+        self._attempts[attempt.number] = self._latest[message.payee] = attempt
+        arrivals = {each.stored.seq for each in message.runs}
+        message.runs.append(attempt)
+        if message.parent is not None:
+            self._check_key(message, key)
+            if arrivals and attempt.stored.seq not in arrivals:
+                self._kernel.seen["callees run again" if message.parent.source else "callees of callees run again"] += 1
+                if len(arrivals) > message.root.requeues:
+                    self.report(f"once: {message} arrives again without a requeue")
+        return attempt
+
+    def _check_key(self, payment: Payment, key: str) -> None:
+        payment.key = payment.key or key
+        if payment.key != key:
+            self.report(f"key: {payment} has {key!r} after {payment.key!r}")
+        if (other := self._uuids.setdefault(key.split()[1], payment)) is not payment:
+            self.report(f"key: {payment} has the uuid of {other}")
+
+    def begin_payment(self, attempt: Attempt, payment: Payment) -> None:
+        self._kernel.note("app", "pays", (attempt.number, payment))
+        self._kernel.seen["outcomes given again"] += payment.effect is not None
+        for failed in () if attempt.has_ended else attempt.errors:
+            failed.is_final = True
+
+    def got_result(self, attempt: Attempt, payment: Payment, result: int) -> None:
+        self._kernel.note("app", "has paid", (attempt.number, payment))
+        attempt.paid.add(payment)
+        if payment.effect is not self._attempts[result]:
+            self.report(f"reply: {payment} returns {result}, which is not stored")
+
+    def got_error(self, attempt: Attempt, payment: Payment, error: Exception) -> None:
+        self._kernel.note("app", "has error", (attempt.number, payment))
+        attempt.errors.append(payment)
+        if "PlannedError" not in str(error) and "lost its turn" not in str(error):
+            self.report(f"reply: {payment} gets {error!r}")
+
+    def failed(self, payment: Payment) -> None:
+        self._kernel.note("app", "fails", payment)
+        self._kernel.seen["calls failed" if payment.payee else "steps failed"] += 1
+        payment.failures -= 1
+        payment.root.futile = 0
+
+    def begin_step(self, attempt: Attempt, step: Payment, key: str) -> None:
+        self._kernel.note("app", "step", (attempt.number, step))
+        self._check_key(step, key)
+        for other in step.runs:
+            self._kernel.seen["steps run again"] += 1
+            # A paused process may begin its step after its successor has.
+            first, second = sorted((other, attempt), key=lambda each: each.turn.token)
+            if step.effect is first or first.turn is second.turn or self._has_ended_in_order(first.turn):
+                self.report(f"step: {step} runs again, although the attempt {first.number} has not lost its turn meanwhile")
+        step.runs.append(attempt)
+
+    def _has_ended_in_order(self, turn: Turn) -> bool:
+        is_stored = turn.call is CallPhase.IDLE and turn._batch is None and turn._storing is None
+        return turn in self.handed_over or (is_stored and not turn.lost)
+
+    def end_step(self, attempt: Attempt, step: Payment) -> None:
+        self._kernel.seen["steps that end during a stop"] += attempt.turn.phase is TurnPhase.CLOSING
+        if step.failures:
+            step.runs.remove(attempt)
+
+    def timer_changed(self, place: Place) -> None:
+        if (latest := self._latest.get(place)) is not None and latest.message.source == "timer":
+            self._kernel.seen["timers replaced during their call"] += not latest.message.effect and bool(latest.paid)
+
+    def alerted(self, text: str) -> None:
+        """Check an error that a turn logs. `_stored` checks those about unused outcomes."""
+        if "has not run a requeued message" in text and self.duplicates:
+            self._kernel.seen["requeues that come too late"] += 1
+        elif "has ended without the outcome" not in text:
+            self.report(f"alert: an actor {text}")
+
+    def answered(self, process: str, place: Place, value: int, asks: bool, answer: Any) -> None:
+        self.payments[value].is_confirmed = answer.error is None
+
+    # -- the end ------------------------------------------------------------------------------------------------------------------
+
+    def unfinished(self) -> str:
+        """Return what must still happen, or ""."""
+        actors = self.state.actors
+        for place in self._world.places:
+            if mailbox := mailbox_of(self.state, place):
+                return f"{place} has not handled {mailbox[0]}"
+        for name in self._world.patterns:
+            if position(self.state, name, f"{name}.x") <= len(self.topics[f"{name}.x"]):
+                return f"{name} has not handled its topic"
+        if any(timers.rows for timers in actors.timers.values()):
+            return "timers are set"
+        return "the outbox has rows" if actors.outbox else "letters wait" if self._world.operator.pending else ""
+
+    def finish(self) -> None:
+        kernel = self._kernel
+        for payment in self.payments.values():
+            received = {each for each in payment.children if each.effect or (each.payee is None and each.runs)}
+            if payment.effect is not None and payment.payee is not None:
+                kernel.require(payment.effect.paid == received, f"money: {payment} has booked {payment.effect.paid}, but paid {received}")
+            elif payment.source:
+                kernel.require(not payment.is_confirmed, f"money: {payment} is lost")
+                # An outside caller has got the error, and nothing can requeue its message.
+                kernel.require(payment.source == "ask" or not received, f"money: {payment} has paid {received}, and never ends")
+        actors = self.state.actors
+        tables = (*actors.journals.all_tables(), *actors.asks.kept.values(), *actors.asks.answers.values())
+        left = [row for table in tables for _, row in table.items()]
+        left += [*actors.asks.open, *(place for actor in actors.values() for place in actor.begun)]
+        kernel.require(not left, f"rows: all messages have ended, but {left} are left")

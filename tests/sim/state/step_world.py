@@ -1,0 +1,138 @@
+"""The `steps` world: messages that pay with asks and steps, fail, and run again.
+
+An actor asks only those that follow it in `places`, so there are no circles. Each failure ends after a few attempts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from coterie.proto.record_batch import DEPLOYS
+from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS
+from tests.sim.state.ask_world import AskWorld
+from tests.sim.state.blocking import blocking
+from tests.sim.state.key_rules import Place
+from tests.sim.state.key_world import size_of
+from tests.sim.state.node import StateNode
+from tests.sim.state.step_actors import ACCOUNTS, AsyncPayer, BlockingPayer, NewAsyncPayer, NewBlockingPayer
+from tests.sim.state.step_hosts import Operator, StepProcess
+from tests.sim.state.step_rules import Leg, Payment, StepTruth
+
+ASYNC = (AsyncPayer, NewAsyncPayer)
+BLOCKING = (BlockingPayer, NewBlockingPayer)
+
+
+class StepWorld(AskWorld):
+    """One run.
+
+    Attributes:
+        classes: The old and the new version of each.
+        deploys: Whether both versions run. Otherwise the cluster begins in format 10, whose asks no deploy may change.
+    """
+
+    healing_time = 120.0
+
+    def __init__(self, seed: int, nodes: int = 3, faults: Collection[str] = ()) -> None:
+        super().__init__(seed, nodes)
+        random = self.kernel.random
+        ACCOUNTS.seed(seed)
+        names = random.choice(("k", "ka", "ka", "kl", "kab"))
+        self.classes = {name: random.choice((ASYNC, ASYNC, BLOCKING)) for name in names}
+        self.patterns = {name: f"{name}.*" for name in names if name in "ab"}
+        self.places = [(name, key) for name in names for key in ([""] if name in self.patterns else "pqr")]
+        random.shuffle(self.places)
+        self.failing = random.choice((0.05, 0.15, 0.3))
+        self.publishing = random.choice((0.0, 0.2))
+        self.upgraded = 0.5
+        self._rolls_back = False
+        self.deploys = seed % 5 != 4
+        if not self.deploys:
+            self.older = {"without_deploys": frozenset({"old"})}
+        self.operator = Operator(self)
+        self.truth: StepTruth = StepTruth(self)
+        possible = (*NODE_FAULTS, *PROCESS_FAULTS, *(CLUSTER_FAULTS if nodes > 1 else ()))
+        self.chaos.use(faults or ("kill", "deploy", *random.sample(possible, random.choice((1, 3, 6)))))
+
+    @property
+    def is_upgrading(self) -> bool:
+        return not self.deploys and self.truth.state.format < DEPLOYS
+
+    def run(self) -> None:
+        with blocking():
+            super().run()
+
+    def _begin(self) -> None:
+        super()._begin()
+        if self.older:
+            self.kernel.after(self.kernel.between(0.0, 2.0), self._upgrade)
+
+    def _upgrade(self) -> None:
+        if not (self.truth.state.actors.asks.open or self.healing):
+            self.kernel.after(0.01, self._upgrade)
+            return
+        self.older = {}
+        for node in self.nodes.values():
+            node.step()
+
+    def new_process(self, node: StateNode, name: str) -> StepProcess:
+        return StepProcess(node, name)
+
+    def duration(self) -> float:
+        """Return the seconds for a step. The longest exceed `LEAVING_WAIT`, but not the grace."""
+        return self.kernel.random.choice((0.002,) * 6 + (() if self.healing else (0.1, 0.3, 0.3, 0.6, 2.7))) * self.kernel.between(0.8, 1.0)
+
+    # -- payments -----------------------------------------------------------------------------------------------------------------
+
+    def new_root(self, place: Place, source: str) -> Payment:
+        return self._add(Payment(self.number(), place, source))
+
+    def _add(self, payment: Payment) -> Payment:
+        if self.kernel.chance(self.failing):
+            payment.failures = self.kernel.random.choice((1, 1, 2, 3))
+            payment.fails_before = self.kernel.random.randrange(4)
+        self.truth.payments[payment.value] = payment
+        return payment
+
+    def plan_of(self, message: Payment) -> list[list[Leg]]:
+        if message.plan is None:
+            stages = self.kernel.random.choice((1, 1, 2) if message.source else (0, 0, 1))
+            can_pay = not self.is_upgrading or self._payees_of(message)
+            message.plan = [self._stage(message) for _ in range(stages if can_pay else 0)]
+        return message.plan
+
+    def _stage(self, message: Payment) -> list[Leg]:
+        choice = self.kernel.random.choice
+        legs = 1 if self.is_upgrading else choice((1, 1, 2, 3) if message.source else (1, 1, 2))  # format 10 keeps no order
+        return [[self._payment(message) for _ in range(choice((1, 2)))] for _ in range(legs)]
+
+    def _payees_of(self, message: Payment) -> list[Place]:
+        return [place for place in self.places[self.places.index(message.payee) + 1 :] if place[0] in self.truth.state.actors]
+
+    def _payment(self, message: Payment) -> Payment:
+        kernel = self.kernel
+        payees = self._payees_of(message)
+        payee = kernel.random.choice(payees) if payees and (self.is_upgrading or kernel.chance(0.65)) else None
+        payment = self._add(Payment(self.number(), payee, parent=message, name=f"pay {len(message.children)}", has_id=kernel.chance(0.2)))
+        message.children.append(payment)
+        if payee is not None and kernel.chance(0.3):
+            payment.refund = self._payment(message)
+        return payment
+
+    def _client(self) -> None:
+        kernel = self.kernel
+        if self.healing:
+            return
+        kernel.after(kernel.between(0.0, 3.0), self._client)
+        place = min(self.target(), self.target(), key=self.places.index)  # the early ones have more callees
+        if place[0] in self.patterns and place[0] in self.truth.state.actors and kernel.chance(0.6):
+            self.publish(f"{place[0]}.x", b"%d" % self.new_root(place, "topic").value)
+        elif processes := self.processes():
+            root = self.new_root(place, "ask" if kernel.chance(0.15) else "tell")
+            kernel.random.choice(processes).call(place, root.value, root.source == "ask")
+
+
+def run(seed: int, nodes: int = 0, faults: Collection[str] = ()) -> StepWorld:
+    """Run one seed; raises InvariantViolated if a guarantee is violated."""
+    world = StepWorld(seed, nodes or size_of(seed), faults)
+    world.run()
+    return world
