@@ -66,7 +66,7 @@ class Outcome(NamedTuple):
 
 
 class KeyDetails(NamedTuple):
-    """For operators. `KeyReport` can't grow, since processes of 0.7.0 would refuse it."""
+    """For operators. `KeyReport` can't grow, since 0.7.0 would refuse it."""
 
     report: KeyReport
     outcomes: list[Outcome]

@@ -14,7 +14,10 @@ from coterie.actors.buffer.contract import BufferWrite, NewState, StateHead, Sto
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.commands.sessions import StateSessions
 from coterie.actors.disk.data_dir import DataDir
+from coterie.actors.maintenance.check import inspect
 from coterie.actors.maintenance.pending import replayed
+from coterie.actors.maintenance.salvage.build import build
+from coterie.actors.maintenance.salvage.losses import Loss
 from coterie.actors.maintenance.stopped import stopped_node
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState
@@ -131,6 +134,19 @@ def damage(path: Path, prefix: bytes, text: bytes = b"", table: str = "rows 0", 
     """Change the last byte of the first row with this prefix and this text."""
     key, value = next(row for row in rows(path, part, table) if row[0].startswith(prefix) and text in row[1])
     change(path, part, table, key, value[:-1] + bytes([value[-1] ^ 1]))
+
+
+def salvaged(path: Path) -> tuple[Path, list[Loss]]:
+    (new := path.with_name("new")).mkdir()
+    losses = build(path, path / "buffer", new)
+    assert not inspect(new).damage
+    return new, losses
+
+
+def remove(path: Path, letters: bytes, text: bytes = b"") -> None:
+    for key, value in list(rows(path, "buffer", "rows 0")):
+        if key[0] in letters and text in value:
+            change(path, "buffer", "rows 0", key, None)
 
 
 @contextmanager

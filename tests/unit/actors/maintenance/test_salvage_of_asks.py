@@ -10,8 +10,7 @@ import pytest
 from coterie.actors.maintenance.check import inspect
 from coterie.actors.maintenance.delete_actor import delete_actor
 from coterie.actors.maintenance.pending import replayed
-from coterie.actors.maintenance.salvage.build import build
-from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
+from coterie.actors.maintenance.salvage.losses import Unsalvageable
 from coterie.actors.maintenance.stopped import stopped_node
 from coterie.actors.maintenance.stores import read_entries
 from coterie.actors.state.actors.asks import Party
@@ -22,8 +21,7 @@ from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import text_key
 from coterie.proto.record_batch import KEY_HEADER
 from tests.support.cores.keys import Carts
-from tests.support.cores.salvaging import History, damage, state_in
-from tests.support.cores.stored import change, rows
+from tests.support.cores.salvaging import History, damage, remove, salvaged, state_in
 
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_readers")]
 
@@ -59,19 +57,6 @@ class Shop(History):
         actors = self.state.actors
         command = Checkpoint(name, actors.holder(name).token, actors[name].revision, None, handled, {}, {}, list(outputs), "letters")
         self.do(command._replace(**fields))
-
-
-def salvaged(path: Path) -> tuple[Path, list[Loss]]:
-    (new := path.with_name("new")).mkdir()
-    losses = build(path, path / "buffer", new)
-    assert not inspect(new).damage
-    return new, losses
-
-
-def remove(path: Path, letters: bytes, text: bytes = b"") -> None:
-    for key, value in list(rows(path, "buffer", "rows 0")):
-        if key[0] in letters and text in value:
-            change(path, "buffer", "rows 0", key, None)
 
 
 def test_a_snapshot_has_the_answers_and_the_edges() -> None:

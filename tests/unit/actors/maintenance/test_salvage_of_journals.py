@@ -11,9 +11,8 @@ from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import text_key
 from tests.support.cores.journals import ADA, BOB, TILL, Calls, left_in
 from tests.support.cores.keys import Carts
-from tests.support.cores.salvaging import History, damage, state_in
+from tests.support.cores.salvaging import History, damage, remove, salvaged, state_in
 from tests.support.cores.stored import change, rows
-from tests.unit.actors.maintenance.test_salvage_of_asks import remove, salvaged
 
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_readers")]
 EVE = Party("cart", "eve")
