@@ -146,19 +146,28 @@ def _in_object(shape: Shape, given: dict[str, object]) -> Iterator[_Unknown]:
     for key, part in given.items():
         if key in known:
             yield from _search(known[key], part)
-        elif not (is_model(shape.cls) and shape.cls.model_config.get("extra") == "allow"):
+        elif not (is_model(shape.cls) and _model_has(shape, given, key)):
             yield shape.cls, key if _FIELD_NAME.fullmatch(key) else OTHER
+
+
+def _model_has(shape: Shape, given: dict[str, object], key: str) -> bool:
+    """Return whether a model keeps a key that is no field, or computes the same value."""
+    for name, info in getattr(shape.cls, "model_computed_fields", {}).items():
+        if key in (name, info.alias):
+            with ignoring_errors():  # the application's property can raise anything
+                model: Any = TagReader().read(shape, None, write(given))
+                return bool(model.model_dump(mode="json", include={name}, by_alias=False)[name] == given[key])
+            return False
+    return bool(shape.cls.model_config.get("extra") == "allow")
 
 
 @lru_cache(maxsize=4096)
 def _known_keys(shape: Shape) -> dict[str, Shape]:
-    """Return the type for each key that a class reads, or computes itself."""
+    """Return the type for each key that a class reads."""
     cls = shape.cls
     known = {tags.CLASS: ANY}
     if is_struct(cls) and cls.__struct_config__.tag_field is not None:
         known[cls.__struct_config__.tag_field] = ANY
-    for name, info in getattr(cls, "model_computed_fields", {}).items():
-        known[name] = known[info.alias or name] = ANY
     for name, info in (cls.model_fields if is_model(cls) else getattr(cls, "__pydantic_fields__", {})).items():
         inner = shape.fields[name].shape if name in shape.fields else ANY
         known[name] = known[info.serialization_alias or name] = inner
