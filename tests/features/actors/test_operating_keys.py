@@ -360,3 +360,4 @@ def test_messages_wait_until_an_operator_gives_the_first_state(node: LocalNode, 
     command = ["actors", "replace", "invoices", str(file), "--addr", node.ref.addresses()["http"], *(["--key", key] if key else [])]
     eventually(lambda: clusterctl(*command).returncode == 0)  # the cluster learns of the need from the first failed start
     assert invoices.ask(Invoices.take) == 5002
+    assert "Traceback" not in caplog.text

@@ -294,9 +294,12 @@ class NamedRunner(Tenure, Performer):
 
     def _give_up(self, condition: Condition, what: str, error: BaseException) -> None:
         self.gave_up = True
-        self.warn(condition, f"{what}, and passes its turn on: {describe(error)}", error if error.__traceback__ else None)
+        needs_state = isinstance(error, NoFirstState)
+        self.warn(
+            condition, f"{what}, and passes its turn on: {describe(error)}", error if error.__traceback__ and not needs_state else None
+        )
         with self.mutex:
-            self._turn.needs_state = isinstance(error, NoFirstState)
+            self._turn.needs_state = needs_state
             self._turn.failed(error)
             self._turn.report(condition)
             self.leave()
