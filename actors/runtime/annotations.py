@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+from abc import ABC, ABCMeta
 from functools import partial
 from types import GenericAlias, new_class
 from typing import Any, Generic, cast, get_args
@@ -19,8 +20,22 @@ else:
     written_annotations = inspect.get_annotations
 
 
+class WithoutABC(ABCMeta):
+    """Leaves the empty class `ABC` out of the method resolution order of one class.
+
+    Its generic subclasses then combine with mixins that have `ABC` and `Generic` in either order. Abstract methods need only `ABCMeta`.
+    """
+
+    def mro(cls) -> list[type]:
+        order = [base for base in super().mro() if base is not ABC]
+        # This metaclass would conflict with that of `Protocol`, and with the application's own.
+        # It leaves at once, because Python turns off its cache of attributes for a class that still has a custom `mro`.
+        cast(Any, cls).__class__ = ABCMeta
+        return order
+
+
 class Parameterized:
-    """Stands for `Generic` in a class that also derives from `ABC`.
+    """Stands for `Generic` in a class that also derives from one of pykka.
 
     A class with both would fix their order, so it could not be combined with the mixins that have the other order.
     """

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import threading
 import uuid
 from collections.abc import Awaitable
@@ -13,14 +12,16 @@ import pykka
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.handler import Record
 from coterie.actors.runtime.on_demand import OnDemand
-from coterie.actors.service.actors.inside.call import GuardedState, Inbox, open_call
+from coterie.actors.service.actors.inside.call import Inbox, open_call
 from coterie.actors.service.actors.inside.node import ActorNode, AsyncActorNode
 from coterie.actors.service.actors.inside.timers import Timers
 
 if TYPE_CHECKING:
+    from abc import ABCMeta as WithoutABC
     from typing import Generic
 else:
     from coterie.actors.runtime.annotations import Parameterized as Generic
+    from coterie.actors.runtime.annotations import WithoutABC
 
 S = TypeVar("S")
 
@@ -53,16 +54,6 @@ class StatefulActor(Generic[S]):
     def _create_actor_inbox() -> Any:
         return Inbox()
 
-    if not TYPE_CHECKING:
-        state = GuardedState()
-
-        def __init_subclass__(cls, **kwargs: object) -> None:
-            super().__init_subclass__(**kwargs)
-            own = [vars(base)["state"] for base in cls.__mro__ if base is not StatefulActor and "state" in vars(base)]
-            # A value would hide the guard, and the guard would hide the attribute of a later base class.
-            if own and not (hasattr(own[0], "__get__") and own[0] is inspect.getattr_static(cls, "state")):
-                cls.state = own[0] if hasattr(own[0], "__get__") else GuardedState(own[0])
-
     @classmethod
     def start(cls, *args: object, **kwargs: object) -> Never:
         """Raise InvalidRequest, because only the cluster starts such an actor."""
@@ -85,7 +76,7 @@ class StatefulActor(Generic[S]):
         open_call(vars(self)["actor_inbox"], "delete_key").delete_key()
 
 
-class ClusterActor(StatefulActor[S], pykka.ThreadingActor):
+class ClusterActor(StatefulActor[S], pykka.ThreadingActor, metaclass=WithoutABC):
     """An actor whose state survives its host. Register the class, with a name.
 
     A call of a public method is a message, and `on_receive` gets all others. A message's change of `state`, its reply and all that it sends
@@ -119,7 +110,7 @@ else:
     _ActorWithCoroutines = pykka.ThreadingActor
 
 
-class AsyncClusterActor(StatefulActor[S], _ActorWithCoroutines):
+class AsyncClusterActor(StatefulActor[S], _ActorWithCoroutines, metaclass=WithoutABC):
     """A `ClusterActor` whose methods and hooks may be coroutines.
 
     It runs on the event loop of `async` tasks, and handles one message at a time, also across `await`. A call that has lost its turn, or

@@ -25,6 +25,8 @@ KEYS: Final = "coterie.keys/"  # begins the lock with which a process offers slo
 
 # These limits are part of the protocol, since nodes with other limits would give other results.
 MAX_DATA: Final = 1 << 20  # bytes of a state, a message or a reply
+# Bytes of a state that a deploy has enlarged, from format 11 on. It must fit into one request with all the asks of a call.
+MAX_GROWN_STATE: Final = 2 << 20
 LARGE_STATE: Final = MAX_DATA * 4 // 5  # bytes above which the status warns
 MAX_MAIL: Final = 256  # messages in one command
 MAX_OUTPUTS: Final = 1 << 17  # in one command
@@ -53,6 +55,7 @@ Name = Annotated[str, Meta(min_length=1, max_length=MAX_NAME)]
 Key = Annotated[str, Meta(min_length=1, max_length=MAX_KEY)]
 Text = Annotated[str, Meta(max_length=4096)]
 Data = Annotated[bytes, Meta(max_length=MAX_DATA)]
+State = Annotated[bytes, Meta(max_length=MAX_GROWN_STATE)]
 Number = Annotated[int, Meta(ge=0, le=1 << 62)]
 Seconds = Annotated[int, Meta(ge=0, le=1 << 20)]
 Ticket = Annotated[bytes, Meta(max_length=16)]  # identifies a message for repeats and for its reply. Empty: nothing does
@@ -353,7 +356,7 @@ class Checkpoint(NamedTuple):
     actor: Name
     token: Number
     follows: Number  # the actor's revision before these messages
-    state: Data | None  # None: unchanged
+    state: State | None  # None: unchanged
     handled: Number  # the last message of the mailbox
     positions: dict[Name, Number]  # {topic: next record}
     replies: dict[Number, Output]  # by the number of the message
@@ -385,7 +388,7 @@ class KeyCommit(NamedTuple):
     grant: Number
     number: Number  # among the commits of that grant, from 1. It makes a repeat harmless
     handled: Number  # how many messages
-    state: Data | None
+    state: State | None
     replies: dict[Number, Output]
     outputs: Annotated[list[Output], Meta(max_length=MAX_OUTPUTS)]
     timers: tuple[TimerChange, ...] = ()
@@ -586,6 +589,8 @@ def _needs_format_11(command: tuple[object, ...]) -> bool:
     for part in (command, *command.commits) if isinstance(command, KeyCommits) else (command,):
         kind = type(part)
         if kind in _FIELDS_IN_10 and part[_FIELDS_IN_10[kind] :] != _LATER_DEFAULTS[kind]:
+            return True
+        if isinstance(part, (Checkpoint, KeyCommit)) and len(part.state or b"") > MAX_DATA:
             return True
     return isinstance(command, _OF_FORMAT_11)
 

@@ -12,17 +12,17 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Any, Protocol
 
-from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
+from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.service import payloads
 from coterie.actors.service.actors.encoding.codec import ANY_JSON
 from coterie.actors.service.actors.encoding.defaults import is_constant
-from coterie.actors.service.calls.actor_call import warn_once
 from coterie.actors.service.payloads.exact import ExactCodec
 from coterie.actors.service.payloads.exact.containers import declared
 from coterie.actors.service.payloads.exact.differences import Differences, Snapshot
 from coterie.actors.service.payloads.exact.tags import lost_paths
-from coterie.actors.state.actors.commands import MAX_DATA, NO_STATE, STATE_IS_LOST
+from coterie.actors.state.actors.commands import MAX_DATA, MAX_GROWN_STATE, NO_STATE, STATE_IS_LOST
 from coterie.proto.tagged_json import TAG_KEY, is_unmarked
+from coterie.transport.interruptions import raise_if_interrupted
 
 
 class NoFirstState(InvalidRequest):
@@ -31,13 +31,14 @@ class NoFirstState(InvalidRequest):
 
 class KnowsFormat(Protocol):
     has_format_10: bool
+    has_format_11: bool
 
 
 class StateMemory:
     """The codec's memory of one instance's state.
 
     Args:
-        cluster: The engine. None: no node of 0.6.0 remains.
+        cluster: The engine. None: no node of an earlier version remains.
     """
 
     __slots__ = ("cluster", "data", "for_0_6", "snapshot")
@@ -48,6 +49,11 @@ class StateMemory:
         self.snapshot: Snapshot | None = None
         self.data = b""
         self.for_0_6 = False
+
+    @property
+    def cap(self) -> int:
+        """The bytes of the largest state that the cluster stores."""
+        return MAX_GROWN_STATE if self.cluster is None or self.cluster.has_format_11 else MAX_DATA
 
 
 def encode_given(codec: StateCodec | None, state: object) -> bytes:
@@ -77,7 +83,7 @@ class StateCodec:
                 f"{self._shape}() gives no first state: {error}; give each field a default, or set self.state in the constructor"
             ) from None
 
-    def encode(self, state: object, memory: StateMemory | None = None) -> tuple[bytes, object]:
+    def encode(self, state: object, memory: StateMemory | None = None, room: int = MAX_DATA) -> tuple[bytes, object]:
         """Return the JSON, and the state with which the actor continues.
 
         That is a copy if the state has one object in two places, since a successor has two. Raises InvalidRequest.
@@ -86,7 +92,7 @@ class StateCodec:
         for_0_6 = memory.cluster is not None and not memory.cluster.has_format_10
         if memory.snapshot is not None and memory.for_0_6 == for_0_6 and memory.snapshot.matches(state):
             return memory.data, state
-        memory.data, state, memory.snapshot = self._exact.write(state, for_0_6, before=memory.snapshot)
+        memory.data, state, memory.snapshot = self._exact.write(state, for_0_6, before=memory.snapshot, room=room)
         memory.for_0_6 = for_0_6
         return memory.data, state
 
@@ -106,23 +112,14 @@ class StateCodec:
         """Return whether a state has changed since it was encoded as `data`."""
         with contextlib.suppress(InvalidRequest):
             # A set that a rollback has restored may have another order.
-            return self.encode(state, memory)[0] != data and bool(Differences(state, self.decode(data), "").loss)
+            return self.encode(state, memory, max(len(data), MAX_DATA))[0] != data and bool(Differences(state, self.decode(data), "").loss)
         return True
 
-    def within_limit(self, data: bytes, before: bytes, stored: bytes | None) -> bytes:
-        """Return what to store for a state that a call has left too large.
-
-        New fields can take a state over the limit while it loads, and it must still be able to shrink. Raises PayloadTooLarge.
-
-        Args:
-            before: The state's JSON before the call.
-        """
-        remedy = 'remove old items in the same call, or divide the data among more keys, with each="key"'
-        if stored is not None and len(before) > MAX_DATA:
-            warn_once(f"a state of the type {self._shape} is too large to store its new defaults or its migration; {remedy}")
-            if len(shorter := stored if data == before else self._exact.without_new_defaults(data, stored)) <= MAX_DATA:
-                return shorter
-        raise PayloadTooLarge(f"the state has {len(data):,} bytes, and the limit is {MAX_DATA:,}; {remedy}")
+    def glimpse(self, state: object) -> bytes:
+        """Encode a state that a call may have half changed. It never warns or raises."""
+        with contextlib.suppress(InvalidRequest):
+            return self._exact.untagged(state) or self._exact.unchecked(state)
+        return b""
 
     def encode_unloaded(self, state: object) -> bytes:
         """Encode a state that may have plain JSON in place of instances."""
@@ -132,7 +129,7 @@ class StateCodec:
 
     def _exact_or_plain(self, state: object) -> bytes:
         with contextlib.suppress(InvalidRequest):
-            return self._exact.write(state).data
+            return self._exact.write(state, room=MAX_GROWN_STATE).data
         return payloads.encode(state)  # it may be an instance of an earlier class
 
     def _encode_keeping_key(self, migrated: object) -> bytes:
@@ -158,11 +155,14 @@ class StateCodec:
         except UndecodablePayload:
             plain = ANY_JSON(data)
         try:
-            migrated = migrate(plain)
-        except KeyError:  # a migration for older states doesn't find their fields in a newer one
+            return self._migrated(data, migrate(plain), only_reads)
+        except Exception as error:  # a migration for older states can fail in any way on a newer one
+            raise_if_interrupted(error)
             with contextlib.suppress(UndecodablePayload):
                 return self._whole(data, only_reads)
             raise
+
+    def _migrated(self, data: bytes, migrated: object, only_reads: bool) -> object:
         try:
             return self._whole(self._encode_keeping_key(migrated) if is_unmarked(data) else self.encode_unloaded(migrated), only_reads)
         except UndecodablePayload as error:
@@ -174,6 +174,6 @@ class StateCodec:
         state = self.decode(data)
         lost = self._exact.lost_paths(data, state)
         # If the data also lacks a field of this type, that may have been renamed, and its default would be wrong.
-        if lost and (not ignores_new or lost_paths(self._exact.write(state).data, data)):
+        if lost and (not ignores_new or lost_paths(self._exact.write(state, room=MAX_GROWN_STATE).data, data)):
             raise UndecodablePayload(f"it would lose the field {lost[0].removeprefix('.')!r:.200}")
         return state

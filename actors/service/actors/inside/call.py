@@ -5,11 +5,12 @@ A context variable says to which call the running code belongs, so child tasks a
 
 from __future__ import annotations
 
+import inspect
 import queue
 import threading
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import pykka
 from pykka.messages import _ActorStop
@@ -61,7 +62,7 @@ class ActorCall:
         on_late_read: Called when a task that has outlived the call gets the state.
     """
 
-    def __init__(self, actor_class: type, inbox: Inbox, key: str, has_message: bool, on_late_read: Callable[[], object]) -> None:
+    def __init__(self, actor_class: type, inbox: Inbox, key: str, has_message: bool, on_late_read: Callable[[object], object]) -> None:
         self.on_late_read = on_late_read
         self.key = key
         self.has_message = has_message
@@ -86,12 +87,14 @@ class ActorCall:
                 "await a task inside its call, or start it in on_start"
             )
 
-    def note_read(self) -> None:
+    def note_read(self, state: object) -> None:
         """Raise if the running code may not use the state that it has just read."""
         if self._stage is _Stage.SUCCEEDED:
-            self.on_late_read()
+            self.on_late_read(state)
         elif self._stage is _Stage.FAILED:
             self._refuse_if_failed("its changes of the state are undone")
+        elif self.inbox.late_change is not None:  # before this call makes changes of its own
+            self.inbox.check_late_change(self.actor_class)
 
     def set_state(self, actor: object, state: object) -> None:
         """Replace the state, but never the one that this call's rollback has restored."""
@@ -158,12 +161,20 @@ class Inbox:
     Attributes:
         arrived: Called after each message, for a receiver that can't block.
         refuses: Whether it belongs to a key, which another process may run at any time.
+        late_change: Says whether the state has changed since a task of an earlier call has read it.
     """
 
     def __init__(self) -> None:
         self._queue: queue.SimpleQueue[Envelope] = green.new_queue()  # each key has one, and a `Queue` is twenty objects
         self.arrived: Callable[[], object] = lambda: None
         self.refuses = False
+        self.late_change: Callable[[], bool] | None = None
+
+    def check_late_change(self, actor_class: type) -> None:
+        has_changed = self.late_change
+        self.late_change = None
+        if has_changed is not None and has_changed():
+            warn_of_late_change(actor_class)
 
     def get(self) -> Envelope:
         return self._queue.get()
@@ -192,16 +203,14 @@ class GuardedState:
     """
 
     def __init__(self, *first: object) -> None:
-        self._first = first
+        self.first = first
 
     def __get__(self, actor: object, owner: type) -> object:
-        if not self._first and (actor is None or "state" not in vars(actor)):
+        state = ... if actor is None else vars(actor).get("state", ...)  # before the check: a rollback marks its call, and then restores
+        if state is ... and (state := next(iter(_declared_states(owner)), ...)) is ...:
             raise AttributeError(f"{owner.__name__} has no state yet")
-        if actor is None:
-            return self._first[0]
-        state = vars(actor).get("state", *self._first)  # before the check, since a rollback marks its call and then restores
-        if (call := current_call(vars(actor).get("actor_inbox"))) is not None:
-            call.note_read()
+        if actor is not None and (call := current_call(vars(actor).get("actor_inbox"))) is not None:
+            call.note_read(state)
         return state
 
     def __set__(self, actor: object, state: object) -> None:
@@ -209,6 +218,30 @@ class GuardedState:
             vars(actor)["state"] = state
         else:
             call.set_state(actor, state)
+
+    def __delete__(self, actor: object) -> None:
+        self.__get__(actor, type(actor))  # for its checks
+        vars(actor).pop("state", None)
+
+
+def _declared_states(cls: type) -> list[object]:
+    """Return the application's class attributes with the name `state`, in order."""
+    found = [vars(base)["state"] for base in cls.__mro__ if "state" in vars(base)]
+    return [value for each in found for value in (each.first if isinstance(each, GuardedState) else [each])]
+
+
+def guard_state(cls: Any) -> None:
+    """Give a class its guard, unless its state is a property or a slot.
+
+    This waits for an instance, because a decorator such as `attrs.define` would take the guard for a default.
+    """
+    if hasattr(vars(cls).get("state"), "__get__"):
+        return
+    declared = _declared_states(cls)[:1]
+    if not declared or not hasattr(declared[0], "__get__"):
+        cls.state = GuardedState(*declared) if "state" in vars(cls) else GuardedState()
+    elif inspect.getattr_static(cls, "state") is not declared[0]:  # the guard of an earlier base class hides it
+        cls.state = declared[0]
 
 
 def current_call(inbox: object) -> ActorCall | None:

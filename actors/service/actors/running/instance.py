@@ -26,13 +26,13 @@ from coterie.actors.service.actors.encoding.failures import unstorable
 from coterie.actors.service.actors.encoding.methods import MethodCall, never_awaited
 from coterie.actors.service.actors.encoding.outputs import Sent
 from coterie.actors.service.actors.encoding.state import StateCodec, StateMemory
-from coterie.actors.service.actors.inside.call import ActorCall, Keeper, current_call, open_call
+from coterie.actors.service.actors.inside.call import ActorCall, Keeper, current_call, guard_state, open_call
 from coterie.actors.service.actors.inside.node import ActorNode, AsyncActorNode
 from coterie.actors.service.actors.inside.timers import Timers
 from coterie.actors.service.actors.turns.turn import Effects
 from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change, warn_of_lost_context
 from coterie.actors.service.link import Link
-from coterie.actors.state.actors.commands import MAX_DATA, Output, TimerChange, size_of
+from coterie.actors.state.actors.commands import MAX_DATA, MAX_GROWN_STATE, Output, TimerChange, size_of
 
 MAX_SENT: Final = 12 << 20  # bytes that one call may send. With the rest of its checkpoint, they must fit into one request
 
@@ -61,7 +61,7 @@ class Instance:
     Args:
         stored: The stored state, if there is one.
         link, send: For `self.node`.
-        memory: A new one, for this instance alone. None: no node of 0.6.0 remains.
+        memory: A new one, for this instance alone. None: no node of an earlier version remains.
         key: "" for a named actor.
         keeper: For the asks and steps of its calls. None: they make none.
     """
@@ -90,6 +90,8 @@ class Instance:
         name = definition.cls.__name__
         if self._codec is None and stored is not None:
             raise InvalidRequest(f"the actor has a stored state, but {name} is no ClusterActor; use another name, or delete the actor")
+        if self._codec is not None:
+            guard_state(definition.cls)
         self.actor: Any = definition.create()
         if not hasattr(self.actor, "actor_inbox"):
             raise InvalidRequest(f"{name} has no actor_ref; call super().__init__() in its __init__")
@@ -126,7 +128,21 @@ class Instance:
             if self._key:
                 raise UnreadableState(describe(error)) from error
             raise
-        self._state, actor.state = codec.encode(state, self._memory)
+        self._state, actor.state = codec.encode(state, self._memory, self._memory.cap)
+
+    def _room(self) -> int:
+        """Return the bytes that the state may have after the current call.
+
+        A deploy can take a stored state over the limit while it loads. It may then keep its size.
+        """
+        return MAX_DATA if len(self._state) <= MAX_DATA or self._stored is None else min(len(self._state), self._memory.cap)
+
+    def _too_large(self, state: bytes) -> PayloadTooLarge:
+        limit = f"{MAX_DATA:,}"
+        if self._stored is not None and len(self._state) > MAX_DATA:
+            limit += f" (a state that a deploy has enlarged may keep its size, up to {MAX_GROWN_STATE:,} with version 0.8.0 on all nodes)"
+        remedy = 'remove old items in the same call, or divide the data among more keys, with each="key"'
+        return PayloadTooLarge(f"the state has {len(state):,} bytes, and the limit is {limit}; {remedy}")
 
     def send(self, outputs: list[Output]) -> bool:
         """Add outputs to the caller's call. Returns False if it is outside any."""
@@ -138,13 +154,17 @@ class Instance:
     def take_generated(self) -> bytes | None:
         """Return the state before the current call, if a repeat could find another one.
 
-        The caller must store it.
+        The caller must store it. Raises PayloadTooLarge.
         """
         assert self._codec is not None
-        if self._state == self._stored or len(self._state) > MAX_DATA:
+        if self._state == self._stored:
             return None
         if self._stored is None and not self._has_own_first_state and self._codec.has_constant_first:  # a question leaves no key
             return None
+        if len(self._state) > self._room():
+            raise unstorable(
+                PayloadTooLarge(f"a call can make no ask or step until its state is stored, but {self._too_large(self._state)}")
+            )
         self._stored = self._state
         return self._state
 
@@ -212,12 +232,19 @@ class Instance:
         self._in_call = True
         return ActorCall(self._definition.cls, self.actor.actor_inbox, self._key, work.record is not None, self._note_late_read)
 
-    def _note_late_read(self) -> None:
+    def _note_late_read(self, state: object) -> None:
         """Check the state once the reading task has had its chance to change it."""
-        if not self._was_read_late:
-            self._was_read_late = True
-            with contextlib.suppress(RuntimeError, KeyError):  # a thread has no loop, so the next call checks
+        assert self._codec is not None
+        inbox = self.actor.actor_inbox
+        with contextlib.suppress(RuntimeError, KeyError):  # a thread has no loop, so the next call checks
+            if not self._in_call and not self._was_read_late:
+                self._was_read_late = True
                 sys.modules["asyncio"].get_running_loop().call_soon(self._check_unchanged, context=Context())
+            elif self._in_call and self._definition.is_async and inbox.late_change is None:
+                sys.modules["asyncio"].get_running_loop().call_soon(inbox.check_late_change, self._definition.cls)
+                glimpse = partial(self._codec.glimpse, state)
+                before = glimpse()  # with the changes that the running call has made so far
+                inbox.late_change = lambda: glimpse() != before
 
     def _check_unchanged(self) -> None:
         assert self._codec is not None
@@ -229,30 +256,34 @@ class Instance:
     def _commit(self, call: ActorCall, work: Work, result: object) -> Effects:
         assert self._codec is not None
         call.close()
+        room = self._room()
         try:
             reply = _reply(work, result)
-            state, self.actor.state = self._codec.encode(self.actor.state, self._memory)
-            is_too_large = len(state) > MAX_DATA and not call.deletes
-            storable = self._codec.within_limit(state, self._state, self._stored) if is_too_large else state
+            state, self.actor.state = self._codec.encode(self.actor.state, self._memory, room)
+            fits = len(state) <= room
+            # A start that changes nothing must succeed, or no message could shrink the state.
+            if not fits and not call.deletes and not (self._stored and state == self._state and work == self.start):
+                raise self._too_large(state)
         except (InvalidRequest, PayloadTooLarge) as error:
             unstorable(error)
             raise
-        if (size := sum(map(size_of, call.outputs)) + sum(map(size_of, call.timers))) > MAX_SENT:
-            raise PayloadTooLarge(f"one call has sent {size:,} bytes, and the limit is {MAX_SENT:,}; divide the work among messages")
+        most = MAX_SENT - (room - MAX_DATA)  # an enlarged state travels in the same request
+        if (size := sum(map(size_of, call.outputs)) + sum(map(size_of, call.timers))) > most:
+            raise PayloadTooLarge(f"one call has sent {size:,} bytes, and the limit is {most:,}; divide the work among messages")
         self.actor.record = None
         self._in_call = False
         call.release(None)
         # Without an `on_start` of its own, a start shows nothing. The earlier code can then still load the state.
         shows = getattr(work.function, "__func__", None) is not pykka.Actor.on_start
-        changed = self._stored is None or (shows and storable != self._stored)
+        changed = self._stored is None or (shows and fits and state != self._stored)
         if self._key and self._stored is None:  # a question to an unknown key leaves nothing
             changed = state != self._state or any(each.data is not None for each in call.timers)
         self._state = state
         if changed:
-            self._stored = storable
+            self._stored = state
         if call.deletes:
             return Effects(None, call.outputs, reply, deletes=True)
-        return Effects(storable if changed else None, call.outputs, reply, call.timers)
+        return Effects(state if changed else None, call.outputs, reply, call.timers)
 
     def _roll_back(self, call: ActorCall, error: BaseException) -> None:
         self.actor.record = None

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.service import payloads
 from coterie.actors.service.payloads.exact.containers import has_defaults
-from coterie.actors.service.payloads.exact.defaults import omits_defaults, warn_of_shared_attributes, without_added
+from coterie.actors.service.payloads.exact.defaults import omits_defaults, warn_of_shared_attributes
 from coterie.actors.service.payloads.exact.differences import Differences, Snapshot, Written
 from coterie.actors.service.payloads.exact.simple import SimpleWriter
 from coterie.actors.service.payloads.exact.tag_reader import TagReader, check_readable
@@ -141,31 +141,26 @@ class ExactCodec:
             return []
         return [] if (again := self.unchecked(value)) == data else lost_paths(data, again)
 
-    def without_new_defaults(self, data: bytes, stored: bytes) -> bytes:
-        """Leave out the defaults that `stored` lacks, if they come back the same."""
-        with contextlib.suppress(UndecodablePayload, InvalidRequest):
-            shorter = without_added(data, stored, self.write(self.decode(stored)).data)
-            shorter = shorter if is_unmarked(data) else marked(shorter)
-            differences = Differences(self.decode(data), self.decode(shorter), self._noun)
-            if not differences.loss and not differences.conversions:
-                return shorter
-        return data
-
-    def write(self, value: object, for_0_6: bool = False, outlasts_code: bool = True, before: Snapshot | None = None) -> Written:
+    def write(
+        self, value: object, for_0_6: bool = False, outlasts_code: bool = True, before: Snapshot | None = None, room: int = 0
+    ) -> Written:
         """Encode a value, and warn once of each conversion. Raises InvalidRequest.
 
         Args:
             for_0_6: Use no tags if version 0.6.0 accepts the value.
             outlasts_code: Name the members of a union even if their fields tell them apart today.
             before: The snapshot of an earlier version of the value.
+            room: The bytes that this value may have, if those are more than the limit.
         """
-        if (simple := self._if_simple(value, for_0_6, before)) is not None:
+        room = room or self._limit
+        simple = self._if_simple(value, for_0_6, before)
+        if simple is not None and len(simple.data) <= room:  # otherwise it may fit without its tags
             return simple
-        written = self._best(value, for_0_6, outlasts_code)
+        written = self._best(value, for_0_6, outlasts_code, room)
         if written.differences.unset:
             for instance, name in written.differences.unset:
                 vars(instance)[name] = getattr(instance, name)
-            written = self._best(value, for_0_6, outlasts_code)
+            written = self._best(value, for_0_6, outlasts_code, room)
         for path, text in written.differences.conversions.items():
             if path not in self._warned and len(self._warned) < _MAX_WARNINGS:
                 self._warned.add(path)
@@ -174,7 +169,7 @@ class ExactCodec:
             return Written(written.data, written.copy, None)
         return Written(written.data, value, written.differences.snapshot() if self._is_state else None)
 
-    def _best(self, value: object, for_0_6: bool, outlasts_code: bool) -> _Compared:
+    def _best(self, value: object, for_0_6: bool, outlasts_code: bool, room: int) -> _Compared:
         data = self.untagged(value)
         plain = self._if_whole(value, data, self.decode)
         if plain is not None:
@@ -192,7 +187,8 @@ class ExactCodec:
             return plain
         if plain is not None and plain.differences.mendable <= tagged.differences.mendable:
             return plain
-        if len(tagged.data) > self._limit and (old := self._if_released(value, data, plain)) is not None:
+        fits_only_untagged = len(tagged.data) > room and len(data) <= self._limit
+        if fits_only_untagged and (old := self._if_released(value, data, plain)) is not None:
             old.differences.conversions[f"the {self._noun}"] = "is too large for its tags, so it travels without them; make it smaller"
             return old
         return tagged
@@ -219,11 +215,10 @@ class ExactCodec:
                 if self._is_state:
                     warn_of_shared_attributes(self.shape)
                 self._simple = SimpleWriter(self.shape, self._is_state)
-            written = self._simple.write(value, for_0_6, before) if self._released else None
+            return self._simple.write(value, for_0_6, before) if self._released else None
         except Exception as error:  # noqa: BLE001 - the full check names the cause
             raise_if_interrupted(error)
             return None
-        return written if written is not None and len(written.data) <= self._limit else None  # it may fit without its tags
 
     def _if_whole(self, value: object, data: bytes, read: Callable[[bytes], object] | None) -> _Compared | None:
         with ignoring_errors():  # the attempt with tags names the cause

@@ -11,15 +11,11 @@ from typing import Any, Final
 
 from coterie.actors.runtime.annotations import written_annotations
 from coterie.actors.service.payloads.exact.tags import subclasses
-from coterie.actors.service.payloads.reading import read_json
 from coterie.actors.service.payloads.shapes import Shape, has_fields, is_struct, keys_of
-from coterie.actors.service.payloads.writing import write
 from coterie.transport.logs import Log
 
 _log: Final = Log("coterie.payloads")
 _OF_LIBRARIES: Final = ("__", "_field_defaults", "_sa_", "model_config", "model_fields", "model_computed_fields")  # prefixes
-
-Added = dict[tuple[str, ...], object]  # values by path, without the positions in lists
 
 
 def omits_defaults(cls: Any) -> bool:
@@ -56,30 +52,3 @@ def _warn_once(cls: type, name: str) -> None:
         cls.__name__,
         name,
     )
-
-
-def without_added(data: bytes, stored: bytes, loaded: bytes) -> bytes:
-    """Remove from JSON the fields and values that `loaded` has beyond `stored`."""
-    added: Added = {}
-    _find_added(read_json(stored), read_json(loaded), (), added)
-    return write(_without(read_json(data), (), added))
-
-
-def _find_added(stored: object, loaded: object, path: tuple[str, ...], added: Added) -> None:
-    if isinstance(stored, list) and isinstance(loaded, list):
-        for before, after in zip(stored, loaded, strict=False):
-            _find_added(before, after, path, added)
-    elif isinstance(stored, dict) and isinstance(loaded, dict):
-        for key, part in loaded.items():
-            if key in stored:
-                _find_added(stored[key], part, (*path, key), added)
-            else:
-                added[*path, key] = part
-
-
-def _without(value: object, path: tuple[str, ...], added: Added) -> object:
-    if isinstance(value, list):
-        return [_without(part, path, added) for part in value]
-    if isinstance(value, dict):
-        return {key: _without(part, (*path, key), added) for key, part in value.items() if added.get((*path, key), ...) != part}
-    return value

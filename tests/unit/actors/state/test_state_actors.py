@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from coterie.actors.buffer.storage import MemoryStorage
-from coterie.actors.errors import NoQuorum, VersionMismatch
+from coterie.actors.errors import InvalidRequest, NoQuorum, VersionMismatch
 from coterie.actors.replication.messages import Topology
 from coterie.actors.state.actors.commands import (
     ACTOR_OPS,
@@ -15,6 +15,8 @@ from coterie.actors.state.actors.commands import (
     BeginFormat11,
     Checkpoint,
     DeleteActor,
+    KeyCommit,
+    KeyCommits,
     Mail,
     Output,
     RegisterActor,
@@ -22,6 +24,8 @@ from coterie.actors.state.actors.commands import (
     SendMail,
     SentOutbox,
     StoredRetry,
+    decode_for_actor,
+    encode_for_actor,
     size_of,
 )
 from coterie.actors.state.commands import (
@@ -257,7 +261,7 @@ def test_a_function_moves_the_positions_only_until_the_actor_has_state(replica):
     [
         {"handled": 2},
         {"handled": -1},
-        {"state": bytes(MAX_DATA + 1)},
+        {"state": bytes(2 * MAX_DATA + 1)},
         {"condition": "asleep"},
         {"letters": STATE_TOPIC},
         {"replies": {1: RECORD}},
@@ -277,6 +281,17 @@ def test_an_invalid_checkpoint_stores_nothing(replica, fields):
     assert isinstance(result, Refused)
     assert list(replica.actors.rows()) == before
     assert replica.state.items(PREFIX + "a") == []
+
+
+def test_a_state_over_the_limit_needs_format_11():
+    state = bytes(MAX_DATA + 1)
+    named = Checkpoint("a", 1, 1, state, 0, {}, {}, [], "letters")
+    keyed = KeyCommits("a", "lock", 1, 1, [KeyCommit("ada", 1, 1, 0, state, {}, [])], "letters")
+    for op, command in {"checkpoint": named, "key_steps": keyed}.items():
+        data = encode_for_actor(command)
+        assert decode_for_actor(op, data) == command
+        with pytest.raises(InvalidRequest, match="it has the format 6"):
+            decode_for_actor(op, data[:1] + b"\x06" + data[2:])
 
 
 def test_a_checkpoint_without_a_token_is_not_confirmed_as_a_repeat(replica):

@@ -4,13 +4,15 @@ import asyncio
 import gc
 import sys
 import weakref
-from abc import ABC
+from abc import ABC, ABCMeta, abstractmethod
 from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import datetime, time
-from typing import ClassVar, Generic, NamedTuple, TypeVar, get_type_hints
+from typing import ClassVar, Generic, NamedTuple, Protocol, TypeVar, get_type_hints
+from unittest import mock
 from zoneinfo import ZoneInfo
 
+import attrs
 import pykka
 import pytest
 
@@ -45,6 +47,87 @@ def test_a_class_combines_with_abstract_and_generic_ones(base, others):
     with LocalActor(Times, ["09:00:00"]) as times:
         assert times.ask(Times.first) == 9
     assert {"state", "node", "token", "record"} <= get_type_hints(Times).keys()
+
+
+class Plain(Generic[M]): ...
+
+
+class Shaped(Protocol[M]): ...
+
+
+@BASES
+@pytest.mark.parametrize("generic", [Generic, Plain, Shaped])
+@pytest.mark.parametrize("mixin", [AbstractFirst, GenericFirst])
+@pytest.mark.parametrize("order", [list, reversed])
+def test_a_generic_subclass_leaves_the_order_of_abc_and_generic_open(base, generic, mixin, order):
+    class Middle(*order([base[S], generic[S]])): ...
+
+    class Total(Middle[int], mixin[int]): ...
+
+    assert LocalActor(Total).state == 0
+
+
+@BASES
+def test_a_class_may_have_its_own_metaclass_and_abstract_methods(base):
+    class Meta(ABCMeta): ...
+
+    class Total(base[int], metaclass=Meta):
+        @abstractmethod
+        def add(self): ...
+
+    assert issubclass(Total, ABC)
+    with pytest.raises(TypeError, match="abstract"):
+        Total()
+
+
+def classes_with_a_state_of_five(base):
+    class Five:
+        state = 5
+
+    class Stored:
+        state = property(lambda self: vars(self).get("kept", 5), lambda self, value: vars(self).update(kept=value))
+
+    class Attribute(base):
+        state = 5
+
+    class Slots(base):
+        __slots__ = ("state",)
+
+        def __init__(self):
+            super().__init__()
+            self.state = 5
+
+    yield from (Attribute, Slots)
+    for mixin in (Five, Stored):
+        yield type("Before", (mixin, base), {})
+        yield type("After", (base, mixin), {})
+    hooks = dict.fromkeys(["__post_init__", "__attrs_post_init__"], lambda self: base.__init__(self))  # noqa: PLW0108
+    for slots in (False, True):
+        for decorate, made in ((dataclass, field(default_factory=lambda: 5)), (attrs.define, attrs.field(factory=lambda: 5))):
+            for default in (5, made):
+                yield decorate(slots=slots)(type("Fields", (base,), {"__annotations__": {"state": int}, "state": default, **hooks}))
+
+
+@BASES
+def test_the_state_is_an_ordinary_attribute(base):
+    class Total(base[int]):
+        def add(self) -> int:
+            self.state += 1
+            return self.state
+
+        def renew(self) -> int:
+            del self.state
+            self.state = 1 + hasattr(self, "state")
+            with mock.patch.object(self, "state", 7):
+                return self.state
+
+    total = LocalActor(Total)
+    assert (total.ask(Total.renew), total.state) == (7, 1)
+    for cls in classes_with_a_state_of_five(Total):
+        assert LocalActor(cls).ask(Total.add) == 6
+        with mock.patch.object(cls, "state", 8, create=True):
+            assert LocalActor(cls, 1).ask(Total.add) == 2
+        assert LocalActor(cls).ask(Total.add) == 6
 
 
 def test_the_constructor_of_a_later_mixin_gets_its_arguments():
@@ -143,6 +226,31 @@ def test_a_change_from_a_task_that_outlives_its_call_warns_once(use, caplog):
 
     Job.__qualname__ += use  # each class warns once
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("added", [[], [1]])
+def test_a_late_change_warns_during_another_call_whose_own_changes_do_not(added, caplog):
+    class Job(AsyncClusterActor[list[int]]):
+        def begin(self):
+            self.task = asyncio.create_task(self._later())
+
+        async def _later(self):
+            self.state.extend(added)
+
+        async def work(self):
+            while not self.task.done():
+                self.state.append(0)
+                await asyncio.sleep(0)
+                self.state.append(0)
+
+    async def run():
+        instance = Instance(ActorClass(Job), None, 1, pytest.fail, pytest.fail, key="a")
+        await instance.acall(Work(instance.actor.begin))
+        await instance.acall(Work(instance.actor.work))
+
+    Job.__qualname__ += str(added)
+    asyncio.run(run())
+    assert caplog.text.count("has outlived its call") == len(added)
 
 
 class Closed(HandlerFailed):

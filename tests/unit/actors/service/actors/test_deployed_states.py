@@ -5,6 +5,7 @@ import uuid
 from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime
 from decimal import Decimal
+from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import attrs
@@ -14,6 +15,7 @@ import pytest
 
 from coterie import ClusterActor, PayloadTooLarge, UndecodablePayload
 from coterie.actors.service.actors.definition import ActorClass, read_state
+from coterie.actors.service.actors.encoding.state import StateMemory
 from coterie.actors.service.actors.running.instance import Instance, Work
 from coterie.testing import LocalActor, LocalActors
 
@@ -32,14 +34,17 @@ ACCOUNTS = {
 }
 
 
-def stored_by(hint, stored, call=lambda actor: None):
+def stored_by(hint, stored, call=lambda actor: None, has_format_11=True):
     """Return the state that a key has in the cluster after one call."""
 
     class Key(ClusterActor[hint]):
-        pass
+        def on_start(self):
+            pass
 
-    instance = Instance(ActorClass(Key), msgspec.json.encode(stored), 1, pytest.fail, pytest.fail, key="ada")
-    data = instance.call(Work(lambda: call(instance.actor)))[1].state
+    memory = StateMemory(SimpleNamespace(has_format_10=True, has_format_11=has_format_11))
+    instance = Instance(ActorClass(Key), msgspec.json.encode(stored), 1, pytest.fail, pytest.fail, memory, key="ada")
+    started = instance.call(instance.start)[1].state
+    data = instance.call(Work(lambda: call(instance.actor)))[1].state or started
     return stored if data is None else json.loads(data)
 
 
@@ -61,20 +66,44 @@ class Note:
 NOTES = [{"text": "x" * 1000}] * 800
 
 
-def test_a_state_that_new_defaults_make_too_large_can_shrink_in_small_steps(caplog):
-    def tidy(actor):
-        actor.state.pop()
-        actor.state[0].status = "read"
-
-    assert stored_by(list[Note], NOTES) == NOTES
-    assert stored_by(list[Note], NOTES, tidy) == [NOTES[0] | {"status": "read"}, *NOTES[2:]]
-    assert caplog.text.count("too large to store its new defaults") == 1
+def test_a_state_that_new_defaults_make_too_large_is_stored_whole_but_cannot_grow():
+    whole = [NOTES[0] | {"status": Note.status}] * 800
+    assert stored_by(list[Note], NOTES) == whole
+    assert stored_by(list[Note], NOTES, lambda actor: actor.state.pop()) == whole[1:]
     with pytest.raises(PayloadTooLarge, match="remove old items"):
-        stored_by(list[Note], NOTES, lambda actor: actor.state.append(Note("x" * 300_000)))
+        stored_by(list[Note], NOTES, lambda actor: actor.state.append(Note("")))
 
-    # Leaving out a generated default would change it.
+    seen = []
     with_id = make_dataclass("WithId", [("id", uuid.UUID, field(default_factory=uuid.uuid4))], bases=(Note,))
-    assert stored_by(list[with_id], NOTES, tidy)[-1].keys() == {"text", "id"}
+    assert stored_by(list[with_id], NOTES, lambda actor: seen.append(actor.state[0].id))[0]["id"] == str(seen[0])
+
+    omitting = msgspec.defstruct("Note", [("text", str), ("status", str, Note.status)], omit_defaults=True)
+    assert stored_by(list[omitting], NOTES) == whole
+
+
+def test_a_migration_over_the_limit_keeps_its_zones_and_shrinks_in_small_steps():
+    page = make_dataclass("Page", [("text", str), ("at", datetime)])
+
+    class Diary(ClusterActor[page]):
+        @classmethod
+        def migrate_state(cls, stored):
+            return page(stored["old"] * 2, datetime(2027, 1, 1, tzinfo=ZoneInfo("Europe/Rome")))
+
+        def trim(self) -> None:
+            self.state.text = self.state.text[1:]
+
+    diary = LocalActor(Diary, {"old": "x" * 700_000}, key="a")
+    diary.ask(Diary.trim)
+    assert (len(diary.state.text), diary.state.at.tzinfo) == (1_399_999, ZoneInfo("Europe/Rome"))
+
+
+@pytest.mark.parametrize(("count", "has_format_11", "reason"), [(800, False, "0.8.0 on all nodes"), (1000, True, "2,097,152")])
+def test_a_state_that_the_cluster_cannot_store_must_shrink_enough(count, has_format_11, reason):
+    notes = NOTES[:1] * count
+    for call in (lambda actor: None, lambda actor: actor.state.pop()):
+        with pytest.raises(PayloadTooLarge, match=reason):
+            stored_by(list[Note], notes, call, has_format_11)
+    assert stored_by(list[Note], notes, lambda actor: actor.state.clear(), has_format_11) == []
 
 
 class Wall(ClusterActor[list[make_dataclass("Post", [], bases=(Note,))]]):
@@ -87,9 +116,10 @@ class Wall(ClusterActor[list[make_dataclass("Post", [], bases=(Note,))]]):
         self.delete_key()
 
 
-def test_a_key_over_the_limit_trims_or_deletes_itself():
-    assert LocalActor(Wall, NOTES, key="a").ask(Wall.keep, 5) == 5
-    wall = LocalActor(Wall, NOTES, key="a")
+@pytest.mark.parametrize("notes", [NOTES, NOTES[:1] * 1000], ids=["stored", "too large to store"])
+def test_a_key_over_the_limit_trims_or_deletes_itself(notes):
+    assert LocalActor(Wall, notes, key="a").ask(Wall.keep, 5) == 5
+    wall = LocalActor(Wall, notes, key="a")
     wall.ask(Wall.close)
     assert wall.deleted
 
@@ -131,6 +161,18 @@ def test_a_reader_migrates_before_it_ignores():
 
     assert read_state(Old, b'{"visits":1,"credits":7,"bonus":2,"tier":1}') == Account(1, 9)
     assert read_state(Old, b'{"visits":1,"credits":7,"tier":1}') == Account(1, 7)
+
+
+@pytest.mark.parametrize("migrate", [lambda old: Account(**old), lambda old: {"visits": old * 2}, lambda old: {"visits": old}])
+def test_a_reader_ignores_a_new_field_that_its_migration_fails_on(migrate):
+    class Old(ClusterActor[Account]):
+        migrate_state = staticmethod(migrate)
+
+    assert read_state(Old, b'{"visits":1,"credits":7,"tier":1}') == Account(1, 7)
+    with pytest.raises((TypeError, UndecodablePayload)):
+        read_state(Old, b'{"visits":1,"points":7}')
+    with pytest.raises((TypeError, UndecodablePayload)):
+        LocalActor(Old, {"visits": 1, "credits": 7, "tier": 1})
 
 
 def test_a_migration_reads_a_tagged_time_as_the_page_on_upgrades_says():
