@@ -1,4 +1,4 @@
-"""A chat in which each conversation awaits a slow model, and streams its words to WebSockets.
+"""A chat in which each conversation calls a slow model and a tool in steps, and streams its words to WebSockets.
 
 Run it with `uvicorn examples.chat.app:app --workers 2`.
 """
@@ -7,7 +7,7 @@ import asyncio
 import pathlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Annotated
 
 from fastapi import Body, FastAPI, Header, Path, Request, WebSocket, WebSocketDisconnect
@@ -43,14 +43,15 @@ def next_number(history: list[Exchange]) -> int:
     return history[-1].number + 1 if history else 1
 
 
-@cluster.actor(name="conversation", each="key", timeout="10m")
+@cluster.actor(name="conversation", each="key", timeout="10m", grace="30s")
 class Conversation(AsyncClusterActor[list[Exchange]]):
     async def answer(self, question: str) -> None:
         exchange = Exchange(next_number(self.state), question[:LONGEST])
         await self._show(exchange)  # after a takeover, this empties the unfinished answer
-        async for word in model.generate(exchange.question):
-            exchange.answer = f"{exchange.answer} {word}".lstrip()[:LONGEST]
-            await self._show(exchange)
+        # A retry or a takeover gets the results of the finished steps. Only the step that was running runs again.
+        query = await self.node.step("plan", model.plan, exchange.question)
+        found = await self.node.step("search", model.search, query)  # a plain function runs in a thread
+        exchange.answer = await self.node.step("answer", self._stream, exchange, found)
         self.state = [*self.state, exchange][-KEPT:]
         self.node.tell(Publish("exchanges", {self.key: exchange}))  # for an archive of the older ones
         self.node.actor_named("conversation", Conversation, key=self.key).tell(Conversation.announce)
@@ -58,6 +59,13 @@ class Conversation(AsyncClusterActor[list[Exchange]]):
     async def announce(self) -> None:
         """Tell the readers that an answer is stored. Its own call can't know that yet."""
         await self._show(Exchange(next_number(self.state)))
+
+    async def _stream(self, exchange: Exchange, found: str) -> str:
+        answer = ""
+        async for word in model.generate(exchange.question, found):
+            answer = f"{answer} {word}".lstrip()[:LONGEST]
+            await self._show(replace(exchange, answer=answer))
+        return answer
 
     async def _show(self, exchange: Exchange) -> None:
         await cluster.broadcast(f"chat.{self.key}", Draft(self.token, exchange))

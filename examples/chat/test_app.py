@@ -18,7 +18,8 @@ def anyio_backend() -> str:
 
 
 @pytest.fixture
-async def client() -> AsyncIterator[AsyncClient]:
+async def client(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
+    monkeypatch.setattr(model, "PAUSE", 0)
     with in_memory(cluster):
         async with cluster, AsyncClient(transport=ASGITransport(app), base_url="http://chat") as client:
             yield client
@@ -27,7 +28,7 @@ async def client() -> AsyncIterator[AsyncClient]:
 async def test_the_history_can_be_read_while_an_answer_streams(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     may_finish = asyncio.Event()
 
-    async def generate(question: str) -> AsyncIterator[str]:
+    async def generate(question: str, found: str) -> AsyncIterator[str]:
         yield "Hello"
         await may_finish.wait()
         yield "Ada"
@@ -44,7 +45,7 @@ async def test_the_history_can_be_read_while_an_answer_streams(client: AsyncClie
 
 
 async def test_the_largest_history_fits_into_a_state(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def generate(question: str) -> AsyncIterator[str]:
+    async def generate(question: str, found: str) -> AsyncIterator[str]:
         yield question * 2
 
     monkeypatch.setattr(model, "generate", generate)
@@ -52,3 +53,24 @@ async def test_the_largest_history_fits_into_a_state(client: AsyncClient, monkey
     for _ in range(KEPT + 5):
         await conversation.ask(Conversation.answer, "\x01" * LONGEST)  # 6 bytes of JSON each
     assert [exchange.number for exchange in await conversation.state()] == list(range(6, KEPT + 6))
+
+
+async def test_a_retry_repeats_only_the_step_that_has_failed(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = []
+
+    def search(query: str) -> str:
+        calls.append("search")
+        return "Yes."
+
+    async def generate(question: str, found: str) -> AsyncIterator[str]:
+        calls.append("generate")
+        yield found
+        if calls.count("generate") == 1:
+            raise ConnectionError
+
+    monkeypatch.setattr(model, "search", search)
+    monkeypatch.setattr(model, "generate", generate)
+    await client.post("/chats/ada", json={"question": "Hi"})
+    await cluster.actor_named("conversation", Conversation, key="ada").ask(Conversation.announce)  # waits behind the answer
+    assert calls == ["search", "generate", "generate"]
+    assert (await client.get("/chats/ada")).json() == [{"number": 1, "question": "Hi", "answer": "Yes."}]

@@ -4,13 +4,15 @@
 """
 
 import queue
+import time
 import uuid
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
 from coterie import Cluster, ClusterActor, HandlerFailed, Publish
 
-CARD_LIMIT = 100_000  # cents
+from . import bank
 
 cluster = Cluster.from_env()
 
@@ -39,15 +41,24 @@ class Progress:
 # All three actors have the order's id as their key.
 @cluster.actor(name="payment", each="key")
 class Payment(ClusterActor[Balance]):
-    """A stand-in for a payment provider. Give a real one `self.record.seq` as its idempotency key."""
-
     def charge(self, cents: int) -> None:
-        if not 0 < cents <= CARD_LIMIT:
-            raise Declined(f"the amount must be 1 to {CARD_LIMIT} cents, got {cents}")
+        if not self._call_bank("charge", bank.charge, cents):
+            raise Declined(f"the bank has declined {cents} cents")
         self.state.charged += cents
 
     def refund(self, cents: int) -> None:
+        self._call_bank("refund", bank.refund, cents)
         self.state.refunded += cents
+
+    def _call_bank(self, name: str, function: Callable[..., object], cents: int) -> object:
+        """Try until the bank answers. An error would end the order's ask, although money may have moved."""
+        pause = 0.1
+        while True:
+            try:
+                return self.node.step(name, function, self.key, cents, idempotency_key=str(self.node.uuid(name)))
+            except ConnectionError:
+                time.sleep(pause)
+                pause = min(2 * pause, 5)
 
 
 @cluster.actor(name="shipment", each="key")

@@ -4,6 +4,7 @@ import pytest
 
 from coterie.testing import LocalActors
 
+from . import bank
 from .app import Balance, Declined, Order, Payment, Progress, Shipment
 
 
@@ -42,3 +43,18 @@ def test_a_declined_payment_places_no_order(actors: LocalActors) -> None:
         place(actors, 200_000)
     assert actors.actor_named("order", Order, key=7).state() == Progress("new")
     assert not actors.actor_named("shipment", Shipment, key=7).ask(Shipment.dispatch)
+
+
+def test_a_lost_reply_of_the_bank_is_retried_with_the_same_key(actors: LocalActors, monkeypatch: pytest.MonkeyPatch) -> None:
+    keys = []
+
+    def charge(order: str, cents: int, *, idempotency_key: str) -> bool:
+        keys.append(idempotency_key)
+        if len(keys) == 1:
+            raise ConnectionError
+        return True
+
+    monkeypatch.setattr(bank, "charge", charge)
+    place(actors, 1200)
+    assert keys == [keys[0]] * 2
+    assert actors.actor_named("payment", Payment, key=7).state() == Balance(charged=1200)

@@ -1,7 +1,7 @@
 """Run the shop, the chat, the fleet and the saga from a wheel, through the loss of a host and a rolling deploy.
 
 Run it with `python -m tests.chaos.examples [--only PROGRAM] [--devices N]`. The programs run together, on three hosts and under load.
-`checks` has the rules. A violation ends the run with exit code 1 and keeps the logs.
+`flaky` lets their outside calls fail, and `checks` has the rules. A violation ends the run with exit code 1 and keeps the logs.
 """
 
 from __future__ import annotations

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from typing import Any
+from typing import Any, Final
 
 from examples.chat.app import KEPT
 from examples.chat.model import VERDICTS
 from examples.saga.app import Balance, Progress
 from examples.shop.app import Shelf
+from tests.chaos.examples.flaky import Run
 
 Json = dict[str, Any]
+
+STORING_TIME: Final = 3.0  # seconds that a busy machine may need to store the result of a step
 
 
 def check_shop(delivered: dict[str, int], receipts: list[Json], shelves: dict[str, Shelf], orders: list[Json]) -> None:
@@ -61,3 +64,35 @@ def check_saga(placed: dict[str, int], dispatched: set[str], states: dict[str, t
     for order, cents in placed.items():
         balance = Balance(cents, 0 if order in dispatched else cents)
         assert states[order] == (Progress(expected[order], cents), balance), f"the order {order} has ended as {states[order]}"
+
+
+def check_steps(wanted: set[tuple[str, str]], runs: list[Run], kills: dict[str, float]) -> dict[str, int]:
+    """A step runs again only if it has failed, or was running at a kill. Returns the figures.
+
+    Args:
+        wanted: The function and the subject of each step that must have run.
+        kills: When each killed host died.
+    """
+    steps = defaultdict(list)
+    for run in sorted(runs, key=lambda run: run.began):
+        steps[run.function, run.subject].append(run)
+    assert set(steps) == wanted, f"the steps lack {wanted - set(steps)}, and have {set(steps) - wanted} too many"
+    for step, its_runs in steps.items():
+        assert its_runs[-1].ending == "returned", f"the last run of {step} has no result: {its_runs}"
+        assert len({run.idempotency_key for run in its_runs}) == 1, f"the idempotency key of {step} has changed: {its_runs}"
+        for run in its_runs[:-1]:
+            assert run.ending == "failed" or _was_running_at_kill(run, runs, kills), f"{step} has run again without a cause: {its_runs}"
+    keys = [its_runs[0].idempotency_key for its_runs in steps.values() if its_runs[0].idempotency_key]
+    assert len(keys) == len(set(keys)), "two steps share an idempotency key"
+    failures = Counter(run.function for run in runs if run.ending == "failed")
+    assert set(failures) == {function for function, _ in wanted}, f"a stand-in has never failed: {failures}"
+    return {"steps": len(steps), "failed runs": failures.total(), "runs that a kill repeated": len(runs) - len(steps) - failures.total()}
+
+
+def _was_running_at_kill(run: Run, runs: list[Run], kills: dict[str, float]) -> bool:
+    """A step runs until its result is stored. That is certain once its subject has gone on to another run."""
+    if run.host not in kills:
+        return False
+    killed = kills[run.host]
+    has_gone_on = any(other.subject == run.subject and run.began < other.began < killed for other in runs)
+    return not has_gone_on and (run.ending == "none" or run.ended > killed - STORING_TIME)

@@ -7,16 +7,19 @@ import http.client
 import json
 import os
 import random
+import re
 import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from benchmarks.hosts import kill_node
 from coterie.transport.secret import new_secret
+from tests.chaos.examples.flaky import FAILURE, make_flaky
 from tests.support.ports import free_entry, free_port
 from tests.support.processes.commands import ROOT
 from tests.support.processes.nodes import node_of
@@ -24,6 +27,7 @@ from tests.support.waiting import eventually
 
 PATIENCE: Final = 240.0  # seconds. On a busy machine, a host can take a minute just to start
 SERVERS: Final = ("shop", "chat")  # the other programs run under `coterie worker`
+PLANNED_TRACEBACK: Final = re.compile(rf"Traceback.*\n(?: (?!.*Traceback).*\n)+? *ConnectionError: {FAILURE}\n")
 
 
 def outside_the_clone() -> dict[str, str]:
@@ -46,6 +50,7 @@ class Hosts:
 
     Attributes:
         serving: The ports of each host's web servers, as a load balancer would know them.
+        kills: When each killed host died, by the wall clock.
     """
 
     def __init__(self, directory: Path, environment: Path, programs: Sequence[str]) -> None:
@@ -54,11 +59,13 @@ class Hosts:
         self.entries = ",".join(free_entry() for _ in range(3))
         self.secret = new_secret()
         self.serving: dict[str, dict[str, int]] = {}
+        self.kills: dict[str, float] = {}
         self._bin = environment / "bin"
         self._processes: dict[str, list[subprocess.Popen[bytes]]] = {}
         self._variables = outside_the_clone() | {"COTERIE_HOSTS": self.entries, "COTERIE_SECRET": self.secret}
         self._variables |= {"SHOP_HOLD": "1s", "CHAT_PAUSE": "0.2"}
         shutil.copytree(ROOT / "examples", directory / "examples")
+        make_flaky(directory)
         source = "import coterie; print(coterie.__file__)"
         imported = subprocess.check_output([self._bin / "python", "-c", source], cwd=directory, env=self._variables, text=True)
         assert Path(imported).is_relative_to(environment), f"the hosts would import {imported}"
@@ -92,6 +99,7 @@ class Hosts:
         processes = self._remove(host)
         for process in processes:
             process.send_signal(signal.SIGSTOP)
+        self.kills[host] = time.time()
         kill_node(self.directory / host)
         for process in processes:
             process.kill()
@@ -123,7 +131,7 @@ class Hosts:
 
     def check_logs(self) -> None:
         for path in (*self.directory.glob("*.log"), *self.directory.glob("*/node.log")):
-            assert b"Traceback" not in path.read_bytes(), f"{path} has a traceback"
+            assert "Traceback" not in PLANNED_TRACEBACK.sub("", path.read_text(errors="replace")), f"{path} has a traceback"
 
 
 def _request(port: int, method: str, path: str, body: object = None, request_id: str = "") -> tuple[int, Any] | None:

@@ -18,7 +18,8 @@ from coterie import Cluster, Indeterminate, NoQuorum, Overloaded, Record
 from examples.fleet.app import Device, Health
 from examples.saga.app import Order, Payment, Shipment
 from examples.shop.app import Shelf
-from tests.chaos.examples.checks import Json, check_chat, check_fleet, check_saga, check_shop
+from tests.chaos.examples.checks import Json, check_chat, check_fleet, check_saga, check_shop, check_steps
+from tests.chaos.examples.flaky import read_runs
 from tests.chaos.examples.hosts import PATIENCE, Hosts
 from tests.support.waiting import eventually
 from tests.support.websocket import WebSocket
@@ -233,10 +234,12 @@ class Chat(Load):
         check_chat(self.asked, [(key, json.loads(exchange)) for key, exchange in self.seen], histories, self.records("exchanges"))
         streamed = {(key, number) for key, number, _ in self.drafts}
         assert streamed, "no word has reached a WebSocket"
+        steps = set(itertools.product(("plan", "search", "generate"), itertools.chain(*self.asked.values())))
         return {
             "conversations": len(self.asked),
             "exchanges": sum(map(len, self.asked.values())),
             "answers that a reader saw begin again": len(self.drafts) - len(streamed),
+            **check_steps(steps, read_runs(self.hosts.directory, "chat"), self.hosts.kills),
         }
 
 
@@ -324,4 +327,10 @@ class Saga(Load):
 
         states = read_all(read, list(self.placed))
         check_saga(self.placed, self.dispatched, states, self.records("outcomes"))
-        return {"orders": len(self.placed), "shipped": len(self.dispatched), "refunded": len(self.placed) - len(self.dispatched)}
+        steps = {("charge", key) for key in self.placed} | {("refund", key) for key in self.placed if key not in self.dispatched}
+        return {
+            "orders": len(self.placed),
+            "shipped": len(self.dispatched),
+            "refunded": len(self.placed) - len(self.dispatched),
+            **check_steps(steps, read_runs(self.hosts.directory, "saga"), self.hosts.kills),
+        }
