@@ -98,12 +98,14 @@ nav:
           - Actors in detail: reference/actor-details.md
           - Keys and timers in detail: reference/key-details.md
           - Asks and steps in detail: reference/ask-details.md
+          - Recipes for histories: reference/histories.md
           - The supervisor in detail: reference/supervisor-details.md
           - Topics in detail: reference/topic-details.md
           - Handlers: reference/handlers.md
           - Replicated commands in detail: reference/command-details.md
           - Values: reference/values.md
           - Tasks and workers in detail: reference/task-details.md
+          - Recipes for histories: reference/histories.md
           - Jobs in detail: reference/job-details.md
           - Shared state in detail: reference/state-details.md
           - Clients in detail: reference/client-details.md
