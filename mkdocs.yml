@@ -105,7 +105,6 @@ nav:
           - Replicated commands in detail: reference/command-details.md
           - Values: reference/values.md
           - Tasks and workers in detail: reference/task-details.md
-          - Recipes for histories: reference/histories.md
           - Jobs in detail: reference/job-details.md
           - Shared state in detail: reference/state-details.md
           - Clients in detail: reference/client-details.md
