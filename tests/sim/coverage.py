@@ -272,6 +272,7 @@ ASKS = {
         "deadlocks after sending",
         "unused outcomes",
     ),
+    "refusals": ("new asks beside changed ones",),
     "starts": ("asks in on_start", "circles that spare a start"),
     "repeats": ("calls failed", "asks made again", "outcomes given again", "changed arguments", "waits that a new turn continues"),
     "circles": ("circles of one", "circles of two", "longer circles", "circles of one chain", "circles of unrelated messages"),

@@ -48,6 +48,7 @@ class Question(NamedTuple):
     has_id: bool
     changes: bool  # each attempt has other arguments
     follows: tuple[int, ...]  # the values of earlier questions without an id, for which the call no longer waits
+    asker: int  # the value of the message whose call first made it
 
 
 @dataclass(eq=False)
@@ -257,6 +258,9 @@ class AskTruth(Truth):
         kernel = self._kernel
         value = question.value
         kernel.note(caller[0], "outcome", (caller[1], message, outcome))
+        if value not in self._asked and isinstance(outcome, InvalidRequest) and self._may_replace_another(question):
+            kernel.seen["new asks beside changed ones"] += 1
+            return
         kernel.require(value in self._asked, f"reply: {value} gets {outcome!r}, but its ask is not stored")
         if not question.has_id and json.loads(self._asked[value]) != message:
             kernel.seen["changed arguments"] += 1
@@ -274,6 +278,14 @@ class AskTruth(Truth):
             kernel.require(is_true, f"reply: the deadlock of {value} has sent={outcome.sent}")
         else:
             self._check_reply(value, outcome)
+
+    def _may_replace_another(self, question: Question) -> bool:
+        """Return whether its message has a stored ask of that callee which no repeat uses.
+
+        A turn can't know which new ask stands for that one, so it sends none.
+        """
+        others = (each for each in self.questions.values() if (each.asker, each.callee) == (question.asker, question.callee))
+        return not question.has_id and any(each.changes and each.value in self._asked for each in others)
 
     def _check_reply(self, value: int, outcome: object) -> None:
         kernel = self._kernel

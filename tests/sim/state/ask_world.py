@@ -83,7 +83,7 @@ class AskWorld(KeyWorld):
         callee = (KEYED, "") if kernel.chance(0.02) else self.target()
         if callee == caller and kernel.chance(0.8):
             callee = kernel.random.choice([place for place in self.places if place[0] == KEYED and place != caller])
-        question = Question(value, callee, value, kernel.chance(0.15), kernel.chance(0.2), follows)
+        question = Question(value, callee, value, kernel.chance(0.15), kernel.chance(0.2), follows, asker)
         self.origins[value] = self.origins.get(asker, asker)
         self._depths[value] = self._depths.get(asker, 0) + 1
         if question.has_id:
