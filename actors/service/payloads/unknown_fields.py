@@ -151,7 +151,7 @@ def _in_object(shape: Shape, given: dict[str, object]) -> Iterator[_Unknown]:
 
 
 def _model_has(shape: Shape, given: dict[str, object], key: str) -> bool:
-    """Return whether a model keeps a key that is no field, or computes the same value."""
+    """Return whether a model keeps a key that is no field, or computes its value."""
     for name, info in getattr(shape.cls, "model_computed_fields", {}).items():
         if key in (name, info.alias):
             with ignoring_errors():  # the application's property can raise anything

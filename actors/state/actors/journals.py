@@ -411,11 +411,11 @@ class Journals(dict[str, JournalRows]):
 def _recorded(journal: Journal, entry: Entry) -> Recorded:
     callee = entry.callee or Party("", "")
     kind = text_key(*callee, entry.label) if callee.actor else b""
-    recorded = Recorded(entry.id, entry.digest, entry.meaning, kind, callee.actor, entry.label)
+    recorded = Recorded(entry.id, entry.digest, entry.meaning, kind, callee.actor, entry.label, is_final=entry.is_final)
     if entry.failure is not None and journal.may_retry(entry):
         return recorded._replace(is_void=entry.failure.identity is None or not entry.failure.identity.is_kept)
     order = entry.got or (journal.count + entry.arrived if entry.arrived else 0)
-    return recorded._replace(size=entry.size, order=order, is_void=not entry.size and entry.callee is None)
+    return recorded._replace(size=entry.size, order=order, was_got=bool(entry.got), is_void=not entry.size and entry.callee is None)
 
 
 def _again(ask: Ask, failure: Failure) -> Ask:

@@ -7,8 +7,10 @@ import queue
 import threading
 from collections import Counter
 from dataclasses import dataclass, field, make_dataclass
+from decimal import Decimal
 from uuid import UUID, uuid4
 
+import pydantic
 import pytest
 
 from coterie import AsyncClusterActor, ClusterActor, DeadlineExceeded, HandlerFailed, RejectRecord
@@ -288,6 +290,7 @@ def test_a_requeue_runs_a_failed_callee_again_unless_the_caller_has_gone_on(scen
     scene.tell()
     letters(scene.cluster, scene.name)
     assert len(runs) == 1  # the retries have got the first error
+    assert ("is final" in letters(scene.cluster, scene.name)[0].reason) == refunds
     scene.requeue()
     eventually(lambda: len(letters(scene.cluster, scene.name)) == 2) if refunds else scene.results()
     assert (scene.books("ab"), runs) == (books, audits * (1 if refunds else 2))
@@ -377,3 +380,125 @@ def test_a_late_error_is_final_if_the_caller_has_gone_on_after_its_timeout(scene
     scene.requeue()
     eventually(lambda: len(letters(scene.cluster, scene.name)) == 2 or scene.address.state().results)
     assert scene.books("ab") == [100, 0]
+
+
+@KEYS
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_the_wait_for_an_earlier_outcome_causes_no_timeout(scene, key, is_stored):
+    async def script(actor):
+        if actor.record.attempt == 1:
+            await actor.node.step("audit", int)
+            if is_stored:
+                await actor.node.step("charge", calls.append, "charge")
+            raise ConnectionError
+        try:
+            await asyncio.wait_for(actor.node.step("charge", calls.append, "charge"), 1.5)
+        except TimeoutError:
+            await actor.node.step("undo", calls.append, "undo")
+            return "unpaid"
+        return f"paid in attempt {actor.record.attempt}"
+
+    calls = []
+    scene.start(script, key)
+    scene.tell()
+    assert (scene.results(), calls) == (["paid in attempt 2"], ["charge"])
+
+
+@KEYS
+@pytest.mark.parametrize("undoes", [True, False])
+def test_a_step_that_a_stop_holds_back_causes_no_timeout(scene, key, undoes):
+    async def model() -> None:
+        entered.set()
+        await asyncio.to_thread(timed_out.wait, TIMEOUT)
+
+    async def pay(actor):
+        if not timed_out.is_set():
+            await asyncio.to_thread(eventually, stopping.is_alive)
+            await asyncio.sleep(1)  # its own work
+        try:
+            return await asyncio.wait_for(actor.node.step("charge", str, "paid"), TIMEOUT if timed_out.is_set() else 0.1)
+        except TimeoutError:
+            timed_out.set()
+            return undoes and await scene.account(actor, "a").ask(Account.add, 1)
+
+    async def script(actor):
+        return (await asyncio.gather(actor.node.step("model", model), pay(actor)))[1]
+
+    entered, timed_out = threading.Event(), threading.Event()
+    scene.open_bank()
+    stopping = threading.Thread(target=scene.start(script, key).stop)
+    scene.tell()
+    assert entered.wait(TIMEOUT)
+    stopping.start()
+    stopping.join()
+    scene.start(script, key)
+    assert (scene.results(), scene.books("a")) == (["paid"], [0])
+
+
+def test_each_plain_step_of_a_coroutine_has_its_own_thread(scene):
+    async def script(actor):
+        return len(await asyncio.gather(*(actor.node.step(str(number), together.wait, 10) for number in range(40))))
+
+    together = threading.Barrier(40)
+    scene.start(script)
+    assert scene.address.ask(Awaiting.play) == "40"
+
+
+def test_an_error_that_ends_the_call_is_not_made_final_by_the_next_in_line(scene):
+    async def deposit(actor, limit, key):
+        async with limit:
+            await scene.account(actor, key).ask(Account.add, 100)
+
+    async def script(actor):
+        limit = asyncio.Semaphore(1)
+        await asyncio.gather(*(deposit(actor, limit, key) for key in "abc"))
+
+    mended = threading.Event()
+    scene.open_bank(lambda actor: 1 / (actor.key != "b" or mended.is_set()))
+    scene.start(script)
+    scene.tell()
+    assert "is final" not in letters(scene.cluster, scene.name)[0].reason
+    mended.set()
+    scene.requeue()
+    eventually(lambda: len(letters(scene.cluster, scene.name)) == 2 or scene.address.state().results)
+    assert scene.books("abc") == [100] * 3
+
+
+@pytest.mark.parametrize("cents", [100, 7], ids=["same", "changed"])
+def test_a_deploy_that_adds_a_message_id_repeats_no_ask(scene, cents):
+    def script(actor):
+        if actor.record.attempt == 1:
+            raise ValueError(scene.account(actor, "a").ask(Account.add, 100))
+        return scene.account(actor, "a").using(message_id="once").ask(Account.add, cents)
+
+    scene.open_bank()
+    scene.start(script)
+    scene.tell()
+    eventually(lambda: scene.cluster.dead_letters(topic=f"coterie.actor/{scene.name}").letters or scene.address.state().results)
+    assert (scene.books("a"), scene.address.state().results) == ([100], ["100"] if cents == 100 else [])
+
+
+def test_a_new_field_changes_no_ask_whatever_the_types(scene):
+    def script(actor):
+        newer = {"fee": (Decimal, pydantic.Field(default_factory=lambda: Decimal(1)))} if actor.record.attempt > 1 else {}
+        model = pydantic.create_model("Money", cents=(int, ...), url=(pydantic.HttpUrl, ...), **newer)
+        scene.account(actor, "a").ask(model(cents=5, url="https://example.org"))
+        assert newer
+
+    scene.open_bank()
+    scene.start(script)
+    scene.tell()
+    eventually(lambda: scene.cluster.dead_letters(topic=f"coterie.actor/{scene.name}").letters or scene.address.state().results)
+    assert (scene.books("a"), scene.address.state().results) == ([5], ["None"])
+
+
+def test_a_step_whose_type_cannot_be_stored_does_not_run(scene):
+    def charge() -> threading.Event:
+        charges.append(100)
+        return threading.Event()
+
+    charges = []
+    scene.start(lambda actor: actor.node.step("charge", charge))
+    with pytest.raises(HandlerFailed, match="has not run"):
+        scene.address.ask(Plain.play)
+    assert charges == []

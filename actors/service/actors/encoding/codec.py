@@ -164,6 +164,11 @@ class Classes:
             raise UndecodablePayload(f"it has no class, and fits {len(values) or 'none'} of the types {self}; send an instance of one")
         return values[0]
 
+    def check_replies(self) -> None:
+        """Raise InvalidRequest if one of the types has no JSON form."""
+        if any(member.shape.cls not in _BINARY for member in self._members):
+            self._exact()
+
     def encode_reply(self, value: object) -> Encoded:
         """Encode a reply that `decode_reply` gives back as it was.
 

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import pickle
 from collections import deque
 from collections.abc import Callable, Mapping
+from datetime import date
+from enum import Enum
 from functools import lru_cache
 from hashlib import blake2b
 from types import MethodType
 from typing import Final
+from uuid import UUID
 
 from coterie.actors.service.actors.encoding.defaults import CONTAINERS, Default, defaults_of
 from coterie.actors.service.actors.encoding.methods import MethodCall
@@ -78,8 +82,8 @@ def _of_default(default: Default, value: object) -> bytes:
     with ignoring_errors():  # it has no default, or its factory needs arguments
         if default.factory is None:
             return _of_value(default.value) if type(default.value) is type(value) or type(default.value) in _SCALARS else b""
-        # The others make ids and times, which belong to the meaning.
-        if isinstance(default.factory, type) or isinstance(value, CONTAINERS) or has_fields(type(value)):
+        # A factory of ids or times may count its calls, and its values belong to the meaning.
+        if not (value and isinstance(value, (int, str, UUID, date))) or isinstance(value, (bool, Enum)):
             return _of_value(default.factory())
     return b""
 
@@ -96,4 +100,6 @@ def _of_value(value: object) -> bytes:
         return pack(dict(sorted((_of_value(key), _of_value(each)) for key, each in value.items())))
     if isinstance(value, CONTAINERS):
         return pack((sorted if isinstance(value, (set, frozenset)) else list)(map(_of_value, value)))
-    return write(value) + str(getattr(getattr(value, "tzinfo", None), "key", "")).encode()
+    with contextlib.suppress(TypeError, ValueError):  # only its own serializer can write it
+        return write(value) + str(getattr(getattr(value, "tzinfo", None), "key", "")).encode()
+    return pickle.dumps(value, 4)  # it is never loaded

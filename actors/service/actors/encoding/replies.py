@@ -63,11 +63,13 @@ def results_of(function: Callable[..., object], hint: object, step: str) -> Clas
     try:
         hint = _returned_by(function) if hint is ... else hint
         try:
-            return _results_for(hint)
+            results = _results_for(hint)
         except TypeError:  # it has no hash
-            return Classes(hint, "its function")
+            results = Classes(hint, "its function")
+        results.check_replies()
     except InvalidRequest as error:
         raise InvalidRequest(f"the step {step!r} has not run: {error}; or give the type of its result with self.node.step_as") from None
+    return results
 
 
 @lru_cache(maxsize=1024)

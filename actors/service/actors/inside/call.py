@@ -10,7 +10,7 @@ import queue
 import threading
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import pykka
 from pykka.messages import _ActorStop
@@ -20,6 +20,8 @@ from coterie.actors.runtime import LightFuture, green
 from coterie.actors.service.actors.turns.asks import Asked
 from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change
 from coterie.actors.state.actors.commands import Output, TimerChange
+
+LEAD_PASSES: Final = 32  # of the event loop. An error needs about three for each `gather` or task on its way out
 
 
 class Envelope(NamedTuple):
@@ -68,6 +70,7 @@ class ActorCall:
         self.has_message = has_message
         self.timers: list[TimerChange] = []
         self.steps: list[LightFuture[None]] = []  # of a coroutine. Each is resolved when its step has failed, or has a stored result
+        self._lead: LightFuture[None] | None = None  # see `give_lead`
         self.deletes = False
         self.actor_class = actor_class
         self.inbox = inbox
@@ -127,6 +130,24 @@ class ActorCall:
         with self._lock:
             self.check_open("delete_key")
             self.deletes = True
+
+    def give_lead(self, passes: int = LEAD_PASSES, lead: LightFuture[None] | None = None) -> None:
+        """Let a callee's error end this call before its tasks begin asks or steps.
+
+        Those would make the error final, although nothing has reacted to it.
+        """
+        import asyncio
+
+        if lead is None:
+            lead = self._lead = LightFuture()
+        if passes:
+            asyncio.get_running_loop().call_soon(self.give_lead, passes - 1, lead)
+        else:
+            lead.set(None)
+
+    async def after_lead(self) -> None:
+        while self._lead is not None and not self._lead.done:
+            await self._lead
 
     def check_open(self, what: str) -> None:
         if not self.is_open:

@@ -55,13 +55,13 @@ class _Node:
         assert self._given_keeper is not None
         return self._given_keeper
 
-    def _ask_actor(self, asked: Asked) -> None:
+    def _asking_call(self) -> ActorCall:
         if (call := current_call(self._inbox)) is None:
             raise InvalidRequest(
                 "an actor's ask works only inside one of its calls; from a thread, start it with asyncio.to_thread "
                 "or contextvars.copy_context().run, and outside a call use cluster.actor_named"
             )
-        self._keeper.begin_wait(call, asked)
+        return call
 
     def _call_with_message(self, what: str) -> ActorCall:
         call = open_call(self._inbox, what)
@@ -156,7 +156,7 @@ class ActorNode(_Node):
 
     def actor_named(self, name: str | int | UUID, cls: type | None = None, *, key: Key | None = None) -> InnerAddress[Any, Any]:
         """Return the address of an actor, for `tell` and `ask`."""
-        return InnerAddress(name, cls, key, self._send, self._ask_actor)
+        return InnerAddress(name, cls, key, self)
 
 
 class AsyncActorNode(_Node):
@@ -191,18 +191,15 @@ class AsyncActorNode(_Node):
 
     def actor_named(self, name: str | int | UUID, cls: type | None = None, *, key: Key | None = None) -> AsyncInnerAddress[Any, Any]:
         """Return the address of an actor, for `tell` and `ask`."""
-        return AsyncInnerAddress(name, cls, key, self._send, self._ask_actor)
+        return AsyncInnerAddress(name, cls, key, self)
 
 
 class _InnerAddress(Generic[M_contra, R_co]):
-    def __init__(
-        self, name: str | int | UUID, cls: type | None, key: Key | None, send: Callable[[Sent], object], ask: Callable[[Asked], None]
-    ) -> None:
+    def __init__(self, name: str | int | UUID, cls: type | None, key: Key | None, node: _Node) -> None:
         self.name = as_actor_name(name)
         self.key = check_key(key)
         self._cls = cls
-        self._send = send
-        self._ask = ask
+        self._node = node
         self._timeout: Duration | None = None
         self._message_id: str | UUID | None = None
 
@@ -225,7 +222,7 @@ class _InnerAddress(Generic[M_contra, R_co]):
 
     def tell(self, /, *args: Any, **kwargs: Any) -> None:
         """Send a message with the current one. Nothing waits, so `timeout` is unused."""
-        self._send(self._read(args, kwargs)[0])
+        self._node._send(self._read(args, kwargs)[0])
 
     def _read(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[Tell, Duration | None]:
         content, options = read_call(args, kwargs, ("timeout", "message_id"))
@@ -266,7 +263,7 @@ class InnerAddress(_InnerAddress[M_contra, R_co]):
             DeadlineExceeded: The `timeout` has passed. The callee may still handle the message.
         """
         asked, seconds, decode = self._encode(args, kwargs)
-        self._ask(asked)
+        self._node._keeper.begin_wait(self._node._asking_call(), asked)
         try:
             with contextlib.suppress(pykka.Timeout):
                 return decode(asked.reply.get(timeout=seconds))
@@ -291,12 +288,15 @@ class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
         import asyncio
 
         asked, seconds, decode = self._encode(args, kwargs)
+        call = self._node._asking_call()
+        await call.after_lead()
         arrival = asked.arrival()
-        self._ask(asked)
+        self._node._keeper.begin_wait(call, asked)
         timer = None if seconds is None else asyncio.get_running_loop().call_later(seconds, asked.give_up, self._late())
         try:
-            await arrival
-            asked.seen()
+            await arrival()
+            if asked.reply.error is not None:
+                call.give_lead()
             return decode(asked.reply.get())
         finally:
             if timer is not None:

@@ -8,13 +8,15 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Executor, Future
+from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
 from opentelemetry.trace import SpanKind
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
 from coterie.actors.replication.publish_checks import check_name
-from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime import LightFuture, forks
 from coterie.actors.runtime.databases import FreshConnections
 from coterie.actors.service.actors.encoding.failures import unstorable
 from coterie.actors.service.actors.encoding.methods import never_awaited
@@ -28,6 +30,27 @@ from coterie.actors.tracing import TRACING, current_context
 
 if TYPE_CHECKING:
     import asyncio
+
+
+class _NewThread(Executor):
+    """Starts a thread for each function.
+
+    In a pool, a step could wait until its call had timed out, and would still run.
+    """
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        def run() -> None:
+            try:
+                future.set_result(function(*args, **kwargs))
+            except StopIteration:  # asyncio's futures refuse it, and would never end
+                future.set_exception(RuntimeError("the function of a step has raised StopIteration"))
+            except BaseException as error:  # noqa: BLE001 - the call gets it
+                future.set_exception(error)
+
+        future = Future[Any]()
+        future.set_running_or_notify_cancel()
+        forks.own_thread("coterie/step", run).start()
+        return future
 
 
 class StepRun:
@@ -66,13 +89,14 @@ class StepRun:
     async def arun(self) -> Any:
         import asyncio
 
+        await self._call.after_lead()
         begun = self._begun.arrival()
         stored = self._stored.arrival()
         self._keeper.begin_wait(self._call, self._begun)
         self._call.steps.append(self._ended)
         thread = None
         try:
-            await begun
+            await begun()
             if (outcome := self._begun.reply.get()) is not RUN:
                 self._ended.set(None)
                 return self._decode(outcome)
@@ -80,7 +104,7 @@ class StepRun:
                 if any(map(inspect.iscoroutinefunction, layers(self._function))):
                     result = self._function()
                 else:
-                    thread = asyncio.ensure_future(asyncio.to_thread(self._call_in_thread))
+                    thread = asyncio.get_running_loop().run_in_executor(_NewThread(), copy_context().run, self._call_in_thread)
                     result = await asyncio.shield(thread)
                     thread = None
                 if isinstance(result, Awaitable):
@@ -92,11 +116,11 @@ class StepRun:
             else:
                 self._fail(error)
             raise
-        await stored
+        await stored()
         return self._decode(self._stored.reply.get())
 
     def _call_in_thread(self) -> object:
-        with FreshConnections(shared=True):
+        with FreshConnections(last=True):
             return self._function()
 
     def _thread_ended(self, thread: asyncio.Future[object]) -> None:
@@ -128,6 +152,7 @@ class StepRun:
             remedy = "" if isinstance(error, PayloadTooLarge) else "; self.node.step_as can give the type too"
             raise unstorable(type(error)(f"the step {self._name!r} has run, but its result can't be stored: {error}{remedy}")) from None
         self._stored.ask = self._begun.ask
+        self._stored.cancelled = self._begun.cancelled
         self._stored.reply.on_done(lambda: self._ended.set(None))
         self._begun.end_step(self._stored, output)
 

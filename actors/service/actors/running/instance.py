@@ -29,6 +29,7 @@ from coterie.actors.service.actors.encoding.state import StateCodec, StateMemory
 from coterie.actors.service.actors.inside.call import ActorCall, Keeper, current_call, guard_state, open_call
 from coterie.actors.service.actors.inside.node import ActorNode, AsyncActorNode
 from coterie.actors.service.actors.inside.timers import Timers
+from coterie.actors.service.actors.turns.asks import Abandoned
 from coterie.actors.service.actors.turns.turn import Effects
 from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change, warn_of_lost_context
 from coterie.actors.service.link import Link
@@ -209,7 +210,7 @@ class Instance:
             return result, self._commit(call, work, result)
         except BaseException as error:
             self._roll_back(call, error)
-            if call.steps and isinstance(error, Exception):  # `gather` leaves them running, and the retry would run them again
+            if call.steps and isinstance(error, (Exception, Abandoned)):  # `gather` leaves them running, and the retry would run them again
                 with contextlib.suppress(TimeoutError):
                     await _within(timeout, gather(call.steps))
             raise

@@ -24,7 +24,7 @@ from coterie.actors.service.actors.encoding.outputs import Enqueued, Sent, Tell,
 from coterie.actors.service.actors.inside.call import ActorCall
 from coterie.actors.service.actors.running.instance import Instance, Work
 from coterie.actors.service.actors.running.tenure import LOG, Tenure
-from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Aborted, Asked
+from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Abandoned, Aborted, Asked
 from coterie.actors.service.actors.turns.turn import Effects, Turn, seq_of
 from coterie.actors.service.topics.function import SCOPES
 from coterie.actors.state.actors.commands import MAILBOX, Identity, Message, Output
@@ -84,6 +84,7 @@ class Performer:
             call.check_open("a step" if asked.step else "an actor's ask")  # under the mutex, so the turn is still at this call
             assert self._instance is not None
             asked.give_up = partial(tenure.change, self._turn.stop_waiting, asked)
+            asked.cancelled = partial(tenure.change, self._turn.note_cancellation)
             if asked.step:
                 asked.end_step = partial(tenure.change, self._turn.end_step, asked)
             tenure.change(self._turn.ask, asked, call.has_message, self._instance.take_generated())
@@ -123,6 +124,8 @@ class Performer:
         is_cancelled = self._task is not None and self._task.cancelling()
         if self._turn.lost or (is_cancelled and self._tenure.engine.loop.coroutines().is_closing()):
             raise Aborted
+        if self._turn.is_call_void:
+            raise Abandoned("its message will run again")
 
     def _handle_stored(self, instance: Instance, message: Message) -> None:
         told = TellCollector()  # what the call publishes through the supervisor itself. A quorum must have that before the message ends
@@ -158,9 +161,10 @@ class Performer:
 
     def _failed(self, message: Message, error: BaseException) -> None:
         """Report the failure of a message. Raises an error that is not the application's."""
-        if self._is_interruption(error):
+        is_void = isinstance(error, Abandoned) and self._turn.is_call_void
+        if self._is_interruption(error) and not is_void:
             raise error
-        if not (message.asks and is_answer(error)):
+        if not is_void and not (message.asks and is_answer(error)):
             self._tenure.warn(
                 type(error), f"failed on {message.topic or MAILBOX + self._name!r} seq {message.seq}: {describe(error)}", error
             )

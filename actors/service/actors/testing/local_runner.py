@@ -34,15 +34,14 @@ from coterie.actors.service.actors.turns.commits import BATCH_TIME
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.service.actors.turns.named_turn import NamedTurn
 from coterie.actors.service.actors.turns.turn import CallPhase, Effects, Surroundings, Turn
-from coterie.actors.service.actors.turns.waits import ERROR_LEAD, ORDER_WAIT
+from coterie.actors.service.actors.turns.waits import ORDER_WAIT
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import MAILBOX, Identity, Message, Output, decode_actor
 from coterie.actors.state.messages import FetchMessages, StateRead
 from coterie.proto.record_batch import visible
 
-ROUNDS: Final = 20  # of the event loop, in which the tasks of a call react to an outcome
-PATIENCE: Final = 0.1  # seconds that a repeat may pause, beyond twice the time of its first attempt
+REPEAT_SLACK: Final = 0.1  # seconds that a repeat may pause, beyond twice the time of its first attempt
 
 
 class LocalRunner:
@@ -197,14 +196,11 @@ class LocalRunner:
             self._waking = asyncio.create_task(self._wake(self.turn.wake_at), context=Context())
 
     async def _wake(self, moment: float) -> None:
-        if moment > self._now + ERROR_LEAD:
-            cancelled = threading.Event()
-            try:
-                await asyncio.to_thread(cancelled.wait, self._patience)  # the test may have frozen the clock of the event loop
-            finally:
-                cancelled.set()
-        for _ in range(ROUNDS):
-            await asyncio.sleep(0)
+        cancelled = threading.Event()
+        try:
+            await asyncio.to_thread(cancelled.wait, self._patience)  # the test may have frozen the clock of the event loop
+        finally:
+            cancelled.set()
         with self._lock:
             self._now = max(self._now, moment)
             self.flush()
@@ -270,7 +266,7 @@ class LocalRunner:
             self.flush()
         self.must_repeat = False
         self._takeovers += 1
-        self._patience = min(ORDER_WAIT, PATIENCE + 2 * (time.monotonic() - self._began))
+        self._patience = min(ORDER_WAIT, REPEAT_SLACK + 2 * (time.monotonic() - self._began))
 
     def fail(self, error: BaseException) -> None:
         """End a call that has had no effect. Nothing is retried."""

@@ -40,7 +40,7 @@ class Aborted(BaseException):
 
 
 class Abandoned(Aborted):
-    """Ends a call that waits, because its turn is over or its process is stopping."""
+    """Ends a call that waits, because its turn is ending, or it is void."""
 
 
 @attrs.define(eq=False)
@@ -54,7 +54,7 @@ class Asked:
         reply: Gets the callee's `Output`, or the error to raise.
         give_up: Ends the wait with this error, unless it has ended. Any thread may call it.
         end_step: Calls `Waits.end_step`, likewise.
-        seen: A coroutine calls it when it wakes with the outcome.
+        cancelled, seen: A coroutine calls one of them when it wakes.
         answered: Takes the cluster's answer. None once the call needs none.
     """
 
@@ -65,20 +65,29 @@ class Asked:
     reply: LightFuture[Output] = attrs.field(factory=LightFuture)
     give_up: Callable[[BaseException], object] = lambda error: None
     end_step: Callable[[Asked, Output | None], object] = lambda asked, result: None
+    cancelled: Callable[[Asked], object] = lambda asked: None
     seen: Callable[[], object] = lambda: None
     answered: Callable[[Output], object] | None = None
 
     def as_step(self) -> Step:
         return Step(self.ask.id, self.ask.topic, self.ask.seq, self.step)
 
-    def arrival(self) -> Awaitable[None]:
-        """Return what a coroutine awaits. Call it first, so that tasks wake in order."""
+    def arrival(self) -> Callable[[], Awaitable[None]]:
+        """Return how a coroutine waits. Call it first, so that tasks wake in order."""
         from coterie.actors.runtime.wakeups import waker
 
         self.blocks = False
-        arrival, wake = waker()
+        woken, wake = waker()
         self.reply.on_done(wake)
-        return arrival
+        return partial(self._wait, woken)
+
+    async def _wait(self, woken: Awaitable[None]) -> None:
+        try:
+            await woken
+        except BaseException:
+            self.cancelled(self)
+            raise
+        self.seen()
 
     def resolve(self, outcome: Output | BaseException) -> None:
         if isinstance(outcome, Output) and outcome.kind == "error":
@@ -139,7 +148,8 @@ def _error_for(ask: Ask, answer: Output) -> BaseException:
     if answer.target == CHANGED:
         return InvalidRequest(
             f"this message runs again, and asks the actor {ask.actor!r} for {label_in(ask.mail.headers) or 'a value'} with other arguments than before, "
-            "so nothing was sent; take ids from self.node.uuid and other changing values from a step, or give the ask a message_id"
+            "so nothing was sent; make the earlier asks first, with their arguments: loop over sorted(…) in place of a set, "
+            "and take ids from self.node.uuid and other changing values from a step"
         )
     if answer.target == NO_OUTCOME:
         return AlreadyApplied(

@@ -49,6 +49,7 @@ DEATHS: Final = 5  # turns that must end at one message before it fails. Fewer c
 LONGEST_RETRY: Final = 600.0  # seconds up to which the pause between attempts doubles
 LEAVING_WAIT: Final = 2.0  # seconds for which a call still waits for other actors once its turn is closing. They may be stopping too
 _CALL_HAS_ENDED: Final = "the call that made this ask or step has ended, and it may or may not take effect; await it in the call"
+_IS_FINAL: Final = " (the error of an ask is final, also for a requeue, because the call began another ask or step after it)"
 _NOT_IN_LETTERS: Final = (PREFIX, ORDER_HEADER, TIMER_HEADER, NUMBER_HEADER)
 
 
@@ -75,6 +76,7 @@ class Surroundings(NamedTuple):
     sets_retries: bool = False  # the class has its own `retries`
     timeout: float = 0.0  # of the class's calls, if it has one
     limits_asks: bool = True  # False in the test helpers
+    hasty: set[tuple[str, ...]] | None = None  # the messages whose next `Replay` in this process is hasty
 
 
 class CallPhase(Enum):
@@ -83,7 +85,7 @@ class CallPhase(Enum):
     IDLE = auto()  # no call runs. `take` and `begin` lead to RUNNING
     RUNNING = auto()  # a call runs, and none of its effects is in a batch. Its message is still the first one
     WAITING = auto()  # likewise, but it lacks the outcome of an ask, and none of its steps runs
-    ABANDONED = auto()  # its asks and steps raise `Abandoned`. It has no effect however it ends, and the turn is then IDLE for good
+    ABANDONED = auto()  # its asks and steps raise `Abandoned`. It has no effect however it ends, and its message runs again
 
 
 class TurnPhase(Enum):
@@ -156,6 +158,11 @@ class Turn:
         is_ready = bool(self._messages) and self._paused_until is None and not self._lacks_journal
         return is_ready and (self._suspicion is None or self._suspicion.may_run)
 
+    @property
+    def is_call_void(self) -> bool:
+        """Whether the call is ABANDONED, or will be. It must then roll back."""
+        return self.call is CallPhase.ABANDONED or (self._waits is not None and self._waits.is_void)
+
     def begin(self) -> None:
         """Begin a call without a stored message."""
         self.call = CallPhase.RUNNING
@@ -170,8 +177,9 @@ class Turn:
         """End a call. `stored` gets True after the commit, or False if that is unknown."""
         if stored is not None:
             self._when_stored(stored)
-        if self.call is CallPhase.ABANDONED:
-            self.drop_call()
+        if self.is_call_void:
+            self._replay = None
+            self._end_call()
             return
         self._add(effects)
         if self.current is not None:
@@ -182,8 +190,9 @@ class Turn:
 
     def failed(self, error: BaseException) -> None:
         """End a call that has had no effect."""
-        if self.call is CallPhase.ABANDONED:
-            self.drop_call()
+        if self.is_call_void:
+            self._replay = None
+            self._end_call()
             return
         message = self.current
         if not (message is not None and message.asks and is_answer(error)):
@@ -297,7 +306,8 @@ class Turn:
                 self._report_unused(message, self._replay)
             self._move_past(reply_for(error))
         elif is_final:
-            self._fail_for_good(message, describe(error))
+            stays = self._waits is not None and self._waits.has_final_error
+            self._fail_for_good(message, describe(error) + (_IS_FINAL if stays else ""))
         else:
             pause = min(rules.retry * 2 ** min(self.attempt - 1, 64), max(rules.retry, LONGEST_RETRY)) if rules.doubles else rules.retry
             self._replay = None
@@ -355,7 +365,10 @@ class Turn:
             self._read_at = self._ports.now() + RETRY_PAUSE
         elif (journal := decode_journal(read.get())) is not None or not identity.is_kept:
             self._lacks_journal = False
-            self._replay = Replay(self._call_of(identity), journal or ())
+            call = self._call_of(identity)
+            hasty = self._around.hasty or set()
+            self._replay = Replay(call, journal or (), call in hasty)
+            hasty.discard(call)
         else:
             text = "has not run a requeued message, because it has already ended, or its outcomes have expired; send a new one if needed"
             self._around.alert(text)
@@ -417,6 +430,18 @@ class Turn:
             self._waits.give_up(asked, error)
             self.follow_waits()
 
+    def note_cancellation(self, asked: Asked) -> None:
+        """Run the message again if our own delay may have caused a timeout."""
+        replay = self._replay
+        if replay is None or self._waits is None or self.current is None or not self._waits.is_withheld(asked):
+            return
+        if self._around.hasty is not None and not replay.is_hasty:
+            self._around.hasty.add(self._call_of(Identity.of(self.current)))
+            self._waits.is_void = True
+            self.follow_waits()
+        elif (stored := replay.stored.get(asked.ask.id)) is not None and stored.was_got:
+            replay.unused[stored.id] = stored
+
     def end_step(self, begun: Asked, asked: Asked, result: Output | None) -> None:
         """End the step that `begun` has begun. See `Waits.end_step`."""
         if self._waits is not None and self._waits.steps.get(begun.step) is begun:
@@ -463,7 +488,7 @@ class Turn:
 
     def _abandon(self) -> Abandoned:
         """Stop a call at its asks. The next turn runs it again, with its `Replay`."""
-        error = Abandoned(self.lost or "its process is stopping")
+        error = Abandoned(self.lost or "its message will run again")
         self.call = CallPhase.ABANDONED
         if self._waits is not None:
             self._waits.note_order(is_final=False)
@@ -474,13 +499,13 @@ class Turn:
 
     @property
     def wake_at(self) -> float:
-        order_at = math.inf if self._waits is None else self._waits.wake_at
+        call_at = math.inf if self._waits is None else min(self._waits.wake_at, self._abandon_at)
         if self.phase is not TurnPhase.OPEN:
-            return min(order_at, self._abandon_at)
+            return call_at
         if self._paused_until is not None:
-            return min(order_at, self._paused_until)
+            return min(call_at, self._paused_until)
         suspect_at = self._suspicion.wake_at(self._waits) if self._suspicion is not None and self._messages else math.inf
-        return min(order_at, self._read_at, suspect_at)
+        return min(call_at, self._read_at, suspect_at)
 
     @property
     def _abandon_at(self) -> float:
@@ -489,17 +514,18 @@ class Turn:
             return math.inf
         if waits.running:  # a step has the whole grace period, since it would otherwise run twice
             return math.inf
-        if waits.is_stopped:
+        if waits.is_void:
             return -math.inf
-        return max(self._closed_at, waits.since) + LEAVING_WAIT if self.call is CallPhase.WAITING else math.inf
+        delays_stop = self.phase is TurnPhase.CLOSING and self.call is CallPhase.WAITING
+        return max(self._closed_at, waits.since) + LEAVING_WAIT if delays_stop else math.inf
 
     def flush(self) -> None:
         """Do what has become due."""
         if self._waits is not None and self._ports.now() >= self._waits.wake_at:
             self._waits.flush()
+        if self._waits is not None and self._ports.now() >= self._abandon_at:
+            self._abandon()
         if self.phase is not TurnPhase.OPEN:
-            if self._ports.now() >= self._abandon_at:
-                self._abandon()
             return
         if self._paused_until is not None and self._ports.now() >= self._paused_until:
             self._paused_until = None

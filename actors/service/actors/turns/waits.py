@@ -22,7 +22,7 @@ from coterie.actors.state.actors.commands import CHANGED, MAX_ASKS, Got, Identit
 MAX_WAITING_BYTES: Final = 12 << 20  # of the asks for which one call waits. They must fit into one request
 MAX_RESULT_BYTES: Final = 64 << 20  # of the steps of one message
 ORDER_WAIT: Final = 2.0  # seconds for which a coroutine that runs again may take to make its next stored ask
-ERROR_LEAD: Final = 0.05  # seconds by which a callee's first error precedes the further outcomes of a coroutine
+HASTY_WAIT: Final = 0.02  # the same, after that wait has outlasted a timeout of the call
 
 
 class Waiter(Protocol):
@@ -43,7 +43,8 @@ class Waits:
     Attributes:
         asking: The number of the open waits that are asks.
         running: The ids of the steps that have begun, and have neither failed nor a stored result.
-        is_stopped: Whether it waits for a step that may not begin.
+        is_void: Whether we have kept something from the call, which it could take for a timeout. Then nothing further begins, and the
+            turn abandons the call once its running steps have ended.
         has_given_up: Whether a held outcome is the call's own timeout or cancellation.
         since: When the call last began to wait.
         held_since, released_at: When the oldest held outcome has arrived, and when the call last got some.
@@ -68,13 +69,13 @@ class Waits:
         self._unmatched: dict[Asked, None] = {}  # open asks without an id. The other tasks may yet use the stored asks of their method
         self._early: dict[bytes, dict[Asked, Output]] = {}  # by id, the outcomes of open waits whose place has not come
         self._moved_at = 0.0  # when the call last asked, or an outcome last came
-        self._has_error = False
-        self._lead_until: float | None = None  # no further outcome is held meanwhile
         self._got: list[bytes] = []  # the ids of the outcomes since the latest new ask or step
         self._errors: deque[bytes] = deque()  # likewise, of the errors that a task has seen. Any thread appends
+        self._final = {each.id for each in replay.stored.values() if each.is_final}
+        self._failed: set[bytes] = set()  # the ids of all errors that the call has got
 
         self.running: set[bytes] = set()
-        self.is_stopped = False
+        self.is_void = False
         self.steps: dict[str, Asked] = {}  # by name, the beginnings of those that run or have a result
         self._results: deque[tuple[Asked, Output]] = deque()  # for which the batch has no room yet
         self._result_bytes = sum(each.size for each in replay.stored.values() if not each.callee)
@@ -129,8 +130,8 @@ class Waits:
         if (stored := self._replay.stored.get(asked.ask.id)) is not None and stored.size:
             self._turn.read_outcome(asked)
             return
-        if asked.step and is_closing:  # the end of the grace period could cut it off, and it would run twice
-            self.is_stopped = True
+        self.is_void |= bool(asked.step) and is_closing  # the end of the grace period could cut it off, and it would run twice
+        if self.is_void:
             return
         if asked.step:
             self.running.add(asked.ask.id)
@@ -142,6 +143,7 @@ class Waits:
     def note_order(self, is_final: bool) -> None:
         """Store the order of the latest outcomes. `is_final`: an ask or a step follows."""
         errors = [self._errors.popleft() for _ in range(len(self._errors))] if is_final else []
+        self._final.update(errors)
         if (self._got or errors) and (message := self._message) is not None:
             notes = [Got(message.topic, message.seq, self._got, False), Got(message.topic, message.seq, errors, True)]
             self._turn.batch().notes().got += [each for each in notes if each.ids]
@@ -190,6 +192,18 @@ class Waits:
         self._advance()
         self._turn.follow_waits()
 
+    @property
+    def has_final_error(self) -> bool:
+        """Whether the call has got an error that a requeue would get again."""
+        return not self._failed.isdisjoint(self._final)
+
+    def is_withheld(self, asked: Asked) -> bool:
+        """Return whether a wait lasts only because its message runs again."""
+        stored = self._replay.stored.get(asked.ask.id)
+        if asked not in self.open or (stored is not None and stored.is_final and not stored.was_got):  # it has timed out before
+            return False
+        return asked.ask.id in self._early or asked in self._unmatched or (stored is not None and stored.was_got)
+
     def give_up(self, asked: Asked, error: BaseException) -> None:
         """End a wait with the caller's own error, unless its outcome has come."""
         if asked.ask.id in self._early:
@@ -205,7 +219,7 @@ class Waits:
     def _advance(self) -> None:
         """Hold the outcomes whose place has come. New ones follow all stored ones."""
         order = self._replay.order
-        while self._early and self._lead_until is None:
+        while self._early:
             first = next(iter(order or self._early))
             if first in self._early:
                 self._hold_early(first)
@@ -232,10 +246,6 @@ class Waits:
     def _hold_early(self, ask_id: bytes) -> None:
         for asked, outcome in self._early.pop(ask_id).items():
             self._hold(asked, outcome)
-            # If the error ends the call, no other task should begin an ask on the way out. That would make the error final.
-            if outcome.kind == "error" and self.open and not self._has_error:
-                self._has_error = True
-                self._lead_until = self._now() + ERROR_LEAD
 
     def _hold(self, asked: Asked, outcome: Output | BaseException) -> None:
         self._close(asked)
@@ -245,16 +255,13 @@ class Waits:
 
     @property
     def wake_at(self) -> float:
-        if self._lead_until is not None:
-            return self._lead_until
-        return self._moved_at + ORDER_WAIT if self._early or self._unmatched else math.inf
+        wait = HASTY_WAIT if self._early and self._replay.is_hasty else ORDER_WAIT
+        return self._moved_at + wait if self._early or self._unmatched else math.inf
 
     def flush(self) -> None:
         """Stop waiting for stored asks that the call doesn't make."""
         order = self._replay.order
-        if self._lead_until is not None:
-            self._lead_until = None
-        elif self.held or (order and self._sharing[next(iter(order))]):
+        if self.held or (order and self._sharing[next(iter(order))]):
             pass  # the delay is ours: the call lacks an admission, or the node is slow with the next outcome
         elif self._early:
             while order and not self._sharing[next(iter(order))]:
@@ -276,6 +283,7 @@ class Waits:
                 self._freed += size_of(asked.ask.mail) + (size_of(outcome) + len(asked.step) if asked.step else 0)
                 self._got.append(asked.ask.id)
                 if outcome.kind == "error":  # tasks wake one by one, and the ask of an earlier one doesn't follow this error
+                    self._failed.add(asked.ask.id)
                     asked.seen = partial(self._errors.append, asked.ask.id)
                 if self.blocks:
                     asked.seen()
