@@ -9,7 +9,7 @@ from coterie.actors.service.actors.inside import node
 from coterie.actors.service.actors.running.instance import Instance
 from coterie.actors.service.actors.running.performer import Performer
 from coterie.actors.service.actors.turns.replay import Replay
-from coterie.actors.service.actors.turns.turn import Turn
+from coterie.actors.service.actors.turns.turn import Turn, TurnPhase
 from coterie.actors.state.actors import journals
 from coterie.actors.state.actors.journals import Journal, Journals
 from tests.sim.state.bugs import Patch
@@ -27,7 +27,7 @@ def step_ignores_its_result() -> Patch:
 
 def stop_cuts_a_step_off() -> Patch:
     """A graceful stop abandons a call while its step runs."""
-    return Turn, "_abandon_at", property(lambda self: float("inf") if self._waits is None else 0.0)
+    return Turn, "_abandon_at", property(lambda self: float("inf") if self._waits is None or self.phase is TurnPhase.OPEN else 0.0)
 
 
 def thread_ignores_its_journal() -> Patch:
