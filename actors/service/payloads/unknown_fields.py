@@ -15,6 +15,8 @@ from functools import lru_cache
 from itertools import repeat
 from typing import Any, Final
 
+import msgspec
+
 from coterie.actors.service.payloads.exact import tags
 from coterie.actors.service.payloads.exact.tag_reader import TagReader
 from coterie.actors.service.payloads.shapes import ANY, Shape, has_fields, is_model, is_struct, is_typed_dict
@@ -43,6 +45,9 @@ def unknown_fields(shape: Shape, data: bytes, value: object) -> tuple[str, ...]:
         again = b"null"
     if again == data:
         return ()
+    with contextlib.suppress(msgspec.DecodeError, ValueError, RecursionError):
+        if msgspec.json.decode(again) == msgspec.json.decode(data):  # as after 0 has become 0.0
+            return ()
     try:
         found = set(_search(shape, json.loads(data)))  # unlike msgspec, it takes a byte order mark and NaN, as some readers do
         if found and not tags.is_tagged(data):  # `again` has no tags, so its subclasses would pass for their bases

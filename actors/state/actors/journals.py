@@ -64,6 +64,8 @@ class Entry(msgspec.Struct, array_like=True):
     round: int = 0  # that of the journal when the call last asked
     is_final: bool = False  # the call has begun another ask or step after its error or its timeout
     failure: Failure | None = None
+    since: float = 0.0  # when it last began, in Unix seconds
+    took: float = 0.0  # seconds from then until its outcome
 
 
 class Journal(msgspec.Struct, array_like=True):
@@ -150,8 +152,10 @@ class Journals(dict[str, JournalRows]):
             row, journal = self._open(party, step.topic, step.seq)
             journal.is_new = journal.has_steps = True
             rows = self[party.actor]
-            if rows.entries.get(row + step.id) is None:
-                rows.entries.add(row + step.id, Entry(step.id, label=step.name, begun=journal.count))
+            if (entry := rows.entries.get(row + step.id)) is None:
+                rows.entries.add(row + step.id, Entry(step.id, label=step.name, begun=journal.count, since=self._clock.time))
+            else:
+                rows.entries.replace(row + step.id, msgspec.structs.replace(entry, since=self._clock.time))
             rows.journals.replace(row, journal)
 
     def begin_ask(self, party: Party, ask: Ask, meaning: bytes) -> Ask:
@@ -163,12 +167,14 @@ class Journals(dict[str, JournalRows]):
         if (entry := rows.entries.get(row + ask.id)) is None:
             callee = Party(ask.actor, key_in(ask.mail.headers))
             entry = Entry(ask.id, ask.digest, meaning, callee, label_in(ask.mail.headers), journal.count, round=journal.round)
+            entry.since = self._clock.time
             rows.entries.add(row + ask.id, entry)
             return ask
         if entry.failure is not None and journal.may_retry(entry):
             self._asks.kept[party.actor].remove(row[:16] + ask.id)
             entry.size = entry.arrived = entry.got = 0
             ask = _again(ask, entry.failure)
+        entry.since = self._clock.time
         entry.round = journal.round  # so that the retries of this round get the same outcome
         rows.entries.replace(row + ask.id, entry)
         return ask
@@ -203,6 +209,7 @@ class Journals(dict[str, JournalRows]):
     def _note_outcome(self, name: str, row: bytes, entry: Entry, outcome: Output) -> None:
         entry.arrived = self._next_count(name, row)
         entry.size = size_of(outcome)
+        entry.took = self._clock.time - entry.since
         self[name].entries.replace(row + entry.id, entry)
 
     def _next_count(self, name: str, row: bytes) -> int:
@@ -415,7 +422,7 @@ def _recorded(journal: Journal, entry: Entry) -> Recorded:
     if entry.failure is not None and journal.may_retry(entry):
         return recorded._replace(is_void=entry.failure.identity is None or not entry.failure.identity.is_kept)
     order = entry.got or (journal.count + entry.arrived if entry.arrived else 0)
-    return recorded._replace(size=entry.size, order=order, was_got=bool(entry.got), is_void=not entry.size and entry.callee is None)
+    return recorded._replace(size=entry.size, order=order, took=entry.took, is_void=not entry.size and entry.callee is None)
 
 
 def _again(ask: Ask, failure: Failure) -> Ask:

@@ -464,18 +464,27 @@ def test_an_error_that_ends_the_call_is_not_made_final_by_the_next_in_line(scene
     assert scene.books("abc") == [100] * 3
 
 
-@pytest.mark.parametrize("cents", [100, 7], ids=["same", "changed"])
-def test_a_deploy_that_adds_a_message_id_repeats_no_ask(scene, cents):
-    def script(actor):
-        if actor.record.attempt == 1:
-            raise ValueError(scene.account(actor, "a").ask(Account.add, 100))
-        return scene.account(actor, "a").using(message_id="once").ask(Account.add, cents)
+def test_the_same_leg_wins_a_race_in_each_attempt(scene):
+    async def late(actor):
+        await asyncio.sleep(0.4)  # its own work, which each attempt repeats
+        return await scene.account(actor, "a").ask(Account.add, 1)
 
-    scene.open_bank()
+    async def script(actor):
+        legs = [asyncio.create_task(late(actor)), asyncio.create_task(scene.account(actor, "b").ask(Account.add, 2))]
+        (winner,), (loser,) = await asyncio.wait(legs, return_when=asyncio.FIRST_COMPLETED)
+        loser.cancel()
+        winners.append(winner.result())
+        await actor.node.step("book", asyncio.sleep, 1.5)
+        booked.set()
+        await scene.account(actor, "b").ask(Money(0))
+        assert actor.record.attempt == 3
+
+    winners, booked = [], threading.Event()
+    scene.open_bank(lambda actor: actor.key == "b" and booked.wait(TIMEOUT))
     scene.start(script)
     scene.tell()
-    eventually(lambda: scene.cluster.dead_letters(topic=f"coterie.actor/{scene.name}").letters or scene.address.state().results)
-    assert (scene.books("a"), scene.address.state().results) == ([100], ["100"] if cents == 100 else [])
+    scene.results()
+    assert winners == [1, 1, 1]
 
 
 def test_a_new_field_changes_no_ask_whatever_the_types(scene):

@@ -152,7 +152,6 @@ class StepRun:
             remedy = "" if isinstance(error, PayloadTooLarge) else "; self.node.step_as can give the type too"
             raise unstorable(type(error)(f"the step {self._name!r} has run, but its result can't be stored: {error}{remedy}")) from None
         self._stored.ask = self._begun.ask
-        self._stored.cancelled = self._begun.cancelled
         self._stored.reply.on_done(lambda: self._ended.set(None))
         self._begun.end_step(self._stored, output)
 

@@ -84,7 +84,6 @@ class Performer:
             call.check_open("a step" if asked.step else "an actor's ask")  # under the mutex, so the turn is still at this call
             assert self._instance is not None
             asked.give_up = partial(tenure.change, self._turn.stop_waiting, asked)
-            asked.cancelled = partial(tenure.change, self._turn.note_cancellation)
             if asked.step:
                 asked.end_step = partial(tenure.change, self._turn.end_step, asked)
             tenure.change(self._turn.ask, asked, call.has_message, self._instance.take_generated())
@@ -125,7 +124,7 @@ class Performer:
         if self._turn.lost or (is_cancelled and self._tenure.engine.loop.coroutines().is_closing()):
             raise Aborted
         if self._turn.is_call_void:
-            raise Abandoned("its message will run again")
+            raise Abandoned("its process is stopping")
 
     def _handle_stored(self, instance: Instance, message: Message) -> None:
         told = TellCollector()  # what the call publishes through the supervisor itself. A quorum must have that before the message ends
@@ -161,10 +160,9 @@ class Performer:
 
     def _failed(self, message: Message, error: BaseException) -> None:
         """Report the failure of a message. Raises an error that is not the application's."""
-        is_void = isinstance(error, Abandoned) and self._turn.is_call_void
-        if self._is_interruption(error) and not is_void:
+        if self._is_interruption(error):
             raise error
-        if not is_void and not (message.asks and is_answer(error)):
+        if not (message.asks and is_answer(error)):
             self._tenure.warn(
                 type(error), f"failed on {message.topic or MAILBOX + self._name!r} seq {message.seq}: {describe(error)}", error
             )

@@ -53,7 +53,6 @@ class Tenure(abc.ABC):
             alert=self._alert,
             sets_retries=definition.options.retries is not None,
             timeout=definition.options.timeout or 0.0,
-            hasty=set(),
         )
         self._repeats = Repeats(FAILURES_EVERY)
         self.mutex = threading.RLock()

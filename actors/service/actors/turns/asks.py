@@ -6,7 +6,7 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import attrs
 
@@ -30,6 +30,9 @@ from coterie.actors.state.actors.commands import (
 from coterie.actors.state.messages import StateRead
 from coterie.proto.packing import pack
 
+if TYPE_CHECKING:
+    import asyncio
+
 READ_WAIT: Final = 5.0  # seconds that a read waits in the node
 RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster could not answer
 RUN: Final = Output("ask", "", b"")  # the outcome of a step's beginning, if the step has no result yet
@@ -40,7 +43,7 @@ class Aborted(BaseException):
 
 
 class Abandoned(Aborted):
-    """Ends a call that waits, because its turn is ending, or it is void."""
+    """Ends a call that waits, because its turn is over or its process is stopping."""
 
 
 @attrs.define(eq=False)
@@ -54,7 +57,7 @@ class Asked:
         reply: Gets the callee's `Output`, or the error to raise.
         give_up: Ends the wait with this error, unless it has ended. Any thread may call it.
         end_step: Calls `Waits.end_step`, likewise.
-        cancelled, seen: A coroutine calls one of them when it wakes.
+        woken, seen: A coroutine awaits the first, and then calls the second.
         answered: Takes the cluster's answer. None once the call needs none.
     """
 
@@ -65,7 +68,7 @@ class Asked:
     reply: LightFuture[Output] = attrs.field(factory=LightFuture)
     give_up: Callable[[BaseException], object] = lambda error: None
     end_step: Callable[[Asked, Output | None], object] = lambda asked, result: None
-    cancelled: Callable[[Asked], object] = lambda asked: None
+    woken: asyncio.Future[None] | None = None
     seen: Callable[[], object] = lambda: None
     answered: Callable[[Output], object] | None = None
 
@@ -77,16 +80,12 @@ class Asked:
         from coterie.actors.runtime.wakeups import waker
 
         self.blocks = False
-        woken, wake = waker()
+        self.woken, wake = waker()
         self.reply.on_done(wake)
-        return partial(self._wait, woken)
+        return partial(self._wait, self.woken)
 
     async def _wait(self, woken: Awaitable[None]) -> None:
-        try:
-            await woken
-        except BaseException:
-            self.cancelled(self)
-            raise
+        await woken
         self.seen()
 
     def resolve(self, outcome: Output | BaseException) -> None:

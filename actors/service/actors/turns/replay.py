@@ -22,7 +22,6 @@ class Replay:
 
     Args:
         call: Identifies the message, or a call without one.
-        is_hasty: The attempt hardly waits for the order, because that has made the one before it void.
 
     Attributes:
         stored: By id, as of the beginning of the attempt.
@@ -30,9 +29,8 @@ class Replay:
         order: The ids of the stored outcomes that it has not got yet, in their first order.
     """
 
-    def __init__(self, call: tuple[str, ...], journal: Sequence[Recorded] = (), is_hasty: bool = False) -> None:
+    def __init__(self, call: tuple[str, ...], journal: Sequence[Recorded] = ()) -> None:
         self._call = call
-        self.is_hasty = is_hasty
         self.stored = {each.id: each for each in journal}
         self.unused = dict(self.stored)
         self.order = OrderedDict.fromkeys(each.id for each in sorted(journal, key=lambda each: each.order) if each.order)
@@ -53,26 +51,23 @@ class Replay:
         """
         ask = asked.ask
         kind = (ask.actor, key_in(ask.mail.headers), label_in(ask.mail.headers))
-        given = self._id_of_ticket(ask.mail.ticket, kind) if ask.mail.ticket and ask.seq else b""
         if asked.step:
             asked.ask = ask._replace(id=text_key(*self._call, "step", asked.step))
-        elif given in self.stored:
-            asked.ask = ask._replace(id=given, digest=b"")
+        elif ask.mail.ticket and ask.seq:
+            asked.ask = ask._replace(id=self._id_of_ticket(ask.mail.ticket, kind), digest=b"")
         elif (match := self._match(kind, asked.meaning) or self._match(kind, ask.digest)) is not None:
             asked.ask = ask._replace(id=match.id, digest=match.digest)
             self._expected[kind].discard(match.id)
-        elif self._expected[kind]:  # also if it has a new `message_id`, which a deploy may have added
+        elif self._expected[kind]:
             return False
-        elif given:
-            asked.ask = ask._replace(id=given, digest=b"")
         else:
             asked.ask = ask._replace(id=self._new_id(kind))
         self.unused.pop(asked.ask.id, None)
         return True
 
     def _id_of_ticket(self, ticket: bytes, kind: _Kind) -> bytes:
-        ask_id = text_key(*self._call, ticket.hex())
         actor, _, label = kind
+        ask_id = text_key(*self._call, ticket.hex())
         stored = self.stored.get(ask_id)
         if (earlier := self._labels.setdefault(ask_id, stored.label if stored and stored.meaning else label)) != label:
             raise InvalidRequest(id_is_used(actor, earlier, label))  # the cluster would see a repeat

@@ -76,7 +76,6 @@ class Surroundings(NamedTuple):
     sets_retries: bool = False  # the class has its own `retries`
     timeout: float = 0.0  # of the class's calls, if it has one
     limits_asks: bool = True  # False in the test helpers
-    hasty: set[tuple[str, ...]] | None = None  # the messages whose next `Replay` in this process is hasty
 
 
 class CallPhase(Enum):
@@ -85,7 +84,7 @@ class CallPhase(Enum):
     IDLE = auto()  # no call runs. `take` and `begin` lead to RUNNING
     RUNNING = auto()  # a call runs, and none of its effects is in a batch. Its message is still the first one
     WAITING = auto()  # likewise, but it lacks the outcome of an ask, and none of its steps runs
-    ABANDONED = auto()  # its asks and steps raise `Abandoned`. It has no effect however it ends, and its message runs again
+    ABANDONED = auto()  # its asks and steps raise `Abandoned`. It has no effect however it ends, and the turn is then IDLE for good
 
 
 class TurnPhase(Enum):
@@ -160,7 +159,7 @@ class Turn:
 
     @property
     def is_call_void(self) -> bool:
-        """Whether the call is ABANDONED, or will be. It must then roll back."""
+        """Whether the call is ABANDONED, or will be. Its turn is ending."""
         return self.call is CallPhase.ABANDONED or (self._waits is not None and self._waits.is_void)
 
     def begin(self) -> None:
@@ -178,8 +177,7 @@ class Turn:
         if stored is not None:
             self._when_stored(stored)
         if self.is_call_void:
-            self._replay = None
-            self._end_call()
+            self.drop_call()
             return
         self._add(effects)
         if self.current is not None:
@@ -191,8 +189,7 @@ class Turn:
     def failed(self, error: BaseException) -> None:
         """End a call that has had no effect."""
         if self.is_call_void:
-            self._replay = None
-            self._end_call()
+            self.drop_call()
             return
         message = self.current
         if not (message is not None and message.asks and is_answer(error)):
@@ -365,10 +362,7 @@ class Turn:
             self._read_at = self._ports.now() + RETRY_PAUSE
         elif (journal := decode_journal(read.get())) is not None or not identity.is_kept:
             self._lacks_journal = False
-            call = self._call_of(identity)
-            hasty = self._around.hasty or set()
-            self._replay = Replay(call, journal or (), call in hasty)
-            hasty.discard(call)
+            self._replay = Replay(self._call_of(identity), journal or ())
         else:
             text = "has not run a requeued message, because it has already ended, or its outcomes have expired; send a new one if needed"
             self._around.alert(text)
@@ -430,18 +424,6 @@ class Turn:
             self._waits.give_up(asked, error)
             self.follow_waits()
 
-    def note_cancellation(self, asked: Asked) -> None:
-        """Run the message again if our own delay may have caused a timeout."""
-        replay = self._replay
-        if replay is None or self._waits is None or self.current is None or not self._waits.is_withheld(asked):
-            return
-        if self._around.hasty is not None and not replay.is_hasty:
-            self._around.hasty.add(self._call_of(Identity.of(self.current)))
-            self._waits.is_void = True
-            self.follow_waits()
-        elif (stored := replay.stored.get(asked.ask.id)) is not None and stored.was_got:
-            replay.unused[stored.id] = stored
-
     def end_step(self, begun: Asked, asked: Asked, result: Output | None) -> None:
         """End the step that `begun` has begun. See `Waits.end_step`."""
         if self._waits is not None and self._waits.steps.get(begun.step) is begun:
@@ -488,7 +470,7 @@ class Turn:
 
     def _abandon(self) -> Abandoned:
         """Stop a call at its asks. The next turn runs it again, with its `Replay`."""
-        error = Abandoned(self.lost or "its message will run again")
+        error = Abandoned(self.lost or "its process is stopping")
         self.call = CallPhase.ABANDONED
         if self._waits is not None:
             self._waits.note_order(is_final=False)

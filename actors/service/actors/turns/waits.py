@@ -6,11 +6,12 @@ can need a slot or an admission. A step waits twice: until its beginning is stor
 
 from __future__ import annotations
 
+import heapq
 import math
 from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge
 from coterie.actors.service.actors.encoding.failures import unstorable
@@ -19,10 +20,14 @@ from coterie.actors.service.actors.turns.commits import BATCH_BYTES, Batch
 from coterie.actors.service.actors.turns.replay import Replay
 from coterie.actors.state.actors.commands import CHANGED, MAX_ASKS, Got, Identity, Output, size_of
 
+if TYPE_CHECKING:
+    import asyncio
+
 MAX_WAITING_BYTES: Final = 12 << 20  # of the asks for which one call waits. They must fit into one request
 MAX_RESULT_BYTES: Final = 64 << 20  # of the steps of one message
 ORDER_WAIT: Final = 2.0  # seconds for which a coroutine that runs again may take to make its next stored ask
-HASTY_WAIT: Final = 0.02  # the same, after that wait has outlasted a timeout of the call
+# But an outcome waits no longer than it took the first time, or a timeout of the call could fire that didn't then.
+LEAST_ORDER_WAIT: Final = 0.25  # seconds that it may wait anyway
 
 
 class Waiter(Protocol):
@@ -43,7 +48,7 @@ class Waits:
     Attributes:
         asking: The number of the open waits that are asks.
         running: The ids of the steps that have begun, and have neither failed nor a stored result.
-        is_void: Whether we have kept something from the call, which it could take for a timeout. Then nothing further begins, and the
+        is_void: Whether a stop has held a step back, which the call could take for a timeout. Then nothing further begins, and the
             turn abandons the call once its running steps have ended.
         has_given_up: Whether a held outcome is the call's own timeout or cancellation.
         since: When the call last began to wait.
@@ -56,7 +61,7 @@ class Waits:
         self._message = message
         self._replay = replay
         self.blocks = blocks
-        self.open: dict[Asked, None] = {}
+        self.open: dict[Asked, float] = {}  # with the time at which each began
         self.held: dict[Asked, Output | BaseException] = {}
         self.asking = 0
         self.has_given_up = False
@@ -68,7 +73,9 @@ class Waits:
 
         self._unmatched: dict[Asked, None] = {}  # open asks without an id. The other tasks may yet use the stored asks of their method
         self._early: dict[bytes, dict[Asked, Output]] = {}  # by id, the outcomes of open waits whose place has not come
+        self._limits: list[tuple[float, bytes]] = []  # a heap of the times until which they wait. It may have other ids too
         self._moved_at = 0.0  # when the call last asked, or an outcome last came
+        self._latest: asyncio.Future[None] | None = None  # wakes the task that has got the latest outcome
         self._got: list[bytes] = []  # the ids of the outcomes since the latest new ask or step
         self._errors: deque[bytes] = deque()  # likewise, of the errors that a task has seen. Any thread appends
         self._final = {each.id for each in replay.stored.values() if each.is_final}
@@ -118,7 +125,7 @@ class Waits:
         self._moved_at = self._now()
         if not self.open and not self.held:
             self.since = self._moved_at
-        self.open[asked] = None
+        self.open[asked] = self._moved_at
         self.asking += not asked.step
         self._size += size_of(asked.ask.mail)
         self._sharing[asked.ask.id] += 1
@@ -189,6 +196,7 @@ class Waits:
             self._hold(asked, outcome)
         elif asked in self.open:
             self._early.setdefault(asked.ask.id, {})[asked] = outcome
+            heapq.heappush(self._limits, (self.open[asked] + (stored.took if stored else 0.0), asked.ask.id))
         self._advance()
         self._turn.follow_waits()
 
@@ -196,13 +204,6 @@ class Waits:
     def has_final_error(self) -> bool:
         """Whether the call has got an error that a requeue would get again."""
         return not self._failed.isdisjoint(self._final)
-
-    def is_withheld(self, asked: Asked) -> bool:
-        """Return whether a wait lasts only because its message runs again."""
-        stored = self._replay.stored.get(asked.ask.id)
-        if asked not in self.open or (stored is not None and stored.is_final and not stored.was_got):  # it has timed out before
-            return False
-        return asked.ask.id in self._early or asked in self._unmatched or (stored is not None and stored.was_got)
 
     def give_up(self, asked: Asked, error: BaseException) -> None:
         """End a wait with the caller's own error, unless its outcome has come."""
@@ -255,14 +256,18 @@ class Waits:
 
     @property
     def wake_at(self) -> float:
-        wait = HASTY_WAIT if self._early and self._replay.is_hasty else ORDER_WAIT
-        return self._moved_at + wait if self._early or self._unmatched else math.inf
+        while self._limits and self._limits[0][1] not in self._early:
+            heapq.heappop(self._limits)
+        if self._limits:
+            return max(self._moved_at + LEAST_ORDER_WAIT, min(self._limits[0][0], self._moved_at + ORDER_WAIT))
+        return self._moved_at + ORDER_WAIT if self._unmatched else math.inf
 
     def flush(self) -> None:
         """Stop waiting for stored asks that the call doesn't make."""
+        is_waking = self._latest is not None and not self._latest.done()
         order = self._replay.order
-        if self.held or (order and self._sharing[next(iter(order))]):
-            pass  # the delay is ours: the call lacks an admission, or the node is slow with the next outcome
+        if self.held or is_waking or (order and self._sharing[next(iter(order))]):
+            pass  # the delay is ours: the call lacks an admission, or the event loop or the node is slow
         elif self._early:
             while order and not self._sharing[next(iter(order))]:
                 order.popitem(last=False)
@@ -282,12 +287,19 @@ class Waits:
             if isinstance(outcome, Output) and outcome is not RUN and asked.ask.id:
                 self._freed += size_of(asked.ask.mail) + (size_of(outcome) + len(asked.step) if asked.step else 0)
                 self._got.append(asked.ask.id)
-                if outcome.kind == "error":  # tasks wake one by one, and the ask of an earlier one doesn't follow this error
-                    self._failed.add(asked.ask.id)
-                    asked.seen = partial(self._errors.append, asked.ask.id)
                 if self.blocks:
-                    asked.seen()
+                    self._seen(asked, outcome)
+                else:
+                    self._latest = asked.woken
+                    asked.seen = partial(self._seen, asked, outcome)
             asked.resolve(outcome)
+
+    def _seen(self, asked: Asked, outcome: Output) -> None:
+        """Note that a task has woken. The ask of an earlier one doesn't follow its error."""
+        self._moved_at = self._now()
+        if outcome.kind == "error":
+            self._failed.add(asked.ask.id)
+            self._errors.append(asked.ask.id)
 
     def end(self, error: BaseException) -> None:
         """Fail the open waits. The cluster keeps the asks for the next attempt."""
