@@ -51,6 +51,7 @@ class Receipts:
         self.expiring = tables.open(_EXPIRING)
         self.replies = tables.open(_REPLIES)
         self.counters = Counters()
+        self._first_end = 0  # no ticket expires before it. It saves sorting the table, and changes no result
 
     def knows(self, ticket: bytes) -> bool:
         return bool(ticket) and self.tickets.get(ticket) is not None
@@ -81,6 +82,7 @@ class Receipts:
         counters = self.counters
         end = counters.clock + keep * 1000
         self.expiring.add(number_key(end) + ticket, (end, ticket))
+        self._first_end = min(self._first_end, end)
         number = NO_REPLY if reply is None else self._add_reply(reply)
         row = self.tickets.get(ticket)
         self.tickets.replace(ticket, (number, row[1]) if isinstance(row, tuple) else number)
@@ -100,9 +102,12 @@ class Receipts:
         now = round(min(time, 1 << 40) * 1000)
         counters.clock += min(max(now - counters.time, 0), MAX_STEP)
         counters.time = now
+        if counters.clock < self._first_end:
+            return
         for _ in range(most):
             first = self.expiring.first()
             if first is None or first[0] > counters.clock:
+                self._first_end = 0 if first is None else first[0]
                 return
             end, ticket = first
             if number := number_in(self.tickets[ticket]):

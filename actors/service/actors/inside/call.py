@@ -187,7 +187,7 @@ class Inbox:
 
     def __init__(self) -> None:
         self._queue: queue.SimpleQueue[Envelope] = green.new_queue()  # each key has one, and a `Queue` is twenty objects
-        self.arrived: Callable[[], object] = lambda: None
+        self.arrived: Callable[[], object] | None = None
         self.refuses = False
         self.late_change: Callable[[], bool] | None = None
 
@@ -211,7 +211,8 @@ class Inbox:
             raise InvalidRequest("a key has no inbox, so it can't use actor_ref or stop(); use self.timers, or tell its own address")
         if (call := current_call(self)) is None or not call.hold(item):
             self._queue.put(item)
-            self.arrived()
+            if (arrived := self.arrived) is not None:
+                arrived()
 
 
 class GuardedState:

@@ -196,7 +196,7 @@ class NamedRunner(Tenure, Performer):
             arrival, inbox.arrived = waker()
             if inbox.empty():
                 await arrival
-            inbox.arrived = lambda: None
+            inbox.arrived = None
             return True
         elif work is not None:
             with self._failing_locally(instance, work):

@@ -31,6 +31,9 @@ class KeyTurn(Turn):
         confirmed: Whether the cluster has stored that batch.
     """
 
+    # Python's quick layout of an object holds 29 attributes, and `Turn` uses most of them.
+    __slots__ = ("_batches", "_owner", "_yield_at", "confirmed", "ending", "grant", "is_last_resort", "state", "version", "waits_in")
+
     def __init__(self, around: Surroundings, answers: Answers, granted: GrantedKey, owner: TurnOwner) -> None:
         super().__init__(around, answers, granted.key, granted.token, granted)
         self.grant = granted.grant
