@@ -38,9 +38,8 @@ QUERIES: Final[dict[str, Role]] = {
     **dict.fromkeys(("held", "lease"), Role.OPERATE),  # they renew leases
     # These return arguments, results, states or error texts.
     **dict.fromkeys(("jobs", "task", "await_task", "shown_task", "tasks", "offered", "peek", "peek_more"), Role.OPERATE),
-    **dict.fromkeys(
-        ("stored", "parts", "groups", "actor", "mail", "outcomes", "answers", "journal", "grants", "key", "key_page"), Role.OPERATE
-    ),
+    **dict.fromkeys(("stored", "parts", "groups", "actor", "mail", "outcomes", "answers", "journal"), Role.OPERATE),
+    **dict.fromkeys(("grants", "key", "key_details", "key_page"), Role.OPERATE),
 }
 # These need `operate`. The other commands are those of the leader and of a restore.
 COMMANDS: Final = frozenset(
