@@ -6,6 +6,7 @@ These rules only record. The process that runs the message again reads the journ
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple
@@ -422,7 +423,8 @@ def _recorded(journal: Journal, entry: Entry) -> Recorded:
     if entry.failure is not None and journal.may_retry(entry):
         return recorded._replace(is_void=entry.failure.identity is None or not entry.failure.identity.is_kept)
     order = entry.got or (journal.count + entry.arrived if entry.arrived else 0)
-    return recorded._replace(size=entry.size, order=order, took=entry.took, is_void=not entry.size and entry.callee is None)
+    is_void = not entry.size and entry.callee is None
+    return recorded._replace(size=entry.size, order=order, took=entry.took if entry.got or is_void else math.inf, is_void=is_void)
 
 
 def _again(ask: Ask, failure: Failure) -> Ask:

@@ -487,6 +487,28 @@ def test_the_same_leg_wins_a_race_in_each_attempt(scene):
     assert winners == [1, 1, 1]
 
 
+def test_a_loser_that_is_answered_during_the_repeat_still_loses(scene):
+    async def late(actor):
+        await asyncio.sleep(0.6)
+        return await scene.account(actor, "a").ask(Account.add, 1)
+
+    async def script(actor):
+        if actor.record.attempt == 2:
+            repeats.set()
+        legs = [asyncio.create_task(late(actor)), asyncio.create_task(scene.account(actor, "b").ask(Account.add, 2))]
+        winner = await next(asyncio.as_completed(legs))
+        for leg in legs:
+            leg.cancel()
+        assert actor.record.attempt == 2
+        return winner
+
+    repeats = threading.Event()
+    scene.open_bank(lambda actor: actor.key == "b" and repeats.wait(TIMEOUT))
+    scene.start(script)
+    scene.tell()
+    assert scene.results() == ["1"]
+
+
 def test_a_new_field_changes_no_ask_whatever_the_types(scene):
     def script(actor):
         newer = {"fee": (Decimal, pydantic.Field(default_factory=lambda: Decimal(1)))} if actor.record.attempt > 1 else {}

@@ -28,6 +28,7 @@ MAX_RESULT_BYTES: Final = 64 << 20  # of the steps of one message
 ORDER_WAIT: Final = 2.0  # seconds for which a coroutine that runs again may take to make its next stored ask
 # But an outcome waits no longer than it took the first time, or a timeout of the call could fire that didn't then.
 LEAST_ORDER_WAIT: Final = 0.25  # seconds that it may wait anyway
+SKIPPING_WAIT: Final = 0.01  # the same, once the call has skipped an outcome. It may skip a whole loop
 
 
 class Waiter(Protocol):
@@ -61,7 +62,7 @@ class Waits:
         self._message = message
         self._replay = replay
         self.blocks = blocks
-        self.open: dict[Asked, float] = {}  # with the time at which each began
+        self.open: dict[Asked, None] = {}
         self.held: dict[Asked, Output | BaseException] = {}
         self.asking = 0
         self.has_given_up = False
@@ -74,7 +75,10 @@ class Waits:
         self._unmatched: dict[Asked, None] = {}  # open asks without an id. The other tasks may yet use the stored asks of their method
         self._early: dict[bytes, dict[Asked, Output]] = {}  # by id, the outcomes of open waits whose place has not come
         self._limits: list[tuple[float, bytes]] = []  # a heap of the times until which they wait. It may have other ids too
+        self._began: dict[bytes, float] = {}  # by id, when the call has asked
+        self._least_wait = LEAST_ORDER_WAIT
         self._moved_at = 0.0  # when the call last asked, or an outcome last came
+        self._got_at = 0.0  # when it last got an outcome. Its next stored ask may be about to follow
         self._latest: asyncio.Future[None] | None = None  # wakes the task that has got the latest outcome
         self._got: list[bytes] = []  # the ids of the outcomes since the latest new ask or step
         self._errors: deque[bytes] = deque()  # likewise, of the errors that a task has seen. Any thread appends
@@ -125,13 +129,14 @@ class Waits:
         self._moved_at = self._now()
         if not self.open and not self.held:
             self.since = self._moved_at
-        self.open[asked] = self._moved_at
+        self.open[asked] = None
         self.asking += not asked.step
         self._size += size_of(asked.ask.mail)
         self._sharing[asked.ask.id] += 1
         asked.answered = partial(self._answered, asked)
 
     def _begin(self, asked: Asked, is_closing: bool = False) -> None:
+        self._began[asked.ask.id] = self._now()
         if asked.step:
             self.steps[asked.step] = asked
         if (stored := self._replay.stored.get(asked.ask.id)) is not None and stored.size:
@@ -196,7 +201,8 @@ class Waits:
             self._hold(asked, outcome)
         elif asked in self.open:
             self._early.setdefault(asked.ask.id, {})[asked] = outcome
-            heapq.heappush(self._limits, (self.open[asked] + (stored.took if stored else 0.0), asked.ask.id))
+            limit = self._began[asked.ask.id] + max(stored.took if stored else 0.0, self._least_wait)
+            heapq.heappush(self._limits, (limit, asked.ask.id))
         self._advance()
         self._turn.follow_waits()
 
@@ -259,7 +265,7 @@ class Waits:
         while self._limits and self._limits[0][1] not in self._early:
             heapq.heappop(self._limits)
         if self._limits:
-            return max(self._moved_at + LEAST_ORDER_WAIT, min(self._limits[0][0], self._moved_at + ORDER_WAIT))
+            return max(self._got_at + self._least_wait, min(self._limits[0][0], self._moved_at + ORDER_WAIT))
         return self._moved_at + ORDER_WAIT if self._unmatched else math.inf
 
     def flush(self) -> None:
@@ -269,11 +275,12 @@ class Waits:
         if self.held or is_waking or (order and self._sharing[next(iter(order))]):
             pass  # the delay is ours: the call lacks an admission, or the event loop or the node is slow
         elif self._early:
+            self._least_wait = SKIPPING_WAIT
             while order and not self._sharing[next(iter(order))]:
                 order.popitem(last=False)
         else:
             self._refuse_unmatched()
-        self._moved_at = self._now()
+        self._moved_at = self._got_at = self._now()
         self._advance()
         self._turn.follow_waits()
 
@@ -287,6 +294,7 @@ class Waits:
             if isinstance(outcome, Output) and outcome is not RUN and asked.ask.id:
                 self._freed += size_of(asked.ask.mail) + (size_of(outcome) + len(asked.step) if asked.step else 0)
                 self._got.append(asked.ask.id)
+                self._got_at = self.released_at
                 if self.blocks:
                     self._seen(asked, outcome)
                 else:
@@ -296,7 +304,7 @@ class Waits:
 
     def _seen(self, asked: Asked, outcome: Output) -> None:
         """Note that a task has woken. The ask of an earlier one doesn't follow its error."""
-        self._moved_at = self._now()
+        self._moved_at = self._got_at = self._now()
         if outcome.kind == "error":
             self._failed.add(asked.ask.id)
             self._errors.append(asked.ask.id)
