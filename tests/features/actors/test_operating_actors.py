@@ -128,7 +128,7 @@ def test_an_operator_repairs_a_state_that_the_class_cannot_read(cluster: LocalCl
     file.write_text(json.dumps({"total": 40, "note": "," * 1_000_000}))
     run(node, "actors", "replace", "billing", str(file))
     assert node.actor_named("billing").ask(2, timeout=60) == 42
-    assert actor(node).problems == ()
+    assert actor(node).problems == ("large",)  # the note fills 95 % of the limit
 
 
 def test_a_state_that_is_not_valid_is_refused(cluster: LocalCluster, tmp_path: Path) -> None:
