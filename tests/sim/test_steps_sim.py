@@ -28,6 +28,11 @@ def test_messages_keep_their_work_under_faults():
         run_once(seed)
 
 
+def test_a_paused_process_does_not_report_a_requeue_that_its_successor_has_run():
+    seen = run(993, 1).kernel.seen
+    assert seen["requeues to mailboxes"] and seen["processes paused"] and not seen["requeues that come too late"]
+
+
 @pytest.mark.parametrize("bug", BUGS)
 def test_the_simulator_finds_each_planted_bug(bug):
     run_once(find(bug.__name__, BROKEN[bug], run, SEEDS_FOR_A_BUG))  # the bug is the cause

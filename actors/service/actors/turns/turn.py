@@ -365,7 +365,7 @@ class Turn:
             self._replay = Replay(self._call_of(identity), journal or ())
         else:
             text = "has not run a requeued message, because it has already ended, or its outcomes have expired; send a new one if needed"
-            self._around.alert(text)
+            self._when_stored(lambda stored: stored and self._around.alert(text))  # after a pause, its successor may have run it
             self.note(f"it {text}")
             self._lacks_journal = False
             self._move_past(Output("error", "", f"it {text}".encode()) if self._messages[0].asks else None)
