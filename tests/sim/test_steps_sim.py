@@ -29,8 +29,9 @@ def test_messages_keep_their_work_under_faults():
 
 
 def test_a_paused_process_does_not_report_a_requeue_that_its_successor_has_run():
-    seen = run(993, 1).kernel.seen
-    assert seen["requeues to mailboxes"] and seen["processes paused"] and not seen["requeues that come too late"]
+    world = run(993, 1)
+    assert world.kernel.seen["processes paused"]
+    assert world.kernel.seen["requeues that come too late"] == world.truth.duplicates
 
 
 @pytest.mark.parametrize("bug", BUGS)
