@@ -23,9 +23,9 @@ from coterie.actors.replication.publish_checks import check_timeout, check_topic
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
 from coterie.actors.runtime.procedures import Procedure, Procedures
 from coterie.actors.state import messages as shared_state
-from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, MAILBOX, Mail, SendMail, ticket_of
+from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, MAILBOX, Mail, SendMail, decode_actor, ticket_of
 from coterie.actors.state.actors.letter_queries import decode_fates, decode_letters
-from coterie.actors.state.actors.letters import Fate, place_of
+from coterie.actors.state.actors.letters import Fate, place_of, with_owner
 from coterie.actors.state.actors.repairs import RequeueLetter
 from coterie.actors.state.commands import Declined, Refused, Result, Stepped, decode_result
 from coterie.proto.dead_letter import PARTIAL
@@ -132,17 +132,33 @@ class DeadLetterService(Actor[LetterMessage]):
         copies: list[tuple[DeadLetter, dict[str, str]]] = []
         size = 0
         is_full = False
+        is_actor: dict[str, bool] = {}
         for stored in self._backwards(self._topic, first, end):
             end = stored.seq
             size += len(content_of(stored.record)[0])
-            if (letter := stored.letter()) is not None and _is_about(request.topic, letter, stored.headers):
-                copies.append((letter, stored.headers))
+            if (letter := stored.letter()) is not None:
+                headers = yield from self._with_owner(letter, stored.headers, is_actor)
+                if _is_about(request.topic, letter, headers):
+                    copies.append((letter, headers))
             if is_full := len(copies) == limit or size >= READ_BYTES:
                 break
         found = yield from self._with_fates(copies)
         if is_full and end > first:
             return LetterPage(tuple(found), end)
         return (yield from self._with_removed(found, request, end))
+
+    def _with_owner(self, letter: DeadLetter, headers: dict[str, str], is_actor: dict[str, bool]) -> Procedure[dict[str, str]]:
+        """Return the headers, which then name the letter's actor, if it has one.
+
+        Before format 11, an actor's letter of a record looked like that of a topic function. `is_actor` remembers the handlers.
+        """
+        name = letter.handler
+        if not name or place_of(letter.letter, headers) is not None:
+            return headers
+        if name not in is_actor:
+            actor, _ = decode_actor((yield self._read("actor", [name])))
+            is_actor[name] = actor is not None and bool(actor.topics)
+        return with_owner(headers, name) if is_actor[name] else headers
 
     def _with_fates(self, copies: list[tuple[DeadLetter, dict[str, str]]]) -> Procedure[list[DeadLetter]]:
         ids = {letter.letter: place[1] for letter, headers in copies if (place := place_of(letter.letter, headers))}
@@ -168,7 +184,7 @@ class DeadLetterService(Actor[LetterMessage]):
             before = rows.next or 0
         return LetterPage(tuple(found))
 
-    def _read(self, op: str, arguments: list[int]) -> LightFuture:
+    def _read(self, op: str, arguments: list[int] | list[str]) -> LightFuture:
         return self._state(shared_state.StateRead(op, pack(arguments), consistency="local"))  # a list needs no quorum
 
     # -- requeueing -------------------------------------------------------------------------------------------------------------
@@ -200,7 +216,7 @@ class DeadLetterService(Actor[LetterMessage]):
             if PARTIAL in stored.headers:
                 raise InvalidRequest(f"letter={number} has only a part of its value; correct the actor, and let it send the value again")
             if (letter := stored.letter()) is not None:
-                return letter, stored.headers
+                return letter, (yield from self._with_owner(letter, stored.headers, {}))
         if number < end:
             for row in decode_letters((yield self._read("latest_letters", [number + 1, 1]))).letters:
                 if row.number == number and (letter := letter_of_row(row)) is not None:

@@ -196,9 +196,14 @@ def place_of(number: int, headers: Mapping[str, str]) -> tuple[str, int] | None:
     """Return the actor and the id of a copy. None: these rules don't concern it."""
     letter_id, _, name = headers.get(LETTER_ID, "").partition(" ")
     if name and letter_id.isdecimal() and len(letter_id) < 19:
-        return name, int(letter_id)
+        return name, int(letter_id) or EARLIER + number
     topic = headers.get(PREFIX + "topic", "")
     return (topic.removeprefix(MAILBOX), EARLIER + number) if topic.startswith(MAILBOX) else None
+
+
+def with_owner(headers: dict[str, str], name: str) -> dict[str, str]:
+    """Mark a copy from before format 11 as that of an actor, for `place_of`."""
+    return headers | {LETTER_ID: f"0 {name}"}
 
 
 class Failed(NamedTuple):
