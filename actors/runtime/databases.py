@@ -12,10 +12,12 @@ import contextlib
 import sys
 import threading
 from collections.abc import Awaitable, Mapping
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
 from coterie.actors.runtime import forks
+from coterie.actors.runtime.long_waits import BLOCKED_THREAD, Notify
 from coterie.actors.runtime.query_threads import CallExecutor, QueryThreads, Upkeep
 from coterie.transport.logs import Log
 
@@ -116,15 +118,25 @@ class CoroutineConnections:
             context = sync.ThreadSensitiveContext()
             sync.SyncToAsync.context_to_thread_executor[context] = self._executor
             self._token = sync.SyncToAsync.thread_sensitive_context.set(context)
+            self._blocked = BLOCKED_THREAD.set(partial(_blocked_thread, self._executor))
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self._executor.end()
         if self._token is not None:
             with contextlib.suppress(ValueError):  # the garbage collector may close a coroutine in another context
                 self._token.var.reset(self._token)
+                BLOCKED_THREAD.reset(self._blocked)
         _close_caches()
         if self._backends is not None:
             self._backends.leave()
+
+
+def _blocked_thread(call: CallExecutor) -> Notify | None:
+    """Return the `Notify` of a call's thread, if the caller is inside `async_to_sync`."""
+    if call.notify is None:
+        return None
+    waiting = getattr(sys.modules["asgiref.sync"].AsyncToSync, "executors", None)
+    return call.notify if getattr(waiting, "current", None) else None
 
 
 def like_a_request(awaitable: Awaitable[T]) -> Awaitable[T]:

@@ -7,12 +7,13 @@ import queue
 import sys
 import threading
 from collections.abc import Callable, Generator, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import pykka
 
 from coterie.actors.runtime import forks
 from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.runtime.long_waits import LONG_WAIT, LONG_WAITS
 from coterie.transport.interruptions import is_interruption, raise_if_interrupted
 from coterie.transport.logs import Log
 
@@ -38,14 +39,6 @@ def _after_fork() -> None:
 
 
 forks.reset_after_fork(_after_fork)
-
-
-class _LongWaits(threading.local):
-    notify: Callable[[], object] | None = None  # called in this thread when it has waited for LONG_WAIT, until it returns False
-
-
-LONG_WAIT: Final = 0.25  # seconds
-LONG_WAITS: Final = _LongWaits()
 
 
 class LightFuture(pykka.Future[T]):

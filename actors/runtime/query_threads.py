@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from coterie.actors.runtime import forks
 from coterie.actors.runtime.arguments import warn_once
-from coterie.actors.runtime.futures import LONG_WAITS
+from coterie.actors.runtime.long_waits import LONG_WAITS, Notify
 from coterie.actors.runtime.query_watch import QueryWatch
 
 IDLE_TIME: Final = 60.0  # seconds after which a thread without calls disconnects, and ends unless it is the first
@@ -77,6 +77,7 @@ class CallExecutor(Executor):
         self._threads = threads
         self.thread: _Thread | None = None
         self.earlier: list[_Thread] = []  # those that it had to leave. They keep its cursors open
+        self.notify: Notify | None = None  # while one of its functions runs
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         job = _Job(self, partial(function, *args, **kwargs), Future())
@@ -104,6 +105,7 @@ class _Thread:
         self._jobs: deque[_Job] = deque()
         self._owners: weakref.WeakSet[CallExecutor] = weakref.WeakSet()  # the call that has reserved it, if any
         self._watch = QueryWatch()
+        self._running: _Job | None = None
         self._unfinished = 0  # functions that wait or run
         self._arrived = threading.Condition(threads.lock)
         forks.own_thread("coterie/queries", self._serve).start()
@@ -172,7 +174,7 @@ class _Thread:
         report = None
         if job.future.set_running_or_notify_cancel():
             try:
-                report = partial(job.future.set_result, self._call(job.call, function))
+                report = partial(job.future.set_result, self._call(job, function))
             except BaseException as error:  # noqa: BLE001 - the coroutine gets it
                 report = partial(job.future.set_exception, error)
         with self._arrived:
@@ -180,27 +182,34 @@ class _Thread:
         if report is not None:  # only now, so that the next call finds this thread free
             report()
 
-    def _call(self, call: CallExecutor, function: Callable[[], object]) -> object:
+    def _call(self, job: _Job, function: Callable[[], object]) -> object:
+        call = job.call
         if call not in self._users:
             self._upkeep.tidy(not self._users)
             self._users.add(call)
         self._watch.begin()
-        LONG_WAITS.notify = partial(self._make_way, call, time.monotonic())
+        self._running = job
+        LONG_WAITS.notify = call.notify = partial(self._make_way, job, time.monotonic())
         try:
             return function()
         finally:
-            LONG_WAITS.notify = None
+            with self._arrived:
+                LONG_WAITS.notify = call.notify = self._running = None
             self._watch.end_turn()
             if self._upkeep.in_transaction():  # its rollback would undo the writes of other calls
                 self._reserve(call)
 
-    def _make_way(self, call: CallExecutor, began: float) -> bool:
+    def _make_way(self, job: _Job, began: float) -> bool:
         """Let the calls behind a waiting function go on, since one may be its callee.
 
-        Returns True if it must try again later.
+        Any thread may call this. Returns True if it must try again later.
         """
-        self._watch.end_turn()
+        call = job.call
+        if self._running is job:  # outside our lock, which the garbage collector may take inside that of the turns
+            self._watch.end_turn()
         with self._arrived:
+            if self._running is not job:
+                return False
             is_jammed = self._unfinished > 1 and time.monotonic() > began + LONGEST_JAM
             if is_jammed or call in self._threads.waiting or len(self._threads.waiting) < max(MAX_RESERVED, self._upkeep.limit()):
                 self._threads.waiting.add(call)

@@ -25,19 +25,19 @@ class _Turns:
 
     def reset(self) -> None:
         self._free = threading.Condition()
-        self._holder: int | None = None
+        self._holder: QueryWatch | None = None
         self._ends_at = 0.0
 
-    def take(self) -> None:
+    def take(self, writer: QueryWatch) -> None:
         with self._free:
-            while self._holder not in (None, threading.get_ident()) and (left := self._ends_at - time.monotonic()) > 0:
+            while self._holder not in (None, writer) and (left := self._ends_at - time.monotonic()) > 0:
                 self._free.wait(left)
-            self._holder = threading.get_ident()
+            self._holder = writer
             self._ends_at = time.monotonic() + LONGEST_TURN
 
-    def release(self) -> None:
+    def release(self, writer: QueryWatch) -> None:
         with self._free:
-            if self._holder == threading.get_ident():
+            if self._holder is writer:
                 self._holder = None
                 self._free.notify()
 
@@ -62,7 +62,7 @@ class QueryWatch:
 
     def end_turn(self) -> None:
         """Let other threads write, since the function has ended or waits."""
-        _TURNS.release()
+        _TURNS.release(self)
 
     def _attach(self, connection: Any, **_: object) -> None:
         if threading.current_thread() is not self._thread or self._execute in connection.execute_wrappers:
@@ -79,5 +79,5 @@ class QueryWatch:
             return execute(sql, params, many, context)
         # A transaction that has outlasted its turn takes no other, since that turn's holder may wait for its commit.
         if connection.vendor == "sqlite" and not _READS.match(str(sql)) and not connection.in_atomic_block:
-            _TURNS.take()
+            _TURNS.take(self)
         return execute(sql, params, many, context)

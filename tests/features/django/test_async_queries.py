@@ -221,3 +221,30 @@ with cluster:
 @pytest.mark.ci
 def test_neither_the_turn_to_write_nor_that_bound_makes_a_deadlock(tmp_path):
     assert output_of(tmp_path, "NAME, OPTIONS = 'shop.db', {'QUERY_THREADS': 2}" + START + JAM).split() == ["1", "5"]
+
+
+NESTED = """
+from asgiref.sync import async_to_sync
+from coterie import AsyncClusterActor
+
+@task
+async def chain(depth: int) -> int:
+    async def below():
+        return await (await chain.aenqueue(depth - 1)).aresult(20)
+    return await sync_to_async(lambda: Note.objects.create() and depth and 1 + async_to_sync(below)())()
+
+@cluster.actor(name="link", each="key")
+class Link(AsyncClusterActor[None]):
+    async def chain(self, depth: int) -> int:
+        async def below():
+            return await self.node.actor_named("link", Link, key=depth - 1).ask(Link.chain, depth - 1)
+        return await sync_to_async(lambda: Note.objects.create() and depth and 1 + async_to_sync(below)())()
+
+with cluster:
+    print(chain.enqueue(3).result(30), cluster.actor_named("link", Link, key=2).ask(Link.chain, 2), Note.objects.count())
+"""
+
+
+@pytest.mark.ci
+def test_a_wait_inside_async_to_sync_does_not_block_its_callee(tmp_path):
+    assert output_of(tmp_path, "NAME, OPTIONS = 'shop.db', {'QUERY_THREADS': 1}" + START + NESTED).split() == ["3", "2", "12"]
