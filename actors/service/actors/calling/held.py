@@ -16,7 +16,7 @@ from coterie.actors.service.calls.actor_call import CURRENT_CALL
 from coterie.actors.service.calls.run import CURRENT
 from coterie.transport.interruptions import is_interruption
 
-WINDOW: Final = 1024  # tells that are under way at once
+WINDOW: Final = 1024  # the most tells that are sent but not yet answered
 
 
 class HeldTell:
@@ -83,7 +83,7 @@ def release(tells: Sequence[HeldTell]) -> None:
 
 
 def send_all() -> None:
-    """Send the tells that a test's transaction holds. Raises the first error."""
+    """Send a test's tells without waiting for a commit. Raises the first error."""
     tells = [tell for tell in _all_pending() if tell.held and tell.wanted()]
     _send(tells)
     for tell in tells:
@@ -92,7 +92,7 @@ def send_all() -> None:
 
 
 def drop_all() -> None:
-    """Drop the tells that a test's transaction holds."""
+    """Discard a test's tells that still wait for a commit."""
     for tell in _all_pending():
         tell._take()
 

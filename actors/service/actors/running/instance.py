@@ -294,7 +294,8 @@ class Instance:
     def _encode(self, call: ActorCall, work: Work, result: object, reply: Output | None = None) -> tuple[Output | None, bytes, bool]:
         """Return the reply, the state, and whether that fits.
 
-        All that can fail is here, inside the hooks, so that none commits a transaction for a call that then fails.
+        It first runs inside the hooks, so that none commits a transaction for a call whose effects can't be stored.
+        It runs again after them, and can then fail on what their exits have added.
         """
         assert self._codec is not None
         if not self._definition.hooks:  # their exits may still send
