@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterator
+from fnmatch import fnmatchcase
 from typing import Any, ClassVar, Final, NamedTuple
 
 from coterie.actors.buffer.contract import Gap, ReplicationBuffer
@@ -25,7 +26,7 @@ from coterie.actors.runtime.procedures import Procedure, Procedures
 from coterie.actors.state import messages as shared_state
 from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, MAILBOX, Mail, SendMail, decode_actor, ticket_of
 from coterie.actors.state.actors.letter_queries import decode_fates, decode_letters
-from coterie.actors.state.actors.letters import Fate, place_of, with_owner
+from coterie.actors.state.actors.letters import EARLIER, Fate, place_of, with_owner
 from coterie.actors.state.actors.repairs import RequeueLetter
 from coterie.actors.state.commands import Declined, Refused, Result, Stepped, decode_result
 from coterie.proto.dead_letter import PARTIAL
@@ -132,12 +133,12 @@ class DeadLetterService(Actor[LetterMessage]):
         copies: list[tuple[DeadLetter, dict[str, str]]] = []
         size = 0
         is_full = False
-        is_actor: dict[str, bool] = {}
+        topics: dict[str, str] = {}
         for stored in self._backwards(self._topic, first, end):
             end = stored.seq
             size += len(content_of(stored.record)[0])
             if (letter := stored.letter()) is not None:
-                headers = yield from self._with_owner(letter, stored.headers, is_actor)
+                headers = yield from self._with_owner(letter, stored.headers, topics)
                 if _is_about(request.topic, letter, headers):
                     copies.append((letter, headers))
             if is_full := len(copies) == limit or size >= READ_BYTES:
@@ -147,18 +148,18 @@ class DeadLetterService(Actor[LetterMessage]):
             return LetterPage(tuple(found), end)
         return (yield from self._with_removed(found, request, end))
 
-    def _with_owner(self, letter: DeadLetter, headers: dict[str, str], is_actor: dict[str, bool]) -> Procedure[dict[str, str]]:
+    def _with_owner(self, letter: DeadLetter, headers: dict[str, str], topics: dict[str, str]) -> Procedure[dict[str, str]]:
         """Return the headers, which then name the letter's actor, if it has one.
 
-        Before format 11, an actor's letter of a record looked like that of a topic function. `is_actor` remembers the handlers.
+        Before format 11, an actor's letter of a record looked like that of a topic function. `topics` remembers those of each actor.
         """
         name = letter.handler
         if not name or place_of(letter.letter, headers) is not None:
             return headers
-        if name not in is_actor:
+        if name not in topics:
             actor, _ = decode_actor((yield self._read("actor", [name])))
-            is_actor[name] = actor is not None and bool(actor.topics)
-        return with_owner(headers, name) if is_actor[name] else headers
+            topics[name] = "" if actor is None else actor.topics
+        return with_owner(headers, name) if fnmatchcase(letter.topic, topics[name]) else headers
 
     def _with_fates(self, copies: list[tuple[DeadLetter, dict[str, str]]]) -> Procedure[list[DeadLetter]]:
         ids = {letter.letter: place[1] for letter, headers in copies if (place := place_of(letter.letter, headers))}
@@ -216,6 +217,8 @@ class DeadLetterService(Actor[LetterMessage]):
             if PARTIAL in stored.headers:
                 raise InvalidRequest(f"letter={number} has only a part of its value; correct the actor, and let it send the value again")
             if (letter := stored.letter()) is not None:
+                if letter.handler and decode_fates((yield self._read("letter_fates", [EARLIER + number]))) == [Fate.REQUEUED]:
+                    return letter, with_owner(stored.headers, letter.handler)  # even if that actor is gone
                 return letter, (yield from self._with_owner(letter, stored.headers, {}))
         if number < end:
             for row in decode_letters((yield self._read("latest_letters", [number + 1, 1]))).letters:
@@ -250,7 +253,8 @@ class DeadLetterService(Actor[LetterMessage]):
         notice = _NOTICES.get(next(iter(result.counts)), "")
         if letter.topic.startswith(MAILBOX):
             return Published(letter.topic, 0, 0), notice
-        return (yield from self._new_record(letter, end - SEARCHED if notice else end)), notice
+        may_be_old = notice or place_of(letter.letter, headers) == (letter.handler, EARLIER + letter.letter)
+        return (yield from self._new_record(letter, end - SEARCHED if may_be_old else end)), notice
 
     def _apply(self, command: SendMail | RequeueLetter, letter: DeadLetter, timeout: float | None) -> Procedure[Result]:
         result = decode_result((yield self._state(shared_state.request(command, timeout))).result)

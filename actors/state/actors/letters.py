@@ -203,7 +203,7 @@ def place_of(number: int, headers: Mapping[str, str]) -> tuple[str, int] | None:
 
 def with_owner(headers: dict[str, str], name: str) -> dict[str, str]:
     """Mark a copy from before format 11 as that of an actor, for `place_of`."""
-    return headers | {LETTER_ID: f"0 {name}"}
+    return {LETTER_ID: f"0 {name}"} | headers
 
 
 class Failed(NamedTuple):

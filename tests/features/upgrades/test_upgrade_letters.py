@@ -56,3 +56,7 @@ def test_an_actors_letter_of_a_record_is_requeued_once(tmp_path, tmp_path_factor
             till = cluster.actor_named("till", Till)
             eventually(lambda till=till, total=total: till.state() >= total, within=WAIT)
             assert till.state() == total
+    with Cluster(Config(**settings)) as cluster:
+        cluster.register(Till, name="till", topics="refunds")
+        assert cluster.requeue(letter.letter).seq == 2
+        assert cluster.publish("sales", 1).seq == 5
