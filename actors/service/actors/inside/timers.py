@@ -97,7 +97,7 @@ class Timers:
 
         For example: `self.timers.set("remind", self.timers.call(Cart.remind, 2), after="1h")`.
         """
-        if not isinstance(method, (FunctionType, MethodType)):
+        if not isinstance(method, FunctionType):  # type checkers would miscount the arguments of a bound method
             raise InvalidRequest(f"timers.call has got {method!r:.80}; pass a method such as Cart.abandon, and then its arguments")
         return _content("", method, args, kwargs)
 

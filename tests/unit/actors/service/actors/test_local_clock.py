@@ -113,3 +113,13 @@ def test_a_calendar_from_on_start_is_shown() -> None:
         assert (timer.cron, timer.tz, timer.every) == ("0 9 * * *", "Asia/Tokyo", None)
         actor.advance(timer.due)
         assert actor.timers["alarm"].due == pytest.approx(timer.due + 86_400)
+
+
+def test_a_typed_call_refuses_a_bound_method() -> None:
+    class Snooze(Alarm):
+        def press(self) -> None:
+            with pytest.raises(InvalidRequest, match=r"bound method.*such as Cart\.abandon"):
+                self.timers.call(self.ring, [])
+
+    with LocalActor(Snooze) as actor:
+        actor.ask(Snooze.press)
