@@ -11,13 +11,13 @@ from __future__ import annotations
 import contextlib
 import sys
 import threading
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Iterator, Mapping
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
 from coterie.actors.runtime import forks
-from coterie.actors.runtime.long_waits import BLOCKED_THREAD, Notify
+from coterie.actors.runtime.long_waits import BLOCKED_THREAD
 from coterie.actors.runtime.query_threads import CallExecutor, QueryThreads, Upkeep
 from coterie.transport.logs import Log
 
@@ -107,10 +107,12 @@ class FreshConnections:
 class CoroutineConnections:
     """Like `FreshConnections`, for a coroutine, whose queries need a thread."""
 
+    def __init__(self, kind: str) -> None:
+        self._executor = CallExecutor(_THREADS, kind)
+
     def __enter__(self) -> None:
         _set_script_prefix()
         self._backends = _Backends.take()
-        self._executor = CallExecutor(_THREADS)
         self._token = None
         sync: Any = sys.modules.get("asgiref.sync")
         if hasattr(sync, "ThreadSensitiveContext") and hasattr(sync, "SyncToAsync"):  # it may be old, or half imported
@@ -118,7 +120,7 @@ class CoroutineConnections:
             context = sync.ThreadSensitiveContext()
             sync.SyncToAsync.context_to_thread_executor[context] = self._executor
             self._token = sync.SyncToAsync.thread_sensitive_context.set(context)
-            self._blocked = BLOCKED_THREAD.set(partial(_blocked_thread, self._executor))
+            self._blocked = BLOCKED_THREAD.set(partial(getattr, self._executor, "notify"))
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self._executor.end()
@@ -131,21 +133,13 @@ class CoroutineConnections:
             self._backends.leave()
 
 
-def _blocked_thread(call: CallExecutor) -> Notify | None:
-    """Return the `Notify` of a call's thread, if the caller is inside `async_to_sync`."""
-    if call.notify is None:
-        return None
-    waiting = getattr(sys.modules["asgiref.sync"].AsyncToSync, "executors", None)
-    return call.notify if getattr(waiting, "current", None) else None
-
-
-def like_a_request(awaitable: Awaitable[T]) -> Awaitable[T]:
+def like_a_request(awaitable: Awaitable[T], kind: str = "") -> Awaitable[T]:
     """Do for a coroutine what `FreshConnections` does for a plain function."""
-    return _like_a_request(awaitable) if "django.conf" in sys.modules else awaitable
+    return _like_a_request(awaitable, kind) if "django.conf" in sys.modules else awaitable
 
 
-async def _like_a_request(awaitable: Awaitable[T]) -> T:
-    with CoroutineConnections():
+async def _like_a_request(awaitable: Awaitable[T], kind: str) -> T:
+    with CoroutineConnections(kind):
         return await awaitable
 
 
@@ -190,6 +184,19 @@ def _tidy_query_thread(is_alone: bool) -> None:
                 connection.close()
 
 
+@contextlib.contextmanager
+def _keep_open() -> Iterator[None]:
+    """Let no connection expire in the block, since Channels closes expired ones."""
+    expiries = {connection: connection.close_at for connection in _connections()}
+    for connection in expiries:
+        connection.close_at = None
+    try:
+        yield
+    finally:
+        for connection, close_at in expiries.items():
+            connection.close_at = connection.close_at or close_at  # it may have connected anew
+
+
 def _in_transaction() -> bool:
     return any(
         each.in_atomic_block or (each.connection is not None and each.autocommit != each.settings_dict["AUTOCOMMIT"])
@@ -202,7 +209,7 @@ def _close_query_thread() -> None:
     close_old_connections(everything=True)
 
 
-_THREADS: Final = QueryThreads(Upkeep(query_threads, _tidy_query_thread, _in_transaction, _close_query_thread))
+_THREADS: Final = QueryThreads(Upkeep(query_threads, _tidy_query_thread, _keep_open, _in_transaction, _close_query_thread))
 forks.reset_after_fork(_THREADS.reset)
 
 

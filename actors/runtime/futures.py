@@ -13,7 +13,7 @@ import pykka
 
 from coterie.actors.runtime import forks
 from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.runtime.long_waits import LONG_WAIT, LONG_WAITS
+from coterie.actors.runtime.long_waits import LONG_WAIT, notifier
 from coterie.transport.interruptions import is_interruption, raise_if_interrupted
 from coterie.transport.logs import Log
 
@@ -142,9 +142,10 @@ class LightFuture(pykka.Future[T]):
             lock.acquire()
             self.on_done(lock.release)
             left = timeout
-            while LONG_WAITS.notify is not None and (left is None or left > LONG_WAIT) and not lock.acquire(timeout=LONG_WAIT):
+            notify = notifier()
+            while notify is not None and (left is None or left > LONG_WAIT) and not lock.acquire(timeout=LONG_WAIT):
                 left = None if left is None else left - LONG_WAIT
-                if not LONG_WAITS.notify():  # True: it wants a further notice
+                if not notify():  # True: it wants a further notice
                     break
             if not (self._done or lock.acquire(timeout=-1 if left is None else max(0.0, left))):
                 raise pykka.Timeout(f"{timeout} seconds")

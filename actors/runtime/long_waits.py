@@ -17,5 +17,11 @@ class _LongWaits(threading.local):
 
 
 LONG_WAITS: Final = _LongWaits()  # for the waits of the thread itself
-# For the waits of a coroutine. Its function returns the `Notify` of the thread that waits for this coroutine, if any.
+# For those of a call's coroutines and other threads, as in `async_to_sync`. Its function returns None unless the call occupies a thread.
 BLOCKED_THREAD: Final = ContextVar[Callable[[], Notify | None] | None]("coterie.blocked_thread", default=None)
+
+
+def notifier() -> Notify | None:
+    """Return whom to notify if the wait that begins now is long."""
+    blocked = BLOCKED_THREAD.get()
+    return LONG_WAITS.notify or (None if blocked is None else blocked())

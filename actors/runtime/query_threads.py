@@ -2,6 +2,9 @@
 
 A connection belongs to a thread, so a call stays with the thread of its first query. Beyond the limit, calls share threads.
 No call waits for the end of another one, since that could be its caller.
+
+A function that waits for coterie reserves its thread. Past MAX_RESERVED, it *jams* it instead: calls of its own kind queue behind it,
+since they would wait too. Those of other kinds move away, since one may be its callee.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -26,10 +30,11 @@ MAX_RESERVED: Final = 32  # threads beyond the limit whose functions wait, unles
 
 
 class Upkeep(NamedTuple):
-    """The functions that know Django. The last three work on the current thread."""
+    """The functions that know Django. All but the first work on the current thread."""
 
     limit: Callable[[], int]
     tidy: Callable[[bool], None]  # before and after a call. Its argument: whether no other call uses the connections
+    keep_open: Callable[[], AbstractContextManager[object]]  # around a function, while other calls use the connections
     in_transaction: Callable[[], bool]
     close: Callable[[], None]
 
@@ -56,14 +61,15 @@ class QueryThreads:
     def place(self, job: _Job) -> None:
         call = job.call
         if call.thread is None:
-            call.thread = self._choose()
+            call.thread = self._choose(call.kind)
             call.thread.calls.add(call)
         call.thread.add(job)
 
-    def _choose(self) -> _Thread:
+    def _choose(self, kind: str) -> _Thread:
         limit = self.upkeep.limit()
-        best = min(self.shared[:limit], key=_Thread.load, default=None)
-        if best is None or (any(best.load()) and len(self.shared) < limit):
+        usable = [thread for thread in self.shared if thread.jammed_by in (None, kind)]
+        best = min(usable[:limit], key=_Thread.load, default=None)
+        if best is None or (any(best.load()) and len(usable) < limit):
             best = _Thread(self)
             self.shared.append(best)
             self.first = self.first or best
@@ -73,10 +79,11 @@ class QueryThreads:
 class CallExecutor(Executor):
     """Runs the functions that one call gives to `sync_to_async`, in order."""
 
-    def __init__(self, threads: QueryThreads) -> None:
+    def __init__(self, threads: QueryThreads, kind: str) -> None:
         self._threads = threads
+        self.kind = kind  # equal for the calls of one task, or of one method of an actor
         self.thread: _Thread | None = None
-        self.earlier: list[_Thread] = []  # those that it had to leave. They keep its cursors open
+        self.earlier: set[_Thread] = set()  # those that it had to leave. They keep its cursors open
         self.notify: Notify | None = None  # while one of its functions runs
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
@@ -105,6 +112,7 @@ class _Thread:
         self._jobs: deque[_Job] = deque()
         self._owners: weakref.WeakSet[CallExecutor] = weakref.WeakSet()  # the call that has reserved it, if any
         self._watch = QueryWatch()
+        self.jammed_by: str | None = None  # a kind of call
         self._running: _Job | None = None
         self._unfinished = 0  # functions that wait or run
         self._arrived = threading.Condition(threads.lock)
@@ -162,8 +170,10 @@ class _Thread:
     def _clean_up_after(self, call: CallExecutor) -> None:
         if call in self._owners and self._upkeep.in_transaction():
             self._upkeep.close()
-        self._owners.discard(call)
         with self._arrived:
+            if call in self._owners and len(self._users) > 1 and self not in self._threads.shared:
+                self._threads.shared.append(self)  # it stays connected for their cursors, so it serves before a new thread
+            self._owners.discard(call)
             self._threads.waiting.discard(call)
         if call in self._users:
             self._users.remove(call)
@@ -191,10 +201,11 @@ class _Thread:
         self._running = job
         LONG_WAITS.notify = call.notify = partial(self._make_way, job, time.monotonic())
         try:
-            return function()
+            with self._upkeep.keep_open() if len(self._users) > 1 else nullcontext():
+                return function()
         finally:
             with self._arrived:
-                LONG_WAITS.notify = call.notify = self._running = None
+                LONG_WAITS.notify = call.notify = self._running = self.jammed_by = None
             self._watch.end_turn()
             if self._upkeep.in_transaction():  # its rollback would undo the writes of other calls
                 self._reserve(call)
@@ -210,11 +221,13 @@ class _Thread:
         with self._arrived:
             if self._running is not job:
                 return False
-            is_jammed = self._unfinished > 1 and time.monotonic() > began + LONGEST_JAM
-            if is_jammed or call in self._threads.waiting or len(self._threads.waiting) < max(MAX_RESERVED, self._upkeep.limit()):
+            is_overdue = self._unfinished > 1 and time.monotonic() > began + LONGEST_JAM
+            if is_overdue or call in self._threads.waiting or len(self._threads.waiting) < max(MAX_RESERVED, self._upkeep.limit()):
                 self._threads.waiting.add(call)
                 self._reserve(call)
                 return False
+            self.jammed_by = call.kind
+            self._send_away(lambda other: other.kind != call.kind)
         warn_once(
             "so many functions of sync_to_async wait for coterie that they hold up Django's async queries; "
             'await the ask or the result in the coroutine, or raise COTERIE["QUERY_THREADS"]'
@@ -228,19 +241,24 @@ class _Thread:
             if self not in self._threads.shared:
                 return
             self._threads.shared.remove(self)
-            for call in set(self.calls) - {owner}:
-                self.calls.discard(call)
-                call.earlier.append(self)
-                call.thread = None
-            others = [job for job in self._jobs if job.call is not owner]
-            self._jobs = deque(job for job in self._jobs if job.call is owner or job.function is None)
-            for job in others:
+            self._send_away(lambda other: other is not owner)
+
+    def _send_away(self, must_leave: Callable[[CallExecutor], bool]) -> None:
+        for call in list(filter(must_leave, self.calls)):
+            self.calls.discard(call)
+            call.earlier.add(self)
+            call.thread = None
+        jobs = tuple(self._jobs)
+        moving = {job.call for job in jobs if job.function is not None and must_leave(job.call)}
+        for job in jobs:
+            if job.call in moving:
                 self._pass_on(job)
 
     def _pass_on(self, job: _Job) -> None:
         if job.function is None:
             job.call.end()
             return
+        self._jobs.remove(job)
         self._unfinished -= 1
         try:
             self._threads.place(job)

@@ -35,6 +35,11 @@ class _Turns:
             self._holder = writer
             self._ends_at = time.monotonic() + LONGEST_TURN
 
+    def renew(self, writer: QueryWatch) -> None:
+        with self._free:
+            if self._holder is writer:
+                self._ends_at = time.monotonic() + LONGEST_TURN
+
     def release(self, writer: QueryWatch) -> None:
         with self._free:
             if self._holder is writer:
@@ -78,6 +83,6 @@ class QueryWatch:
                 connection.validate_thread_sharing()
             return execute(sql, params, many, context)
         # A transaction that has outlasted its turn takes no other, since that turn's holder may wait for its commit.
-        if connection.vendor == "sqlite" and not _READS.match(str(sql)) and not connection.in_atomic_block:
-            _TURNS.take(self)
+        if connection.vendor == "sqlite" and not _READS.match(str(sql)):
+            (_TURNS.renew if connection.in_atomic_block else _TURNS.take)(self)
         return execute(sql, params, many, context)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
-from coterie.actors.runtime.long_waits import BLOCKED_THREAD, LONG_WAIT, Notify
+from coterie.actors.runtime.long_waits import LONG_WAIT, Notify, notifier
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -84,7 +84,7 @@ def waker() -> tuple[asyncio.Future[None], Callable[[], None]]:
     if wakeups is None:
         wakeups = _wakeups[loop] = _Wakeups(loop)
     waiter = loop.create_future()
-    if (blocked := BLOCKED_THREAD.get()) is not None and (notify := blocked()) is not None:
+    if (notify := notifier()) is not None:
         loop.call_later(LONG_WAIT, _report_wait, waiter, notify)
     return waiter, partial(wakeups.wake, waiter)
 

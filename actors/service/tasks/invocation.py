@@ -153,7 +153,7 @@ class Invocation:
         CURRENT.set(self.run)
         task = loop.coroutines().current_task()
         try:
-            value = await like_a_request(self._await(loop))
+            value = await like_a_request(self._await(loop), self.run.name)
         except BaseException as error:  # a cancellation ends the task anyway
             if loop.coroutines().current_task() is not task:  # the garbage collector closes the coroutine of a loop that has ended
                 raise

@@ -97,7 +97,7 @@ def test_queries_share_a_few_threads_and_never_wait_for_their_callers(tmp_path):
 START = """
 import asyncio, threading
 import django
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.db import connection, models
 from coterie import Cluster
@@ -224,7 +224,6 @@ def test_neither_the_turn_to_write_nor_that_bound_makes_a_deadlock(tmp_path):
 
 
 NESTED = """
-from asgiref.sync import async_to_sync
 from coterie import AsyncClusterActor
 
 @task
@@ -248,3 +247,127 @@ with cluster:
 @pytest.mark.ci
 def test_a_wait_inside_async_to_sync_does_not_block_its_callee(tmp_path):
     assert output_of(tmp_path, "NAME, OPTIONS = 'shop.db', {'QUERY_THREADS': 1}" + START + NESTED).split() == ["3", "2", "12"]
+
+
+CALLERS = """
+from coterie import AsyncClusterActor
+from coterie.actors.runtime import query_threads
+
+query_threads.MAX_RESERVED = 1
+query_threads.LONGEST_JAM = 3600
+all_begun = asyncio.Barrier(6)
+
+@cluster.actor(name="desk", each="key")
+class Desk(AsyncClusterActor[None]):
+    async def count(self) -> int:
+        return await Note.objects.acount()
+
+    async def inquire(self) -> int:
+        async def below():
+            return await self.node.actor_named("desk", Desk, key="back").ask(Desk.count)
+        await all_begun.wait()
+        return await sync_to_async(lambda: async_to_sync(below)())()
+
+@task
+async def inquire() -> int:
+    await all_begun.wait()
+    return await sync_to_async(cluster.actor_named("desk", Desk, key="back").ask)(Desk.count)
+
+with cluster:
+    print(sum(each.result(20) for each in [inquire.enqueue() for _ in range(6)]))
+    print(sum(each.get() for each in [cluster.actor_named("desk", Desk, key=key).submit(Desk.inquire) for key in range(6)]))
+"""
+
+
+@pytest.mark.ci
+def test_a_callee_passes_the_callers_that_wait_for_a_thread(tmp_path):
+    warning, *sums = output_of(tmp_path, "NAME, OPTIONS = 'shop.db', {'QUERY_THREADS': 1}" + START + CALLERS).splitlines()
+    assert "QUERY_THREADS" in warning and sums == ["30", "30"]
+
+
+NEIGHBOURS = """
+from channels.db import database_sync_to_async
+
+@task
+async def count() -> int:
+    return await database_sync_to_async(Note.objects.count)()
+
+@task
+async def wait() -> int:
+    return await sync_to_async(lambda: count.enqueue().result(20))()
+
+@task
+async def scan() -> int:
+    cursor = await sync_to_async(lambda: connection.cursor().execute("select id from shop_note"))()
+    await (await count.aenqueue()).aresult(20)
+    return len(await sync_to_async(cursor.fetchall)())
+
+@task
+async def poll() -> int:
+    threads = set()
+    for _ in range(6):
+        threads.add(await sync_to_async(threading.current_thread)())
+        await (await wait.aenqueue()).aresult(20)
+    return len(threads)
+
+@task
+async def keep_first_thread() -> int:
+    return await sync_to_async(lambda: poll.enqueue().result(20))()
+"""
+
+
+@pytest.mark.ci
+def test_channels_does_not_close_the_connection_of_another_call(tmp_path):
+    program = START + NEIGHBOURS + "with cluster: print(scan.enqueue().result(30))"
+    assert output_of(tmp_path, "NAME, OPTIONS = 'shop.db', {'QUERY_THREADS': 1}" + program).split() == ["5"]
+
+
+@pytest.mark.ci
+def test_the_threads_that_a_long_call_had_to_leave_are_used_again(tmp_path):
+    program = START + NEIGHBOURS + "with cluster: print(keep_first_thread.enqueue().result(30))"
+    assert int(output_of(tmp_path, "NAME, OPTIONS = 'shop.db', {'QUERY_THREADS': 1}" + program)) <= 3
+
+
+LONG_IMPORT = """
+import types
+from django.db import transaction
+from coterie.actors.runtime import query_watch
+
+now, has_written, has_asked = 0, threading.Event(), threading.Event()
+
+def monotonic():
+    if has_written.is_set():
+        has_asked.set()
+    return now
+
+query_watch.time = types.SimpleNamespace(monotonic=monotonic)
+
+@transaction.atomic
+def write_many():
+    global now
+    for now in range(10):
+        Note.objects.create()
+    has_written.set()
+    has_asked.wait(20)
+    threading.Event().wait(0.3)  # a writer that has wrongly got the turn fails meanwhile
+
+@task
+async def load() -> None:
+    await sync_to_async(write_many)()
+
+@task
+async def write_one() -> None:
+    await Note.objects.aupdate_or_create(pk=100)
+
+with cluster:
+    loaded = load.enqueue()
+    has_written.wait(20)
+    write_one.enqueue().result(30)
+    loaded.result(30)
+    print(Note.objects.count())
+"""
+
+
+@pytest.mark.ci
+def test_a_long_transaction_keeps_its_turn_while_it_writes(tmp_path):
+    assert output_of(tmp_path, "NAME, OPTIONS = 'shop.db', {}" + START + LONG_IMPORT).split() == ["16"]

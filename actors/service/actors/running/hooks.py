@@ -50,8 +50,8 @@ NO_HOOKS: Final = contextlib.nullcontext()
 INTEGRATIONS: Final[list[Callable[[ActorRun], AbstractContextManager[object]]]] = []  # their runs have no `method` yet
 
 
-def django_hook(run: ActorRun) -> AbstractContextManager[object]:
-    return CoroutineConnections() if run.is_async else FreshConnections(shared=bool(run.key))
+def django_hook(run: ActorRun, label: str) -> AbstractContextManager[object]:
+    return CoroutineConnections(f"{run.name} {label}") if run.is_async else FreshConnections(shared=bool(run.key))
 
 
 def enter(hooks: Iterable[Callable[[ActorRun], object]], run: ActorRun) -> AbstractContextManager[object]:

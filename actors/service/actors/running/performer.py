@@ -30,7 +30,7 @@ from coterie.actors.service.actors.running.tenure import LOG, Tenure
 from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Abandoned, Aborted, Asked
 from coterie.actors.service.actors.turns.turn import Effects, Turn
 from coterie.actors.state.actors.calls import FAILED, FAILED_AGAIN, REFUSED, SUCCEEDED
-from coterie.actors.state.actors.commands import MAILBOX, Identity, Message, Output, seq_of
+from coterie.actors.state.actors.commands import MAILBOX, Identity, Message, Output, label_in, seq_of
 from coterie.actors.state.tables import text_key
 from coterie.actors.told import Outcome, TellCollector
 from coterie.actors.tracing import TRACING, attributes_of, context_of
@@ -145,7 +145,7 @@ class Performer:
         began = perf_counter()
         try:
             try:
-                with told, self._scope(record):
+                with told, self._scope(record, message.headers):
                     _, effects = instance.call(self._work(instance, message, record))
             finally:
                 while told.has_published and self._told_waits(told, RETRY_PAUSE):
@@ -162,7 +162,7 @@ class Performer:
         began = perf_counter()
         try:
             try:
-                with told, self._scope(record):
+                with told, self._scope(record, message.headers):
                     _, effects = await self._acall(instance, self._work(instance, message, record))
             except Exception:  # not `finally`, since a coroutine that is being closed can't wait
                 await self._told_settled(told)
@@ -219,16 +219,18 @@ class Performer:
             headers = {name: value for name, value in headers.items() if name != IDENTITY_HEADER} or None
         return Record(topic, seq_of(message), message.entry, message.time, self._turn.attempt, headers)
 
-    def _scope(self, record: Record | None = None) -> contextlib.AbstractContextManager[object]:
+    def _scope(self, record: Record | None = None, headers: dict[str, str] | None = None) -> contextlib.AbstractContextManager[object]:
         """Enter the span of a message, and the hooks of Django and Sentry."""
-        hooks = [django_hook, *INTEGRATIONS] if "django.conf" in sys.modules else INTEGRATIONS
-        if not (TRACING.on or hooks):
+        has_django = "django.conf" in sys.modules
+        if not (TRACING.on or has_django or INTEGRATIONS):
             return NO_HOOKS
         run = ActorRun(self._name, self._turn.key, "", record, self._definition.is_async)
         with contextlib.ExitStack() as stack:
             if TRACING.on and record is not None:
                 stack.enter_context(self._span(record))
-            for hook in hooks:
+            if has_django:
+                stack.enter_context(django_hook(run, label_in(headers)))
+            for hook in INTEGRATIONS:
                 stack.enter_context(hook(run))
             return stack.pop_all()
 
