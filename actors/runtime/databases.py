@@ -19,6 +19,7 @@ from typing import Any, Final, TypeVar
 from coterie.actors.runtime import forks
 from coterie.actors.runtime.long_waits import BLOCKED_THREAD
 from coterie.actors.runtime.query_threads import CallExecutor, QueryThreads, Upkeep
+from coterie.actors.runtime.query_watch import in_transaction
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.functions")
@@ -198,10 +199,7 @@ def _keep_open() -> Iterator[None]:
 
 
 def _in_transaction() -> bool:
-    return any(
-        each.in_atomic_block or (each.connection is not None and each.autocommit != each.settings_dict["AUTOCOMMIT"])
-        for each in _connections()
-    )
+    return any(map(in_transaction, _connections()))
 
 
 def _close_query_thread() -> None:

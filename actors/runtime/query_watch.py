@@ -51,11 +51,17 @@ _TURNS: Final = _Turns()
 forks.reset_after_fork(_TURNS.reset)
 
 
+def in_transaction(connection: Any) -> bool:
+    is_manual = connection.connection is not None and connection.autocommit != connection.settings_dict["AUTOCOMMIT"]
+    return bool(connection.in_atomic_block or is_manual)
+
+
 class QueryWatch:
     """Watches the connections of one thread."""
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None
+        self._written: Any = None  # the connection of the latest write to SQLite
 
     def begin(self) -> None:
         """Call this in the thread, before each function."""
@@ -67,7 +73,9 @@ class QueryWatch:
 
     def end_turn(self) -> None:
         """Let other threads write, since the function has ended or waits."""
-        _TURNS.release(self)
+        # A wait in another thread doesn't prove that the function waits, so its transaction may go on.
+        if threading.current_thread() is self._thread or (self._written is not None and not in_transaction(self._written)):
+            _TURNS.release(self)
 
     def _attach(self, connection: Any, **_: object) -> None:
         if threading.current_thread() is not self._thread or self._execute in connection.execute_wrappers:
@@ -79,10 +87,11 @@ class QueryWatch:
     def _execute(self, execute: Callable[..., object], sql: object, params: object, many: bool, context: dict[str, Any]) -> object:
         connection = context["connection"]
         if threading.current_thread() is not self._thread:  # the cursor's call has moved
-            if connection.in_atomic_block:  # the rollback of another call would undo this statement
+            if in_transaction(connection):  # the rollback of another call would undo this statement
                 connection.validate_thread_sharing()
             return execute(sql, params, many, context)
         # A transaction that has outlasted its turn takes no other, since that turn's holder may wait for its commit.
         if connection.vendor == "sqlite" and not _READS.match(str(sql)):
+            self._written = connection
             (_TURNS.renew if connection.in_atomic_block else _TURNS.take)(self)
         return execute(sql, params, many, context)

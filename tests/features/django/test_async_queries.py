@@ -116,6 +116,11 @@ with connection.schema_editor() as editor:
 Note.objects.bulk_create(Note(pk=number) for number in range(5))
 """
 
+
+def run(directory, program, database="shop.db", **options):
+    return output_of(directory, f"NAME, OPTIONS = {database!r}, {options!r}" + START + program)
+
+
 WRITERS = """
 all_begun = asyncio.Barrier(8)
 
@@ -164,12 +169,12 @@ with cluster:
 @pytest.mark.ci
 @pytest.mark.parametrize("name", ["shop.db", "file:shop?mode=memory&cache=shared"])
 def test_coroutines_do_not_lock_each_other_out_of_sqlite(tmp_path, name):
-    assert output_of(tmp_path, f"NAME, OPTIONS = {name!r}, {{}}" + START + WRITERS).split() == ["45"]
+    assert run(tmp_path, WRITERS, name).split() == ["45"]
 
 
 @pytest.mark.ci
 def test_a_waiting_thread_keeps_its_connection_and_the_cursors_of_others(tmp_path):
-    output = output_of(tmp_path, "NAME, OPTIONS = 'shop.db', {'QUERY_THREADS': 1}" + START + WAITERS)
+    output = run(tmp_path, WAITERS, QUERY_THREADS=1)
     assert output.splitlines() == ["connected: [True, True]", "same thread: True", "rows: 5"]
 
 
@@ -195,7 +200,7 @@ with cluster:
 
 @pytest.mark.ci
 def test_waiting_functions_get_a_bounded_number_of_threads(tmp_path):
-    assert output_of(tmp_path, "NAME, OPTIONS = 'shop.db', {'QUERY_THREADS': 1}" + START + CROWD).split() == ["{3}"]
+    assert run(tmp_path, CROWD, QUERY_THREADS=1).split() == ["{3}"]
 
 
 JAM = """
@@ -203,6 +208,7 @@ from coterie.actors.runtime import query_threads, query_watch
 
 query_threads.MAX_RESERVED = 1
 query_threads.LONGEST_JAM = query_watch.LONGEST_TURN = 0.1
+query_threads.warn_once = lambda text: None  # it warns only if a callee arrives late
 both = threading.Barrier(2)
 
 @task
@@ -220,7 +226,7 @@ with cluster:
 
 @pytest.mark.ci
 def test_neither_the_turn_to_write_nor_that_bound_makes_a_deadlock(tmp_path):
-    assert output_of(tmp_path, "NAME, OPTIONS = 'shop.db', {'QUERY_THREADS': 2}" + START + JAM).split() == ["1", "5"]
+    assert run(tmp_path, JAM, QUERY_THREADS=2).split() == ["1", "5"]
 
 
 NESTED = """
@@ -246,7 +252,7 @@ with cluster:
 
 @pytest.mark.ci
 def test_a_wait_inside_async_to_sync_does_not_block_its_callee(tmp_path):
-    assert output_of(tmp_path, "NAME, OPTIONS = 'shop.db', {'QUERY_THREADS': 1}" + START + NESTED).split() == ["3", "2", "12"]
+    assert run(tmp_path, NESTED, QUERY_THREADS=1).split() == ["3", "2", "12"]
 
 
 CALLERS = """
@@ -281,7 +287,7 @@ with cluster:
 
 @pytest.mark.ci
 def test_a_callee_passes_the_callers_that_wait_for_a_thread(tmp_path):
-    warning, *sums = output_of(tmp_path, "NAME, OPTIONS = 'shop.db', {'QUERY_THREADS': 1}" + START + CALLERS).splitlines()
+    warning, *sums = run(tmp_path, CALLERS, QUERY_THREADS=1).splitlines()
     assert "QUERY_THREADS" in warning and sums == ["30", "30"]
 
 
@@ -318,14 +324,14 @@ async def keep_first_thread() -> int:
 
 @pytest.mark.ci
 def test_channels_does_not_close_the_connection_of_another_call(tmp_path):
-    program = START + NEIGHBOURS + "with cluster: print(scan.enqueue().result(30))"
-    assert output_of(tmp_path, "NAME, OPTIONS = 'shop.db', {'QUERY_THREADS': 1}" + program).split() == ["5"]
+    program = NEIGHBOURS + "with cluster: print(scan.enqueue().result(30))"
+    assert run(tmp_path, program, QUERY_THREADS=1).split() == ["5"]
 
 
 @pytest.mark.ci
 def test_the_threads_that_a_long_call_had_to_leave_are_used_again(tmp_path):
-    program = START + NEIGHBOURS + "with cluster: print(keep_first_thread.enqueue().result(30))"
-    assert int(output_of(tmp_path, "NAME, OPTIONS = 'shop.db', {'QUERY_THREADS': 1}" + program)) <= 3
+    program = NEIGHBOURS + "with cluster: print(keep_first_thread.enqueue().result(30))"
+    assert int(run(tmp_path, program, QUERY_THREADS=1)) <= 3
 
 
 LONG_IMPORT = """
@@ -370,4 +376,72 @@ with cluster:
 
 @pytest.mark.ci
 def test_a_long_transaction_keeps_its_turn_while_it_writes(tmp_path):
-    assert output_of(tmp_path, "NAME, OPTIONS = 'shop.db', {}" + START + LONG_IMPORT).split() == ["16"]
+    assert run(tmp_path, LONG_IMPORT).split() == ["16"]
+
+
+SIBLING = """
+from django.db import transaction
+
+has_written = threading.Event()
+
+@transaction.atomic
+def write_slowly():
+    Note.objects.create()
+    has_written.set()
+    threading.Event().wait(1)  # a writer that has wrongly got the turn fails meanwhile
+
+@task
+async def write_one() -> None:
+    await Note.objects.aupdate_or_create(pk=100)
+
+@task
+async def run() -> None:
+    writing = asyncio.ensure_future(sync_to_async(write_slowly)())
+    await asyncio.to_thread(has_written.wait, 20)
+    await (await write_one.aenqueue()).aresult(20)
+    await writing
+
+with cluster:
+    run.enqueue().result(30)
+    print(Note.objects.count())
+"""
+
+
+@pytest.mark.ci
+def test_a_transaction_keeps_its_turn_while_another_coroutine_of_its_call_waits(tmp_path):
+    assert run(tmp_path, SIBLING).split() == ["7"]
+
+
+OLD_CURSOR = """
+from django.db import DatabaseError, transaction
+
+has_begun, has_tried = asyncio.Event(), asyncio.Event()
+
+@task
+async def roll_back() -> None:
+    await sync_to_async(transaction.set_autocommit)(False)
+    has_begun.set()
+    await has_tried.wait()
+    await sync_to_async(transaction.rollback)()
+
+@task
+async def insert() -> str:
+    cursor = await sync_to_async(lambda: connection.cursor())()
+    await roll_back.aenqueue()
+    await has_begun.wait()
+    try:
+        await sync_to_async(cursor.execute)("insert into shop_note values (100)")
+    except DatabaseError:
+        return "refused"
+    finally:
+        has_tried.set()
+    return "lost"
+
+with cluster:
+    print(insert.enqueue().result(30))
+"""
+
+
+@pytest.mark.ci
+def test_a_cursor_cannot_write_into_the_manual_transaction_of_another_call(tmp_path):
+    assert run(tmp_path, OLD_CURSOR, QUERY_THREADS=1).split() == ["refused"]
