@@ -27,6 +27,7 @@ from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, N
 from coterie.actors.runtime import LightFuture, forks, run_in_thread
 from coterie.actors.runtime.arguments import whole
 from coterie.actors.runtime.durations import Duration, seconds
+from coterie.actors.service.calls.actor_call import warn_of_bypass
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.shared.listeners import Hub, Hubs, Inbox, positive
 from coterie.cluster import broadcasts_of, connector_of
@@ -342,6 +343,7 @@ class ChannelLayer(BaseChannelLayer):
             ChannelFull: The channel belongs to this process and is full, or it is a named one and too many messages wait for a worker.
         """
         self.require_valid_channel_name(channel)
+        _warn_in_actor()
         data, process = _encode(message), await self._process()
         if (own := process.channels.get(channel)) is not None and own.full:
             raise ChannelFull(channel)
@@ -431,6 +433,7 @@ class ChannelLayer(BaseChannelLayer):
     async def group_send(self, group: str, message: dict[str, Any]) -> None:
         """Send a message to all channels of a group. Full channels drop it."""
         self.require_valid_group_name(group)
+        _warn_in_actor()
         data, process = _encode(message), await self._process()
         await resolved(process.hub.broadcast(self.name_of("group", group), data))
 
@@ -464,6 +467,10 @@ def _option(name: str, value: object, parse: Callable[[object], float]) -> Any:
 
 def _decode(data: bytes) -> Any:
     return msgpack.unpackb(data, strict_map_key=False)
+
+
+def _warn_in_actor() -> None:
+    warn_of_bypass("the channel layer", "self.node.enqueue(task, …), with a task that sends the message")
 
 
 def _encode(message: object) -> bytes:

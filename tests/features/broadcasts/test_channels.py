@@ -34,6 +34,16 @@ def test_the_layer_follows_the_specification(tmp_path):
     assert "all have passed" in (tmp_path / "output").read_text()
 
 
+def output_of_tests(tmp_path, source):
+    (tmp_path / "test_first.py").write_text(source)
+    (tmp_path / "settings.py").write_text(
+        'INSTALLED_APPS = ["coterie.django"]\nCHANNEL_LAYERS = {"default": {"BACKEND": "coterie.django.ChannelLayer"}}'
+    )
+    with running(tmp_path, sys.executable, "-m", "django", "test", "--settings", "settings", "test_first") as tests:
+        assert tests.wait(PATIENCE) == 0
+    return (tmp_path / "output").read_text()
+
+
 FIRST_TEST = """
 import sys, unittest
 from channels.generic.websocket import AsyncWebsocketConsumer
@@ -55,13 +65,29 @@ class First(unittest.IsolatedAsyncioTestCase):
 @pytest.mark.long
 def test_the_first_test_of_a_project_has_no_node_to_import(tmp_path):
     """A communicator waits for 1 s, and the import takes longer."""
-    (tmp_path / "test_first.py").write_text(FIRST_TEST)
-    (tmp_path / "settings.py").write_text(
-        'INSTALLED_APPS = ["coterie.django"]\nCHANNEL_LAYERS = {"default": {"BACKEND": "coterie.django.ChannelLayer"}}'
-    )
-    with running(tmp_path, sys.executable, "-m", "django", "test", "--settings", "settings", "test_first") as tests:
-        assert tests.wait(PATIENCE) == 0
-    assert "Ran 1 test" in (tmp_path / "output").read_text()
+    assert "Ran 1 test" in output_of_tests(tmp_path, FIRST_TEST)
+
+
+FROM_AN_ACTOR = """
+import unittest
+from asgiref.sync import async_to_sync
+from channels.layers import get_channel_layer
+from coterie import ClusterActor
+from coterie.testing import LocalActor
+
+class Room(ClusterActor[None]):
+    def say(self) -> None:
+        for _ in range(2):
+            async_to_sync(get_channel_layer().group_send)("room", {"type": "said"})
+
+class Speech(unittest.TestCase):
+    def test_say(self):
+        LocalActor(Room).ask(Room.say)
+"""
+
+
+def test_a_group_send_from_an_actor_warns_once(tmp_path):
+    assert output_of_tests(tmp_path, FROM_AN_ACTOR).count("Room uses the channel layer, which acts at once") == 1
 
 
 def listens(port):

@@ -150,8 +150,9 @@ os.wait()
         (FORKS, ["worker"]),
         ("Cluster(**settings).task(name='a')(lambda: None)", ["parent"]),
         ("Cluster(worker=False, **settings).task(name='a')(lambda: None)", []),
+        ("from coterie.testing import LocalActors; LocalActors(Cluster(handler=HandlerActor, **settings))", []),
     ],
-    ids=["keeps running", "ends", "has no work", "replaced", "imported", "spawns", "forks", "has tasks", "only enqueues"],
+    ids=["keeps running", "ends", "has no work", "replaced", "imported", "spawns", "forks", "has tasks", "only enqueues", "is tested"],
 )
 def test_a_cluster_with_work_that_nobody_starts_warns_once(program: str, warned: list[str]) -> None:
     done = run_script(PROGRAM.format(program), node=True)

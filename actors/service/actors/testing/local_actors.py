@@ -52,6 +52,8 @@ class AnyCluster(Protocol):
     @property
     def _functions(self) -> _Functions: ...
 
+    def _expect_no_start(self) -> None: ...
+
 
 class LocalActors:
     """Several actors that tell and ask each other, without a cluster.
@@ -80,6 +82,7 @@ class LocalActors:
         self.enqueued = self._scheduler.enqueued
         self._hooks = [] if cluster is None else cluster._functions.hooks.around_actor
         if cluster is not None:
+            cluster._expect_no_start()
             self._register(*cluster._functions.actors.values())
 
     def register(
