@@ -477,13 +477,23 @@ def test_alerts_for_keys_that_fail_or_hang(watched: Watched) -> Iterator[None]:
         def wait(self) -> None:
             mended.wait(300)
 
+    def keep_paying() -> None:
+        """The scaled rule forgets a failed message after 15 s, so new ones must fail."""
+        key = 42
+        while not mended.wait(0.4):
+            watched.worker.actor_named("cart", Cart, key=key).tell(Cart.pay)
+            key += 1
+
     watched.worker.register(Cart, name="cart", each="key", retries=1_000_000)
     for key in range(42):
         watched.worker.actor_named("cart", Cart, key=key).tell(Cart.wait if key < 12 else Cart.pay)
+    customers = threading.Thread(target=keep_paying)
+    customers.start()
     try:
         yield
     finally:
         mended.set()
+        customers.join()
     watched.prometheus.wait_quiet("service", "CoterieNamedActorProblem")
 
 
