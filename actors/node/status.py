@@ -358,12 +358,27 @@ class StatusReporter:
         Raises:
             InvalidRequest: The timeout is not valid.
         """
-        topology = self._observed.topology
-        leader, address = topology.leader_id, topology.grpc_addr.get(topology.leader_id, "")
-        if message.local or leader in ("", self._observed.me) or not address or self._failed:
+        leader = self._observed.topology.leader_id
+        if message.local or self._failed:
             self._local(reply)
-            return
-        patience = min(LEADER_PATIENCE, check_timeout(message.timeout, self._components.config.request_timeout))
+        elif self._can_ask(leader):
+            self._ask_leader(leader, min(LEADER_PATIENCE, check_timeout(message.timeout, self._components.config.request_timeout)), reply)
+        else:
+            own: LightFuture[ClusterStatus] = LightFuture()
+            own.on_done(lambda: self._answer_alone(own.get(timeout=0), reply))
+            self._local(own)
+
+    def _answer_alone(self, status: ClusterStatus, reply: LightFuture) -> None:
+        if self._can_ask(status.leader_id):  # it was just elected, and only it knows which voters answer
+            self._ask_leader(status.leader_id, LEADER_PATIENCE, reply)
+        else:
+            reply.set(status)
+
+    def _can_ask(self, leader: str) -> bool:
+        return leader not in ("", self._observed.me) and bool(self._observed.topology.grpc_addr.get(leader))
+
+    def _ask_leader(self, leader: str, patience: float, reply: LightFuture) -> None:
+        address = self._observed.topology.grpc_addr[leader]
 
         def answered(asked: LightFuture) -> None:
             if asked.error is None:

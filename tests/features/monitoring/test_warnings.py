@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+import attrs
 import pytest
 
 from coterie import Cluster, HandlerActor, StorageError
@@ -320,3 +321,18 @@ def test_the_status_and_a_metric_name_the_leader_whose_clock_is_off(tmp_path: Pa
 def test_a_deploy_waits_for_the_nodes_but_not_for_their_work(warning: str, blocks: bool) -> None:
     status = {"LeaderID": "n1", "Healthy": True, "Warnings": [warning]}
     assert (status_code(status), status_code(status, work=False)) == (REFUSED, REFUSED if blocks else OK)
+
+
+def test_a_status_that_begins_just_before_an_election_ends_comes_from_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower's own view would not show that the old leader is dead."""
+    answer = status_module.StatusReporter.answer
+
+    def answer_before_the_news(reporter, message, reply):
+        observed, current = reporter._observed, reporter._observed.topology
+        observed.topology = attrs.evolve(current, leader_id="")
+        answer(reporter, message, reply)
+        observed.topology = current
+
+    with LocalCluster(3) as nodes:
+        monkeypatch.setattr(status_module.StatusReporter, "answer", answer_before_the_news)
+        eventually(lambda: len({node.status().answered_by for node in nodes.nodes.values()}) == 1, "all give the leader's status")
