@@ -148,8 +148,11 @@ def test_a_watch_that_is_cut_off_past_compaction_gets_the_map_again(tmp_path: Pa
         pause_process(frozen)
         try:
             # n3 reads the buffers of its connection when it continues, so the entries must not fit into them.
-            writer("[cluster.publish('filler', bytes(500_000), timeout=60).seq for _ in range(60)]")
-            writer("[numbers.put(f'{number % 9}', number, timeout=60) for number in range(60)] and numbers.delete('before')")
+            # The puts lie between the fillers, because the leader may make its snapshot for n3 before the last write.
+            for first in range(0, 600, 10):
+                writer("cluster.publish('filler', bytes(500_000), timeout=60).seq")
+                writer(f"[numbers.put(str(number % 9), number, timeout=60) for number in range({first}, {first + 10})]")
+            writer("numbers.delete('before')")
             reader.post("changes_until(watch, 'end')")
         finally:
             os.kill(frozen, signal.SIGCONT)

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from tests.support.processes.checks import check_outcomes, check_same
 from tests.support.processes.disks import Mounts, Tmpfs
-from tests.support.processes.nodes import CommandFailed, ProcessCluster
+from tests.support.processes.nodes import CommandFailed, Node, ProcessCluster
 from tests.support.waiting import eventually
 
 SIZE: Final = "48m"
@@ -71,6 +71,14 @@ def free_space(cluster: ProcessCluster, delete: bool) -> None:
         ask_leader(cluster, "delete_topics", topics=TOPICS)
     else:
         ask_leader(cluster, "set_retention", pattern="*", size=1 << 20)
+
+    def has_room(node: Node) -> bool:
+        status = node.status(local=True)
+        own = [warning for warning in status["warnings"] if " reports: " not in warning]
+        return all(topic["size"] < 3 << 20 for topic in status["topics"]) and not any("disk_reserve" in warning for warning in own)
+
+    # Until the records are gone, the disks hover around their reserve, so the leader's refusal comes and goes.
+    eventually(lambda: all(map(has_room, cluster.nodes)), "all nodes have freed the space", within=30)
 
 
 def run(directory: Path, mounts: Mounts, rounds: int) -> dict[str, int]:
