@@ -217,8 +217,8 @@ class DeadLetterService(Actor[LetterMessage]):
             if PARTIAL in stored.headers:
                 raise InvalidRequest(f"letter={number} has only a part of its value; correct the actor, and let it send the value again")
             if (letter := stored.letter()) is not None:
-                if letter.handler and decode_fates((yield self._read("letter_fates", [EARLIER + number]))) == [Fate.REQUEUED]:
-                    return letter, with_owner(stored.headers, letter.handler)  # even if that actor is gone
+                if (yield from self._was_requeued_for_an_actor(letter)):
+                    return letter, with_owner(stored.headers, letter.handler)  # even if that actor no longer takes the topic
                 return letter, (yield from self._with_owner(letter, stored.headers, {}))
         if number < end:
             for row in decode_letters((yield self._read("latest_letters", [number + 1, 1]))).letters:
@@ -227,6 +227,16 @@ class DeadLetterService(Actor[LetterMessage]):
         held = f"{first} to {end - 1}" if end > first else "none"
         closed = "; earlier letters are requeued, dismissed or removed" if number < first else ""
         raise InvalidRequest(f"letter={number}: this node has no such dead letter; the numbers in {self._topic!r} are: {held}{closed}")
+
+    def _was_requeued_for_an_actor(self, letter: DeadLetter) -> Procedure[bool]:
+        """Return whether this is an actor's requeued letter from before format 11.
+
+        The fate alone doesn't prove it, since each dead-letter topic numbers its letters from 1.
+        """
+        if not letter.handler or decode_fates((yield self._read("letter_fates", [EARLIER + letter.letter]))) != [Fate.REQUEUED]:
+            return False
+        actor, _ = decode_actor((yield self._read("actor", [letter.handler])))
+        return actor is not None
 
     def _send(self, letter: DeadLetter, headers: dict[str, str], timeout: float | None) -> Procedure[tuple[Published, str]]:
         """Returns the new record, and a notice if this request has sent nothing."""

@@ -431,7 +431,8 @@ class Requeue(Request["Published"]):
     requeue a letter again within a minute, the record is not published again, and you get the same `seq`.
 
     An actor's letter is requeued at most once, however late you repeat this. Its `seq` is 0 if it returns to a mailbox, or if this node
-    doesn't find the new record within seconds.
+    doesn't find the new record within seconds. A letter that 0.7.0 has written can be sent again if you have requeued it before the
+    upgrade, or while its actor didn't take its topic.
 
     Raises InvalidRequest for an unknown letter, and the errors of `Publish`.
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import queue
 import sys
 
 import pytest
 
-from coterie import Cluster, ClusterActor, Config
+from coterie import Cluster, ClusterActor, Config, RejectRecord
 from tests.support.ports import free_address
 from tests.support.processes.programs import running
 from tests.support.releases import checkout
@@ -20,8 +21,11 @@ from coterie import Cluster, ClusterActor, Config, RejectRecord
 
 class Till(ClusterActor[int]):
     def on_receive(self, message: int) -> None:
-        raise RejectRecord("a bad deploy")
+        if is_broken:
+            raise RejectRecord("a bad deploy")
+        self.state += message
 
+is_broken = True
 with Cluster(Config(**SETTINGS)) as cluster:
     cluster.register(Till, name="till", topics="sales")
 
@@ -33,6 +37,10 @@ with Cluster(Config(**SETTINGS)) as cluster:
     while len(cluster.dead_letters().letters) < 2:
         time.sleep(0.05)
 """
+REPAIR = """
+    is_broken = False
+    cluster.requeue(next(each.letter for each in cluster.dead_letters().letters if each.handler == "till"))
+"""
 
 
 class Till(ClusterActor[int]):
@@ -40,12 +48,22 @@ class Till(ClusterActor[int]):
         self.state += message
 
 
-def test_an_actors_letter_of_a_record_is_requeued_once(tmp_path, tmp_path_factory):
-    old = checkout("838e38c6", tmp_path_factory.mktemp("old"))
+@pytest.fixture(scope="module")
+def old(tmp_path_factory):
+    return checkout("838e38c6", tmp_path_factory.mktemp("old"))
+
+
+def run_old(old, tmp_path, ending=""):
+    """Let 0.7.0 write two letters. Returns the settings of its node."""
     settings = {"node_id": "n1", "raft_addr": free_address(), "bootstrap": True, "data_dir": str(tmp_path / "n1"), "request_timeout": WAIT}
     settings |= dict.fromkeys(("mem_bind", "mgmt_addr", "grpc_addr"), "127.0.0.1:0")
-    with running(tmp_path, sys.executable, "-c", f"SETTINGS = {settings}" + BAD_DEPLOY, PYTHONPATH=str(old)) as program:
+    with running(tmp_path, sys.executable, "-c", f"SETTINGS = {settings}" + BAD_DEPLOY + ending, PYTHONPATH=str(old)) as program:
         assert program.wait(WAIT) == 0
+    return settings
+
+
+def test_an_actors_letter_of_a_record_is_requeued_once(old, tmp_path):
+    settings = run_old(old, tmp_path)
     for total, fate in ((501, "unkept"), (502, "requeued")):
         with Cluster(Config(**settings)) as cluster:
             cluster.register(Till, name="till", topics="sales")
@@ -60,3 +78,36 @@ def test_an_actors_letter_of_a_record_is_requeued_once(tmp_path, tmp_path_factor
         cluster.register(Till, name="till", topics="refunds")
         assert cluster.requeue(letter.letter).seq == 2
         assert cluster.publish("sales", 1).seq == 5
+
+
+def test_a_recent_requeue_is_not_repeated_after_the_upgrade(old, tmp_path):
+    with Cluster(Config(**run_old(old, tmp_path, REPAIR))) as cluster:
+        cluster.register(Till, name="till", topics="sales")
+        assert cluster.requeue(cluster.dead_letters("till").letters[0].letter).seq == 2
+        cluster.publish("sales", 1)
+        till = cluster.actor_named("till", Till)
+        eventually(lambda: till.state() % 2, within=WAIT)
+        assert till.state() == 501
+
+
+def test_a_functions_letter_may_have_the_number_of_a_requeued_letter_on_an_earlier_topic(old, tmp_path):
+    settings = run_old(old, tmp_path)
+    with Cluster(Config(**settings)) as cluster:
+        cluster.register(Till, name="till", topics="sales")
+        number = cluster.dead_letters("till").letters[0].letter
+        cluster.requeue(number)
+    is_broken, refunded = True, queue.Queue()
+    with Cluster(Config(**settings, dead_letter_topic="failures")) as cluster:
+
+        @cluster.on("refunds", name="refunds")
+        def refund(cents: int) -> None:
+            if is_broken:
+                raise RejectRecord("a bad deploy")
+            refunded.put(cents)
+
+        for cents in (1, 2):
+            cluster.publish("refunds", cents)
+        eventually(lambda: len(cluster.dead_letters().letters) == 2, within=WAIT)
+        is_broken = False
+        assert cluster.requeue(number).seq == 3
+        assert refunded.get(timeout=WAIT) == number
