@@ -16,6 +16,7 @@ import attrs
 
 from coterie.actors.broadcasts.actor import GetBroadcasts
 from coterie.actors.cache.actor import GetCacheStatus
+from coterie.actors.errors import InvalidRequest
 from coterie.actors.event_bus import MISSED, GetMissed
 from coterie.actors.membership.messages import GetMembership, Member, MembershipView
 from coterie.actors.messages import ClusterStatus, JobStatus, MemberStatus, Status
@@ -362,17 +363,23 @@ class StatusReporter:
         if message.local or self._failed:
             self._local(reply)
         elif self._can_ask(leader):
-            self._ask_leader(leader, min(LEADER_PATIENCE, check_timeout(message.timeout, self._components.config.request_timeout)), reply)
+            self._ask_leader(leader, self._patience(message), reply)
         else:
             own: LightFuture[ClusterStatus] = LightFuture()
-            own.on_done(lambda: self._answer_alone(own.get(timeout=0), reply))
+            own.on_done(lambda: self._answer_alone(message, own.get(timeout=0), reply))
             self._local(own)
 
-    def _answer_alone(self, status: ClusterStatus, reply: LightFuture) -> None:
-        if self._can_ask(status.leader_id):  # it was just elected, and only it knows which voters answer
-            self._ask_leader(status.leader_id, LEADER_PATIENCE, reply)
-        else:
+    def _answer_alone(self, message: Status, status: ClusterStatus, reply: LightFuture) -> None:
+        if not self._can_ask(status.leader_id):
             reply.set(status)
+            return
+        try:  # the leader was just elected, and only it knows which voters answer
+            self._ask_leader(status.leader_id, self._patience(message), reply)
+        except InvalidRequest as error:
+            reply.fail(error)
+
+    def _patience(self, message: Status) -> float:
+        return min(LEADER_PATIENCE, check_timeout(message.timeout, self._components.config.request_timeout))
 
     def _can_ask(self, leader: str) -> bool:
         return leader not in ("", self._observed.me) and bool(self._observed.topology.grpc_addr.get(leader))

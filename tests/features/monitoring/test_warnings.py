@@ -323,8 +323,7 @@ def test_a_deploy_waits_for_the_nodes_but_not_for_their_work(warning: str, block
     assert (status_code(status), status_code(status, work=False)) == (REFUSED, REFUSED if blocks else OK)
 
 
-def test_a_status_that_begins_just_before_an_election_ends_comes_from_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A follower's own view would not show that the old leader is dead."""
+def hide_the_leader_when_a_status_begins(monkeypatch: pytest.MonkeyPatch) -> None:
     answer = status_module.StatusReporter.answer
 
     def answer_before_the_news(reporter, message, reply):
@@ -333,6 +332,26 @@ def test_a_status_that_begins_just_before_an_election_ends_comes_from_the_leader
         answer(reporter, message, reply)
         observed.topology = current
 
+    monkeypatch.setattr(status_module.StatusReporter, "answer", answer_before_the_news)
+
+
+def test_a_status_that_begins_just_before_an_election_ends_comes_from_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower's own view would not show that the old leader is dead."""
     with LocalCluster(3) as nodes:
-        monkeypatch.setattr(status_module.StatusReporter, "answer", answer_before_the_news)
+        hide_the_leader_when_a_status_begins(monkeypatch)
         eventually(lambda: len({node.status().answered_by for node in nodes.nodes.values()}) == 1, "all give the leader's status")
+
+
+def test_such_a_status_waits_for_the_leader_only_within_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    waits = []
+    ask_leader = status_module.StatusReporter._ask_leader
+
+    def note_the_wait(reporter, leader, patience, reply):
+        waits.append(patience)
+        ask_leader(reporter, leader, patience, reply)
+
+    with LocalCluster(3) as nodes:
+        hide_the_leader_when_a_status_begins(monkeypatch)
+        monkeypatch.setattr(status_module.StatusReporter, "_ask_leader", note_the_wait)
+        eventually(lambda: [node.status(timeout=1.5) for node in nodes.nodes.values()] and waits, "a follower asks the leader")
+    assert 0 < min(waits) <= max(waits) <= 1.5
