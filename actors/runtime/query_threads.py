@@ -81,7 +81,7 @@ class CallExecutor(Executor):
 
     def __init__(self, threads: QueryThreads, kind: str) -> None:
         self._threads = threads
-        self.kind = kind  # equal for the calls of one task, or of one method of an actor
+        self.kind = kind  # equal for the calls of one task, topic function or method of an actor
         self.thread: _Thread | None = None
         self.earlier: set[_Thread] = set()  # those that it had to leave. They keep its cursors open
         self.notify: Notify | None = None  # while one of its functions runs

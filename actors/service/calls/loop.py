@@ -60,11 +60,11 @@ class EventLoop:
         if "asyncio" in sys.modules:  # otherwise there is none
             self.coroutines().use_running()
 
-    def call(self, function: Callable[..., object], *args: object, began: Began = lambda cancel: None) -> object:
+    def call(self, function: Callable[..., object], *args: object, began: Began = lambda cancel: None, kind: str = "") -> object:
         """Call a topic function or a callback in this thread, and return its result.
 
         The call leaves no context variables and no old database connections behind. Of the caller's variables, it sees only the span,
-        and the collector of its tells.
+        and the collector of its messages. `kind` names the function for Django's query threads.
         """
         tracing = _tracing()
         self.wait_until_open()
@@ -72,17 +72,17 @@ class EventLoop:
         if current := tracing.get_current():
             context.run(tracing.attach, current)
         context.run(told.current.set, told.current.get())
-        return context.run(self._call, function, args, began)
+        return context.run(self._call, function, args, began, kind)
 
-    def _call(self, function: Callable[..., object], args: tuple[object, ...], began: Began) -> object:
+    def _call(self, function: Callable[..., object], args: tuple[object, ...], began: Began, kind: str) -> object:
         with FreshConnections():  # inside the context, which has Django's caches
-            return self.resolve(function(*args), began)
+            return self.resolve(function(*args), began, kind)
 
-    def resolve(self, result: object, began: Began) -> object:
+    def resolve(self, result: object, began: Began, kind: str) -> object:
         """Return the result of a call. Wait for an awaitable, even if it is cancelled."""
         if result is None:  # the usual case, for which `isawaitable` is slow
             return None
-        return self.coroutines().run(like_a_request(result), began) if inspect.isawaitable(result) else result
+        return self.coroutines().run(like_a_request(result, kind), began) if inspect.isawaitable(result) else result
 
     def coroutines(self) -> CoroutineRunner:
         if self._runner is None:

@@ -129,7 +129,7 @@ class Invocation:
                 return loop.coroutines().run(self.perform_async(loop), run._began_async)
             with FreshConnections(last=self.call.kind == "job", shared=True), self._scope.entered():
                 try:
-                    value = loop.resolve(self._call(), run._began_async)  # a plain wrapper may return a coroutine
+                    value = loop.resolve(self._call(), run._began_async, run.name)  # a plain wrapper may return a coroutine
                 except BaseException as error:
                     self._conclude(error)
                     raise

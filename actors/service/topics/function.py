@@ -208,14 +208,18 @@ class TopicFunction:
         named = {name: values[value] for name, value in self._named.items()}
         call = partial(self.function, *[values[value] for value in self._positional], **named)
         try:
-            self._loop.call(partial(self._in_scopes, call, record) if SCOPES else call, began=self.began)
+            self._loop.call(partial(self._in_scopes, call, record) if SCOPES else call, began=self.began, kind=self._kind)
         except BaseExceptionGroup as group:
             if isinstance(meant := meaning(group), RejectRecord):
                 raise meant from None
             raise
 
+    @property
+    def _kind(self) -> str:
+        return f"on {self.handler_name}"  # a task may have the same name
+
     def _in_scopes(self, call: Callable[[], object], record: Record) -> None:
         with contextlib.ExitStack() as stack:
             for scope in SCOPES:
                 stack.enter_context(scope(self.handler_name, record))
-            self._loop.resolve(call(), self.began)
+            self._loop.resolve(call(), self.began, self._kind)

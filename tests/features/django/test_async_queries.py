@@ -291,6 +291,36 @@ def test_a_callee_passes_the_callers_that_wait_for_a_thread(tmp_path):
     assert "QUERY_THREADS" in warning and sums == ["30", "30"]
 
 
+FUNCTIONS = """
+from coterie.actors.runtime import LightFuture, query_threads
+
+query_threads.MAX_RESERVED = 1
+query_threads.LONGEST_JAM = 3600
+counted, waiting = LightFuture(), threading.Semaphore(0)
+
+async def wait(order: int) -> None:
+    await sync_to_async(lambda: waiting.release() or counted.get(timeout=30))()
+
+@cluster.on("counts", name="count")
+async def count(order: int) -> None:
+    counted.set(await Note.objects.acount())
+
+with cluster:
+    for topic in ("sales", "refunds"):
+        cluster.on(topic, name=topic)(wait)
+        cluster.publish(topic, 1)
+        assert waiting.acquire(timeout=20)
+    cluster.publish("counts", 1)
+    print(counted.get(timeout=20))
+"""
+
+
+@pytest.mark.ci
+def test_a_topic_function_passes_other_functions_that_wait_for_a_thread(tmp_path):
+    lines = run(tmp_path, FUNCTIONS, QUERY_THREADS=1).splitlines()
+    assert [line for line in lines if "QUERY_THREADS" not in line] == ["5"]
+
+
 NEIGHBOURS = """
 from channels.db import database_sync_to_async
 
@@ -334,28 +364,38 @@ def test_the_threads_that_a_long_call_had_to_leave_are_used_again(tmp_path):
     assert int(run(tmp_path, program, QUERY_THREADS=1)) <= 3
 
 
-LONG_IMPORT = """
+TURNS = """
 import types
 from django.db import transaction
 from coterie.actors.runtime import query_watch
 
-now, has_written, has_asked = 0, threading.Event(), threading.Event()
+now = 0
+has_written = threading.Event()
+has_tried = threading.Event()  # the second writer waits for its turn, or has ended
 
-def monotonic():
-    if has_written.is_set():
-        has_asked.set()
-    return now
+class WatchedCondition(threading.Condition):
+    def wait(self, timeout):
+        has_tried.set()
+        return super().wait(timeout)
 
-query_watch.time = types.SimpleNamespace(monotonic=monotonic)
+query_watch.time = types.SimpleNamespace(monotonic=lambda: now)
+query_watch._TURNS._free = WatchedCondition()
 
+async def write_second():
+    try:
+        await Note.objects.aupdate_or_create(pk=100)
+    finally:
+        has_tried.set()
+"""
+
+LONG_IMPORT = """
 @transaction.atomic
 def write_many():
     global now
     for now in range(10):
         Note.objects.create()
     has_written.set()
-    has_asked.wait(20)
-    threading.Event().wait(0.3)  # a writer that has wrongly got the turn fails meanwhile
+    assert has_tried.wait(20)
 
 @task
 async def load() -> None:
@@ -363,7 +403,7 @@ async def load() -> None:
 
 @task
 async def write_one() -> None:
-    await Note.objects.aupdate_or_create(pk=100)
+    await write_second()
 
 with cluster:
     loaded = load.enqueue()
@@ -376,23 +416,24 @@ with cluster:
 
 @pytest.mark.ci
 def test_a_long_transaction_keeps_its_turn_while_it_writes(tmp_path):
-    assert run(tmp_path, LONG_IMPORT).split() == ["16"]
+    assert run(tmp_path, TURNS + LONG_IMPORT).split() == ["16"]
 
 
 SIBLING = """
-from django.db import transaction
-
-has_written = threading.Event()
+sibling_waits = threading.Event()
+end_turn = query_watch.QueryWatch.end_turn
+query_watch.QueryWatch.end_turn = lambda watch: end_turn(watch) or sibling_waits.set()
 
 @transaction.atomic
 def write_slowly():
     Note.objects.create()
     has_written.set()
-    threading.Event().wait(1)  # a writer that has wrongly got the turn fails meanwhile
+    assert has_tried.wait(20)
 
 @task
 async def write_one() -> None:
-    await Note.objects.aupdate_or_create(pk=100)
+    assert await asyncio.to_thread(sibling_waits.wait, 20)
+    await write_second()
 
 @task
 async def run() -> None:
@@ -409,7 +450,7 @@ with cluster:
 
 @pytest.mark.ci
 def test_a_transaction_keeps_its_turn_while_another_coroutine_of_its_call_waits(tmp_path):
-    assert run(tmp_path, SIBLING).split() == ["7"]
+    assert run(tmp_path, TURNS + SIBLING).split() == ["7"]
 
 
 OLD_CURSOR = """
