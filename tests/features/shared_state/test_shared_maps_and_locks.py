@@ -152,7 +152,8 @@ def test_a_watch_that_is_cut_off_past_compaction_gets_the_map_again(tmp_path: Pa
             for first in range(0, 600, 10):
                 writer("cluster.publish('filler', bytes(500_000), timeout=60).seq")
                 writer(f"[numbers.put(str(number % 9), number, timeout=60) for number in range({first}, {first + 10})]")
-            writer("numbers.delete('before')")
+                if first == 300:  # past those buffers, and before the snapshot
+                    writer("numbers.delete('before')")
             reader.post("changes_until(watch, 'end')")
         finally:
             os.kill(frozen, signal.SIGCONT)
