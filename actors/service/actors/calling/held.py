@@ -16,7 +16,7 @@ from coterie.actors.service.calls.actor_call import CURRENT_CALL
 from coterie.actors.service.calls.run import CURRENT
 from coterie.transport.interruptions import is_interruption
 
-WINDOW: Final = 1024  # the most tells that are sent but not yet answered
+WINDOW: Final = 1024  # maximum number of messages in flight
 
 
 class HeldTell:
@@ -83,7 +83,7 @@ def release(tells: Sequence[HeldTell]) -> None:
 
 
 def send_all() -> None:
-    """Send a test's tells without waiting for a commit. Raises the first error."""
+    """Send a test's uncommitted messages now. Raises the first error."""
     tells = [tell for tell in _all_pending() if tell.held and tell.wanted()]
     _send(tells)
     for tell in tells:
@@ -92,7 +92,7 @@ def send_all() -> None:
 
 
 def drop_all() -> None:
-    """Discard a test's tells that still wait for a commit."""
+    """Discard a test's uncommitted messages."""
     for tell in _all_pending():
         tell._take()
 
