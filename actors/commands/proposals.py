@@ -438,7 +438,7 @@ def _patience(request: Request, now: float) -> float:
 def _late(channel: Channel, request: Request, has_leader: bool) -> CoterieError:
     if request.last:
         return Indeterminate(
-            f"the {channel.noun} is committed and takes effect, but {channel.applier} did not apply it within the deadline"
+            f"the {channel.noun} is committed, but {channel.applier} did not apply it within the deadline, so its result is unknown"
         )
     if request.unknown is None and request.refusal is not None:
         return request.refusal

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Literal
 
-from coterie.actors.errors import InvalidRequest, Overloaded
+from coterie.actors.errors import Indeterminate, InvalidRequest, Overloaded
 from coterie.actors.management import actors_api
 from coterie.actors.management.actors_api import actor_name, key_of, name_of, text_of
 from coterie.actors.management.audit import log_act
@@ -129,11 +129,15 @@ def _one_command(operation: Operation, node: Node, document: Document) -> Proced
 
 def _erase(node: Node, document: Document) -> Procedure[Document]:
     fields = _fields(document, "key")
-    name = name_of(fields)
-    key = text_of(fields, "key", required=True)
-    yield from node.step(
-        ChangeLetters(name, "erase", 0, key=key)
-    )  # changes nothing, but nodes of 0.7.0 make it fail before the key is gone
+    try:
+        return (yield from _erase_key(node, name_of(fields), text_of(fields, "key", required=True)))
+    except Indeterminate as error:
+        raise Indeterminate(f"the erasure may be incomplete, so repeat it on a healthy node; it stopped at this step: {error}") from error
+
+
+def _erase_key(node: Node, name: str, key: str) -> Procedure[Document]:
+    # This step changes nothing, but nodes of 0.7.0 make it fail before the key is gone.
+    yield from node.step(ChangeLetters(name, "erase", 0, key=key))
     deleted = revision_of((yield node.send(request(ChangeKey(name, key))))) > 0
     letters = yield from _all_steps(node, ChangeLetters(name, "erase", MAX_SEQ, key=key, most=DISCARD_STEP))
     yield from _all_steps(node, EraseTraces(name, key, letters=node.letter_topic))
