@@ -56,7 +56,7 @@ class Choice(NamedTuple):
         Args:
             any_replica: Whether another replica may answer if the node of this machine doesn't run.
         """
-        target = Target((), parse_duration("--timeout", self.timeout), self.protocol == "grpc")
+        target = Target((), parse_duration("--timeout", self.timeout), self.protocol == "grpc", serving=[])
         if self.token_file:
             target = target._replace(token=read_token(self.token_file))
         if local := self.local_node(any_replica):

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MAX_ANSWER: Final = 64 << 20  # bytes; the rest of an answer is ignored
+READY_TIMEOUT: Final = 3.0  # seconds that one of several nodes gets to say that it is ready
 
 
 class Target(NamedTuple):
@@ -36,6 +37,7 @@ class Target(NamedTuple):
         token: The token to send, or "" for none.
         local: Whether a node of this machine has named the address as its own.
         tls_of_others: Replaces `tls` for other nodes.
+        serving: Holds the node that has served the last `get` or `post`, if any. With None, these don't look for a ready node.
     """
 
     addrs: tuple[Address, ...]
@@ -45,6 +47,7 @@ class Target(NamedTuple):
     token: str = ""
     local: bool = False
     tls_of_others: Tls | None = None
+    serving: list[Address] | None = None
 
     def at(self, addr: str) -> Target:
         """Return the target for another node of the same cluster."""
@@ -99,7 +102,7 @@ class Target(NamedTuple):
 
     def get(self, path: str) -> Document:
         """Fetch the JSON document at `path`. Raises CommandError, NoAnswer."""
-        return self.first_answer(lambda addr: request(self, addr, "GET", path), repeatable=True)
+        return self._ask_ready_node(lambda addr: request(self, addr, "GET", path), repeatable=True)
 
     def post(self, operation: str, body: Document, repeatable: bool = False) -> Document:
         """Run an operation of the management API, and return the answer.
@@ -117,7 +120,37 @@ class Target(NamedTuple):
                 answer["leader"] = _http_address(self, addr, answer["leader"])
             return answer
 
-        return self.first_answer(ask, repeatable)
+        return self._ask_ready_node(ask, repeatable)
+
+    def _ask_ready_node(self, ask: Callable[[Address], Document], repeatable: bool) -> Document:
+        """Like `first_answer`, but begin with a ready node, and stay until it fails."""
+        serving = self.serving
+        if serving is None or len(self.addrs) == 1 or self.grpc:
+            return self.first_answer(ask, repeatable)
+
+        def ask_and_remember(addr: Address) -> Document:
+            answer = ask(addr)
+            serving[:] = [] if "error" in answer else [addr]
+            return answer
+
+        first = serving.pop() if serving else self._first_ready()
+        return self._replace(addrs=tuple(dict.fromkeys((first, *self.addrs)))).first_answer(ask_and_remember, repeatable)
+
+    def _first_ready(self) -> Address:
+        """Return the first ready node, or else the first one that answers at all."""
+        unready: list[Address] = []
+
+        def check(addr: Address) -> Address:
+            status, _ = exchange(self._replace(timeout=min(self.timeout, READY_TIMEOUT)), addr, "GET", "/readyz")
+            if status == 503:
+                unready.append(addr)
+                raise NoAnswer(f"{format_address(addr)} is not ready", sent=False)
+            return addr
+
+        try:
+            return self.first_answer(check, repeatable=True)
+        except CommandError:  # the request itself gets the full timeout, and reports the cause
+            return (unready or self.addrs)[0]
 
 
 # -- HTTP ---------------------------------------------------------------------------------------------------------------------------

@@ -482,7 +482,7 @@ def _change(target: Target, operation: str, body: Document) -> Document:
     """
     answer = target.post(operation, body)
     leader = answer.get("leader")
-    if not answer.get("accepted") and leader and leader not in map(format_address, target.addrs[:1]):
+    if not answer.get("accepted") and leader and [leader] != list(map(format_address, target.addrs)):
         answer = target.at(leader).post(operation, body)
     return answer
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import queue
+import socket
 from unittest import mock
 
 import pytest
 
-from coterie import ClusterActor, DiskFull, Overloaded, Publish, RegisterHandler
+from coterie import ClusterActor, DiskFull, Indeterminate, Overloaded, Publish, RegisterHandler, cli
 from coterie.actors.disk.disk_watch import Reserve, Room
 from coterie.proto.raft_messages import FULL
 from coterie.testing import LocalCluster
@@ -111,3 +113,39 @@ def test_the_turn_of_an_actor_leaves_a_full_node_although_the_cluster_is_idle(cl
         assert [STARTED.get(timeout=30), STARTED.get(timeout=30)] == ["n3", "n2"]
         healthy.ref.ask(Publish("numbers", 2))
         assert RECEIVED.get(timeout=30) == ("n2", 2)
+
+
+class Account(ClusterActor[int]):
+    def pay(self, cents: int) -> None:
+        self.state += cents
+
+
+def test_an_erasure_on_a_full_node_asks_for_a_repeat_and_the_command_avoids_that_node(cluster, capsys):
+    addresses = ",".join(cluster[name].ref.addresses()["http"] for name in ("n3", "n2"))
+
+    def run(*words):
+        with pytest.raises(SystemExit, match="0"):
+            cli.main([*words, "--addr", addresses, "--output", "json"])
+        printed = capsys.readouterr()
+        assert "is not ready" in printed.err
+        return json.loads(printed.out)
+
+    cluster["n2"].register(Account, name="account", each="key")
+    cluster["n2"].actor_named("account", Account, key="ada").using(timeout=30).ask(Account.pay, 5)
+    with full_disk(cluster, "n3") as sick:
+        with pytest.raises(Indeterminate, match="the erasure may be incomplete, so repeat it") as raised:
+            sick.actor_operator("account", timeout=2).delete(key="ada", erase=True)
+        assert "takes effect" not in str(raised.value)
+        assert run("actors", "delete", "account", "--key", "ada", "--erase")["deleted"]
+        assert run("actors", "letters", "account")["letters"] == []
+        run("map", "put", "prices", "tea", "3")
+        assert cluster["n2"].map("prices", int).get("tea") == 3
+
+
+def test_a_command_with_several_requests_waits_once_for_a_silent_node(cluster, capsys):
+    cluster["n2"].register(Account, name="account", each="key")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        addresses = f"127.0.0.1:{silent.getsockname()[1]},{cluster['n2'].ref.addresses()['http']}"
+        with pytest.raises(SystemExit, match="0"):
+            cli.main(["actors", "requeue", "account", "--addr", addresses])
+    assert capsys.readouterr().err.count("no answer within") == 1
