@@ -168,6 +168,14 @@ def _send(callbacks: list[_Send]) -> None:
             _send_tasks(tasks)
 
 
+def _loss(error: BaseException | None, interruption: str, verb: str) -> str:
+    """Describe a failed send for the log. Without an error, it was interrupted."""
+    cause = f"its transaction has committed, but sending it failed with {escaped(interruption if error is None else describe(error))}"
+    if error is None or isinstance(error, Indeterminate):
+        return f"may be lost: {cause}. It may still arrive, so repeat it only if it is missing once all nodes are healthy"
+    return f"is lost: {cause}. {verb} it again; an outbox table avoids such losses"
+
+
 def _send_tells(tells: list[HeldTell]) -> None:
     try:
         held.release(tells)
@@ -175,12 +183,12 @@ def _send_tells(tells: list[HeldTell]) -> None:
         for tell in tells:
             if not tell.held and not tell.stored:
                 LOG.error(
-                    "a tell to the actor %r%s %s: its transaction has committed, but sending it failed with %s. "
-                    "Send it again; an outbox table avoids such losses",
+                    "a tell%s%s to the actor %r%s %s",
+                    f" of {tell.label!r}" if tell.label else "",
+                    "" if tell.message_id is None else f" with the id {str(tell.message_id)!r}",
                     tell.name,
                     f" with the key {tell.key!r}" if tell.key else "",
-                    "may be lost" if tell.error is None or isinstance(tell.error, Indeterminate) else "is lost",
-                    "an interruption" if tell.error is None else escaped(describe(tell.error)),
+                    _loss(tell.error, "an interruption", "Send"),
                 )
 
 
@@ -190,13 +198,6 @@ def _send_tasks(tasks: list[Deferred]) -> None:
     except BaseException as raised:  # also the SystemExit with which gunicorn ends a worker that waits too long
         for task in tasks:
             if not task.held and not task.stored:
-                LOG.error(
-                    "the task %s (%s) %s: its transaction has committed, but sending it failed with %s. "
-                    "Enqueue it again; an outbox table avoids such losses",
-                    escaped(task.name),
-                    escaped(task.id),
-                    "may be lost" if task.error is None or isinstance(task.error, Indeterminate) else "is lost",
-                    escaped(describe(raised if task.error is None else task.error)),
-                )
+                LOG.error("the task %s (%s) %s", escaped(task.name), escaped(task.id), _loss(task.error, describe(raised), "Enqueue"))
         if not isinstance(raised, BatchFailed):
             raise

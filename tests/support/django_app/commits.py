@@ -192,7 +192,7 @@ class Commits(Observing, TransactionTestCase):
         with self.assertLogs("coterie.django", "ERROR") as logged, self.assertRaises(SystemExit), interrupted, transaction.atomic():
             result = tasks.echo.enqueue()
         (line,) = logged.output
-        assert f"shop.tasks.echo ({result.id}) may be lost" in line
+        assert f"shop.tasks.echo ({result.id}) may be lost" in line and "may still arrive" in line
 
 
 class InTheTransactionOfATest(Observing, TestCase):

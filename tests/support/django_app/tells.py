@@ -6,7 +6,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.db import transaction
 from django.test import TestCase, TransactionTestCase
 
-from coterie import AsyncActorAddress, ClusterActor, InvalidRequest
+from coterie import AsyncActorAddress, ClusterActor, Indeterminate, InvalidRequest
 from coterie.actors.service.calls import actor_call
 from coterie.django import cluster
 
@@ -86,6 +86,14 @@ class Tells(WithNotes, TransactionTestCase):
             self.waiting.tell(Notes.add, ["kept"])
         assert "'nobody' is lost" in logs.output[0]
         assert self.read() == ["kept"]
+
+    def test_an_uncertain_tell_is_named_and_needs_a_check_before_a_repeat(self):
+        uncertain = mock.patch.object(type(self.waiting), "_submit", side_effect=Indeterminate("no answer"))
+        with self.assertLogs("coterie.django", "ERROR") as logs, uncertain, transaction.atomic():
+            self.waiting.using(message_id="note-7").tell(Notes.add, ["private"])
+        (line,) = logs.output
+        assert "a tell of 'add()' with the id 'note-7' to" in line and "may be lost" in line and "may still arrive" in line
+        assert "Send it again" not in line and "private" not in line
 
     def test_calls_that_do_not_choose_warn_once(self):
         with self.settings(COTERIE={"ON_COMMIT": True}), rolled_back():

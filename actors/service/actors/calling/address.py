@@ -32,7 +32,7 @@ from coterie.actors.service.actors.hints import AddressOf, Awaited, Keeps, Key, 
 from coterie.actors.service.calls.actor_call import warn_of_bypass, warn_once
 from coterie.actors.service.link import Link, first_call
 from coterie.actors.service.tasks import deferred
-from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, Mail, Output, decode_actor, lost_to_damage, unknown_actor
+from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, Mail, Output, decode_actor, label_in, lost_to_damage, unknown_actor
 from coterie.actors.state.actors.key_queries import MAX_PAGE, decode_key, decode_key_page
 from coterie.actors.state.messages import StateRead
 from coterie.actors.tracing import TRACING
@@ -101,9 +101,10 @@ class _Address(Generic[M_contra, R_co, S_co]):
         verb = "ask" if asks else "tell"
         warn_of_bypass(f"the cluster's own actor_named(…).{verb}", f"self.node.actor_named(…).{verb}")
         keep = min(math.ceil(seconds), ID_TIME) + ID_MARGIN
-        mail = mail_of(self.name, content, self._message_id if message_id is None else message_id, self._cls, self.key, keep, asks)
+        message_id = self._message_id if message_id is None else message_id
+        mail = mail_of(self.name, content, message_id, self._cls, self.key, keep, asks)
         if self._on_commit and not asks:
-            if held.hold(held.HeldTell(self.name, self.key, partial(self._submit, mail, seconds))):
+            if held.hold(held.HeldTell(self.name, self.key, label_in(mail.headers), message_id, partial(self._submit, mail, seconds))):
                 return cast("LightFuture[Output]", succeeded())
         elif self._on_commit is not False and (is_open := held.TRANSACTIONS.is_open) is not None and is_open():
             self._report_transaction()

@@ -23,13 +23,16 @@ class HeldTell:
     """A tell that leaves when its last hold is released. It begins with one.
 
     Attributes:
+        label: Its method or the class of its message, for the log.
         wanted: Returns whether a transaction has it, and has not rolled back.
         error: Why it was not stored, or may not be.
     """
 
-    def __init__(self, name: str, key: str, send: Callable[[], LightFuture]) -> None:
+    def __init__(self, name: str, key: str, label: str, message_id: object, send: Callable[[], LightFuture]) -> None:
         self.name = name
         self.key = key
+        self.label = label
+        self.message_id = message_id
         self.wanted: Callable[[], bool] = lambda: False
         self.error: BaseException | None = None
         self.stored = False
