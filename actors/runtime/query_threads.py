@@ -217,7 +217,7 @@ class _Thread:
         """
         call = job.call
         if self._running is job:  # outside our lock, which the garbage collector may take inside that of the turns
-            self._watch.end_turn()
+            self._watch.before_wait()
         with self._arrived:
             if self._running is not job:
                 return False

@@ -72,10 +72,13 @@ class QueryWatch:
             connection_created.connect(self._attach)  # Django holds it weakly
 
     def end_turn(self) -> None:
-        """Let other threads write, since the function has ended or waits."""
-        # A wait in another thread doesn't prove that the function waits, so its transaction may go on.
-        if threading.current_thread() is self._thread or (self._written is not None and not in_transaction(self._written)):
-            _TURNS.release(self)
+        """Let other threads write, since the function has ended."""
+        _TURNS.release(self)
+
+    def before_wait(self) -> None:
+        """Let other threads write meanwhile, unless that would fail a transaction."""
+        if self._written is not None and not in_transaction(self._written):
+            self.end_turn()
 
     def _attach(self, connection: Any, **_: object) -> None:
         if threading.current_thread() is not self._thread or self._execute in connection.execute_wrappers:
@@ -93,5 +96,6 @@ class QueryWatch:
         # A transaction that has outlasted its turn takes no other, since that turn's holder may wait for its commit.
         if connection.vendor == "sqlite" and not _READS.match(str(sql)):
             self._written = connection
-            (_TURNS.renew if connection.in_atomic_block else _TURNS.take)(self)
+            has_begun = connection.connection is not None and connection.connection.in_transaction
+            (_TURNS.renew if has_begun else _TURNS.take)(self)
         return execute(sql, params, many, context)

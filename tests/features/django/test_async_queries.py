@@ -381,6 +381,10 @@ class WatchedCondition(threading.Condition):
 query_watch.time = types.SimpleNamespace(monotonic=lambda: now)
 query_watch._TURNS._free = WatchedCondition()
 
+call_waits = threading.Event()
+before_wait = query_watch.QueryWatch.before_wait
+query_watch.QueryWatch.before_wait = lambda watch: before_wait(watch) or call_waits.set()
+
 async def write_second():
     try:
         await Note.objects.aupdate_or_create(pk=100)
@@ -420,10 +424,6 @@ def test_a_long_transaction_keeps_its_turn_while_it_writes(tmp_path):
 
 
 SIBLING = """
-sibling_waits = threading.Event()
-end_turn = query_watch.QueryWatch.end_turn
-query_watch.QueryWatch.end_turn = lambda watch: end_turn(watch) or sibling_waits.set()
-
 @transaction.atomic
 def write_slowly():
     Note.objects.create()
@@ -432,7 +432,7 @@ def write_slowly():
 
 @task
 async def write_one() -> None:
-    assert await asyncio.to_thread(sibling_waits.wait, 20)
+    assert await asyncio.to_thread(call_waits.wait, 20)
     await write_second()
 
 @task
@@ -451,6 +451,76 @@ with cluster:
 @pytest.mark.ci
 def test_a_transaction_keeps_its_turn_while_another_coroutine_of_its_call_waits(tmp_path):
     assert run(tmp_path, TURNS + SIBLING).split() == ["7"]
+
+
+READ_WAIT_WRITE = """
+@task
+async def price() -> None:
+    assert await asyncio.to_thread(call_waits.wait, 20)
+    await write_one.aenqueue()
+    assert await asyncio.to_thread(has_tried.wait, 20)
+
+@transaction.atomic
+def order():
+    Note.objects.count()
+    price.enqueue().result(30)
+    Note.objects.create()
+
+@task
+async def write_one() -> None:
+    await write_second()
+    has_written.set()
+
+@task
+async def run() -> None:
+    await sync_to_async(order)()
+
+connection.cursor().execute("pragma journal_mode=wal")
+with cluster:
+    run.enqueue().result(30)
+    assert has_written.wait(20)
+    print(Note.objects.count())
+"""
+
+MANUAL = """
+def begin():
+    transaction.set_autocommit(False)
+    Note.objects.create()
+
+def note_the_turn(execute, *statement):
+    has_tried.set()
+    return execute(*statement)
+
+def write():
+    with connection.execute_wrapper(note_the_turn):
+        Note.objects.create()
+
+@task
+async def write_one() -> None:
+    await sync_to_async(write)()
+
+@task
+async def run() -> None:
+    await sync_to_async(begin)()
+    other = await write_one.aenqueue()
+    assert await asyncio.to_thread(has_tried.wait, 20)
+    await sync_to_async(lambda: Note.objects.create() and transaction.commit())()
+    await other.aresult(20)
+
+with cluster:
+    run.enqueue().result(30)
+    print(Note.objects.count())
+"""
+
+
+@pytest.mark.ci
+def test_a_transaction_keeps_its_turn_while_it_waits_for_coterie(tmp_path):
+    assert run(tmp_path, TURNS + READ_WAIT_WRITE).split() == ["7"]
+
+
+@pytest.mark.ci
+def test_a_manual_transaction_does_not_wait_for_the_turn_of_a_writer_that_it_blocks(tmp_path):
+    assert run(tmp_path, TURNS + MANUAL).split() == ["8"]
 
 
 OLD_CURSOR = """
