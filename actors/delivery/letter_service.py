@@ -26,7 +26,7 @@ from coterie.actors.runtime.procedures import Procedure, Procedures
 from coterie.actors.state import messages as shared_state
 from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, MAILBOX, Mail, SendMail, decode_actor, ticket_of
 from coterie.actors.state.actors.letter_queries import decode_fates, decode_letters
-from coterie.actors.state.actors.letters import EARLIER, Fate, place_of, with_owner
+from coterie.actors.state.actors.letters import KEPT_ON, Fate, earlier_id, place_of, with_owner
 from coterie.actors.state.actors.repairs import RequeueLetter
 from coterie.actors.state.commands import Declined, Refused, Result, Stepped, decode_result
 from coterie.proto.dead_letter import PARTIAL
@@ -138,7 +138,7 @@ class DeadLetterService(Actor[LetterMessage]):
             end = stored.seq
             size += len(content_of(stored.record)[0])
             if (letter := stored.letter()) is not None:
-                headers = yield from self._with_owner(letter, stored.headers, topics)
+                headers = yield from self._with_owner(letter, stored.headers | {KEPT_ON: self._topic}, topics)
                 if _is_about(request.topic, letter, headers):
                     copies.append((letter, headers))
             if is_full := len(copies) == limit or size >= READ_BYTES:
@@ -217,9 +217,10 @@ class DeadLetterService(Actor[LetterMessage]):
             if PARTIAL in stored.headers:
                 raise InvalidRequest(f"letter={number} has only a part of its value; correct the actor, and let it send the value again")
             if (letter := stored.letter()) is not None:
-                if (yield from self._was_requeued_for_an_actor(letter)):
-                    return letter, with_owner(stored.headers, letter.handler)  # even if that actor no longer takes the topic
-                return letter, (yield from self._with_owner(letter, stored.headers, {}))
+                headers = stored.headers | {KEPT_ON: self._topic}
+                if letter.handler and decode_fates((yield self._read("letter_fates", [earlier_id(number, headers)]))) == [Fate.REQUEUED]:
+                    return letter, with_owner(headers, letter.handler)  # even if that actor is gone
+                return letter, (yield from self._with_owner(letter, headers, {}))
         if number < end:
             for row in decode_letters((yield self._read("latest_letters", [number + 1, 1]))).letters:
                 if row.number == number and (letter := letter_of_row(row)) is not None:
@@ -227,16 +228,6 @@ class DeadLetterService(Actor[LetterMessage]):
         held = f"{first} to {end - 1}" if end > first else "none"
         closed = "; earlier letters are requeued, dismissed or removed" if number < first else ""
         raise InvalidRequest(f"letter={number}: this node has no such dead letter; the numbers in {self._topic!r} are: {held}{closed}")
-
-    def _was_requeued_for_an_actor(self, letter: DeadLetter) -> Procedure[bool]:
-        """Return whether this is an actor's requeued letter from before format 11.
-
-        The fate alone doesn't prove it, since each dead-letter topic numbers its letters from 1.
-        """
-        if not letter.handler or decode_fates((yield self._read("letter_fates", [EARLIER + letter.letter]))) != [Fate.REQUEUED]:
-            return False
-        actor, _ = decode_actor((yield self._read("actor", [letter.handler])))
-        return actor is not None
 
     def _send(self, letter: DeadLetter, headers: dict[str, str], timeout: float | None) -> Procedure[tuple[Published, str]]:
         """Returns the new record, and a notice if this request has sent nothing."""
@@ -248,13 +239,22 @@ class DeadLetterService(Actor[LetterMessage]):
         if identity := headers.get(IDENTITY_HEADER):  # an actor's message finds its outcomes by this
             publish.headers = (publish.headers or {}) | {IDENTITY_HEADER: identity}
         if not letter.topic.startswith(MAILBOX):
-            return (yield self._publish(publish)), ""
+            return (yield from self._publish_again(letter, publish)), ""
         actor = letter.topic.removeprefix(MAILBOX)
         address = {name: headers[name] for name in (CLASS_HEADER, KEY_HEADER) if headers.get(name)}
         ticket = ticket_of(actor, publish.message_id or "", letter.key)
         mail = Mail(letter.data, (publish.headers or {}) | address, ticket, ID_TIME + ID_MARGIN)
         yield from self._apply(SendMail(actor, [mail]), letter, timeout)
         return Published(letter.topic, 0, 0), ""
+
+    def _publish_again(self, letter: DeadLetter, publish: Publish) -> Procedure[Published]:
+        """Publish with the message id that nodes of all versions use, if it is free."""
+        published: Published = yield self._publish(publish)
+        # A record from before the failed one belongs to a letter with the same number on an earlier dead-letter topic.
+        if published.seq <= letter.seq and published.index <= letter.index:
+            publish.message_id = f"{publish.message_id}-{letter.seq}"
+            published = yield self._publish(publish)
+        return published
 
     def _send_once(self, letter: DeadLetter, headers: dict[str, str], timeout: float | None) -> Procedure[tuple[Published, str]]:
         end = self._bounds(letter.topic)[1]
@@ -263,7 +263,7 @@ class DeadLetterService(Actor[LetterMessage]):
         notice = _NOTICES.get(next(iter(result.counts)), "")
         if letter.topic.startswith(MAILBOX):
             return Published(letter.topic, 0, 0), notice
-        may_be_old = notice or place_of(letter.letter, headers) == (letter.handler, EARLIER + letter.letter)
+        may_be_old = notice or place_of(letter.letter, headers) == (letter.handler, earlier_id(letter.letter, headers))
         return (yield from self._new_record(letter, end - SEARCHED if may_be_old else end)), notice
 
     def _apply(self, command: SendMail | RequeueLetter, letter: DeadLetter, timeout: float | None) -> Procedure[Result]:

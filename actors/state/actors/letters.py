@@ -6,6 +6,7 @@ So no copy can be requeued twice, however long some node retains it.
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
@@ -36,7 +37,8 @@ from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER, NUMBER_HEADE
 MAX_OPEN: Final = 250_000
 MAX_OPEN_BYTES: Final = 256 << 20
 FATES_IN_ROW: Final = 256
-EARLIER: Final = 1 << 62  # a letter from before format 11 has no id. This plus its number stands for one
+EARLIER: Final = 1 << 62  # the ids from here on stand for letters from before format 11, which have none
+KEPT_ON: Final = PREFIX + "kept-on"  # the dead-letter topic that has a copy. Its reader adds this header
 _NOT_COPIED: Final = (PREFIX, ORDER_HEADER, TIMER_HEADER, NUMBER_HEADER)
 
 
@@ -196,9 +198,18 @@ def place_of(number: int, headers: Mapping[str, str]) -> tuple[str, int] | None:
     """Return the actor and the id of a copy. None: these rules don't concern it."""
     letter_id, _, name = headers.get(LETTER_ID, "").partition(" ")
     if name and letter_id.isdecimal() and len(letter_id) < 19:
-        return name, int(letter_id) or EARLIER + number
+        return name, int(letter_id) or earlier_id(number, headers)
     topic = headers.get(PREFIX + "topic", "")
-    return (topic.removeprefix(MAILBOX), EARLIER + number) if topic.startswith(MAILBOX) else None
+    return (topic.removeprefix(MAILBOX), earlier_id(number, headers)) if topic.startswith(MAILBOX) else None
+
+
+def earlier_id(number: int, headers: Mapping[str, str]) -> int:
+    """Return the id that a copy has if it is from before format 11.
+
+    Each dead-letter topic numbers its copies from 1, so 22 bits of its name's checksum choose a range of ids.
+    """
+    checksum = zlib.crc32(headers.get(KEPT_ON, "").encode())
+    return EARLIER + (checksum >> 10 << 40) + number
 
 
 def with_owner(headers: dict[str, str], name: str) -> dict[str, str]:

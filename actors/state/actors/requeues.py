@@ -91,13 +91,13 @@ def _letter_of(table: ActorTable, command: RequeueLetter) -> Letter | None:
     return letter._replace(number=command.number)
 
 
-def _earlier_id(letter: Letter) -> str | None:
+def _earlier_message_id(letter: Letter) -> str | None:
     """Return the message id with which a node of 0.7.0 may have requeued a letter."""
     return f"{PREFIX}requeued-{letter.number}" if letter.id >= EARLIER else None
 
 
 def _ticket(letter: Letter) -> bytes:
-    if message_id := _earlier_id(letter):
+    if message_id := _earlier_message_id(letter):
         return ticket_of(letter.actor, message_id, letter.key)
     found = re.fullmatch("([0-9a-f]{2}){1,16}", letter.headers.get(LETTER_TICKET, ""))
     return bytes.fromhex(found[0]) if found else b""
@@ -150,7 +150,7 @@ def _requeue(table: ActorTable, letter: Letter, afresh: bool, limits: SendMail |
     if not letter.topic.startswith(MAILBOX):
         if identity is not None and letter.actor in table:
             table.journals.requeued(party, str(identity))
-        table.publish(letter.actor, Output("publish", letter.topic, letter.data, headers, message_id=_earlier_id(letter)))
+        table.publish(letter.actor, Output("publish", letter.topic, letter.data, headers, message_id=_earlier_message_id(letter)))
     else:
         receiver = table[letter.topic.removeprefix(MAILBOX)]
         mail = Mail(letter.data, headers, _ticket(letter), ID_TIME + ID_MARGIN)

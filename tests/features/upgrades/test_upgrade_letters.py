@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from coterie import Cluster, ClusterActor, Config, RejectRecord
+from coterie import Cluster, ClusterActor, Config, RejectRecord, cli
 from tests.support.ports import free_address
 from tests.support.processes.programs import running
 from tests.support.releases import checkout
@@ -62,7 +62,7 @@ def run_old(old, tmp_path, ending=""):
     return settings
 
 
-def test_an_actors_letter_of_a_record_is_requeued_once(old, tmp_path):
+def test_an_actors_letter_of_a_record_is_requeued_once(old, tmp_path, capsys):
     settings = run_old(old, tmp_path)
     for total, fate in ((501, "unkept"), (502, "requeued")):
         with Cluster(Config(**settings)) as cluster:
@@ -78,6 +78,11 @@ def test_an_actors_letter_of_a_record_is_requeued_once(old, tmp_path):
         cluster.register(Till, name="till", topics="refunds")
         assert cluster.requeue(letter.letter).seq == 2
         assert cluster.publish("sales", 1).seq == 5
+    with Cluster(Config(**settings)) as cluster:
+        cluster.actor_operator("till").delete(everything=True)
+        with pytest.raises(SystemExit, match="0"):
+            cli.main(["dead-letters", "--requeue", str(letter.letter), "--data", settings["data_dir"]])
+        assert "requeued before" in "".join(capsys.readouterr())
 
 
 def test_a_recent_requeue_is_not_repeated_after_the_upgrade(old, tmp_path):
@@ -90,7 +95,8 @@ def test_a_recent_requeue_is_not_repeated_after_the_upgrade(old, tmp_path):
         assert till.state() == 501
 
 
-def test_a_functions_letter_may_have_the_number_of_a_requeued_letter_on_an_earlier_topic(old, tmp_path):
+@pytest.mark.parametrize(("topic", "seq"), [("refunds", 3), ("sales", 5)])
+def test_a_functions_letter_may_have_the_number_of_a_requeued_letter_on_an_earlier_topic(old, tmp_path, topic, seq):
     settings = run_old(old, tmp_path)
     with Cluster(Config(**settings)) as cluster:
         cluster.register(Till, name="till", topics="sales")
@@ -99,15 +105,15 @@ def test_a_functions_letter_may_have_the_number_of_a_requeued_letter_on_an_earli
     is_broken, refunded = True, queue.Queue()
     with Cluster(Config(**settings, dead_letter_topic="failures")) as cluster:
 
-        @cluster.on("refunds", name="refunds")
+        @cluster.on(topic, name="refunds")
         def refund(cents: int) -> None:
             if is_broken:
                 raise RejectRecord("a bad deploy")
             refunded.put(cents)
 
         for cents in (1, 2):
-            cluster.publish("refunds", cents)
+            cluster.publish(topic, cents)
         eventually(lambda: len(cluster.dead_letters().letters) == 2, within=WAIT)
         is_broken = False
-        assert cluster.requeue(number).seq == 3
+        assert [cluster.requeue(number).seq for _ in range(2)] == [seq, seq]
         assert refunded.get(timeout=WAIT) == number

@@ -16,7 +16,7 @@ from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.management.requests import OPERATIONS, letters_document, parse_letters
 from coterie.actors.management.shown_letters import read_letter
-from coterie.actors.messages import DeadLetter, DeadLettered, DeadLetters, Publish, RegisterHandler, Requeue
+from coterie.actors.messages import DeadLetter, DeadLettered, DeadLetters, Publish, Published, RegisterHandler, Requeue
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_checks import MAX_HEADERS, record_size
@@ -523,7 +523,7 @@ def test_requeue_waits_until_the_buffer_has_stored_the_letter():
 
     def answer(message):
         future = LightFuture()
-        future.set(message.topic)
+        future.set(Published(message.topic, 2, 3))
         return future
 
     service = DeadLetterService.start("n1", buffer, LETTERS, answer, answer)
@@ -531,7 +531,7 @@ def test_requeue_waits_until_the_buffer_has_stored_the_letter():
     assert service.ask(DeadLetters(), timeout=WAIT).letters == ()
     data = encode_batch(LETTERS, 0, [[letter.data, letter.message_id, letter.headers]]).data
     buffer.write(BufferWrite(batches=[StoredBatch(LETTERS, seq, 1, seq, data) for seq in (1, 2)]))
-    assert requeue.get(timeout=WAIT) == "t"
+    assert requeue.get(timeout=WAIT) == Published("t", 2, 3)
     service.stop()
 
 
