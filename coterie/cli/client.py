@@ -141,7 +141,10 @@ class Target(NamedTuple):
         unready: list[Address] = []
 
         def check(addr: Address) -> Address:
-            status, _ = exchange(self._replace(timeout=min(self.timeout, READY_TIMEOUT)), addr, "GET", "/readyz")
+            try:
+                status, _ = exchange(self._replace(timeout=min(self.timeout, READY_TIMEOUT)), addr, "GET", "/readyz")
+            except NoAnswer as error:
+                raise NoAnswer(error.message.partition(";")[0], sent=False) from None  # its advice about --timeout doesn't apply
             if status == 503:
                 unready.append(addr)
                 raise NoAnswer(f"{format_address(addr)} is not ready", sent=False)

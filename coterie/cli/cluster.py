@@ -248,7 +248,7 @@ def raft(target: Target, output: str | None) -> None:
 
 
 def _fetch_raft(target: Target) -> Document:
-    document = target.get("/raft")
+    document = target._replace(serving=None).get("/raft")  # a node that is not ready shows why
     if not isinstance(document.get("Servers"), list):
         raise CommandError(str(document.get("error") or "the answer contains no servers; check that this is a management address"), REFUSED)
     return document

@@ -120,6 +120,7 @@ class Account(ClusterActor[int]):
         self.state += cents
 
 
+@pytest.mark.ci
 def test_an_erasure_on_a_full_node_asks_for_a_repeat_and_the_command_avoids_that_node(cluster, capsys):
     addresses = ",".join(cluster[name].ref.addresses()["http"] for name in ("n3", "n2"))
 
@@ -140,12 +141,17 @@ def test_an_erasure_on_a_full_node_asks_for_a_repeat_and_the_command_avoids_that
         assert run("actors", "letters", "account")["letters"] == []
         run("map", "put", "prices", "tea", "3")
         assert cluster["n2"].map("prices", int).get("tea") == 3
+        with pytest.raises(SystemExit):
+            cli.main(["raft", "--addr", addresses])
+        assert "instead" not in capsys.readouterr().err
 
 
+@pytest.mark.ci
 def test_a_command_with_several_requests_waits_once_for_a_silent_node(cluster, capsys):
     cluster["n2"].register(Account, name="account", each="key")
     with socket.create_server(("127.0.0.1", 0)) as silent:
         addresses = f"127.0.0.1:{silent.getsockname()[1]},{cluster['n2'].ref.addresses()['http']}"
         with pytest.raises(SystemExit, match="0"):
             cli.main(["actors", "requeue", "account", "--addr", addresses])
-    assert capsys.readouterr().err.count("no answer within") == 1
+    notes = capsys.readouterr().err
+    assert notes.count("no answer within") == 1 and "--timeout" not in notes
