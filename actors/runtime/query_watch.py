@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from coterie.actors.runtime import forks
+from coterie.actors.runtime.arguments import warn_once
 
 LONGEST_TURN: Final = 5.0  # seconds after a write. The holder may be waiting for the next writer
 _READS: Final = re.compile(r"[\s(]*SELECT\b", re.IGNORECASE)
@@ -32,8 +33,14 @@ class _Turns:
         with self._free:
             while self._holder not in (None, writer) and (left := self._ends_at - time.monotonic()) > 0:
                 self._free.wait(left)
+            has_expired = self._holder not in (None, writer)
             self._holder = writer
             self._ends_at = time.monotonic() + LONGEST_TURN
+        if has_expired:
+            warn_once(
+                "a slow function of sync_to_async holds up other writes to SQLite; "
+                "end it soon after it writes, and wait for an ask or a result only outside its atomic block"
+            )
 
     def renew(self, writer: QueryWatch) -> None:
         with self._free:

@@ -226,7 +226,8 @@ with cluster:
 
 @pytest.mark.ci
 def test_neither_the_turn_to_write_nor_that_bound_makes_a_deadlock(tmp_path):
-    assert run(tmp_path, JAM, QUERY_THREADS=2).split() == ["1", "5"]
+    warning, results = run(tmp_path, JAM, QUERY_THREADS=2).splitlines()
+    assert "holds up other writes" in warning and results == "1 5"
 
 
 NESTED = """
