@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import collections
 import json
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Any, NamedTuple
 
 from tests.support.processes.nodes import Delivery, Node
@@ -106,17 +106,20 @@ def check_outcomes(
         for topic, number in outcome["refused"]:
             assert (topic, f"{publisher}:{number}") not in where, f"refused, but carried out: {publisher}:{number} in {topic!r}"
         if ordered:
-            check_own_order(history, publisher)
+            check_own_order(history, publisher, set(outcome["retried"]))
         counts.update({kind: len(outcome[kind]) for kind in ("acked", "unknown", "refused")})
     return dict(counts)
 
 
-def check_own_order(history: History, publisher: str) -> None:
-    """Check that each publisher's records are in the order in which it sent them."""
+def check_own_order(history: History, publisher: str, retried: Container[int] = ()) -> None:
+    """Check that each publisher's records are in the order in which it sent them.
+
+    It has sent the numbers in `retried` again after an error, so they may be late.
+    """
     for topic, records in history.items():
         before = -1
         for record in records:
             name, _, number = record.head.rpartition(":")
             if name == publisher:
-                assert int(number) > before, f"{topic!r}: {publisher}:{number} comes after {publisher}:{before}"
-                before = int(number)
+                assert int(number) > before or int(number) in retried, f"{topic!r}: {publisher}:{number} comes after {publisher}:{before}"
+                before = max(before, int(number))

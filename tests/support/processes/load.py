@@ -52,7 +52,7 @@ class Load(threading.Thread):
         self.failed: collections.Counter[str] = collections.Counter()
         self.reasons: dict[str, str] = {}
         self.took: list[float] = []  # latencies in seconds
-        self.retried = 0
+        self.retried: list[int] = []  # numbers
 
     def record(self, number: int) -> bytes:
         rng = self.random
@@ -83,7 +83,7 @@ class Load(threading.Thread):
             self.failed[name] += 1
             self.reasons[name] = str(error)
         if self.ids:
-            self.retried += 1
+            self.retried.append(number)
             time.sleep(0.02)
             self.publish(topic, number, data)
         else:
@@ -100,7 +100,13 @@ class Load(threading.Thread):
                 time.sleep(self.pause)
         while self.waiting:
             self.settle()
-        outcome = {"publisher": self.publisher, "acked": self.acked, "unknown": self.unknown, "refused": self.refused}
+        outcome = {
+            "publisher": self.publisher,
+            "acked": self.acked,
+            "unknown": self.unknown,
+            "refused": self.refused,
+            "retried": self.retried,
+        }
         Path(self.outcome).write_text(json.dumps(outcome))
         took = sorted(self.took) or [0.0]
         self.say(
@@ -110,7 +116,7 @@ class Load(threading.Thread):
             acked=len(self.acked),
             failed=dict(self.failed),
             reasons=self.reasons,
-            retried=self.retried,
+            retried=len(self.retried),
             p50=took[len(took) // 2],
             p99=took[len(took) * 99 // 100],
             worst=took[-1],
