@@ -27,7 +27,7 @@ from coterie import deprecated
 if sys.platform == "win32":
     raise ImportError("coterie does not run on Windows, because it needs Unix sockets and file locks; use it inside WSL (`wsl --install`)")
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 deprecated.install()
 
 # The public names of each module. __init__.pyi lists the same names for type checkers.
