@@ -43,6 +43,7 @@ MAX_WAITING: Final = 1024  # packets in the inbox; further packets are dropped, 
 SAVE_PAUSE: Final = 0.2  # seconds between two writes of members.json
 COUNTERS_PAUSE: Final = 5.0  # seconds between two views in which only counters changed
 CONFLICT_SHOWN: Final = 60.0  # seconds until a conflict is no longer shown, if no message repeats it
+MEMBERS_SHOWN: Final = 5  # in the warning about blocked UDP
 
 OnChange = Callable[[MembershipView, MembershipEvent | None], None]
 
@@ -99,6 +100,7 @@ class MembershipActor(Actor[MembershipMessage]):
         self._arrived = self._taken = 0  # packets
         self._conflicts: dict[str, effects.AddressConflict] = {}
         self._conflict_count, self._conflict_at = 0, 0.0
+        self._udp_warning = ""
         self._left = False
         self._leaving: list[tuple[float, LightFuture]] = []  # (deadline, reply) of each LeaveGossip
         # Our answer to a push/pull. We keep it ready because the transport's stream threads must not wait for this actor.
@@ -290,9 +292,10 @@ class MembershipActor(Actor[MembershipMessage]):
                         event.reason,
                         event.incarnation,
                     )
+        self._check_udp()
         search = self._search
         seeds = search.schedule.states(), search.schedule.answered_by(), search.problems, search.found_seeds, search.settled
-        shown = self._core.revision, self._core.incarnation, seeds
+        shown = self._core.revision, self._core.incarnation, seeds, self._udp_warning
         if shown != self._shown:
             self._shown = shown
             self._states = self._core.push_pull_state()
@@ -302,6 +305,16 @@ class MembershipActor(Actor[MembershipMessage]):
         self._shown_counters, self._show_at = view.counters, now + COUNTERS_PAUSE
         for change in changes or [None]:
             self._on_change(view, change)
+
+    def _check_udp(self) -> None:
+        """Update the warning about blocked UDP, and log when it begins and ends."""
+        blocked = self._core.without_udp()
+        warning = _describe_blocked_udp(self.node, blocked) if blocked else ""
+        if warning and not self._udp_warning:
+            self.log.warning("%s", warning)
+        elif self._udp_warning and not warning:
+            self.log.info("no member answers only over TCP now")
+        self._udp_warning = warning
 
     def _finish_leaving(self, now: float) -> None:
         if self._leaving:
@@ -330,7 +343,7 @@ class MembershipActor(Actor[MembershipMessage]):
             tuple(map(Member.of, members)),
             self._all_counters(),
             self._search.schedule.states(),
-            self._conflict_warnings(members),
+            (*self._conflict_warnings(members), *filter(None, [self._udp_warning])),
             self._search.warnings(members),
             self._search.found_seeds,
             tuple(map(Member.of, self._search.unheard(members))),
@@ -381,4 +394,13 @@ def _describe(conflict: effects.AddressConflict) -> str:
     return (
         f"two nodes use the id {conflict.name}, at {format_address(*conflict.held)} and at {format_address(*conflict.claimed)}; "
         "give each node its own id, unless the node has just moved"
+    )
+
+
+def _describe_blocked_udp(node: str, members: Sequence[tuple[str, tuple[str, int]]]) -> str:
+    names = ", ".join(f"{name} ({format_address(*address)})" for name, address in members[:MEMBERS_SHOWN])
+    more = f" and {len(members) - MEMBERS_SHOWN} more" if len(members) > MEMBERS_SHOWN else ""
+    return (
+        f"UDP is blocked between {node} and {names}{more}: gossip gets answers only over TCP, so changes of members spread slowly; "
+        "open the gossip port of each node for UDP too, in both directions"
     )

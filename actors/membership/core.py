@@ -98,6 +98,10 @@ class MembershipCore:
         """Return all members sorted by name, including this node and dead or left ones."""
         return sorted(peer.view() for peer in self._members)
 
+    def without_udp(self) -> tuple[tuple[str, tuple[str, int]], ...]:
+        """Return the name and address of each member that answers only over TCP."""
+        return self._prober.without_udp()
+
     def push_pull_state(self) -> tuple[NodeState, ...]:
         """Return the members for a push/pull. This node comes first."""
         return (self._me.node_state(), *(peer.node_state() for peer in self._members if peer is not self._me))

@@ -21,6 +21,7 @@ from coterie.proto.gossip_messages import ALIVE, DEAD, SUSPECT, Ack, IndirectPin
 STREAM_PING_SINCE: Final = 3  # the first protocol version whose members answer pings over TCP
 NACK_SINCE: Final = 4
 NO_PROBE: Final = 0  # the sequence number of pings whose answer doesn't matter; other numbers begin at 1
+UDP_BLOCKED_AFTER: Final = 3  # probes of one member in a row that only TCP has answered
 
 
 @attrs.define
@@ -67,6 +68,12 @@ class Prober:
         self._probe: _Probe | None = None
         self._relays: dict[int, _Relay] = {}
         self._next = now + settings.probe_interval
+        self._only_over_stream: dict[str, list[int]] = {}  # {member: its latest probes that only TCP has answered}
+
+    def without_udp(self) -> tuple[tuple[str, tuple[str, int]], ...]:
+        """Return the name and address of each member that answers only over TCP."""
+        names = sorted(name for name, probes in self._only_over_stream.items() if len(probes) == UDP_BLOCKED_AFTER)
+        return tuple((peer.name, peer.address) for name in names if (peer := self._members.get(name)) is not None)
 
     # -- time -------------------------------------------------------------------------------------------------------------------------
 
@@ -103,6 +110,10 @@ class Prober:
 
     def _start(self, now: float) -> None:
         self._next = now + self._settings.probe_interval
+        for name in list(self._only_over_stream):
+            member = self._members.get(name)
+            if member is None or not member.present:
+                del self._only_over_stream[name]
         peer = self._members.next_to_probe()
         if peer is None:
             return
@@ -144,8 +155,11 @@ class Prober:
         self._probe = None
         if probe.stream:
             self._counters["probe_only_over_stream"] += 1
+            earlier = self._only_over_stream.get(probe.peer.name, [])
+            self._only_over_stream[probe.peer.name] = [*earlier, probe.seq_no][-UDP_BLOCKED_AFTER:]
             self._awareness.apply(-1)
             return
+        self._only_over_stream.pop(probe.peer.name, None)
         self._counters["probe_failed"] += 1
         # If helpers send neither an ack nor a nack, the connection of this node itself may be bad.
         self._awareness.apply(max(probe.expected_nacks - probe.nacks, 0) if probe.expected_nacks else 1)
@@ -197,10 +211,13 @@ class Prober:
             self._out.send(relay.address, relay.node, Ack(relay.seq_no))
         elif self._probe is not None and self._probe.seq_no == message.seq_no:
             self._members.hear(self._probe.peer)
+            self._only_over_stream.pop(self._probe.peer.name, None)
             self._probe = None
             self._awareness.apply(-1)
         else:
             self._counters["ack_late"] += 1
+            # A busy member answers pings over TCP sooner than packets, so a late answer proves that UDP passes.
+            self._only_over_stream = {name: probes for name, probes in self._only_over_stream.items() if message.seq_no not in probes}
 
     def nack(self, message: Nack) -> None:
         if self._probe is not None and self._probe.seq_no == message.seq_no:

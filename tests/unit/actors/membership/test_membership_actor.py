@@ -16,6 +16,7 @@ from coterie.actors.membership.discovery import StaticSeeds
 from coterie.actors.membership.messages import GetMembership, LeaveGossip, SetMeta
 from coterie.actors.membership.settings import GossipSettings
 from coterie.proto.gossip_security import Security
+from coterie.transport.gossip import GossipTransport
 from tests.support.ports import free_address
 from tests.support.waiting import eventually
 
@@ -236,3 +237,19 @@ def test_two_nodes_with_one_id_cause_a_warning(cluster):
         assert "two nodes use the id n2" in warnings[0]
     finally:
         impostor.stop()
+
+
+def test_blocked_udp_gets_one_warning_until_packets_pass_again(cluster, monkeypatch, caplog):
+    def warnings():
+        return cluster.nodes["n1"].ask(GetMembership(), timeout=PATIENCE).warnings
+
+    patient = GossipSettings(probe_interval=0.3, probe_timeout=0.02, gossip_interval=0.02, push_pull_interval=0.5)
+    cluster.start("n1", settings=patient)
+    cluster.start("n2", [cluster.address("n1")], settings=patient)
+    cluster.until(cluster.all_alive("n1", "n2"))
+    with monkeypatch.context() as firewall:
+        firewall.setattr(GossipTransport, "send", lambda *packet: True)
+        (warning,) = eventually(warnings, "n1 warns", within=PATIENCE)
+        assert warning.startswith(f"UDP is blocked between n1 and n2 ({cluster.address('n2')})")
+        eventually(lambda: warning in caplog.text, "n1 logs it", within=PATIENCE)
+    eventually(lambda: not warnings(), "the warning ends", within=PATIENCE)

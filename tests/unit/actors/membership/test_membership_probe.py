@@ -292,3 +292,45 @@ def test_few_members_of_a_large_cluster_dial_a_returning_one():
     bench.forget()
     bench.run(100 * GossipSettings().reconnect_interval)
     assert 1 <= len(bench.push_pulls) <= 15, "about a twentieth of the members in each interval"
+
+
+def answer_only_over_tcp(bench, probes):
+    """Let the only member answer so many probes over TCP alone. Returns the last ping."""
+    for _ in range(probes):
+        bench.forget()
+        while not bench.stream_pings:
+            bench.run(0.1)
+        ping = bench.stream_pings[0].ping
+        bench.core.stream_pinged(ping.seq_no, True)
+        bench.run(0.55)
+    return ping
+
+
+def test_three_probes_in_a_row_that_only_tcp_answers_show_blocked_udp():
+    bench = Bench(1)
+    answer_only_over_tcp(bench, 2)
+    assert bench.core.without_udp() == ()
+    answer_only_over_tcp(bench, 1)
+    assert bench.core.without_udp() == (("m1", address("m1")),)
+    bench.hear(Ack(bench.sent(Ping)[-1].seq_no))
+    assert bench.core.without_udp() == ()
+
+
+def test_member_whose_packets_are_only_late_has_no_blocked_udp():
+    bench = Bench(1)
+    for _ in range(5):
+        late = answer_only_over_tcp(bench, 1)
+        assert bench.core.without_udp() == ()
+        bench.hear(Ack(late.seq_no))
+
+
+@pytest.mark.parametrize("end", ["leaves", "dies"])
+def test_blocked_udp_is_forgotten_with_its_member(end):
+    bench = Bench(1)
+    answer_only_over_tcp(bench, 3)
+    if end == "leaves":
+        bench.hear(Dead(1, "m1", "m1"))
+    bench.run(3.0)
+    assert bench.core.without_udp() == ()
+    bench.hear(alive("m1", 5))
+    assert bench.core.without_udp() == ()
