@@ -23,18 +23,19 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
-RELEASES = ("45ca5a3", "b4580e9", "3150772", "0cf8f4b3", "d521e642", "14081bf0", "852ee6f4", "838e38c6")
+RELEASES = ("45ca5a3", "b4580e9", "3150772", "0cf8f4b3", "d521e642", "14081bf0", "852ee6f4", "838e38c6", "1fee51b4")
+SUBSCRIPTIONS = ("test_app", "bank", "models", "settings", "tasks", "views", "wsgi", "migrations/0001_initial")
 TIMEOUT = 120.0
 
 
 @functools.cache
 def examples_of(commit: str) -> dict[str, bytes]:
-    """Return the programs and web pages in `examples`, or none if the clone lacks the commit."""
+    """Return the programs, web pages and settings in `examples`, or none if the clone lacks the commit."""
     archive = subprocess.run(["git", "archive", commit, "examples"], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         return {}
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        return {each.name: files.extractfile(each).read() for each in files if each.name.endswith((".py", ".html"))}
+        return {each.name: files.extractfile(each).read() for each in files if each.name.endswith((".py", ".html", ".ini"))}
 
 
 @contextlib.contextmanager
@@ -71,6 +72,10 @@ def demo(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def its_tests(folder: Path, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
     assert "passed" in output_of(folder, "pytest", "-q", "-p", "no:django", path)[-1]
+
+
+def its_django_tests(folder: Path, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
+    assert "passed" in output_of(folder, "pytest", "-q", path)[-1]
 
 
 def fastapi_app(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -130,8 +135,9 @@ CHECKS = {
     ("shop/test_app.py", "shop/app.py"): functools.partial(its_tests, path="examples/shop/test_app.py"),
     ("chat/test_app.py", "chat/app.py", "chat/model.py"): functools.partial(its_tests, path="examples/chat/test_app.py"),
     ("fleet/test_app.py", "fleet/app.py"): functools.partial(its_tests, path="examples/fleet/test_app.py"),
-    ("saga/test_app.py", "saga/app.py"): functools.partial(its_tests, path="examples/saga/test_app.py"),
+    ("saga/test_app.py", "saga/app.py", "saga/bank.py"): functools.partial(its_tests, path="examples/saga/test_app.py"),
     ("tutorial/test_app.py", "tutorial/app.py"): functools.partial(its_tests, path="examples/tutorial/test_app.py"),
+    tuple(f"subscriptions/{name}.py" for name in SUBSCRIPTIONS): functools.partial(its_django_tests, path="examples/subscriptions"),
 }
 
 
@@ -159,7 +165,7 @@ def versions() -> list[object]:
 def test_every_example_of_a_release_has_a_check(commit: str) -> None:
     if not examples_of(commit):
         pytest.skip(f"this takes a git clone that has commit {commit}")
-    assert {path for path, source in examples_of(commit).items() if not path.endswith(("__init__.py", ".html"))} <= {
+    assert {path for path, source in examples_of(commit).items() if not path.endswith(("__init__.py", ".html", ".ini"))} <= {
         f"examples/{name}" for names in CHECKS for name in names
     }
 
