@@ -7,6 +7,7 @@ ROUNDS ?= 100
 WORKERS ?= 4
 LOWEST := build/lowest
 NEWEST := build/newest
+COMPOSE := build/compose
 # The tests of actors, values and tasks that `make newest` chooses from, and the packages that they import.
 NEWEST_TESTS := tests/unit/actors/service tests/features/actors tests/features/tasks
 NEWEST_PACKAGES := django freezegun httpx hypothesis numpy pytest pytest-timeout pytest-xdist sqlmodel
@@ -33,7 +34,7 @@ OWN_RULES := sim histories scenarios guides features/broadcasts/test_channels.py
 	unit/test_docs.py unit/test_layout.py
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts quick rest alone lowest lowest-install newest newest-install peers integration long sim chaos chaos-actors chaos-examples chaos-tasks chaos-celery chaos-full chaos-damage chaos-replicas chaos-clients chaos-deploys stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts quick rest alone lowest lowest-install newest newest-install peers integration long sim chaos chaos-actors chaos-examples chaos-tasks chaos-celery chaos-full chaos-damage chaos-replicas chaos-clients chaos-deploys compose-files containers stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and the quick tests (creates the environment first)"
@@ -56,6 +57,8 @@ help:
 	@echo "make chaos-replicas  identical replicas found one cluster, and are all replaced under load (needs root)"
 	@echo "make chaos-clients  five clients work while their nodes are killed, paused and cut off (needs root)"
 	@echo "make chaos-deploys  a Django project is deployed as platforms do it, and keeps its tasks and its cache"
+	@echo "make compose-files  Compose's own parser checks the files in deploy/, without an engine (needs micromamba)"
+	@echo "make containers  the manual's procedures for Compose run under load (needs Docker)"
 	@echo "make failover   time without writes after a leader fails, beside hashicorp/raft"
 	@echo "make calm       ten minutes of full load without an election"
 	@echo "make endurance  half an hour of light load without growing memory, files or threads"
@@ -133,6 +136,17 @@ newest: newest-install
 	COTERIE_TEST_CAMPAIGNS=short $(NEWEST)/bin/python -m pytest --level quick -n $(WORKERS) --dist worksteal $(NEWEST_TESTS)
 endif
 
+$(COMPOSE)/bin/docker-compose:
+	micromamba create --quiet --yes --prefix $(abspath $(COMPOSE)) --override-channels --channel conda-forge docker-compose
+
+ifeq ($(shell command -v micromamba),)
+compose-files:
+	@echo "skipping Compose's check of the files in deploy/; install micromamba to run it"
+else
+compose-files: install $(COMPOSE)/bin/docker-compose
+	PATH="$(abspath $(COMPOSE))/bin:$$PATH" $(BIN)/python -m pytest tests/deploy/test_compose_files.py
+endif
+
 test: install
 	@$(MAKE) --no-print-directory --keep-going -j 2 quick lint contracts types
 
@@ -190,6 +204,10 @@ chaos-replicas: install
 
 chaos-deploys: install
 	$(BIN)/python -m tests.chaos.deploys
+
+# This needs only Python's standard library, so it runs on a machine that has Docker and no .venv.
+containers:
+	$(PYTHON) -m tests.chaos.containers
 
 failover: install
 	$(BIN)/python -m tests.chaos.failover

@@ -74,6 +74,7 @@ nav:
       - One host: operate/one-host.md
       - Three hosts: operate/deployment.md
       - Runbooks: operate/runbooks.md
+      - Backups in containers: operate/container-backups.md
       - Versions and upgrades: operate/upgrades.md
       - Troubleshooting: operate/troubleshooting.md
       - Status page: operate/status-page.md

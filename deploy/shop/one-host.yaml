@@ -5,7 +5,7 @@ x-service: &service
   image: shop
   pull_policy: never
   restart: unless-stopped
-  stop_grace_period: 60s
+  stop_grace_period: 60s # at least the longest `grace` of a task, plus 10 s
   init: true
   environment:
     COTERIE_HOSTS: localhost
@@ -20,9 +20,13 @@ x-service: &service
 services:
   node:
     <<: *service
+    # An image of its own, which Compose builds if it is missing. With the image `shop`, `up` would replace the node in every deploy.
+    # It would stop the node first, so the others could not store the results of their last tasks.
+    image: shop-node
+    build: {context: ../.., dockerfile: deploy/shop/Dockerfile}
     command: [coterie, run]
     mem_limit: 1g
-    healthcheck:
+    healthcheck: &check
       # The image has no curl, and `coterie probe` would start Python each time.
       test: [CMD, bash, -c, 'exec 3<>/dev/tcp/127.0.0.1/17949 && printf "GET /readyz HTTP/1.0\r\n\r\n" >&3 && grep -q "^HTTP/1.1 200" <&3']
       interval: 5s
@@ -32,7 +36,10 @@ services:
   web:
     <<: *service
     ports: ["127.0.0.1:8000:8000"]
-    depends_on: &after-node # so they also stop before it
+    healthcheck:
+      <<: *check
+      test: [CMD, bash, -c, 'exec 3<>/dev/tcp/127.0.0.1/8000 && printf "GET /price HTTP/1.0\r\n\r\n" >&3 && grep -q "^HTTP/1.1 200" <&3']
+    depends_on: &after-node # so `stop` and `down` end them before the node
       node: {condition: service_healthy}
   worker:
     <<: *service

@@ -1,6 +1,6 @@
 """The shop's files for Compose and Kubernetes.
 
-No test starts a container. The last one runs the commands and variables of the compose file in network namespaces.
+Only `make containers` starts containers. The last test here runs the commands and variables of the compose file in network namespaces.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ import contextlib
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
 from pathlib import Path
@@ -49,7 +48,7 @@ def selects(selector: dict[str, str], pod: dict[str, Any]) -> bool:
 def test_the_replicas_of_the_compose_file_differ_only_in_volume_and_port(monkeypatch: pytest.MonkeyPatch) -> None:
     a, b, c = ({key: value for key, value in SERVICES[name].items() if key not in ("volumes", "ports")} for name in REPLICAS)
     assert a == b == c
-    assert [SERVICES[name]["volumes"] for name in REPLICAS] == [[f"{name}:/data"] for name in REPLICAS]
+    assert [SERVICES[name]["volumes"] for name in REPLICAS] == [[f"data-{name}:/data"] for name in REPLICAS]
     replica, worker = (
         configured(SERVICES[name]["environment"] | {"COTERIE_SECRET": new_secret()}, monkeypatch) for name in ("a", "worker")
     )
@@ -87,13 +86,6 @@ def test_a_rollout_stops_at_a_failure_and_keeps_the_number_of_workers(tmp_path: 
     ran = subprocess.run([SHOP / "rollout.sh"], env=variables, capture_output=True, text=True, check=False)
     assert re.findall(r"^compose up --detach --wait --no-deps (.*)$", (tmp_path / "calls").read_text(), re.M) == replaced
     assert (ran.returncode, bool(ran.stderr)) == ((0, False) if fails == "nothing" else (1, True))
-
-
-@pytest.mark.skipif(shutil.which("docker-compose") is None, reason="docker-compose is not installed")
-def test_compose_accepts_the_file_only_with_a_secret() -> None:
-    command = ["docker-compose", "--env-file", os.devnull, "-f", str(SHOP / "compose.yaml"), "config", "--quiet"]
-    assert "coterie secret" in subprocess.run(command, capture_output=True, text=True, check=False).stderr
-    subprocess.run(command, env=os.environ | {"COTERIE_SECRET": new_secret()}, check=True)
 
 
 def test_the_image_has_the_shop_and_makes_no_client_a_replica() -> None:
