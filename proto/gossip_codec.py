@@ -115,7 +115,9 @@ def decode_packet(data: bytes, security: Security | None = None) -> Packet:
     if unpacking.errors and not unpacking.messages:
         if not guard.encrypts and _looks_sealed(rest):
             raise Stranger(
-                "encrypted", "packet: it looks encrypted, but this node has no encryption key: give it the cluster's secret or gossip_key"
+                "encrypted",
+                "packet: it looks encrypted, but this node has no encryption key: "
+                "if the sender belongs to this cluster, give this node the same secret or gossip_key",
             )
         raise WireError("; ".join(unpacking.errors[:3]))
     return Packet(tuple(unpacking.messages), tuple(unpacking.errors))

@@ -99,7 +99,10 @@ class Security:
         if not sealed:
             raise WireError("encryption: empty")
         if sealed[0] == SECRET_VERSION:
-            raise Stranger("wrong key", "encryption: the peer uses a secret, and this node a gossip_key; give both the same settings")
+            raise Stranger(
+                "wrong key",
+                "encryption: the peer uses a secret, and this node a gossip_key; if both belong to one cluster, give them the same settings",
+            )
         if sealed[0] > 1:
             raise Stranger("no key", f"encryption: version {sealed[0]} is unknown; the message is probably not encrypted")
         if len(sealed) < OVERHEAD:

@@ -141,7 +141,8 @@ def _read_stream(frames: Frames, guard: Security, answer: bool) -> _Reading:
     if kind == ENCRYPT and not guard.encrypts:
         raise Stranger(
             "encrypted",
-            "stream: the message is encrypted, but this node has no encryption key: give it the cluster's secret or gossip_key",
+            "stream: the message is encrypted, but this node has no encryption key: "
+            "if the sender belongs to this cluster, give this node the same secret or gossip_key",
             answerable=True,
         )
     if kind != ENCRYPT and guard.encrypts:

@@ -19,6 +19,10 @@ MIN_BITS: Final = 128
 MAX_LENGTH: Final = 4096
 SALT: Final = b"coterie secret 1"
 _REMEDY: Final = "create one with `coterie secret`"
+# Anybody can connect to a port, so a refused peer may be a stranger.
+SAME_SECRET: Final = (
+    "if both belong to one cluster, give them the same COTERIE_SECRET. Otherwise keep the secrets apart, and check their hosts and ports"
+)
 _P256_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 _HEX: Final = re.compile(r"[0-9a-f:-]+|[0-9A-F:-]+")
 _RANDOM_UUID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}", re.IGNORECASE)

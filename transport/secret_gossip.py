@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from coterie.proto.errors import Stranger
 from coterie.proto.gossip_security import NONCE_SIZE, SECRET_VERSION, TAG_SIZE, Security
+from coterie.transport.secret import SAME_SECRET
 
 KEY_SIZE: Final = 16
 SLOT_SIZE: Final = KEY_SIZE + TAG_SIZE
@@ -53,7 +54,7 @@ class SecretSecurity(Security):
 
     def open(self, sealed: bytes, associated: bytes) -> bytes:
         if len(sealed) < self.seal_overhead or sealed[0] != SECRET_VERSION:
-            raise Stranger("no secret", "the peer has no secret, or a gossip_key of its own: give all nodes the same COTERIE_SECRET")
+            raise Stranger("no secret", f"the peer has no secret, or a gossip_key of its own: {SAME_SECRET}")
         head = sealed[:HEAD_SIZE]
         nonce, slots = head[1 : 1 + NONCE_SIZE], head[1 + NONCE_SIZE :]
         for key in self.current_keys():
@@ -66,7 +67,7 @@ class SecretSecurity(Security):
                     return AESGCM(own).decrypt(nonce, sealed[HEAD_SIZE:], head + associated)
                 except InvalidTag:
                     raise Stranger("wrong key", "the peer has another cluster_name, or the data was altered") from None
-        raise Stranger(OTHER_SECRET, "the peer has another secret: give all nodes the same COTERIE_SECRET")
+        raise Stranger(OTHER_SECRET, f"the peer has another secret: {SAME_SECRET}")
 
     def refused(self, ip: str, error: Stranger) -> None:
         if error.reason == OTHER_SECRET:
@@ -78,4 +79,4 @@ class SecretSecurity(Security):
         recent = sorted(ip for ip, when in self._strangers.copy().items() if self.clock() - when < WARN_FOR)
         if not recent:
             return ()
-        return (f"{node} and a node at {', '.join(recent)} have different secrets: give all nodes the same COTERIE_SECRET",)
+        return (f"{node} and a node at {', '.join(recent)} have different secrets: {SAME_SECRET}",)

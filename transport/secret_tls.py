@@ -18,13 +18,13 @@ from typing import Final
 from coterie.transport.certificate_ids import SHARED
 from coterie.transport.errors import SecretError, TlsError
 from coterie.transport.limits import LOG
-from coterie.transport.secret import fingerprint, gossip_key, parse_secrets, read_secrets
+from coterie.transport.secret import SAME_SECRET, fingerprint, gossip_key, parse_secrets, read_secrets
 from coterie.transport.tls import EVERY, Tls, TlsFiles, TlsState, new_context
 from coterie.transport.tls_settings import TlsSettings
 
 RENEW_AFTER: Final = datetime.timedelta(days=1)
 OTHER_SECRET: Final = "connections with another secret"  # the name of a counter
-_SHARE_SECRET: Final = "it has another secret, or certificates of its own: give both sides the same COTERIE_SECRET"
+_SHARE_SECRET: Final = f"it has another secret, or certificates of its own: {SAME_SECRET}"
 _UNKNOWN_ISSUER: Final = frozenset({2, 7, 18, 19, 20, 21})  # OpenSSL's codes for a chain that leads to none of our CAs
 _OUTSIDE_VALIDITY: Final = frozenset({9, 10})
 
@@ -122,10 +122,13 @@ class SecretTls(Tls):
         if code in _OUTSIDE_VALIDITY or reason == "SSLV3_ALERT_CERTIFICATE_EXPIRED":
             return TlsError("certificates refused", "the clocks differ by more than 30 days, or an exported certificate has expired")
         if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
-            return TlsError("certificates refused", "it sent no certificate: give it the secret, or the files of `coterie tls export`")
+            return TlsError(
+                "certificates refused",
+                "it sent no certificate: if it is a client of yours, give it the files of `coterie tls export`, or the secret for full access",
+            )
         found = super().explain(error)
         if found.reason == "plain connections refused":
-            return TlsError(found.reason, "it has no secret, and does not use TLS: give both sides the same COTERIE_SECRET")
+            return TlsError(found.reason, f"it has no secret, and does not use TLS: {SAME_SECRET}")
         if found.reason == "handshakes broken off":
             return TlsError(found.reason, "the other side closed the connection: check that it has the same secret")
         return found
