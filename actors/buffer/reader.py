@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from coterie.actors.buffer.contract import UNBOUNDED, Gap, ReplicationBuffer, StoredBatch
 from coterie.actors.buffer.messages import NewBatch
+from coterie.actors.disk.remedies import REPLACE
 from coterie.actors.errors import StorageError
 from coterie.proto.errors import WireError
 from coterie.proto.record_batch import content_of, decode_batch, visible
@@ -117,7 +118,5 @@ def decoded(stored: StoredBatch) -> NewBatch:
     try:
         batch = decode_batch(stored.data)
     except WireError as error:  # the batch was valid when it was stored
-        raise StorageError(
-            f"the buffer's batch {stored.topic!r} seq {stored.first_seq} is damaged: {error}; remove the buffer's directory"
-        ) from None
+        raise StorageError(f"the buffer's batch {stored.topic!r} seq {stored.first_seq} is damaged: {error}. {REPLACE}") from None
     return NewBatch(stored.topic, stored.first_seq, stored.index, batch.time / 1000, batch.records, len(stored.data))

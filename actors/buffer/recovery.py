@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from coterie.actors.buffer.contract import BufferState, ReplicationBuffer, TopicState
+from coterie.actors.disk.remedies import REPLACE
 from coterie.actors.errors import StorageError
 
 
@@ -39,7 +40,7 @@ def next_seq_at(buffer: ReplicationBuffer, topic: str, stored: TopicState, index
                     return batch.first_seq
                 raise StorageError(
                     f"the replication buffer contains {topic!r} only from seq {batch.first_seq} (Raft index {batch.index}) on, beyond its applied index {index}, "
-                    "so the next sequence number in the log is unknown; remove this node's data directory and let it join again"
+                    f"so the next sequence number in the log is unknown. {REPLACE}"
                 )
             passed, seq = True, batch.first_seq + batch.count
     return stored.next_seq

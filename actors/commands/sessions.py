@@ -13,6 +13,7 @@ from typing import ClassVar, Final
 
 import msgspec
 
+from coterie.actors.disk.remedies import REPLACE
 from coterie.actors.errors import StorageError
 from coterie.proto.command_state import Row as PackedRow
 from coterie.proto.command_state import row_blocks, unpack_row
@@ -224,9 +225,7 @@ class Sessions:
             exact_from = unpack_row(stored[0][1])[2]
             return cls((Row.unpack(unpack_row(data)) for _, data in stored[1:]), exact_from).at(position)
         except WireError as error:  # the row was valid when it was stored
-            raise StorageError(
-                f"a row of the commands' sessions in the buffer is damaged: {error}; remove the buffer's directory"
-            ) from None
+            raise StorageError(f"a row of the commands' sessions in the buffer is damaged: {error}. {REPLACE}") from None
 
     def blocks(self) -> Iterator[bytes]:
         """Yield the first blocks of a snapshot of the handler's state."""

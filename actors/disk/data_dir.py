@@ -28,6 +28,7 @@ from coterie.actors.disk.node_id import HARMLESS
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.owners import give_back, refuse_shared
 from coterie.actors.disk.platform_files import names_in, paths_below
+from coterie.actors.disk.remedies import REPLACE
 from coterie.actors.errors import StorageError
 from coterie.actors.reserve import reserve_of
 from coterie.actors.runtime.forks import reset_after_fork
@@ -172,7 +173,7 @@ def read_node(directory: Path) -> tuple[Identity, str]:
     except (ValueError, KeyError, TypeError) as error:
         raise StorageError(
             f"data_dir={str(directory)!r}: {NODE_FILE} is damaged: {error!r}. "
-            f"Restore {NODE_FILE} from a backup, or move the directory away and join again as a new node"
+            f"Restore {NODE_FILE} from a backup of this directory, if you have one. {REPLACE}"
         ) from error
     return Identity(found, incarnation_id), created
 

@@ -36,7 +36,7 @@ def refuse_shared(directory: Path, setting: str = "data_dir", trusted: int = ROO
         wrong = f"the directory belongs to {describe_user(found.st_uid)}, but this process runs as {describe_user(me)}"
         remedy = f"run this as {describe_user(found.st_uid)}"
         if me != ROOT:  # root would take the directory from the service
-            remedy += f", or run `chown -R {me} {path}`"
+            remedy += f". Only if no service of that user needs the directory, and you trust its files, run `chown -R {me} {path}`"
     elif found.st_mode & stat.S_IWOTH:
         wrong, remedy = "every user of this machine can write there", f"run `chmod o-w {path}`"
     elif found.st_mode & stat.S_IWGRP and found.st_gid not in (os.getegid(), *os.getgroups()):

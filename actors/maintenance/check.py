@@ -29,17 +29,18 @@ from coterie.actors.disk.lmdb_env import DATA_FILE, KEY_FORMAT, KEY_INCARNATION,
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.disk.os_errors import Inaccessible
 from coterie.actors.disk.platform_files import is_of_platform
+from coterie.actors.disk.remedies import REPLACE
 from coterie.actors.disk.rewriting import refuse_unfinished
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.buffer_check import BufferCheck, BufferSummary
 from coterie.actors.maintenance.configuration import peers_document
-from coterie.actors.maintenance.findings import REMEDY, Finding, Reporter, Tell
+from coterie.actors.maintenance.findings import Finding, Reporter, Tell
 from coterie.actors.maintenance.log_check import LogCheck, LogSummary
-from coterie.actors.maintenance.own_files import is_own
+from coterie.actors.maintenance.own_files import UNHANDLED_FILE, is_own
 from coterie.actors.maintenance.stopped import stopped_node
 from coterie.actors.maintenance.stores import check_return
 from coterie.actors.maintenance.tree_check import check_trees, finding_of_exit, limit_processor_time
-from coterie.actors.quorum.identities import read_quorum_file
+from coterie.actors.quorum.identities import DAMAGED_FILE_REMEDY, read_quorum_file
 from coterie.actors.quorum.topology import SOME_CLUSTER
 from coterie.actors.raft import lmdb_log
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
@@ -127,7 +128,7 @@ def inspect(
 
 
 def _check_files(directory: Path, buffer_path: Path | None, result: Inspection, report: Reporter) -> None:
-    remedy = f"restore {NODE_FILE} from a copy of the directory, or: {REMEDY}"
+    remedy = f"restore {NODE_FILE} from a copy of this node's directory, if you have one. {REPLACE}"
     try:
         result.identity, result.created = read_node(directory)
     except FileNotFoundError:
@@ -141,7 +142,10 @@ def _check_files(directory: Path, buffer_path: Path | None, result: Inspection, 
         raise StorageError(f"{directory}: {NODE_FILE} cannot be read: {error.strerror}; run this as the user of the node") from None
     for path in sorted(directory.iterdir()):
         if ".damaged-" in path.name:
-            report.note("moved aside", f"{path.name} is damaged, and was replaced when the node started; you can delete it")
+            keep = "keep it until the node has caught up with a healthy cluster"
+            if (path / UNHANDLED_FILE).exists():
+                keep += f", and you have dealt with the records that its {UNHANDLED_FILE} lists"
+            report.note("moved aside", f"{path.name} is damaged, and was replaced when the node started; {keep}")
         elif ".second-cluster-" in path.name:
             report.note("moved aside", f"{path.name} belongs to a cluster that this node formed alone and left; you can delete it")
         elif not is_own(path.name) and not is_of_platform(path.name) and path != buffer_path:
@@ -156,8 +160,7 @@ def _check_quorum_file(directory: Path, report: Reporter) -> str:
         cause = error.__cause__
         if isinstance(cause, PermissionError):
             raise StorageError(f"{directory}: quorum.json cannot be read: {cause.strerror}; run this as the user of the node") from None
-        remedy = "if this node has a Raft log, delete the file, and the node writes a new one. Otherwise start it with an empty data_dir"
-        report.damage("quorum.json", f"the node cannot start: quorum.json is damaged ({cause!r})", remedy)
+        report.damage("quorum.json", f"the node cannot start: quorum.json is damaged ({cause!r})", DAMAGED_FILE_REMEDY)
         return ""
 
 
@@ -171,7 +174,7 @@ def _check_part(path: Path, layout: Layout, identity: Identity | None, report: R
     """Check one LMDB environment. Returns None if the environment can't be read."""
     if not (path / DATA_FILE).exists():
         elsewhere = "; if the node has a repl_buffer_dir, add --repl-buffer-dir" if layout is lmdb_buffer.LAYOUT else ""
-        report.damage("missing", f"{path / DATA_FILE} is missing{elsewhere}", f"otherwise, {REMEDY}" if elsewhere else REMEDY)
+        report.damage("missing", f"{path / DATA_FILE} is missing{elsewhere}", f"Check that first. {REPLACE}" if elsewhere else REPLACE)
         return None
     report.progress(0, 0)  # names the part, in case LMDB crashes at once
     try:

@@ -20,6 +20,7 @@ from coterie.actors.disk.data_dir import DataDir, least_free, read_node
 from coterie.actors.disk.flush import flush
 from coterie.actors.disk.lmdb_env import COPY_FILE, DATA_FILE, Identity, LmdbStore, sync_directory
 from coterie.actors.disk.os_errors import storage_errors
+from coterie.actors.disk.remedies import REPLACE
 from coterie.actors.errors import DiskFull, StorageError
 from coterie.actors.maintenance.stopped import stopped_node
 from coterie.actors.raft.lmdb_log import LmdbLog
@@ -76,10 +77,10 @@ def finish_interrupted(directory: Path, buffer_path: Path | None, scratch: Path)
             except OSError as error:
                 raise StorageError(
                     f"{copy}: {error.strerror}. Give the --scratch-dir of the interrupted command. "
-                    "If that file is lost, replace this node or restore a backup"
+                    f"Without that file, this node lacks data. {REPLACE}"
                 ) from None
             if not intact:
-                raise StorageError(f"{copy}: has changed since it was written, and was not used. Replace this node or restore a backup")
+                raise StorageError(f"{copy}: has changed since it was written, and was not used. {REPLACE}")
             _overwrite(file, copy)
 
 

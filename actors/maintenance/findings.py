@@ -6,20 +6,16 @@ A check continues after damage if possible, so that one run finds all problems.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import TypeVar
 
 import attrs
 
 from coterie.actors.disk.lmdb_env import unpack_sealed
+from coterie.actors.disk.remedies import REPLACE
 
 T = TypeVar("T")
 
 Tell = Callable[[str, int, int], object]  # called with the name of a part, how many of its records are done, and how many there are
-
-REMEDY: Final = (
-    "remove this server from the quorum, move its data directory away and let it join again empty: the leader then sends all data. If no quorum is left "
-    "without this server, restore a backup"
-)
 
 
 @attrs.define(frozen=True)
@@ -51,7 +47,7 @@ class Reporter:
         self._where, self._add, self._tell = where, add, tell
         self.damaged = False
 
-    def damage(self, kind: str, what: str, remedy: str = REMEDY) -> None:
+    def damage(self, kind: str, what: str, remedy: str = REPLACE) -> None:
         self.damaged = True
         self._add(Finding(self._where, kind, what, remedy))
 

@@ -10,6 +10,7 @@ from coterie.actors.raft.recovery import NEW
 from coterie.actors.state_file import NAMED
 
 CHECKED_FILE: Final = "checked.json"
+UNHANDLED_FILE: Final = "unhandled.txt"  # in an old buffer, which only an operator may then delete
 LOST_FILE: Final = "lost.json"  # the losses of a salvage, until `coterie recover` has shown them
 
 _NAMES: Final = node_id.HARMLESS | {

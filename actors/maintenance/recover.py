@@ -76,7 +76,10 @@ def plan(directory: Path, buffer_path: Path | None, configuration: Configuration
         me = node.identity.node_id
         check_among(me, configuration)
         if not node.last[0]:
-            raise StorageError(f"{directory}: the Raft log is empty, so there is nothing to recover; start the node, or restore a backup")
+            raise StorageError(
+                f"{directory}: the Raft log is empty, so there is nothing to recover; "
+                "recover a node that has data, and restore a backup only if none has"
+            )
         before = node.log.hard_state()
         unapplied = () if node.installing else read_entries(node.log, max(node.applied[0] + 1, node.first), node.last[0])
         shared = STATE_TOPIC in node.buffer.load().topics or any(is_shared(entry.data or b"") for entry in unapplied)

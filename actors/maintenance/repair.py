@@ -24,14 +24,14 @@ from coterie.actors.disk.rewriting import refuse_unfinished
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance import rescue
 from coterie.actors.maintenance.live_steps import BUFFER, LOG
+from coterie.actors.maintenance.own_files import UNHANDLED_FILE
 from coterie.actors.maintenance.stores import BACKLOG, STOPPED, Stores, forget_damage, note_damage, noted_damage, set_mark
 from coterie.actors.raft import recovery
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.reserve import SHARE
 from coterie.proto.command import CHANNELS
 
-NO_PEERS: Final = "it knows no other node; on a single host, use `coterie restore` with a backup"
-UNHANDLED_FILE: Final = "unhandled.txt"  # in an old buffer, which only an operator may then delete
+NO_PEERS: Final = "it knows no other node; on a single host, keep its files, and use `coterie restore` with a backup and a new directory"
 
 # Takes the voters (None: the log can't tell), and whether the node can't run without a repair. Returns why the others can't give this
 # node a good copy, or "" if they can.

@@ -12,7 +12,8 @@ from typing import Final
 from coterie.actors.disk import lmdb_meta
 from coterie.actors.disk.lmdb_env import DATA_FILE, META, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
-from coterie.actors.maintenance.findings import REMEDY, Finding, Reporter
+from coterie.actors.disk.remedies import REPLACE
+from coterie.actors.maintenance.findings import Finding, Reporter
 
 CRASHES: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP)
 LOOP_SECONDS: Final = 10.0  # of processor time without progress
@@ -36,7 +37,7 @@ def finding_of_exit(where: str, code: int) -> Finding | None:
         what = f"LMDB crashed while reading the file ({signal.Signals(-code).name})"
     else:
         return None
-    return Finding(where, "file", f"{what}, so its pages are damaged; the rest of the file was not read", REMEDY)
+    return Finding(where, "file", f"{what}, so its pages are damaged; the rest of the file was not read", REPLACE)
 
 
 def check_trees(view: LmdbView, report: Reporter) -> None:

@@ -60,7 +60,7 @@ def as_replica(config: Config) -> Iterator[Config]:
     if not config.data_dir:
         raise ConfigError("hosts", config.hosts, "a node needs data_dir, because a voter must remember its votes; without it, run a client")
     if _is_only_node(config) and not _runs_alone(config) and _expects_three(config) and not Path(config.data_dir, "node.json").exists():
-        remedy = "names only this machine, but the secret or other security settings are for replicas; list them all, or for one host remove those settings or set"
+        remedy = "names only this machine, but the secret or other security settings are for replicas; list them all, or for one host set"
         raise ConfigError("hosts", config.hosts, f"{remedy} bootstrap_expect=1 (COTERIE_BOOTSTRAP_EXPECT)")
     config = with_node_id(config)
     places = _own_places(config)

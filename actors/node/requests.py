@@ -231,13 +231,14 @@ class Requests:
         meta = known.meta if known is not None else {}
         if META_LEADS in meta and member != self._observed.me:
             raise InvalidRequest(
-                f"id={member!r}: it leads its own cluster (was it started with bootstrap?); start it without bootstrap and with an empty "
-                "data_dir, or wait a moment if it led this cluster until now"
+                f"id={member!r}: it leads its own cluster (was it started with bootstrap?); wait a moment if it led this cluster until now. "
+                "Otherwise, if you don't need that cluster's data, move the node's data directory away, and start it without bootstrap"
             )
         ours, theirs = self._components.quorum_file.now.cluster, meta.get(META_CLUSTER, "")
         if ours and theirs not in ("", NO_CLUSTER, SOME_CLUSTER, ours):
             raise InvalidRequest(
-                f"id={member!r}: it has the log of another cluster ({theirs}, this one is {ours}); start it with an empty data_dir"
+                f"id={member!r}: it has the log of another cluster ({theirs}, this one is {ours}); "
+                "if you don't need that cluster's data, move the node's data directory away, and start it again"
             )
         announced = meta.get(META_RAFT, "")
         if announced and announced != raft_addr and parse_address(announced).port != address.port:

@@ -6,6 +6,7 @@ Other nodes use gossip.
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -16,6 +17,7 @@ import attrs
 
 from coterie.actors.broadcasts.actor import GetBroadcasts
 from coterie.actors.cache.actor import GetCacheStatus
+from coterie.actors.disk.remedies import RECOVER
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.event_bus import MISSED, GetMissed
 from coterie.actors.membership.messages import GetMembership, Member, MembershipView
@@ -26,6 +28,7 @@ from coterie.actors.node.fitness import SICKNESSES, Cause, sick_members
 from coterie.actors.node.leader_probe import LeaderProbe, cut_off_members
 from coterie.actors.node.start import Components
 from coterie.actors.node.warnings import REPEAT, Problems, RecentWarnings, WarningSender, prefix_of, with_notices
+from coterie.actors.quorum.identities import known_cluster
 from coterie.actors.quorum.manager import TWO_CLUSTERS, wanted_voters
 from coterie.actors.quorum.topology import LIVE, META_RAFT, META_UNFIT, META_WANTS, Observed
 from coterie.actors.raft.messages import GetRaftView, RaftView, ServerView
@@ -84,6 +87,10 @@ MOST_TOPICS: Final = 10_000  # topics in a status; more would block the publishe
 RECHECK: Final = 1.0  # seconds between checks of this node's warnings while it has any, so that the leader drops them soon
 MAPS_NEARLY_FULL: Final = 0.8  # the share of their limit; the alert in deploy/prometheus has the same
 REPORT_TIMEOUT: Final = 2.0  # seconds for sending them
+LEADERLESS_PATIENCE: Final = 10.0  # seconds without a leader after which a node logs a warning
+NO_LEADER_REMEDY: Final = (
+    f"{RECOVER}. Otherwise start the voters that are down; if they run, a firewall or the network cuts this node off from them"
+)
 
 # The parts of a status, as the warning about an incomplete one names them.
 _RAFT, _MEMBERS, _TOPICS, _HANDLERS, _EVENTS, _JOBS = "Raft state", "members", "topics", "handlers", "missed events", "jobs"
@@ -211,21 +218,23 @@ def _warnings(
     me: str, raft: RaftView, voters: list[ServerView], living: list[str], needed: int, rows: tuple[MemberStatus, ...], max_voters: int
 ) -> list[str]:
     found: list[str] = []
-    if not voters:
+    if not voters and not raft.leader_id and any(known_cluster(row.meta) for row in rows):
+        found.append(f"this node is in no quorum, and its cluster has no leader that could add it. {NO_LEADER_REMEDY}")
+    elif not voters:
         found.append(
-            "this node is in no quorum: join it (POST /join on the leader, or coterie join), or start the first node with bootstrap; "
+            "this node is in no quorum: join it (POST /join on the leader, or coterie join), or start the first node of a new cluster with bootstrap; "
             "if it was a voter and lost its disk, start the other voters, and it catches up by itself"
         )
     elif len(living) < needed:
         found.append(
-            f"no quorum: {len(living)} of {len(voters)} voters are alive ({', '.join(living) or 'none'}), {needed} are needed; "
-            "if the others run, a firewall or the network cuts this node off from them, and otherwise they must be started"
+            f"no quorum: {len(living)} of {len(voters)} voters are alive ({', '.join(living) or 'none'}), {needed} are needed. {NO_LEADER_REMEDY}"
         )
     others = sorted(raft.doubtful - {me})
     if others:
+        remedy = f". {RECOVER}" if len(set(living) - raft.doubtful) < needed else ""
         found.append(
             f"voters that do not vote yet: {', '.join(others)}; each started with an empty, older or damaged data directory and waits until a quorum of the others "
-            "has brought it up to date; if too few are left for that, see coterie recover"
+            f"has brought it up to date{remedy}"
         )
     if voters and not raft.leader_id:
         found.append("no leader is known")
@@ -292,6 +301,7 @@ class StatusReporter:
         self._replication = ReplicationView()  # from the latest check, without topics
         self._failed = False
         self._check_at = 0.0  # when to check this node's warnings
+        self._log_leaderless_at: float | None = None  # None while the node needs no such warning, infinite once it is logged
         self._waiting: deque[tuple[float, Callable[[], None]]] = deque()  # (deadline, function that answers without the missing views)
 
     def next_time(self) -> float:
@@ -304,10 +314,22 @@ class StatusReporter:
         if now >= self._check_at:
             self._check_at = now + REPEAT
             if not self._failed:
+                self._check_leader(now)
                 self.probe.check(self._observed.topology)
                 self._clocks.check(self._observed.topology, self._observed.membership.members, now)
                 self._actors.ask()  # for the metrics, and to notice an actor that stands still
             self._collect({_HANDLERS: self._ask_publisher(0)}, self._report)
+
+    def _check_leader(self, now: float) -> None:
+        """Log once in each outage that an existing cluster has no leader."""
+        observed = self._observed
+        if observed.topology.leader_id or not any(known_cluster(member.meta) for member in observed.membership.members):
+            self._log_leaderless_at = None
+        elif self._log_leaderless_at is None:
+            self._log_leaderless_at = now + LEADERLESS_PATIENCE
+        elif now >= self._log_leaderless_at:
+            self._log_leaderless_at = math.inf
+            self._log.warning("this node has known no leader for %g s. %s", LEADERLESS_PATIENCE, NO_LEADER_REMEDY)
 
     def _probed(self) -> None:
         self.problems.set("leader_unreachable", self.probe.warning())

@@ -76,7 +76,10 @@ class FirstNode:
             return f"{seeds}; this node forms a cluster only after every seed has answered that it knows no cluster"
         promised = self._founder.rpartition("#")[0]
         if promised not in ("", self._me):
-            return f"this node has already agreed that {promised} forms the cluster; start {promised}, or start this node with an empty data_dir"
+            return (
+                f"this node has already agreed that {promised} forms the cluster; start {promised}. "
+                "If that node is lost for good and no cluster has run, start this node with a new data_dir"
+            )
         for other in others:
             expected = other.meta.get(META_EXPECT, "")
             if expected not in ("", str(self.expect)):
@@ -169,7 +172,8 @@ class Founding:
             name, _, proposal = self.founder.rpartition("#")
             directory = alive[name].meta.get(META_DIRECTORY, "") if name in alive else ""
             if directory and not directory.startswith(proposal.rpartition(".")[0]):
-                return self._decision(note=f"{name} lost its disk while it formed the cluster; start all nodes with empty data directories")
+                remedy = "if no node has ever been ready, stop all nodes, move their data directories away, and start them again"
+                return self._decision(note=f"{name} lost its disk while it formed the cluster; {remedy}")
             return self._decision(note=f"{name or min([*alive, self._me])} forms the cluster")
         agreed = sorted(name for name, member in alive.items() if member.meta.get(META_FOUNDER) == self.founder)
         if len(agreed) + 1 < self.expect:

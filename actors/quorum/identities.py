@@ -20,7 +20,7 @@ from coterie.actors.config import Config
 from coterie.actors.disk.data_dir import write_durably
 from coterie.actors.errors import StorageError
 from coterie.actors.membership.messages import Member
-from coterie.actors.quorum.topology import LIVE, META_CLUSTER, META_DAMAGED, META_DIRECTORY, META_RAFT, NO_CLUSTER, SOME_CLUSTER
+from coterie.actors.quorum.topology import LIVE, META_CLUSTER, META_DAMAGED, META_DIRECTORY, META_RAFT, META_SAW, NO_CLUSTER, SOME_CLUSTER
 from coterie.actors.raft.log import FORCED_TERMS
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.transport.addresses import is_loopback, parse_address
@@ -29,6 +29,9 @@ from coterie.transport.errors import AddressError
 
 FORMAT = 1
 CLOSE_PATIENCE = 1.0  # seconds to wait for the last write
+DAMAGED_FILE_REMEDY = (
+    "If this node has a Raft log, move the file away, and the node writes a new one. Otherwise start it with a new data_dir"
+)
 
 
 class Identities:
@@ -110,6 +113,12 @@ def _dialable(text: str) -> bool:
 # -- two clusters ---------------------------------------------------------------------------------------------------------
 
 
+def known_cluster(meta: Mapping[str, str]) -> str:
+    """Return the id of the cluster that a member has or knows of, or ""."""
+    ids = (meta.get(META_CLUSTER, ""), meta.get(META_SAW, ""))
+    return next((cluster for cluster in ids if cluster not in ("", NO_CLUSTER, SOME_CLUSTER)), "")
+
+
 def cluster_ids(members: Iterable[Member]) -> dict[str, str]:
     """Return {member: id of its cluster} for live members that know their cluster."""
     reported = {member.id: member.meta.get(META_CLUSTER, "") for member in members if member.state in LIVE}
@@ -133,7 +142,8 @@ def two_clusters(cluster: str, servers: Iterable[ServerView], strange: Mapping[s
         f"Restart {member} with the other nodes as seeds; see docs/reference/quorum.md"
         if member in ours
         else f"{member} belongs to another cluster ({other}, this one is {cluster}). The two don't exchange records. "
-        "Stop the cluster that you don't want, empty its data directories, and start its nodes with nodes of this cluster as seeds"
+        "To keep both, give each its own seeds or hosts, and its own secret. To keep one, check which has your data. Then stop the other, "
+        "move its data directories away, and let its nodes join the one that you keep"
         for member, other in sorted(strange.items())
     ]
 
@@ -267,7 +277,5 @@ def read_quorum_file(path: Path) -> QuorumState:
     except FileNotFoundError:
         return QuorumState()
     except (OSError, ValueError, KeyError, TypeError) as error:
-        raise StorageError(
-            f"{path}: cannot be read: {error!r}. If this node has a Raft log, delete the file, and the node writes a new one. "
-            "Otherwise start it with an empty data_dir"
-        ) from error
+        remedy = "Run this as the user of the node" if isinstance(error, PermissionError) else DAMAGED_FILE_REMEDY
+        raise StorageError(f"{path}: cannot be read: {error!r}. {remedy}") from error

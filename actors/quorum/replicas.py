@@ -11,10 +11,12 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from coterie.actors.disk.remedies import RECOVER
 from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.membership.replica_seeds import FORGET
 from coterie.actors.membership.seeds import REACHED, THIS_NODE
 from coterie.actors.quorum.founding import Decision, gave_up, other_nodes
+from coterie.actors.quorum.identities import known_cluster
 from coterie.actors.quorum.topology import (
     LIVE,
     META_CLUSTER,
@@ -22,15 +24,14 @@ from coterie.actors.quorum.topology import (
     META_EXPECT,
     META_FOUNDER,
     META_GROUP,
+    META_LEADS,
     META_RAFT,
-    META_SAW,
     NO_CLUSTER,
-    SOME_CLUSTER,
     is_foreign,
 )
 
 SHOWN: Final = 3  # names in a note
-START_OVER: Final = "stop all replicas and empty their data directories"
+START_OVER: Final = "stop all replicas, move their data directories away, and start them again"
 
 
 class ReplicaFounding:
@@ -76,10 +77,10 @@ class ReplicaFounding:
 
     def _existing(self, group: Mapping[str, Member]) -> str:
         if self._saw:
-            return (
-                f"this node founds no cluster, because it knows of cluster {self._saw}, and waits until that one's leader adds it; "
-                f"if that cluster is lost for good, restore a backup, or {START_OVER}"
-            )
+            waits = f"this node founds no cluster, because it knows of cluster {self._saw}, and waits until that one's leader adds it"
+            if any(META_LEADS in member.meta for member in group.values()):
+                return waits
+            return f"{waits}. {RECOVER}. Only if no node has the data, restore a backup, or begin without data: {START_OVER}"
         unsure = [name for name, member in group.items() if member.meta.get(META_CLUSTER) != NO_CLUSTER]
         return f"{some(unsure)} may have a cluster already" if unsure else ""
 
@@ -119,7 +120,10 @@ class ReplicaFounding:
         name, _, proposal = self._founder.rpartition("#")
         if name in ("", self._me) or (name in group and group[name].meta.get(META_DIRECTORY, "").startswith(proposal.rpartition(".")[0])):
             return ""
-        return f"{name} vanished while it founded the cluster, and may have finished; start it again with its data, or {START_OVER}"
+        return (
+            f"{name} vanished while it founded the cluster, and may have finished; start it again with its data. "
+            f"If it is lost for good and no replica has ever been ready, {START_OVER}"
+        )
 
     def _agree(self, group: Mapping[str, Member], digest: str) -> Decision:
         if differing := [name for name, member in group.items() if member.meta[META_GROUP] != digest]:
@@ -152,9 +156,8 @@ def _cluster_among(members: Iterable[Member]) -> str:
     for member in members:
         if is_foreign(member.meta):
             return "of go-cluster"
-        for cluster in (member.meta.get(META_CLUSTER, ""), member.meta.get(META_SAW, "")):
-            if cluster not in ("", NO_CLUSTER, SOME_CLUSTER):
-                return cluster[:32]
+        if cluster := known_cluster(member.meta):
+            return cluster[:32]
     return ""
 
 
@@ -175,7 +178,7 @@ def _unanswered(membership: MembershipView, group: Mapping[str, Member]) -> str:
     if missing:
         return (
             f"no replica answers at {some(missing)}, where a cluster may exist; start it with the same secret, "
-            f"or take it out of hosts or DNS and wait {FORGET:g} s"
+            f"or, if it is gone for good, take it out of hosts or DNS and wait {FORGET:g} s"
         )
     return "" if membership.settled else "DNS may still show more replicas"
 

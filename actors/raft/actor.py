@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from coterie.actors.disk.disk_watch import MAKE_ROOM, STORES_NOTHING
+from coterie.actors.disk.remedies import REPLACE
 from coterie.actors.errors import RESERVE_SPENT, BindFailed, CoterieError, DiskFull, Indeterminate, NotLeader, StorageError, Unreachable
 from coterie.actors.messages import TransferLeadership
 from coterie.actors.raft import doubt, refusals
@@ -197,7 +198,7 @@ class RaftActor(Actor[_Message]):
                 doubt.at_start(log.doubt(), log.hard_state(), log.last_index),
             )
         except refusals.LogBehindState as refusal:
-            raise StorageError(str(refusal)) from refusal
+            raise StorageError(f"{refusal}. {REPLACE}") from refusal
         self._snapshots.core = self.core
         self._changes = PendingChanges(self.core, self._identify, lambda text: self.log.warning("%s", text))
         if self._bootstrap and log.last_index == 0 and log.hard_state().term == 0:

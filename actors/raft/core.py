@@ -572,7 +572,7 @@ class RaftCore(Node):
         others = ", ".join(server.id for server in self.other_voters())
         return (
             "this node does not vote yet, because its data directory was empty, damaged or out of date when it started; it votes when it has caught up, "
-            f"which needs a quorum of {others}; if too few of them are left, see coterie recover"
+            f"which needs a quorum of {others}; if too few of them still have their data, see coterie recover"
         )
 
     def short_of_room(self, now: float) -> frozenset[str]:

@@ -19,6 +19,7 @@ import attrs
 
 from coterie.actors.disk.lmdb_env import KEY_INCARNATION, KEY_NODE, META, Damaged, Identity, sync_directory, unpack_sealed
 from coterie.actors.disk.lmdb_view import LmdbView
+from coterie.actors.disk.remedies import REPLACE
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.lmdb_log import LAYOUT, LmdbLog
 from coterie.actors.raft.log import Doubt, HardState, RaftLog, SnapshotMark
@@ -40,11 +41,7 @@ from coterie.proto.raft_messages import Configuration, LogEntry
 T = TypeVar("T")
 
 NEW: Final = ".new"
-JOIN_AGAIN: Final = "Remove this server from the quorum, empty its data directory (and repl_buffer_dir), and join it again"
-BY_HAND: Final = (
-    "Run `coterie check` to see what is damaged. If the others have a quorum, remove this server from the quorum, move its data "
-    "directory away, and join it again empty. If no quorum is left without it, use `coterie recover`"
-)
+BY_HAND: Final = f"Run `coterie check` to see what is damaged. {REPLACE}"
 
 # -- the log and the state machine -------------------------------------------------------------------------------------------------------
 
@@ -80,11 +77,11 @@ def unfinished_installation(log: RaftLog, mark: bytes | None) -> SnapshotMark | 
     try:
         end = unpack_mark(mark)
     except ValueError as error:
-        raise StorageError(f"the replication buffer is damaged: {error}. {JOIN_AGAIN}") from error
+        raise StorageError(f"the replication buffer is damaged: {error}. {REPLACE}") from error
     if log.hard_state().term < end.term:
         raise StorageError(
             f"the replication buffer has a snapshot of term {end.term}, but the Raft log knows no term after {log.hard_state().term}: it was removed or "
-            f"replaced, and a server that forgot its votes must not vote. {JOIN_AGAIN}"
+            f"replaced, and a server that forgot its votes must not vote. {REPLACE}"
         )
     if end.index < log.first_index - 1 or (end.index <= log.last_index and log.term(end.index) == end.term):
         return None
@@ -113,7 +110,7 @@ def check_start(log: RaftLog, applied: tuple[int, int]) -> None:
         )
     else:
         return
-    raise StorageError(f"{problem}. One of them was removed, or replaced by an older copy. {JOIN_AGAIN}")
+    raise StorageError(f"{problem}. One of them was removed, or replaced by an older copy. {REPLACE}")
 
 
 # -- a damaged log -----------------------------------------------------------------------------------------------------------------------

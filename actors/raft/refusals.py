@@ -96,6 +96,5 @@ class LogBehindState(Refusal):
 
     def __init__(self, applied: int, last_index: int) -> None:
         super().__init__(
-            f"the state machine has applied up to index {applied}, but the log ends at {last_index}: the log was lost or replaced; "
-            "remove this node from the cluster and let it join again with an empty data directory"
+            f"the state machine has applied up to index {applied}, but the log ends at {last_index}: the log was lost or replaced"
         )

@@ -324,7 +324,7 @@ class Topology:
             return ""
         return (
             ", because this node is in no quorum: start the first node with bootstrap=True, or join this one to a cluster (coterie join). "
-            "With bootstrap_expect, start the other nodes instead, and see `coterie status`"
+            "With hosts or bootstrap_expect, or if the cluster has run before, start the other nodes instead, and follow `coterie status`"
         )
 
     @property

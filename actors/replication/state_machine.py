@@ -16,6 +16,7 @@ import attrs
 from coterie.actors.buffer.contract import BufferState, BufferWrite, IdBlock, KnownMessageId, ReplicationBuffer, StoredBatch
 from coterie.actors.buffer.messages import Changes, NewBatch
 from coterie.actors.buffer.recovery import reached
+from coterie.actors.disk.remedies import REPLACE
 from coterie.actors.errors import StorageError
 from coterie.actors.replication.message_ids import (
     DEDUPE_WINDOW,
@@ -267,9 +268,7 @@ def _roster(state: BufferState, past: Past) -> Roster:
     try:
         roster = Roster(state.roster)
     except WireError as error:
-        raise StorageError(
-            f"the roster in the replication buffer cannot be read ({error}); remove this node's data directory and let it join again"
-        ) from None
+        raise StorageError(f"the roster in the replication buffer cannot be read ({error}). {REPLACE}") from None
     if state.roster is None and state.applied[0] > 0:
         for entry in past(state.applied[0]):
             if entry.kind == COMMAND and entry.data and kind_of(entry.data) == "roster":

@@ -98,7 +98,9 @@ def path(value: str | bytes | os.PathLike[Any]) -> str:
         return written
     meant = os.path.expanduser(os.path.expandvars(trimmed(written)))  # noqa: PTH111 - pathlib would also rewrite "" and "./a"
     if meant != written and os.path.lexists(written):
-        warn_once(f"the path {written!r} exists exactly as written, so it is used instead of {meant!r}; move it there, or delete it")
+        warn_once(
+            f"the path {written!r} exists exactly as written, so it is used instead of {meant!r}; stop the processes that use it, and move it there"
+        )
         return written
     if meant.startswith(("~", "$")):
         warn_once(f"the path {written!r} begins with an unknown user or variable, so it is relative to the working directory; correct it")

@@ -250,7 +250,13 @@ def test_the_page_shows_a_healthy_a_degraded_and_a_stopped_cluster(browser: Brow
     expected = {
         "healthy": ("The cluster is healthy", "It survives the loss of one node.", " leads in term"),
         "degraded": ("n3 does not answer", "The cluster still accepts writes. One more failure stops all writes.", " leads in term"),
-        "no-quorum": ("No quorum: writes are stopped", "1 of 3 voters answers, and 2 are needed. Start n1 or n3."),
+        "no-quorum": (
+            "No quorum: writes are stopped",
+            (
+                "1 of 3 voters answers, and 2 are needed. Start n1 or n3. "
+                'If their data is lost for good, use "coterie recover", as in the runbook "A lost quorum".'
+            ),
+        ),
     }
     stop = threading.Event()
     # The page asks every 2 s. Here it asks more often, to fill its charts.

@@ -176,7 +176,9 @@ def test_directory_of_another_user_is_refused_with_its_name(tmp_path: Path, monk
     of_another_user(tmp_path, monkeypatch)
     with pytest.raises(StorageError, match=r"data_dir=.*belongs to user .*\. To fix this, run this as user ") as refused:
         DataDir.open(tmp_path, "n1")
-    assert str(refused.value).endswith("run this as user 4242" if os.geteuid() == 0 else f"or run `chown -R 4242 {tmp_path}`")
+    assert str(refused.value).endswith(
+        "run this as user 4242" if os.geteuid() == 0 else f"and you trust its files, run `chown -R 4242 {tmp_path}`"
+    )
     assert list(tmp_path.iterdir()) == []
 
 

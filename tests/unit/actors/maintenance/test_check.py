@@ -307,7 +307,7 @@ def test_check_reports_as_table_json_and_exit_code(directory: Path, clusterctl: 
     gone("raft", "log", index_key(20))(directory)
     code, out, _ = clusterctl("check", str(directory), "--output", "table")
     assert code == 1
-    assert "damage  raft log: entries 20..20 are missing" in out and "remedy  remove this server from the quorum" in out
+    assert "damage  raft log: entries 20..20 are missing" in out and "remedy  If the others have a quorum, remove this server" in out
     code, _, err = clusterctl("check", str(directory / "none"))
     assert code == 2 and "is not a directory" in err
 

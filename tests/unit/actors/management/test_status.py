@@ -11,7 +11,7 @@ from coterie.actors.management.requests import parse_status, status_document
 from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import ClusterStatus, TopicStatus
 from coterie.actors.node.status import combine
-from coterie.actors.quorum.topology import META_WANTS
+from coterie.actors.quorum.topology import META_CLUSTER, META_WANTS
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.replication.messages import ReplicationView
 
@@ -129,6 +129,37 @@ def test_node_outside_the_quorum_is_told_how_to_join() -> None:
     seen = status(RaftView(), gossip(n1="alive"))
     assert not seen.healthy
     assert "join it" in seen.warnings[0] and "bootstrap" in seen.warnings[0]
+
+
+def of_cluster(members: MembershipView, name: str) -> MembershipView:
+    """Let one member announce that it has the log of a cluster."""
+    return MembershipView(tuple(attrs.evolve(m, meta={**m.meta, META_CLUSTER: "c1"}) if m.id == name else m for m in members.members))
+
+
+@pytest.mark.parametrize("state", ["alive", "failed"])
+def test_an_empty_node_of_a_cluster_without_a_leader_advises_recover_and_no_bootstrap(state: str) -> None:
+    (warning,) = (text for text in status(RaftView(), of_cluster(gossip(n1="alive", n2=state), "n2")).warnings if "no quorum" in text)
+    assert "If most voters have lost their data for good, stop all nodes, run `coterie recover DIRECTORY --alone`" in warning
+    assert "bootstrap" not in warning
+
+
+def test_the_last_voter_advises_recover_before_it_suspects_a_firewall() -> None:
+    warning = status(RaftView(term=3, servers=WELL.servers), gossip(n1="alive", n2="failed", n3="failed")).warnings[0]
+    assert warning.index("lost their data for good") < warning.index("coterie recover") < warning.index("firewall")
+
+
+@pytest.mark.parametrize(
+    ("raft", "members"),
+    [
+        (RaftView(), gossip(n1="alive", n2="alive")),
+        (RaftView(term=3, leader_id="n2"), of_cluster(ALL, "n2")),
+        (leading(*WELL.servers, doubtful=frozenset({"n2"})), of_cluster(ALL, "n1")),
+    ],
+    ids=["no cluster exists yet", "a leader can add this node", "one voter catches up"],
+)
+def test_recover_is_not_advised_while_no_quorum_is_lost(raft: RaftView, members: MembershipView) -> None:
+    warnings = status(raft, members).warnings
+    assert warnings and not any("recover" in warning for warning in warnings)
 
 
 def test_member_that_left_is_listed_only_while_it_is_in_the_quorum() -> None:

@@ -217,7 +217,7 @@ def test_failed_write_is_reported(tmp_path) -> None:
 def test_invalid_quorum_file_is_refused_with_a_remedy(tmp_path, text: str) -> None:
     path = tmp_path / "quorum.json"
     path.write_text(text)
-    with pytest.raises(StorageError, match="If this node has a Raft log, delete the file"):
+    with pytest.raises(StorageError, match="If this node has a Raft log, move the file away"):
         QuorumFile(path)
 
 
