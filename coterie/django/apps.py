@@ -11,7 +11,7 @@ from django.core import checks
 from django.utils.module_loading import autodiscover_modules, import_string
 
 from coterie.actors.runtime.databases import query_threads
-from coterie.django import cache_checks, celery_checks, servers, transactions
+from coterie.django import asgiref_checks, cache_checks, celery_checks, servers, transactions
 from coterie.django.project import SWITCHES, cluster, our_backends, switch
 from coterie.entry_points.after_import import after_import
 
@@ -49,6 +49,7 @@ class CoterieConfig(AppConfig):
         query_threads()  # likewise
         if not cluster.in_tests():
             servers.watch()
+        checks.register(asgiref_checks.check_version)
         checks.register(cache_checks.check_options, checks.Tags.caches)
         checks.register(cache_checks.check_sessions, checks.Tags.caches, deploy=True)
         checks.register(cache_checks.mention_sessions, checks.Tags.caches)

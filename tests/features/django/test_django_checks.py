@@ -117,3 +117,20 @@ def test_only_sessions_that_a_crash_would_end_get_a_warning(tmp_path: Path) -> N
     (tmp_path / "subclass.py").write_text("from django.contrib.sessions.backends import cache\nclass SessionStore(cache.SessionStore): ...")
     ran = subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
     assert (ran.returncode, ran.stderr) == (0, "")
+
+
+ASGIREF = """
+import asgiref, django
+from django.conf import settings
+from django.core.management import call_command
+
+settings.configure(INSTALLED_APPS=["coterie.django"])
+django.setup()
+for asgiref.__version__ in ("3.6.0", "3.7.2", "3.8.1", "3.10.0", "4.0a1"):
+    call_command("check")
+"""
+
+
+def test_an_old_asgiref_gets_a_warning_and_no_error() -> None:
+    done = subprocess.run([sys.executable, "-c", ASGIREF], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert re.findall(r"\(coterie\.W105\) With asgiref (\S+),", done.stderr) == ["3.6.0", "3.7.2"]
