@@ -12,14 +12,17 @@ import contextlib
 import sys
 import threading
 from collections.abc import Awaitable, Iterator, Mapping
-from functools import partial
+from concurrent.futures import Future
+from functools import lru_cache, partial
+from importlib import import_module
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
 from coterie.actors.runtime import forks
 from coterie.actors.runtime.long_waits import BLOCKED_THREAD
+from coterie.actors.runtime.open_cursors import is_pooled
 from coterie.actors.runtime.query_threads import CallExecutor, QueryThreads, Upkeep
-from coterie.actors.runtime.query_watch import in_transaction
+from coterie.actors.runtime.query_watch import has_uncommitted_work, in_transaction
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.functions")
@@ -28,6 +31,9 @@ T = TypeVar("T")
 
 QUERY_THREADS: Final = "query_threads"  # a key of `settings.COTERIE`
 DEFAULT_QUERY_THREADS: Final = 8
+
+_queued: Final[list[Future[None]]] = []  # the latest clean-up in asgiref's own thread
+forks.reset_after_fork(_queued.clear)
 
 # Where Django keeps an object for each thread and alias, in a context variable. Its databases are in real thread-local storage.
 _HANDLERS: Final = (
@@ -115,8 +121,11 @@ class CoroutineConnections:
         _set_script_prefix()
         self._backends = _Backends.take()
         self._token = None
+        self._is_left_to_asgiref = _given_threads(None) == 0
         sync: Any = sys.modules.get("asgiref.sync")
-        if hasattr(sync, "ThreadSensitiveContext") and hasattr(sync, "SyncToAsync"):  # it may be old, or half imported
+        if self._is_left_to_asgiref:
+            _tidy_thread_of_asgiref()
+        elif hasattr(sync, "ThreadSensitiveContext") and hasattr(sync, "SyncToAsync"):  # it may be old, or half imported
             # Only new versions take the executor as an argument, and they then refuse the tasks that `on_start` leaves running.
             context = sync.ThreadSensitiveContext()
             sync.SyncToAsync.context_to_thread_executor[context] = self._executor
@@ -125,6 +134,8 @@ class CoroutineConnections:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self._executor.end()
+        if self._is_left_to_asgiref:
+            _tidy_thread_of_asgiref()
         if self._token is not None:
             with contextlib.suppress(ValueError):  # the garbage collector may close a coroutine in another context
                 self._token.var.reset(self._token)
@@ -147,7 +158,7 @@ async def _like_a_request(awaitable: Awaitable[T], kind: str) -> T:
 def close_old_connections(everything: bool = False) -> None:
     """Close this thread's broken and old connections. Never raises."""
     for connection in _connections():
-        try:
+        with _logging_failure(connection):
             connection.queries_log.clear()  # it grows with DEBUG
             if connection.in_atomic_block:  # the application keeps a transaction open between calls
                 continue
@@ -155,34 +166,84 @@ def close_old_connections(everything: bool = False) -> None:
                 connection.close()
             else:
                 connection.close_if_unusable_or_obsolete()
-        except Exception as error:  # noqa: BLE001 - the outcome of the application's call counts
-            LOG.warning("Django's connection %r was not closed: %r", connection.alias, error)
 
 
 def query_threads() -> int:
     """Return the setting QUERY_THREADS. Raises ImproperlyConfigured."""
-    settings = sys.modules["django.conf"].settings
-    given = getattr(settings, "COTERIE", None) if settings.configured else None
-    entries = given.items() if isinstance(given, Mapping) else ()
-    databases = getattr(settings, "DATABASES", {}) if settings.configured else {}
-    # The connections to a SQLite database in memory never wait for each other's locks, not even to read.
-    is_in_memory = any(mark in str(each.get("NAME")) for each in databases.values() for mark in (":memory:", "mode=memory"))
-    default = 1 if is_in_memory else DEFAULT_QUERY_THREADS
-    count = next((value for key, value in entries if str(key).lower() == QUERY_THREADS), default)
-    if type(count) is not int or count < 1:
-        text = f"settings.COTERIE: QUERY_THREADS must be an integer of at least 1, got {count!r:.80}"
+    count = _given_threads(_default_threads())
+    if type(count) is not int or count < 0:
+        text = f"settings.COTERIE: QUERY_THREADS must be a number of threads, or 0 to leave them to asgiref, got {count!r:.80}"
         raise sys.modules["django.core.exceptions"].ImproperlyConfigured(text)
     return count
 
 
-def _tidy_query_thread(is_alone: bool) -> None:
-    if is_alone:
-        close_old_connections()
+def _setting(name: str) -> Mapping[Any, Any]:
+    settings = getattr(sys.modules["django.conf"], "settings", None)
+    value = getattr(settings, name, None) if settings is not None and settings.configured else None
+    return value if isinstance(value, Mapping) else {}
+
+
+def _given_threads(default: int | None) -> object:
+    return next((value for key, value in _setting("COTERIE").items() if str(key).lower() == QUERY_THREADS), default)
+
+
+def _default_threads() -> int:
+    databases = _setting("DATABASES").values()
+    # The connections to a SQLite database in memory never wait for each other's locks, not even to read.
+    is_in_memory = any(mark in str(each.get("NAME")) for each in databases for mark in (":memory:", "mode=memory"))
+    engines = {each.get("ENGINE") for each in databases} - {None, "", "django.db.backends.dummy"}
+    # SQLite has no row locks, so its programs rely on functions that don't overlap.
+    is_all_sqlite = bool(engines) and all(map(_is_sqlite, engines))
+    return 1 if is_in_memory or is_all_sqlite else DEFAULT_QUERY_THREADS
+
+
+@lru_cache
+def _is_sqlite(engine: str) -> bool:
+    if engine.startswith("django."):  # without importing a driver
+        return engine.endswith((".sqlite3", ".spatialite"))
+    try:
+        return bool(import_module(f"{engine}.base").DatabaseWrapper.vendor == "sqlite")
+    except Exception:  # noqa: BLE001 - Django reports it at the first query
+        return False
+
+
+def _tidy_thread_of_asgiref() -> None:
+    """Close the broken and old connections of asgiref's shared thread.
+
+    That thread works in order, so the caller need not wait, and a long function there can't delay it.
+    """
+    executor = getattr(getattr(sys.modules.get("asgiref.sync"), "SyncToAsync", None), "single_thread_executor", None)
+    if executor is None or "django.db" not in sys.modules or any(not (call.running() or call.done()) for call in _queued):
         return
-    for connection in _connections():  # another call may have a cursor, so age alone closes nothing
-        with contextlib.suppress(Exception):  # the query that follows reports it
-            if connection.connection is not None and not connection.is_usable():
+    with contextlib.suppress(RuntimeError):  # the interpreter is exiting
+        _queued[:] = [executor.submit(close_old_connections)]
+
+
+def _tidy_shared_thread(with_cursors: set[Any]) -> None:
+    """Close the broken connections, and the old ones that no call needs."""
+    for connection in _connections():
+        with _logging_failure(connection):
+            if has_uncommitted_work(connection):
+                continue
+            if connection not in with_cursors:
+                connection.close_if_unusable_or_obsolete()
+            elif connection.connection is not None and not connection.is_usable():
                 connection.close()
+
+
+def _return_to_pools(with_cursors: set[Any]) -> None:
+    for connection in filter(is_pooled, _connections()):
+        with _logging_failure(connection):
+            if connection not in with_cursors and not has_uncommitted_work(connection):
+                connection.close()
+
+
+@contextlib.contextmanager
+def _logging_failure(connection: Any) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - the outcome of the application's call counts
+        LOG.warning("Django's connection %r was not closed: %r", connection.alias, error)
 
 
 @contextlib.contextmanager
@@ -207,7 +268,17 @@ def _close_query_thread() -> None:
     close_old_connections(everything=True)
 
 
-_THREADS: Final = QueryThreads(Upkeep(query_threads, _tidy_query_thread, _keep_open, _in_transaction, _close_query_thread))
+_THREADS: Final = QueryThreads(
+    Upkeep(
+        limit=lambda: query_threads() or 1,  # a call may have begun before the settings were loaded
+        tidy=close_old_connections,
+        tidy_shared=_tidy_shared_thread,
+        release=_return_to_pools,
+        keep_open=_keep_open,
+        in_transaction=_in_transaction,
+        close=_close_query_thread,
+    )
+)
 forks.reset_after_fork(_THREADS.reset)
 
 

@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple
 from coterie.actors.runtime import forks
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.long_waits import LONG_WAITS, Notify
+from coterie.actors.runtime.open_cursors import RUNNING, OpenCursors
 from coterie.actors.runtime.query_watch import QueryWatch
 
 IDLE_TIME: Final = 60.0  # seconds after which a thread without calls disconnects, and ends unless it is the first
@@ -33,7 +34,9 @@ class Upkeep(NamedTuple):
     """The functions that know Django. All but the first work on the current thread."""
 
     limit: Callable[[], int]
-    tidy: Callable[[bool], None]  # before and after a call. Its argument: whether no other call uses the connections
+    tidy: Callable[[], None]  # before and after a call that has the thread to itself
+    tidy_shared: Callable[[set[Any]], None]  # before and after any other call. It gets the connections with open cursors
+    release: Callable[[set[Any]], None]  # after each function, with the same argument
     keep_open: Callable[[], AbstractContextManager[object]]  # around a function, while other calls use the connections
     in_transaction: Callable[[], bool]
     close: Callable[[], None]
@@ -84,6 +87,7 @@ class CallExecutor(Executor):
         self.kind = kind  # equal for the calls of one task, topic function or method of an actor
         self.thread: _Thread | None = None
         self.earlier: set[_Thread] = set()  # those that it had to leave. They keep its cursors open
+        self.cursors = OpenCursors()
         self.notify: Notify | None = None  # while one of its functions runs
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
@@ -177,8 +181,18 @@ class _Thread:
             self._threads.waiting.discard(call)
         if call in self._users:
             self._users.remove(call)
-            if not self._users:
-                self._upkeep.tidy(True)
+            self._tidy()
+        else:
+            self._upkeep.release(self._with_cursors())
+
+    def _tidy(self) -> None:
+        if self._users:
+            self._upkeep.tidy_shared(self._with_cursors())
+        else:
+            self._upkeep.tidy()
+
+    def _with_cursors(self) -> set[Any]:
+        return {connection for call in self._users for connection in call.cursors.connections()}
 
     def _run(self, job: _Job, function: Callable[[], object]) -> None:
         report = None
@@ -195,10 +209,12 @@ class _Thread:
     def _call(self, job: _Job, function: Callable[[], object]) -> object:
         call = job.call
         if call not in self._users:
-            self._upkeep.tidy(not self._users)
+            self._tidy()
             self._users.add(call)
         self._watch.begin()
         self._running = job
+        RUNNING.cursors = call.cursors
+        had_cursors = call.cursors.connections()
         LONG_WAITS.notify = call.notify = partial(self._make_way, job, time.monotonic())
         try:
             with self._upkeep.keep_open() if len(self._users) > 1 else nullcontext():
@@ -206,9 +222,19 @@ class _Thread:
         finally:
             with self._arrived:
                 LONG_WAITS.notify = call.notify = self._running = self.jammed_by = None
+            RUNNING.cursors = None
             self._watch.end_turn()
+            self._upkeep.release(self._with_cursors())
+            if had_cursors - call.cursors.connections():
+                self._release_earlier(call)
             if self._upkeep.in_transaction():  # its rollback would undo the writes of other calls
                 self._reserve(call)
+
+    def _release_earlier(self, call: CallExecutor) -> None:
+        """Let the threads that a call has left give back what its cursors no longer need."""
+        with self._arrived:
+            for thread in call.earlier:
+                thread.add(_Job(CallExecutor(self._threads, call.kind), None, Future()))  # a call without functions only releases
 
     def _make_way(self, job: _Job, began: float) -> bool:
         """Let the calls behind a waiting function go on, since one may be its callee.

@@ -5,16 +5,18 @@ SQLite fails a transaction at once if it has read, and then meets another writer
 
 from __future__ import annotations
 
+import contextlib
 import re
 import threading
 import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from coterie.actors.runtime import forks
+from coterie.actors.runtime import forks, open_cursors
 from coterie.actors.runtime.arguments import warn_once
 
 LONGEST_TURN: Final = 5.0  # seconds after a write. The holder may be waiting for the next writer
+_BUSY_STATES: Final = (1, 2, 3)  # of libpq: in a statement, in a transaction, in a failed transaction
 _READS: Final = re.compile(r"[\s(]*SELECT\b", re.IGNORECASE)
 
 
@@ -63,6 +65,21 @@ def in_transaction(connection: Any) -> bool:
     return bool(connection.in_atomic_block or is_manual)
 
 
+def has_uncommitted_work(connection: Any) -> bool:
+    """Also see a transaction that Django doesn't manage, as after a raw `BEGIN`."""
+    if in_transaction(connection):
+        return True
+    driver = connection.connection
+    if driver is None:
+        return False
+    if (status := getattr(getattr(driver, "info", None), "transaction_status", None)) is not None:
+        return status in _BUSY_STATES
+    if connection.vendor == "sqlite":
+        with contextlib.suppress(connection.Database.Error):  # it is closed
+            return bool(driver.in_transaction)
+    return not connection.autocommit
+
+
 class QueryWatch:
     """Watches the connections of one thread."""
 
@@ -88,7 +105,11 @@ class QueryWatch:
             self.end_turn()
 
     def _attach(self, connection: Any, **_: object) -> None:
-        if threading.current_thread() is not self._thread or self._execute in connection.execute_wrappers:
+        if threading.current_thread() is not self._thread:
+            return
+        if open_cursors.is_pooled(connection):
+            open_cursors.watch_new_cursors(connection)
+        if self._execute in connection.execute_wrappers:
             return
         connection.execute_wrappers.insert(0, self._execute)  # the application's `with` block removes the last one
         if connection.vendor == "sqlite":
@@ -99,7 +120,9 @@ class QueryWatch:
         if threading.current_thread() is not self._thread:  # the cursor's call has moved
             if in_transaction(connection):  # the rollback of another call would undo this statement
                 connection.validate_thread_sharing()
+            open_cursors.before_statement(context["cursor"])
             return execute(sql, params, many, context)
+        open_cursors.before_statement(context["cursor"])
         # A transaction that has outlasted its turn takes no other, since that turn's holder may wait for its commit.
         if connection.vendor == "sqlite" and not _READS.match(str(sql)):
             self._written = connection

@@ -173,6 +173,11 @@ def test_coroutines_do_not_lock_each_other_out_of_sqlite(tmp_path, name):
 
 
 @pytest.mark.ci
+def test_overlapping_coroutines_take_turns_to_write_to_sqlite(tmp_path):
+    assert run(tmp_path, WRITERS, QUERY_THREADS=8).split() == ["45"]
+
+
+@pytest.mark.ci
 def test_a_waiting_thread_keeps_its_connection_and_the_cursors_of_others(tmp_path):
     output = run(tmp_path, WAITERS, QUERY_THREADS=1)
     assert output.splitlines() == ["connected: [True, True]", "same thread: True", "rows: 5"]
@@ -421,7 +426,7 @@ with cluster:
 
 @pytest.mark.ci
 def test_a_long_transaction_keeps_its_turn_while_it_writes(tmp_path):
-    assert run(tmp_path, TURNS + LONG_IMPORT).split() == ["16"]
+    assert run(tmp_path, TURNS + LONG_IMPORT, QUERY_THREADS=8).split() == ["16"]
 
 
 SIBLING = """
@@ -451,7 +456,7 @@ with cluster:
 
 @pytest.mark.ci
 def test_a_transaction_keeps_its_turn_while_another_coroutine_of_its_call_waits(tmp_path):
-    assert run(tmp_path, TURNS + SIBLING).split() == ["7"]
+    assert run(tmp_path, TURNS + SIBLING, QUERY_THREADS=8).split() == ["7"]
 
 
 READ_WAIT_WRITE = """
@@ -516,12 +521,12 @@ with cluster:
 
 @pytest.mark.ci
 def test_a_transaction_keeps_its_turn_while_it_waits_for_coterie(tmp_path):
-    assert run(tmp_path, TURNS + READ_WAIT_WRITE).split() == ["7"]
+    assert run(tmp_path, TURNS + READ_WAIT_WRITE, QUERY_THREADS=8).split() == ["7"]
 
 
 @pytest.mark.ci
 def test_a_manual_transaction_does_not_wait_for_the_turn_of_a_writer_that_it_blocks(tmp_path):
-    assert run(tmp_path, TURNS + MANUAL).split() == ["8"]
+    assert run(tmp_path, TURNS + MANUAL, QUERY_THREADS=8).split() == ["8"]
 
 
 OLD_CURSOR = """
@@ -557,3 +562,84 @@ with cluster:
 @pytest.mark.ci
 def test_a_cursor_cannot_write_into_the_manual_transaction_of_another_call(tmp_path):
     assert run(tmp_path, OLD_CURSOR, QUERY_THREADS=1).split() == ["refused"]
+
+
+DEFAULTS = """
+import asyncio, sys, threading
+import django
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.db.backends.sqlite3 import base
+from coterie import Cluster
+
+sys.modules["own_backend.base"] = base
+engines = dict(zip(["default", "other"], sys.argv[1:]))
+settings.configure(DATABASES={alias: {"ENGINE": engine, "NAME": "shop.db"} if engine else {} for alias, engine in engines.items()})
+django.setup()
+cluster, all_begun = Cluster(SETTINGS), asyncio.Barrier(10)
+
+@cluster.task(concurrency=10)
+async def thread() -> int:
+    found = await sync_to_async(threading.get_native_id)()
+    await all_begun.wait()
+    return found
+
+with cluster:
+    print(len({each.result(30) for each in [thread.enqueue() for _ in range(10)]}))
+"""
+SQLITE = "django.db.backends.sqlite3"
+
+
+@pytest.mark.parametrize(
+    ("engines", "threads"), [((SQLITE, "own_backend"), "1"), (("", SQLITE), "1"), ((SQLITE, "django.db.backends.mysql"), "8")]
+)
+def test_functions_overlap_by_default_unless_all_databases_are_sqlite(tmp_path, engines, threads):
+    assert output_of(tmp_path, DEFAULTS, *engines).split() == [threads]
+
+
+ASGIREF = """
+import queue
+from asgiref.sync import ThreadSensitiveContext
+from coterie import AsyncClusterActor
+
+seen = queue.Queue()
+
+@sync_to_async
+def look():
+    was_closed = connection.connection is None
+    Note.objects.count()
+    return threading.get_native_id(), was_closed, connection.features.can_use_chunked_reads
+
+async def report(number: int = 0) -> None:
+    seen.put(await look())
+
+@cluster.actor(name="clerk", each="key")
+class Clerk(AsyncClusterActor[None]):
+    async def report(self) -> None:
+        await report()
+
+@task
+async def apart() -> int:
+    async with ThreadSensitiveContext():
+        return await sync_to_async(threading.get_native_id)()
+
+reporter = task(report)
+cluster.on("numbers", name="listener")(report)
+of_service = asyncio.run(look())
+with cluster:
+    reporter.enqueue().result(30)
+    cluster.actor_named("clerk", Clerk, key=1).ask(Clerk.report)
+    cluster.publish("numbers", 1)
+    print([seen.get(timeout=30) == of_service for _ in range(3)])
+
+    @cluster.job()
+    async def job() -> None:
+        await report()
+        await asyncio.Event().wait()
+
+    print(seen.get(timeout=30) == of_service, of_service[1:], apart.enqueue().result(30) != of_service[0])
+"""
+
+
+def test_without_query_threads_all_calls_use_the_thread_of_asgiref(tmp_path):
+    assert run(tmp_path, ASGIREF, QUERY_THREADS=0).splitlines() == ["[True, True, True]", "True (True, True) True"]
