@@ -346,9 +346,15 @@ def test_a_question_with_a_step_stores_no_key_without_generated_values(cluster, 
         def get(self) -> int:
             return self.node.step("price", int, "7")
 
-    run(Quote, "quotes", each="key")
-    assert cluster.actor_named("quotes", Quote, key="a").ask(Quote.get) == 7
-    assert list(cluster.actor_keys("quotes")) == []
+    class Explicit(Quote):
+        def __init__(self):
+            super().__init__()
+            self.state = []
+
+    for name, cls in (("quotes", Quote), ("explicit", Explicit)):
+        run(cls, name, each="key")
+        assert cluster.actor_named(name, cls, key="a").ask(Quote.get) == 7
+        assert list(cluster.actor_keys(name)) == []
 
 
 @KEYS

@@ -22,7 +22,7 @@ from coterie.actors.service.payloads.exact.differences import Differences, Snaps
 from coterie.actors.service.payloads.exact.tags import lost_paths
 from coterie.actors.state.actors.commands import MAX_DATA, MAX_GROWN_STATE, NO_STATE, STATE_IS_LOST
 from coterie.proto.tagged_json import TAG_KEY, is_unmarked
-from coterie.transport.interruptions import raise_if_interrupted
+from coterie.transport.interruptions import ignoring_errors, raise_if_interrupted
 
 
 class NoFirstState(InvalidRequest):
@@ -97,9 +97,12 @@ class StateCodec:
         return memory.data, state
 
     @cached_property
-    def has_constant_first(self) -> bool:
-        """Whether the type's first state has no generated values."""
-        return is_constant(self.first())
+    def constant_first(self) -> bytes | None:
+        """The JSON of the type's first state, if it has one without generated values."""
+        with ignoring_errors():  # a class whose constructor sets the state needs no type that works without arguments
+            if is_constant(first := self.first()):
+                return self.encode(first)[0]
+        return None
 
     def encode_first(self, given: object, memory: StateMemory) -> bytes:
         """Encode the constructor's state, or the type's default for `...`."""

@@ -87,7 +87,6 @@ class Instance:
         self._state = b""  # as of the last call that succeeded
         self._stored = stored  # it may lack what loading has generated
         self._memory = memory or StateMemory()
-        self._has_own_first_state = False  # from its constructor
         self._in_call = False
         self._was_read_late = False  # by a task that has outlived its call, and not checked since
         self._lacks_state = False  # since a rollback could not decode it
@@ -121,9 +120,7 @@ class Instance:
 
     def _equip(self, actor: StatefulActor[object], codec: StateCodec, stored: bytes | None) -> None:
         if stored is None:
-            given = getattr(actor, "state", ...)
-            self._has_own_first_state = given is not ...
-            self._state = codec.encode_first(given, self._memory)
+            self._state = codec.encode_first(getattr(actor, "state", ...), self._memory)
             actor.state = codec.decode(self._state)  # the constructor may give each instance the same object
             return
         try:
@@ -163,7 +160,8 @@ class Instance:
         assert self._codec is not None
         if self._state == self._stored:
             return None
-        if self._stored is None and not self._has_own_first_state and self._codec.has_constant_first:  # a question leaves no key
+        # A question leaves no key. Unlike `==` on the states, their JSON tells 0 from False and from 0.0.
+        if self._stored is None and self._state == self._codec.constant_first:
             return None
         if len(self._state) > self._room():
             raise unstorable(
