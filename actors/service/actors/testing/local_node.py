@@ -36,7 +36,8 @@ from coterie.proto import dead_letter
 NAME: Final = "local"  # of the node, and of its one process
 RULES: Final = DeliveryRules(letters="coterie.local/refused")  # no application publishes there
 UNLIMITED: Final = 1 << 20  # actors, and slots for keys
-MAX_STALLS: Final = 10  # see `Origin.stalls`
+MAX_STALLS: Final = 1000  # see `Origin.stalls`
+FIRE_TIMERS: Final = commands.encode(actors.FireTimers())
 Item = TypeVar("Item", actors.Mail, actors.Output)
 
 
@@ -184,19 +185,20 @@ class LocalNode:
         """Fire each due timer, and yield its actor and its name. Handle its message then."""
         end = self.passed + round(seconds * 1e9)
         yield from self._fire_until(end)
-        while missed := min(self._just_missed(), default=None):
-            _, _, party, name = missed
-            self._begin_ring(party, name)
-            self.do(RingTimers(party.actor, [(party.key, name)]))
-            yield party, name
-            yield from self._fire_until(end)
+        while missed := sorted(filter(None, (self._just_missed(*each) for each, origin in self.origins.items() if origin.slack))):
+            for due, rank, party, name in missed:
+                if self._just_missed(*party, name) == (due, rank, party, name):  # an earlier one may have cancelled or replaced it
+                    self._begin_ring(party, name)
+                    self.do(RingTimers(party.actor, [(party.key, name)]))
+                    yield party, name
+                    yield from self._fire_until(end)
 
-    def _just_missed(self) -> Iterator[tuple[int, int, Party, str]]:
-        """Yield the timers that would be due if the test had taken no real time."""
-        for (actor, key, name), origin in self.origins.items():
-            timer = self.table.timers[actor].rows.get(timer_key(key, name)) if origin.slack else None
-            if timer is not None and not timer.seq and timer.due - origin.slack <= self.clock.now:
-                yield timer.due, self.ranks[actor, key, name], Party(actor, key), name
+    def _just_missed(self, actor: str, key: str, name: str) -> tuple[int, int, Party, str] | None:
+        """Return a timer's place in line, if only the test's real time delays it."""
+        timer = self.table.timers[actor].rows.get(timer_key(key, name))
+        if timer is None or timer.seq or timer.due - self.origins[actor, key, name].slack > self.clock.now:
+            return None
+        return timer.due, self.ranks[actor, key, name], Party(actor, key), name
 
     def _begin_ring(self, party: Party, name: str) -> None:
         origin = self.origins[*party, name]
@@ -216,7 +218,7 @@ class LocalNode:
                 if self.table.timers[name].due.get(due_key(due)):  # an earlier one may have cancelled it
                     self._begin_ring(Party(name, due.key), due.name)
                     self._schedule.chosen = name, due
-                    self.do(actors.FireTimers())
+                    self.apply(*FIRE_TIMERS)
                     if self.table.timers[name].rows[timer_key(due.key, due.name)].seq:  # otherwise it was postponed
                         yield Party(name, due.key), due.name
         self._move_to(end)

@@ -81,16 +81,34 @@ def test_the_real_time_of_a_test_delays_no_timer(alarm, ways: list[str]) -> None
     assert len(rings) == len(ways) and rings[0] >= earliest
 
 
+def test_a_timer_from_the_real_clock_can_cancel_or_replace_those_behind_it() -> None:
+    class Offers(ClusterActor[list[str]]):
+        def plan(self, now: datetime) -> None:
+            for name in "abcd":
+                self.timers.set(name, Offers.ring, args=(name,), at=now + DAY)
+
+        def ring(self, name: str) -> None:
+            self.state.append(name)
+            if name == "a":
+                self.timers.cancel("b")
+                self.timers.set("c", Offers.ring, args=("c",), after=DAY)
+
+    with LocalActor(Offers) as offers:
+        offers.ask(Offers.plan, datetime.now(UTC))
+        offers.advance(DAY)
+        assert (offers.state, list(offers.timers)) == (["a", "d"], ["c"])
+
+
 @pytest.mark.parametrize("way", ["wall", "midnight"])
 def test_a_timer_that_keeps_reading_the_real_clock_is_refused(alarm, way: str) -> None:
-    alarm.ask(Alarm.plan, [way] * 50)
+    alarm.ask(Alarm.plan, [way] * 1010)
     with pytest.raises(InvalidRequest, match=r"'alarm'.*self\.node\.now\(\)"):
         alarm.advance("3d")
-    assert len(rings) <= 10
+    assert len(rings) == 1000
 
 
-@pytest.mark.parametrize("ways", [["wall"] * 10, ["past"] * 30, ["soon"] * 30])
-def test_short_chains_and_intended_loops_run_to_their_end(alarm, ways: list[str]) -> None:
+@pytest.mark.parametrize("ways", [["wall"] * 120, ["midnight"] * 30, ["wall", "soon"] * 30, ["past"] * 30, ["soon"] * 30])
+def test_finite_chains_and_intended_loops_run_to_their_end(alarm, ways: list[str]) -> None:
     alarm.ask(Alarm.plan, ways)
     alarm.advance("30d")
     assert len(rings) == len(ways)
