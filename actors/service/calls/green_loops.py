@@ -2,6 +2,7 @@
 
 asyncio keeps the running loop for each thread, and greenlets share one. Django would take every view for a coroutine, and refuse its
 queries. So each switch to or from the loop's greenlet also switches the running loop, through greenlet's hook for tracing.
+The children of that greenlet see the loop too, because SQLAlchemy runs a part of a coroutine in one.
 """
 
 from __future__ import annotations
@@ -10,27 +11,35 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import Callable, Iterator
+from typing import Any
 
 from coterie.actors.runtime import green
 
 
 class _Tracer:
-    """Follows the switches between the current greenlet and the hub."""
+    """Follows the switches between the hub and the current greenlet or its children."""
 
     def __init__(self, earlier: Callable[[str, tuple[object, object]], object] | None) -> None:
         self.earlier = earlier
         self.owner: object = green.current()  # None once its loop has ended
-        # While the owner waits, this is its loop. While it runs, this is the loop that all other greenlets see.
+        self._is_inside = False  # whether the owner or one of its children runs
+        # While they wait, this is their loop. While one runs, this is the loop that all other greenlets see.
         self._hidden: asyncio.AbstractEventLoop | None = None
 
     def __call__(self, event: str, greenlets: tuple[object, object]) -> None:
-        origin, target = greenlets
-        if (origin is self.owner) != (target is self.owner):
+        if self._owns(greenlets[1]) != self._is_inside:
             self.swap()
         if self.earlier is not None:
             self.earlier(event, greenlets)
 
+    def _owns(self, greenlet: Any) -> bool:
+        # A greenlet that gevent or eventlet spawns is a child of the hub, even if a coroutine asks for it.
+        while greenlet is not None and greenlet is not self.owner:
+            greenlet = greenlet.parent
+        return greenlet is not None
+
     def swap(self) -> None:
+        self._is_inside = not self._is_inside
         running = asyncio._get_running_loop()  # asyncio exports both functions for those who run loops
         asyncio._set_running_loop(self._hidden)
         self._hidden = running
@@ -38,7 +47,7 @@ class _Tracer:
 
 @contextlib.contextmanager
 def private_loop() -> Iterator[None]:
-    """Let only the current greenlet see the event loop that it runs in this block."""
+    """Let only the current greenlet and its children see the loop of this block."""
     if not green.patcher():
         yield
         return

@@ -142,6 +142,40 @@ def test_other_greenlets_do_not_see_the_event_loop(tmp_path, library):
     assert output_of(tmp_path, PATCH + COROUTINES, library) == "rows\nrows rows own loop\n"
 
 
+CHILD_GREENLETS = """
+patch()
+import asyncio
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.util import await_only
+from coterie import AsyncClusterActor, Cluster
+
+def sees_loop():
+    return asyncio._get_running_loop() is not None
+
+def query(session):
+    seen = [sees_loop()]
+    await_only(asyncio.sleep(0.001))
+    seen.append(sees_loop())
+    if sys.argv[1] == "gevent":  # eventlet takes a greenlet that blocks away from its parent
+        together(lambda: others.append(sees_loop()), 1)
+    return [*seen, sees_loop()]
+
+class Queries(AsyncClusterActor[int]):
+    async def run(self) -> list[bool]:
+        return [*await AsyncSession().run_sync(query), sees_loop()]
+
+others = []
+with Cluster(SETTINGS, data_dir="data") as cluster:
+    cluster.register(Queries, name="queries")
+    print(cluster.actor_named("queries", Queries).ask(Queries.run), any(others), sees_loop())
+"""
+
+
+@pytest.mark.parametrize("library", ["gevent", pytest.param("eventlet", marks=pytest.mark.long)])
+def test_the_greenlets_of_sqlalchemy_see_the_event_loop(tmp_path, library):
+    assert output_of(tmp_path, PATCH + CHILD_GREENLETS, library) == "[True, True, True, True] False False\n"
+
+
 FORKED = """
 patch()
 from coterie import Cluster
