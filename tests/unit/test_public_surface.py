@@ -27,14 +27,21 @@ def test_type_checkers_know_every_setting() -> None:
 PROGRAM = """
 from pathlib import Path
 
-from coterie import AsyncCluster, Cluster, Config, Publish, Published, Status, Subscribe
-from coterie.testing import LocalCluster
+from coterie import AsyncCluster, AsyncClusterActor, Cluster, Config, Publish, Published, Status, Subscribe
+from coterie.testing import LocalActors, LocalCluster
 
 cluster = Cluster(node_id="n1", data_dir=Path("x"), request_timeout="5s", on_leader_change=lambda leader: leader.term)
 Cluster(node_id="n1", datadir="x")  # wrong
 AsyncCluster(node_id="n1", datadir="x")  # wrong
 LocalCluster(3, datadir="x")  # wrong
 Config(node_id="n1", datadir="x")  # wrong
+
+class Cart(AsyncClusterActor[int]): ...
+
+LocalActors(cluster).register(Cart, name="cart")
+LocalActors().register(int, name="cart")  # wrong
+LocalActors(AsyncCluster.from_env())
+LocalActors("cluster")  # wrong
 
 names = cluster.map("names", str)
 names.get("k").upper()  # wrong

@@ -6,7 +6,7 @@ import inspect
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, cast, overload
 
 import pykka
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 class _Functions(Protocol):
     actors: dict[str, RegisterHandler]
 
-    @property
+    @cached_property  # for pyright, that of `Functions` matches no plain property
     def hooks(self) -> Hooks: ...
 
 
@@ -87,7 +87,7 @@ class LocalActors:
 
     def register(
         self,
-        cls: type[pykka.Actor],
+        cls: type[pykka.Actor | StatefulActor[Any]],
         *,
         name: str | int | UUID,
         each: Literal["cluster", "key"] | None = None,
