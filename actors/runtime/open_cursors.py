@@ -1,4 +1,4 @@
-"""Knows which of Django's connections a call needs beyond one function of `sync_to_async`.
+"""Tracks the cursors that a call keeps open between its functions.
 
 Django reports a cursor only when it runs a statement. A pooled connection must not serve two owners, so there psycopg reports each new one.
 Elsewhere, a cursor whose connection has closed before its first statement gets a new connection.
@@ -14,7 +14,7 @@ from typing import Any, Final
 
 
 class OpenCursors:
-    """The cursors of one call. Only its running function adds any, and each thread may read them."""
+    """The cursors of one call. Its function adds, and any thread may read."""
 
     def __init__(self) -> None:
         self._entries: list[tuple[weakref.ref[Any], Any]] = []  # the driver's cursor, and Django's connection
@@ -62,7 +62,7 @@ def watch_new_cursors(connection: Any) -> None:
 
 
 class _NotingFactory:
-    """A cursor factory for psycopg. It stays with its connection, and affects only query threads."""
+    """A cursor factory for psycopg, which affects only query threads."""
 
     def __init__(self, factory: Callable[..., object], alias: str) -> None:
         self._factory = factory
