@@ -5,6 +5,10 @@ Their messages name the address and say what to do.
 
 from __future__ import annotations
 
+from typing import Final
+
+BROKEN_OFF: Final = "handshakes broken off"  # the `TlsError.reason` if the peer closes the connection without a TLS alert
+
 
 class AddressError(ValueError):
     """The text is not a valid address, or the name does not resolve."""

@@ -26,6 +26,7 @@ from coterie.transport.addresses import Address, parse_address, plain_ip
 from coterie.transport.background import NodeThread
 from coterie.transport.budget import Budget, metered
 from coterie.transport.connection_limit import ConnectionLimit, allowed_connections
+from coterie.transport.errors import BROKEN_OFF
 from coterie.transport.limits import Complaints, Counters
 from coterie.transport.listener import bind_socket, peer_text
 from coterie.transport.tls import HANDSHAKE_TIMEOUT, Tls
@@ -486,13 +487,13 @@ class _TlsHandshake(asyncio.Protocol):
             )
         except (OSError, EOFError) as error:
             failure = self._tls.explain(TimeoutError() if "handshake is taking longer" in str(error) else error)
-            self._complain(f"TLS: {failure.reason}", peer, failure)
+            self._complain.tls(failure, peer)
             return
         finally:
             self._connections.discard(self)
             self._limit.remove(self)
         if transport is None or self._over:
-            self._complain("TLS: handshakes broken off", peer, "the client closed the connection right after its handshake")
+            self._complain.count(f"TLS: {BROKEN_OFF}")
             return
         protocol = self._serve()
         transport.set_protocol(protocol)

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
+from coterie.transport.errors import BROKEN_OFF, TlsError
 from coterie.transport.logs import Log
 
 LOG = Log("coterie.transport")
@@ -87,6 +88,16 @@ class Complaints:
     def count(self, reason: str) -> None:
         """Count a refusal that needs no line in the log."""
         self._counters.add(reason)
+
+    def tls(self, error: TlsError, peer: object, prefix: str = "TLS: ") -> None:
+        """Count a failure of TLS, and log it unless the peer has only hung up.
+
+        Every peer that stops may do that. A peer that refuses our certificate or secret sends an alert, which has another reason.
+        """
+        if error.reason == BROKEN_OFF:
+            self.count(prefix + error.reason)
+        else:
+            self(prefix + error.reason, peer, error)
 
     def __call__(self, reason: str, peer: object, detail: object = "") -> None:
         self.count(reason)

@@ -21,7 +21,7 @@ from coterie.proto.raft_messages import Header, PreVoteRequest, Request, Respons
 from coterie.proto.raft_stream import ResponseDecoder
 from coterie.transport.addresses import Address, parse_address
 from coterie.transport.background import NodeThread
-from coterie.transport.errors import DialError, TlsError
+from coterie.transport.errors import BROKEN_OFF, DialError, TlsError
 from coterie.transport.limits import LOG, Complaints, Counters
 from coterie.transport.stream import BACKLOG_BYTES, OutStream, dial, hang_up
 from coterie.transport.tls import HANDSHAKE_TIMEOUT, Tls
@@ -36,6 +36,7 @@ UNACKNOWLEDGED: Final = 1.5
 DIAL_TIMEOUT: Final = 1.0
 BACK_OFF_FIRST: Final = 0.05
 BACK_OFF_MOST: Final = 1.0
+MAX_BROKEN_OFF: Final = 3  # handshakes in a row. A peer that stops closes one or two, and then refuses connections
 READ_BYTES: Final = 64 << 10
 JOIN_TIMEOUT: Final = 10.0
 
@@ -145,6 +146,7 @@ class RaftPeer:
         self._dial_timeout = dial_timeout
         self._back_off = back_off
         self._backlog_bytes = backlog_bytes
+        self._broken_off = 0  # handshakes in a row that the peer has closed
         self._lock = threading.Lock()
         self._session: _Session | None = None
         self._dialling: socket.socket | None = None
@@ -260,13 +262,17 @@ class RaftPeer:
             give_up_after(sock, UNACKNOWLEDGED)
         except OSError as error:
             self._counts.add("dials failed")
-            if isinstance(error, TlsError):
-                self._complain(f"TLS: {error.reason}", self.address, error)
+            self._broken_off = self._broken_off + 1 if isinstance(error, TlsError) and error.reason == BROKEN_OFF else 0
+            if self._broken_off > MAX_BROKEN_OFF:
+                self._complain(f"TLS: {BROKEN_OFF}", self.address, error)
+            elif isinstance(error, TlsError):
+                self._complain.tls(error, self.address)
             LOG.debug("%s: %s", self._name, error)
             return None
         finally:
             with self._lock:
                 self._dialling = None
+        self._broken_off = 0
         return _Session(sock, OutStream(sock, self._name, self._backlog_bytes), Calling(self._answered), session)
 
     def _secured(self, sock: socket.socket) -> TlsSession | None:
@@ -292,7 +298,7 @@ class RaftPeer:
         except WireError as error:
             self._complain("garbage", self.address, error)
         except TlsError as error:
-            self._complain(f"TLS: {error.reason}", self.address, error)
+            self._complain.tls(error, self.address)
         except OSError:
             self._counts.add("connections reset")
         except Exception:  # noqa: BLE001  # a callback failed, perhaps because the node is stopping: end the connection

@@ -162,7 +162,7 @@ class _Connection(Accepted):
             tune(self.sock)
             self._read(self.sock.recv if self._server.tls is None else self._secured(self._server.tls))
         except TlsError as error:
-            self._server.complain(f"TLS: {error.reason}", self.peer, error)
+            self._server.complain.tls(error, self.peer)
         except OSError:
             self._server.counts.add("connections reset")
         except WireError as error:

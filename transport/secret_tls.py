@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from coterie.transport.certificate_ids import SHARED
-from coterie.transport.errors import SecretError, TlsError
+from coterie.transport.errors import BROKEN_OFF, SecretError, TlsError
 from coterie.transport.limits import LOG
 from coterie.transport.secret import SAME_SECRET, fingerprint, gossip_key, parse_secrets, read_secrets
 from coterie.transport.tls import EVERY, Tls, TlsFiles, TlsState, new_context
@@ -129,8 +129,10 @@ class SecretTls(Tls):
         found = super().explain(error)
         if found.reason == "plain connections refused":
             return TlsError(found.reason, f"it has no secret, and does not use TLS: {SAME_SECRET}")
-        if found.reason == "handshakes broken off":
-            return TlsError(found.reason, "the other side closed the connection: check that it has the same secret")
+        if found.reason == BROKEN_OFF:
+            return TlsError(
+                found.reason, "the other side closed the connection: unless it was stopping, check that it has a secret and uses TLS"
+            )
         return found
 
     def explain_grpc(self, details: str) -> str:

@@ -21,7 +21,7 @@ import attrs
 from coterie.proto.errors import brief
 from coterie.transport.background import NodeThread
 from coterie.transport.certificate_ids import is_client_only, node_ids
-from coterie.transport.errors import TlsError, TlsFileError
+from coterie.transport.errors import BROKEN_OFF, TlsError, TlsFileError
 from coterie.transport.limits import LOG, Complaints, Counters
 from coterie.transport.text_files import usual_pem
 from coterie.transport.tls_settings import TlsRole, TlsSettings
@@ -447,7 +447,7 @@ def explain(error: BaseException) -> TlsError:
         }.get(error.verify_code, "check that a CA in our tls_ca issued it, and that the peer sends the whole chain")
         return TlsError("certificates refused", f"its certificate is refused: {error.verify_message.rstrip('. ')}: {remedy}")
     if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError | ConnectionError):
-        return TlsError("handshakes broken off", "the other side closed the connection: check that it uses TLS and accepts our certificate")
+        return TlsError(BROKEN_OFF, "the other side closed the connection: unless it was stopping, check that it uses TLS")
     if isinstance(error, TimeoutError):
         return TlsError("handshakes too slow", f"no handshake within {HANDSHAKE_TIMEOUT} s: check that the other side uses TLS")
     if isinstance(error, ssl.SSLError):

@@ -93,7 +93,7 @@ class TlsTunnel:
             out.close()
             back.join()
         except TlsError as error:
-            self._complain(f"TLS: {error.reason}", self._address, error)
+            self._complain.tls(error, self._address)
         except OSError as error:  # gRPC reports the failed connection to its caller
             LOG.debug("%s: %s", self._name, error)
         finally:
@@ -107,7 +107,7 @@ class TlsTunnel:
             while data := reader.recv(READ_BYTES):
                 near.sendall(data)
         except TlsError as error:
-            self._complain(f"TLS: {error.reason}", self._address, error)
+            self._complain.tls(error, self._address)
         except OSError as error:  # one of the sides closed the connection
             LOG.debug("%s: %s", self._name, error)
         finally:

@@ -251,7 +251,8 @@ class ClientPort(Actor[ClientPortMessage]):
             session = accept_tls(slot.sock, tls) if tls is not None else None
         except TlsError as error:
             self._handshakes.spend(host_of(slot.peer), time.thread_time())  # this thread has done nothing else
-            self._refuse(slot, error.reason, error)
+            self._complain.tls(error, slot.peer, prefix="")
+            self._close(slot)
         except OSError as error:
             self._refuse(slot, "connections broken off", error)
         else:

@@ -18,6 +18,8 @@ from coterie.transport.addresses import Address
 from coterie.transport.errors import DialError, TlsError
 from coterie.transport.raft_client import RaftPeer, identify
 from coterie.transport.raft_server import RaftServer
+from coterie.transport.secret import new_secret
+from coterie.transport.secret_tls import SecretTls
 from coterie.transport.stream import OutStream, dial
 from coterie.transport.tls import Tls
 from coterie.transport.tls_stream import TlsReader, accept_tls, dial_tls
@@ -249,11 +251,32 @@ def test_plain_connection_to_a_tls_port_is_refused_counted_and_logged(tls, serve
     assert plain.answers.wait(1) == [("t", None)]
 
 
+def test_peer_that_stops_during_its_handshake_is_counted_but_only_another_secret_is_logged(serve, call, caplog):
+    with contextlib.closing(SecretTls(new_secret(), node_id="n2")) as own:
+        server = serve(tls=own)
+        socket.create_connection(("127.0.0.1", server.port), 10).close()
+        eventually(lambda: server.counters().get("TLS: handshakes broken off") == 1, "the connection is counted", within=10)
+        call(server.port, SecretTls(new_secret()))
+        eventually(lambda: "raft-server: TLS: connections with another secret" in caplog.text, "the server logs the secret", within=10)
+        eventually(lambda: "raft-peer: TLS: connections with another secret" in caplog.text, "the client logs the secret", within=10)
+    assert "broken off" not in caplog.text
+
+
+def test_server_that_stops_during_a_handshake_is_counted_but_not_logged(tls, call, caplog):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        caller = call(listener.getsockname()[1], tls())
+        accepted, _ = listener.accept()
+    accepted.close()
+    eventually(lambda: caller.peer.counters().get("dials failed", 0) >= 5, "the client has tried again", within=10)
+    assert "broken off" not in caplog.text
+
+
 def test_tls_connection_to_a_plain_port_is_counted_and_logged_on_both_sides(tls, serve, call, caplog):
     server = serve()
     caller = call(server.port, tls())
     eventually(lambda: server.counters().get("TLS at a plain port", 0) >= 1, "the server counts it", within=10)
     eventually(lambda: caller.peer.counters().get("TLS: handshakes broken off", 0) >= 1, "the client counts it", within=10)
+    eventually(lambda: "check that it uses TLS" in caplog.text, "the client logs it once it repeats", within=10)
     assert caller.sessions.seen == []
     assert "set tls_enable to the same value" in caplog.text
     with pytest.raises(DialError, match="check that it uses TLS"):
