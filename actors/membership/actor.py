@@ -150,6 +150,10 @@ class MembershipActor(Actor[MembershipMessage]):
             reply.set(True)
         if not hasattr(self, "_dialler"):
             return
+        if hasattr(self, "_core"):
+            self._core.gossip_now(time.monotonic())  # the latest metadata may say that this node stops
+            for packet in self._core.take().packets:
+                self._transport.send(packet.ip, packet.port, packet.messages, packet.crc)
         self._transport.close()
         self._dialler.close()
         self._disk.close()

@@ -219,6 +219,11 @@ class MembershipCore:
         if self._next_reconnect <= now:
             self._reconnect(now)
 
+    def gossip_now(self, now: float) -> None:
+        """Send the waiting updates without regard to the interval."""
+        if self._out.updates:
+            self._gossip(now)
+
     def take(self) -> Effects:
         """Return everything to do since the last call."""
         return self._out.take()

@@ -5,11 +5,14 @@ All code runs in the supervisor's thread.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, Final
 
 import attrs
 
+from coterie.actors.membership.messages import Member
 from coterie.actors.messages import ElectionEnd, ElectionStart, Event, LeaderChanged, MemberEvent, MemberFailed, MemberLeave
+from coterie.actors.quorum.topology import META_STOPPING
 from coterie.actors.raft.messages import RaftView
 from coterie.transport.logs import Log
 
@@ -21,6 +24,9 @@ class Journal:
 
     The log line includes the reason if this node knows it. Changes are warnings, so that they show up without any configuration of logging.
     The state that a node finds when it starts does not count as a change.
+
+    Attributes:
+        members: As gossip knows them.
     """
 
     def __init__(self, me: str, log: Log) -> None:
@@ -28,6 +34,7 @@ class Journal:
         self._leader, self._term = "", 0  # the last known leader, and its term
         self._lost_at: float | None = None
         self._warned = False
+        self.members: tuple[Member, ...] = ()
         self._gone: set[str] = set()  # members that failed or left
         self._servers: dict[str, tuple[str, str]] | None = None  # the quorum as {server: (suffrage, address)}
         self._requests: dict[str, str] = {}  # {server: who asked for its next change}; the key "" stands for a change of the leader
@@ -52,7 +59,7 @@ class Journal:
         """
         if self._lost_at is not None and not self._warned and now - self._lost_at >= PATIENCE:
             self._warned = True
-            self._log.warning("no leader for %.0f s%s", now - self._lost_at, self._reason(raft))
+            self._log.warning("no leader for %.0f s%s", now - self._lost_at, self._stopped_voters(raft) or self._reason(raft))
         servers = {server.id: (server.suffrage, server.address) for server in raft.servers}
         before, self._servers = self._servers, servers or self._servers
         if before is None or not servers or servers == before:
@@ -84,11 +91,18 @@ class Journal:
             return ""
         return f": {reason}, requested by {by}" if by and self._leader == self._me else f": {reason}"
 
+    def _stopped_voters(self, raft: RaftView) -> str:
+        """Return why there is no leader if clean stops explain that, or else ""."""
+        if not (stopped := stopped_quorum(self.members, raft)):
+            return ""
+        return f": {', '.join(stopped)} {'has' if len(stopped) == 1 else 'have'} stopped, so writes wait for a quorum"
+
     def _member_changed(self, event: MemberEvent) -> None:
         member, address, fields = event.member_id, event.addr, _fields(event)
         if isinstance(event, MemberFailed):
             self._gone.add(member)
-            self._log.warning("member %s at %s failed: it does not answer gossip", member, address, extra=fields)
+            what = "has stopped" if member in _stopped(self.members) else "failed: it does not answer gossip"
+            self._log.warning("member %s at %s %s", member, address, what, extra=fields)
         elif isinstance(event, MemberLeave):
             self._gone.add(member)
             self._log.warning("member %s at %s left the cluster", member, address, extra=fields)
@@ -116,6 +130,17 @@ class Journal:
         elif raft.role != "leader" and raft.leader_id:
             text += f"; the log of the leader {raft.leader_id} says who requested this"
         self._log.warning("%s", text, extra={"server": server, "asked_by": by})
+
+
+def stopped_quorum(members: Iterable[Member], raft: RaftView) -> list[str]:
+    """Return the voters that have stopped cleanly, if the rest form no quorum."""
+    voters = {server.id for server in raft.servers if server.suffrage == "voter"}
+    stopped = sorted(voters & _stopped(members))
+    return stopped if 2 * len(stopped) >= len(voters) else []
+
+
+def _stopped(members: Iterable[Member]) -> set[str]:
+    return {member.id for member in members if META_STOPPING in member.meta}
 
 
 def _fields(event: Event) -> dict[str, Any]:

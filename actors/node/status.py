@@ -24,6 +24,7 @@ from coterie.actors.membership.messages import GetMembership, Member, Membership
 from coterie.actors.messages import ClusterStatus, JobStatus, MemberStatus, Status
 from coterie.actors.node import clocks
 from coterie.actors.node.actor_reports import ActorReporter
+from coterie.actors.node.events import stopped_quorum
 from coterie.actors.node.fitness import SICKNESSES, Cause, sick_members
 from coterie.actors.node.leader_probe import LeaderProbe, cut_off_members
 from coterie.actors.node.start import Components
@@ -323,7 +324,9 @@ class StatusReporter:
     def _check_leader(self, now: float) -> None:
         """Log once in each outage that an existing cluster has no leader."""
         observed = self._observed
-        if observed.topology.leader_id or not any(known_cluster(member.meta) for member in observed.membership.members):
+        members = observed.membership.members
+        is_planned = stopped_quorum(members, observed.raft)  # the journal says so, and nothing suggests a loss of data
+        if observed.topology.leader_id or is_planned or not any(known_cluster(member.meta) for member in members):
             self._log_leaderless_at = None
         elif self._log_leaderless_at is None:
             self._log_leaderless_at = now + LEADERLESS_PATIENCE

@@ -89,7 +89,7 @@ from coterie.actors.node.start import Components
 from coterie.actors.node.status import StatusReporter
 from coterie.actors.node.warnings import RECENT, RecentWarnings
 from coterie.actors.quorum.manager import QuorumManager
-from coterie.actors.quorum.topology import Observed, own_meta
+from coterie.actors.quorum.topology import META_STOPPING, Observed, own_meta
 from coterie.actors.raft.doubt import Outgrown
 from coterie.actors.raft.messages import GetRaftReport, GetRaftView, PeerSeen, RaftView, SetMayLead
 from coterie.actors.raft.ready import ElectionStarted
@@ -329,6 +329,7 @@ class Supervisor(Actor[SupervisorMessage]):
         if self._interpreter is not None:
             self._interpreter.stop()
         if self.started.error is None and self._fatal is None and self.takes_leave:
+            self._components.membership.send(SetMeta(self._meta | {META_STOPPING: "1"}))
             self._components.leave_gracefully(self._observed.raft, self.returns)
         self._components.close()
         presence.withdraw(cast(ClusterRef, self.ref).process)
@@ -617,6 +618,7 @@ class Supervisor(Actor[SupervisorMessage]):
         view, event = message
         self._observed.membership = view
         self._components.metrics.membership(view)
+        self._journal.members = view.members
         if event is not None and event.member.id != self.config.node_id:
             kind = _MEMBER_EVENTS[event.kind]
             self._emit(kind(time.time(), self._observed.topology.term, event.member.id, event.member.addr), news=event.kind != "update")

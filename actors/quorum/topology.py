@@ -30,6 +30,7 @@ META_LEADS = "leads"  # the term in which this member leads; missing if it does 
 META_UNFIT = "unfit"  # the fault of its host that keeps this member from serving
 META_DAMAGED = "damaged"  # this member has damaged files, even if it still serves
 META_PACE = "pace"  # the `Pace` of this member's disk, unless it is fast
+META_STOPPING = "stopping"  # this member has begun a clean stop; missing up to version 0.8.0
 META_DIRECTORY = "dir"  # the id of the data directory
 META_CLUSTER = "cluster"  # the cluster of this member's log: NO_CLUSTER, SOME_CLUSTER, or an id
 META_WANTS = "wants"  # this member wants to join the quorum; the value is a random token that it chooses when it starts
@@ -44,7 +45,7 @@ SOME_CLUSTER = "?"
 # Metadata that the roster does not contain.
 TRANSIENT = frozenset(
     {META_UNFIT, META_READS, META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES, META_CUT_OFF}
-    | {META_GROUP, META_SAW, META_CACHE, META_DAMAGED, META_PACE}
+    | {META_GROUP, META_SAW, META_CACHE, META_DAMAGED, META_PACE, META_STOPPING}
 )
 LIVE = ("alive", "suspect")
 
