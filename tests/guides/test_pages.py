@@ -10,12 +10,20 @@ import pytest
 
 from tests.guides.page import Block, blocks, runs
 from tests.guides.shell import ROOT, SERVERS, Shell, may_unshare
+from tests.support.alarms import alarms
 from tests.support.ports import documented_ports
 from tests.support.tutorial_ports import taken_port
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")), *sorted((ROOT / "examples").glob("*.md"))]
 RUNNING = [page for page in PAGES if any(map(runs, blocks(page)))]
 FIRST = ("README.md",)  # `make test` runs what newcomers read first, `make long` the other pages
+TUTORIAL = ROOT / "docs/start/tutorial.md"
+TUTORIAL_PRINTS = (
+    "Billing is ready",
+    r"(paying|settling) invoice-\d",
+    "INFO: .*",  # uvicorn
+    "the actor 'account' waits until the cluster answers: .*",  # if a busy machine starts slowly
+)
 LEFT_BEHIND = [Path(f"/tmp/cluster-n{number}") for number in (1, 2, 3)]  # by the walk by hand
 
 
@@ -54,7 +62,12 @@ def relative_name(page: Path) -> str:
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(
-    "page", [pytest.param(page, id=relative_name(page), marks=() if relative_name(page) in FIRST else pytest.mark.long) for page in RUNNING]
+    "page",
+    [
+        pytest.param(page, id=relative_name(page), marks=() if relative_name(page) in FIRST else pytest.mark.long)
+        for page in RUNNING
+        if page != TUTORIAL  # it has its own tests
+    ],
 )
 @pytest.mark.smoke
 def test_every_command_of_a_page_runs_as_written(tmp_path: Path, page: Path) -> None:
@@ -62,15 +75,33 @@ def test_every_command_of_a_page_runs_as_written(tmp_path: Path, page: Path) -> 
         run_page(tmp_path, page)
 
 
+@pytest.mark.long
+@pytest.mark.timeout(240)
+def test_the_tutorial_runs_and_logs_nothing_that_alarms(tmp_path: Path) -> None:
+    text, redirections = re.subn(r"> \$1\.log", ">> $1.log", TUTORIAL.read_text())  # keep the log of each earlier start
+    assert redirections
+    page = tmp_path / "tutorial.md"
+    page.write_text(text)
+    with documented_ports():
+        run_page(tmp_path, page)
+    killed = r"member \S+ at \S+ failed: .*", r"the node \S+ has restarted because its process \d+ ended without stopping: .*"
+    assert alarms(logs_in(tmp_path), *TUTORIAL_PRINTS, *killed) == []
+
+
+def logs_in(directory: Path) -> str:
+    return "\n".join(log.read_text() for log in (*directory.glob("*.log"), *directory.rglob("node.log")))
+
+
 def test_the_tutorial_runs_on_a_laptop(tmp_path: Path) -> None:
     """The rest starts many processes, so only `make long` runs the whole page."""
-    laptop, heading, rest = (ROOT / "docs/start/tutorial.md").read_text().partition("## 4. Run three replicas")
+    laptop, heading, rest = TUTORIAL.read_text().partition("## 4. Run three replicas")
     assert heading
     laptop += rest[rest.index("## 7. Use tasks") :]
     page = tmp_path / "tutorial.md"
     page.write_text(f"```console\n$ export COTERIE_TIMEOUT=60s\n```\n{laptop}")  # a busy machine may need more than the command's 3 s
     with documented_ports():
         run_page(tmp_path, page)
+    assert alarms(logs_in(tmp_path), *TUTORIAL_PRINTS) == []
 
 
 @pytest.mark.long

@@ -218,7 +218,9 @@ class Session(Actor[SessionMessage]):
                 self._connect()
             return None
         if isinstance(message, HandlerEnded):
-            if (ended := self.handlers.withdraw(message.number)) is not None:
+            ended = self.handlers.withdraw(message.number)
+            # coterie itself starts and stops the handler of a function or an actor. If records then wait, the node warns.
+            if ended is not None and ended.function is None:
                 self.log.warning("the handler actor %s has stopped; register another one", ended.ref.actor_class.__name__)
             return None
         if isinstance(message, RegisterHandler):

@@ -31,6 +31,7 @@ from coterie.actors.state.messages import DeliveryRules
 
 IDLE_TIME: Final = 60.0  # seconds after which an instance without messages stops
 MAX_IDLE: Final = 4096  # instances of one class. One with a large state counts several times
+LEAVE_WAIT: Final = 2.0  # seconds for the cluster to confirm the end of a worker without keys. The last replica has no quorum for that
 STATE_PER_INSTANCE: Final = 8192  # bytes
 
 
@@ -61,6 +62,7 @@ class KeyRunner(Tenure):
         self._weight = 0
         self._flush_is_planned = False
         self._stopping = 0  # jobs that call `on_stop`
+        self._leave_at = math.inf  # even if the cluster has not confirmed that
 
     def start(self) -> None:
         super().start()
@@ -99,22 +101,24 @@ class KeyRunner(Tenure):
         self._dispatch()
         worker.flush()
         self._dispatch()
-        if worker.committer.obstacle:
+        if worker.committer.obstacle and not (worker.lost or worker.has_finished):
             self.warn("store", f"can't store its work, and keeps trying: {worker.committer.obstacle}")
-        ends = bool(worker.lost) or worker.settled
+        if worker.has_finished:
+            self._leave_at = min(self._leave_at, clock.now() + LEAVE_WAIT)
+        ends = bool(worker.lost) or worker.settled or (worker.has_finished and clock.now() >= self._leave_at)
         evict_at = self._evict(math.inf if ends else clock.now())
         if worker.is_known and not self.offered.done:
             self.offered.set(None)
         if self.over.done:
             return
-        if worker.lost:
+        if worker.lost and not worker.has_finished:
             LOG.warning("the actor %r has lost its keys in this process, which stores nothing further: %s", self.offer.name, worker.lost)
         if worker.lost or (ends and not self._stopping):
             worker.lose("it has left")
             self._place.close()
             self.over.set(None)
         else:
-            self._wake_by(min(worker.wake_at, evict_at))
+            self._wake_by(min(worker.wake_at, evict_at, self._leave_at if worker.has_finished and not ends else math.inf))
 
     # -- calls ------------------------------------------------------------------------------------------------------------------
 

@@ -105,14 +105,16 @@ class NamedRunner(Tenure, Performer):
         turn = self._turn
         turn.flush()
         self.interrupt()
-        if turn.committer.obstacle:
+        # The last replica to stop may just have got the turn, and has no quorum that could confirm this.
+        has_finished = self.ended.done and not turn.has_unstored_work
+        if turn.committer.obstacle and not (turn.lost or has_finished):
             self.warn("store", f"can't store its work, and keeps trying: {turn.committer.obstacle}")
         if self._idle and self._instance is not None and (turn.phase is not TurnPhase.OPEN or self._may_call):
             self._idle = False
             self._instance.actor.actor_inbox.put(_WAKE)
         if self.over.done:
             return
-        if turn.lost:
+        if turn.lost and not has_finished:
             LOG.warning("the actor %r has lost its turn, and this instance stores nothing further: %s", self._name, turn.lost)
         if turn.lost or (self.ended.done and turn.settled):
             self.over.set(None)

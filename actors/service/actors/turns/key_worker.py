@@ -116,6 +116,7 @@ class KeyWorker:
         self.lost = ""
         self.needs_state = False
         self._closing = False
+        self._has_lost_keys = False
         self._is_paused = False
 
         self.turns: dict[str, KeyTurn] = {}
@@ -203,10 +204,16 @@ class KeyWorker:
 
     def lose(self, why: str) -> None:
         """Store nothing further. The cluster takes the keys back when the lock ends."""
+        self._has_lost_keys = not self.has_finished
         self.lost = self.lost or why
         self._later.clear()
         for turn in tuple(self.turns.values()):
             self._lose_turn(turn, why)
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether it is leaving, and has given all its keys back."""
+        return self._closing and not self.turns and not self._has_lost_keys
 
     @property
     def settled(self) -> bool:

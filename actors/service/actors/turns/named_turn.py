@@ -218,6 +218,15 @@ class NamedTurn(Turn):
         """Whether nothing is left to store."""
         return bool(self.lost) or (self._batch is None and self._storing is None)
 
+    @property
+    def has_unstored_work(self) -> bool:
+        """Whether more is left to store than the beginning of the turn, or its condition."""
+        return any(
+            batch.handled or batch.positions or batch.state is not None or batch.timers or batch.outputs or batch.waiters
+            for batch in (self._batch, self._storing)
+            if batch is not None
+        )
+
     def _commit(self) -> None:
         batch = self._storing or self._begin_storing()
         batch.revision.number = self._revision + 1  # its timers may arrive before its answer does

@@ -1,0 +1,23 @@
+"""Tells the log lines that alarm from those that only state a change of the cluster."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+# Without a configuration of logging, only warnings and errors appear, and they have no prefix.
+STATEMENTS: Final = (
+    r"coterie runs a single node for development in .*",
+    r"\S+ leads (again, )?in term \d+.*",  # a busy machine may cause an election at any time
+    r"member \S+ at \S+ (has stopped|is back|joined the cluster)",
+    r"\S+ at \S+ joined the quorum as a voter.*",
+    r"no leader for \d+ s: .* stopped, so writes wait for a quorum",
+    r"\S+ .*, asked by \S+: .*",  # the audit log
+    r"the disk of the .*",  # it may be slow on the machine of the test
+)
+
+
+def alarms(log: str, *expected: str) -> list[str]:
+    """Return the lines that are no plain statement, and match no pattern of `expected`."""
+    harmless = re.compile("|".join(f"(?:{pattern})" for pattern in (*STATEMENTS, *expected)))
+    return [line for line in log.splitlines() if line and not harmless.fullmatch(line)]
