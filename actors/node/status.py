@@ -89,6 +89,7 @@ RECHECK: Final = 1.0  # seconds between checks of this node's warnings while it 
 MAPS_NEARLY_FULL: Final = 0.8  # the share of their limit; the alert in deploy/prometheus has the same
 REPORT_TIMEOUT: Final = 2.0  # seconds for sending them
 LEADERLESS_PATIENCE: Final = 10.0  # seconds without a leader after which a node logs a warning
+STOPPED_PATIENCE: Final = 300.0  # further seconds if clean stops explain that, as in a deploy
 NO_LEADER_REMEDY: Final = (
     f"{RECOVER}. Otherwise start the voters that are down; if they run, a firewall or the network cuts this node off from them"
 )
@@ -302,6 +303,7 @@ class StatusReporter:
         self._replication = ReplicationView()  # from the latest check, without topics
         self._failed = False
         self._check_at = 0.0  # when to check this node's warnings
+        self._led_at = time.monotonic()  # when the node last knew a leader, or started
         self._log_leaderless_at: float | None = None  # None while the node needs no such warning, infinite once it is logged
         self._waiting: deque[tuple[float, Callable[[], None]]] = deque()  # (deadline, function that answers without the missing views)
 
@@ -325,14 +327,16 @@ class StatusReporter:
         """Log once in each outage that an existing cluster has no leader."""
         observed = self._observed
         members = observed.membership.members
-        is_planned = stopped_quorum(members, observed.raft)  # the journal says so, and nothing suggests a loss of data
+        if observed.topology.leader_id:
+            self._led_at = now
+        is_planned = now < self._led_at + STOPPED_PATIENCE and stopped_quorum(members, observed.raft)  # the journal says so
         if observed.topology.leader_id or is_planned or not any(known_cluster(member.meta) for member in members):
             self._log_leaderless_at = None
         elif self._log_leaderless_at is None:
             self._log_leaderless_at = now + LEADERLESS_PATIENCE
         elif now >= self._log_leaderless_at:
             self._log_leaderless_at = math.inf
-            self._log.warning("this node has known no leader for %g s. %s", LEADERLESS_PATIENCE, NO_LEADER_REMEDY)
+            self._log.warning("this node has known no leader for %.0f s. %s", now - self._led_at, NO_LEADER_REMEDY)
 
     def _probed(self) -> None:
         self.problems.set("leader_unreachable", self.probe.warning())
