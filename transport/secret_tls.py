@@ -124,7 +124,8 @@ class SecretTls(Tls):
         if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
             return TlsError(
                 "certificates refused",
-                "it sent no certificate: if it is a client of yours, give it the files of `coterie tls export`, or the secret for full access",
+                "it sent no certificate: if it is a client of yours, give it the files of `coterie tls export`, "
+                "which give full access unless the nodes have an auth_file",
             )
         found = super().explain(error)
         if found.reason == "plain connections refused":

@@ -212,6 +212,15 @@ def test_the_warning_about_another_secret_names_few_peers_and_ends() -> None:
     assert security.warnings("n1") == ()
 
 
+def test_the_advice_to_export_a_certificate_says_that_it_gives_full_access() -> None:
+    anonymous = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    anonymous.check_hostname, anonymous.verify_mode = False, ssl.CERT_NONE
+    client = SecretTls(OLD)
+    client.client = lambda: anonymous
+    with pytest.raises(TlsError, match=r"`coterie tls export`.*full access unless the nodes have an auth_file"):
+        handshake(node(), client)
+
+
 @pytest.mark.parametrize("name", ["n1", "Knoten 1", "10.0.0.1", "localhost", "n" * 128])
 def test_a_certificate_names_only_its_node(name: str) -> None:
     assert node_ids(handshake(node(name=name), SecretTls(OLD))) == {name}
