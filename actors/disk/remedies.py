@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Final
 
 RECOVER: Final = (
-    "If most voters have lost their data for good, stop all nodes, run `coterie recover DIRECTORY --alone` on the node with the latest "
-    'data, start that node first, and let the others join it (see "A lost quorum" in docs/operate/runbooks.md)'
+    "If at least half of the voters have lost their data for good, stop all nodes, run `coterie recover DIRECTORY --alone` on the node "
+    'with the latest data, start that node first, and let the others join it (see "A lost quorum" in docs/operate/runbooks.md)'
 )
 REPLACE: Final = (
     "If the others have a quorum, remove this server from the quorum, move its data directory (and its repl_buffer_dir) away, and join it "

@@ -139,13 +139,20 @@ def of_cluster(members: MembershipView, name: str) -> MembershipView:
 @pytest.mark.parametrize("state", ["alive", "failed"])
 def test_an_empty_node_of_a_cluster_without_a_leader_advises_recover_and_no_bootstrap(state: str) -> None:
     (warning,) = (text for text in status(RaftView(), of_cluster(gossip(n1="alive", n2=state), "n2")).warnings if "no quorum" in text)
-    assert "If most voters have lost their data for good, stop all nodes, run `coterie recover DIRECTORY --alone`" in warning
+    assert (
+        "If at least half of the voters have lost their data for good, stop all nodes, run `coterie recover DIRECTORY --alone`" in warning
+    )
     assert "bootstrap" not in warning
 
 
 def test_the_last_voter_advises_recover_before_it_suspects_a_firewall() -> None:
     warning = status(RaftView(term=3, servers=WELL.servers), gossip(n1="alive", n2="failed", n3="failed")).warnings[0]
     assert warning.index("lost their data for good") < warning.index("coterie recover") < warning.index("firewall")
+
+
+def test_the_advice_to_recover_covers_the_loss_of_one_of_two_voters() -> None:
+    warning = status(RaftView(term=3, servers=WELL.servers[:2]), gossip(n1="alive", n2="failed")).warnings[0]
+    assert "1 of 2 voters are alive (n1), 2 are needed. If at least half of the voters have lost their data for good" in warning
 
 
 @pytest.mark.parametrize(
