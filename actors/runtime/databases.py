@@ -20,7 +20,6 @@ from typing import Any, Final, TypeVar
 
 from coterie.actors.runtime import forks
 from coterie.actors.runtime.long_waits import BLOCKED_THREAD
-from coterie.actors.runtime.open_cursors import is_pooled
 from coterie.actors.runtime.query_threads import CallExecutor, QueryThreads, Upkeep
 from coterie.actors.runtime.query_watch import has_uncommitted_work, in_transaction
 from coterie.transport.logs import Log
@@ -227,14 +226,15 @@ def _tidy_shared_thread(with_cursors: set[Any]) -> None:
                 continue
             if connection not in with_cursors:
                 connection.close_if_unusable_or_obsolete()
-            elif connection.connection is not None and not connection.is_usable():
+            if connection.connection is not None and not connection.is_usable():
                 connection.close()
 
 
 def _return_to_pools(with_cursors: set[Any]) -> None:
-    for connection in filter(is_pooled, _connections()):
+    for connection in _connections():
         with _logging_failure(connection):
-            if connection not in with_cursors and not has_uncommitted_work(connection):
+            is_pooled = connection.settings_dict["OPTIONS"].get("pool")
+            if is_pooled and connection not in with_cursors and not has_uncommitted_work(connection):
                 connection.close()
 
 

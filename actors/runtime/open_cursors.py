@@ -1,7 +1,7 @@
 """Tracks the cursors that a call keeps open between its functions.
 
-Django reports a cursor only when it runs a statement. A pooled connection must not serve two owners, so there psycopg reports each new one.
-Elsewhere, a cursor whose connection has closed before its first statement gets a new connection.
+Django reports a cursor only when it runs a statement. So psycopg reports each new one, through its `cursor_factory`.
+With other drivers, a cursor whose connection has closed before its first statement gets a new connection.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from __future__ import annotations
 import sys
 import threading
 import weakref
-from collections.abc import Callable
-from typing import Any, Final
+from functools import cache
+from typing import Any, Final, cast
 
 
 class OpenCursors:
@@ -22,6 +22,9 @@ class OpenCursors:
     def add(self, cursor: Any, connection: Any) -> None:
         others = [(ref, owner) for ref, owner in self._entries if ref() is not cursor and _is_open(ref())]
         self._entries = [*others, (weakref.ref(cursor), connection)]
+
+    def __contains__(self, cursor: object) -> bool:
+        return any(ref() is cursor for ref, _ in self._entries)
 
     def connections(self) -> set[Any]:
         return {connection for ref, connection in self._entries if _is_open(ref())}
@@ -41,6 +44,9 @@ def before_statement(wrapper: Any) -> None:
     cursor = wrapper.cursor
     has_lost_connection = getattr(cursor, "connection", None) not in (None, wrapper.db.connection)
     if has_lost_connection and _is_open(cursor) and not getattr(cursor, "name", None):  # a named cursor lives in the server
+        if cursor in RUNNING.cursors:  # its session is gone, so the driver must refuse the statement
+            cursor.close()
+            return
         fresh = sys.modules["django.db"].connections[wrapper.db.alias].cursor()  # the call may have moved to another thread
         wrapper.cursor = fresh.cursor
         wrapper.db = fresh.db
@@ -50,29 +56,27 @@ def before_statement(wrapper: Any) -> None:
         RUNNING.cursors.add(wrapper, wrapper.db)
 
 
-def is_pooled(connection: Any) -> bool:
-    return bool(connection.settings_dict["OPTIONS"].get("pool"))
-
-
 def watch_new_cursors(connection: Any) -> None:
-    """Have psycopg report the cursors of a connection that has just left the pool."""
+    """Have psycopg report the cursors of a new or newly borrowed connection."""
     factory = getattr(connection.connection, "cursor_factory", None)
-    if factory is not None and not isinstance(factory, _NotingFactory):
-        connection.connection.cursor_factory = _NotingFactory(factory, connection.alias)
+    if isinstance(factory, type) and not issubclass(factory, _NotedCursor):
+        connection.connection.cursor_factory = _noted_class(cast(Any, factory), connection.alias)
 
 
-class _NotingFactory:
-    """A cursor factory for psycopg, which affects only query threads."""
+@cache
+def _noted_class(factory: type, alias: str) -> type:
+    return type(factory.__name__, (_NotedCursor, factory), {"_django_alias": alias})
 
-    def __init__(self, factory: Callable[..., object], alias: str) -> None:
-        self._factory = factory
-        self._alias = alias
 
-    def __call__(self, *args: object, **kwargs: object) -> object:
-        cursor = self._factory(*args, **kwargs)
+class _NotedCursor:
+    """A mixin for psycopg's cursor class, which affects only query threads."""
+
+    _django_alias: str
+
+    def __init__(self, *args: object, **kwargs: object) -> None:
+        super().__init__(*args, **kwargs)
         if RUNNING.cursors is not None:
-            RUNNING.cursors.add(cursor, sys.modules["django.db"].connections[self._alias])
-        return cursor
+            RUNNING.cursors.add(self, sys.modules["django.db"].connections[self._django_alias])
 
 
 def _is_open(cursor: Any) -> bool:

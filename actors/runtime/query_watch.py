@@ -16,7 +16,8 @@ from coterie.actors.runtime import forks, open_cursors
 from coterie.actors.runtime.arguments import warn_once
 
 LONGEST_TURN: Final = 5.0  # seconds after a write. The holder may be waiting for the next writer
-_BUSY_STATES: Final = (1, 2, 3)  # of libpq: in a statement, in a transaction, in a failed transaction
+_IN_STATEMENT: Final = 1  # a status of libpq
+_IN_TRANSACTION: Final = (2, 3)  # likewise: open, and failed
 _READS: Final = re.compile(r"[\s(]*SELECT\b", re.IGNORECASE)
 
 
@@ -61,23 +62,31 @@ forks.reset_after_fork(_TURNS.reset)
 
 
 def in_transaction(connection: Any) -> bool:
-    is_manual = connection.connection is not None and connection.autocommit != connection.settings_dict["AUTOCOMMIT"]
-    return bool(connection.in_atomic_block or is_manual)
+    """Tell whether the application has begun a transaction, even by raw SQL."""
+    if connection.in_atomic_block or connection.connection is None:
+        return bool(connection.in_atomic_block)
+    is_manual = connection.autocommit != connection.settings_dict["AUTOCOMMIT"]
+    return bool(is_manual or (connection.autocommit and _driver_in_transaction(connection)))
 
 
 def has_uncommitted_work(connection: Any) -> bool:
-    """Also see a transaction that Django doesn't manage, as after a raw `BEGIN`."""
-    if in_transaction(connection):
-        return True
-    driver = connection.connection
-    if driver is None:
-        return False
-    if (status := getattr(getattr(driver, "info", None), "transaction_status", None)) is not None:
-        return status in _BUSY_STATES
+    """Also see a running statement, and implicit transactions without autocommit."""
+    if connection.connection is None:
+        return bool(connection.in_atomic_block)
+    return in_transaction(connection) or _driver_in_transaction(connection) or _status(connection) == _IN_STATEMENT
+
+
+def _driver_in_transaction(connection: Any) -> bool:
+    if (status := _status(connection)) is not None:
+        return status in _IN_TRANSACTION
     if connection.vendor == "sqlite":
         with contextlib.suppress(connection.Database.Error):  # it is closed
-            return bool(driver.in_transaction)
+            return bool(getattr(connection.connection, "in_transaction", False))
     return not connection.autocommit
+
+
+def _status(connection: Any) -> int | None:
+    return getattr(getattr(connection.connection, "info", None), "transaction_status", None)
 
 
 class QueryWatch:
@@ -107,8 +116,7 @@ class QueryWatch:
     def _attach(self, connection: Any, **_: object) -> None:
         if threading.current_thread() is not self._thread:
             return
-        if open_cursors.is_pooled(connection):
-            open_cursors.watch_new_cursors(connection)
+        open_cursors.watch_new_cursors(connection)
         if self._execute in connection.execute_wrappers:
             return
         connection.execute_wrappers.insert(0, self._execute)  # the application's `with` block removes the last one

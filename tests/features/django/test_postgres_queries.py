@@ -267,3 +267,94 @@ def test_the_example_subscriptions_passes(port, pool):
     done = subprocess.run(command, cwd=ROOT, env=os.environ | variables, capture_output=True, text=True, timeout=PATIENCE, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "3 passed in" in done.stdout  # a database that stays in use would add a warning
+
+
+RAW_TRANSACTION = """
+@task
+async def write() -> None:
+    await Note.objects.acreate(pk=1)
+
+@task
+async def give_up() -> None:
+    await arun("begin; insert into shop_note values (2)")
+    await (await write.aenqueue()).aresult(20)
+    await arun("rollback")
+    await arun("begin; insert into shop_note values (3)")
+
+@task
+async def stay() -> None:
+    await Note.objects.acount()
+    await (await give_up.aenqueue()).aresult(20)
+    await Note.objects.acreate(pk=4)
+
+with cluster:
+    stay.enqueue().result(50)
+    print(sorted(Note.objects.filter(pk__gt=0).values_list("pk", flat=True)))
+"""
+
+
+@pytest.mark.parametrize("database", [POOL, {}], ids=["pool", "no pool"])
+def test_a_raw_transaction_takes_no_writes_of_other_calls(tmp_path, port, database):
+    assert run(tmp_path, port, RAW_TRANSACTION, database, QUERY_THREADS=1)[-1] == "[1, 4]"  # the pool logs its rollback first
+
+
+END_SESSION = """
+async def end_session():
+    pid = await arun("select pg_backend_pid()")
+    await asyncio.to_thread(lambda: (run(f"select pg_terminate_backend({pid}, 20000)", "other"), connections["other"].close()))
+"""
+
+USED_CURSOR = """
+@task
+async def read() -> None:
+    cursor = await sync_to_async(lambda: connection.cursor())()
+    await sync_to_async(cursor.execute)("set search_path to tenant")
+    await end_session()
+    await another_call()
+    try:
+        await sync_to_async(cursor.execute)("show search_path")
+        print(await sync_to_async(cursor.fetchall)())
+    except DatabaseError:
+        print("it fails")
+
+with cluster:
+    read.enqueue().result(50)
+"""
+
+
+@pytest.mark.parametrize("database", [POOL, {}], ids=["pool", "no pool"])
+def test_a_used_cursor_never_continues_in_another_session(tmp_path, port, database):
+    assert run(tmp_path, port, END_SESSION + USED_CURSOR, database, QUERY_THREADS=1)[-1] == "it fails"
+
+
+BROKEN = """
+@task
+async def stay() -> None:
+    await end_session()
+    print(await another_call() > 0)
+
+with cluster:
+    stay.enqueue().result(50)
+"""
+
+
+def test_an_overlapping_call_gets_no_broken_connection_without_health_checks(tmp_path, port):
+    assert run(tmp_path, port, END_SESSION + BROKEN, {"CONN_MAX_AGE": None}, QUERY_THREADS=1) == ["True"]
+
+
+NEW_CURSOR = """
+@task
+async def call() -> None:
+    cursor = await sync_to_async(lambda: connection.cursor())()
+    await another_call()
+    await sync_to_async(lambda: cursor.callproc("abs", [-1]))()
+    print(await sync_to_async(cursor.fetchall)(), isinstance(cursor.cursor, cursor.connection.cursor_factory))
+
+with cluster:
+    call.enqueue().result(50)
+"""
+
+
+@pytest.mark.parametrize("database", [POOL, {}], ids=["pool", "no pool"])
+def test_a_new_cursor_keeps_its_connection(tmp_path, port, database):
+    assert run(tmp_path, port, NEW_CURSOR, database, QUERY_THREADS=1) == ["[(1,)] True"]
