@@ -20,6 +20,7 @@ from typing import Any, Final, TypeVar
 
 from coterie.actors.runtime import forks
 from coterie.actors.runtime.long_waits import BLOCKED_THREAD
+from coterie.actors.runtime.open_cursors import OpenCursors
 from coterie.actors.runtime.query_threads import CallExecutor, QueryThreads, Upkeep
 from coterie.actors.runtime.query_watch import has_uncommitted_work, in_transaction
 from coterie.transport.logs import Log
@@ -233,9 +234,20 @@ def _tidy_shared_thread(with_cursors: set[Any]) -> None:
 def _return_to_pools(with_cursors: set[Any]) -> None:
     for connection in _connections():
         with _logging_failure(connection):
-            is_pooled = connection.settings_dict["OPTIONS"].get("pool")
-            if is_pooled and connection not in with_cursors and not has_uncommitted_work(connection):
+            if _is_pooled(connection) and connection not in with_cursors and not has_uncommitted_work(connection):
                 connection.close()
+
+
+def _end_pooled_cursors(cursors: OpenCursors) -> None:
+    """Close server-side cursors, which would go on reading from the pool's connection."""
+    for connection in filter(_is_pooled, _connections()):
+        for cursor in cursors.named(connection):
+            with contextlib.suppress(connection.Database.Error):  # the connection is broken, so the pool discards it
+                cursor.close()
+
+
+def _is_pooled(connection: Any) -> bool:
+    return bool(connection.settings_dict["OPTIONS"].get("pool"))
 
 
 @contextlib.contextmanager
@@ -274,6 +286,7 @@ _THREADS: Final = QueryThreads(
         tidy=close_old_connections,
         tidy_shared=_tidy_shared_thread,
         release=_return_to_pools,
+        end_cursors=_end_pooled_cursors,
         keep_open=_keep_open,
         in_transaction=_in_transaction,
         close=_close_query_thread,

@@ -29,6 +29,11 @@ class OpenCursors:
     def connections(self) -> set[Any]:
         return {connection for ref, connection in self._entries if _is_open(ref())}
 
+    def named(self, connection: Any) -> list[Any]:
+        """Return the cursors that live in the server of this connection."""
+        cursors = (ref() for ref, owner in self._entries if owner is connection)
+        return [cursor for cursor in cursors if getattr(cursor, "name", None)]
+
 
 class _Running(threading.local):
     cursors: OpenCursors | None = None

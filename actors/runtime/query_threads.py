@@ -37,6 +37,7 @@ class Upkeep(NamedTuple):
     tidy: Callable[[], None]  # before and after a call that has the thread to itself
     tidy_shared: Callable[[set[Any]], None]  # before and after any other call. It gets the connections with open cursors
     release: Callable[[set[Any]], None]  # after each function, with the same argument
+    end_cursors: Callable[[OpenCursors], None]  # before a call's cursors stop keeping their connections
     keep_open: Callable[[], AbstractContextManager[object]]  # around a function, while other calls use the connections
     in_transaction: Callable[[], bool]
     close: Callable[[], None]
@@ -173,6 +174,8 @@ class _Thread:
 
     def _clean_up_after(self, call: CallExecutor) -> None:
         if call in self._owners and self._upkeep.in_transaction():
+            for user in self._users:
+                self._upkeep.end_cursors(user.cursors)
             self._upkeep.close()
         with self._arrived:
             if call in self._owners and len(self._users) > 1 and self not in self._threads.shared:
@@ -181,6 +184,7 @@ class _Thread:
             self._threads.waiting.discard(call)
         if call in self._users:
             self._users.remove(call)
+            self._upkeep.end_cursors(call.cursors)
             self._tidy()
         else:
             self._upkeep.release(self._with_cursors())

@@ -358,3 +358,53 @@ with cluster:
 @pytest.mark.parametrize("database", [POOL, {}], ids=["pool", "no pool"])
 def test_a_new_cursor_keeps_its_connection(tmp_path, port, database):
     assert run(tmp_path, port, NEW_CURSOR, database, QUERY_THREADS=1) == ["[(1,)] True"]
+
+
+ENDED_ITERATOR = """
+from django.db import InterfaceError
+
+async def go_on(notes):
+    try:
+        print([note.pk async for note in notes])
+    except InterfaceError as error:
+        print(error)
+
+async def begin_reading():
+    notes = Note.objects.aiterator(chunk_size=1)
+    await anext(notes)
+    return notes
+
+may_go_on, has_ended, background = threading.Event(), threading.Event(), []
+
+async def read_later(notes):
+    await asyncio.to_thread(may_go_on.wait, 20)
+    await go_on(notes)
+    has_ended.set()
+
+@task
+async def leave_a_reader() -> None:
+    background.append(asyncio.ensure_future(read_later(await begin_reading())))
+
+@task
+async def leave_a_transaction() -> None:
+    await arun("begin")
+
+@task
+async def read() -> None:
+    notes = await begin_reading()
+    await (await leave_a_transaction.aenqueue()).aresult(20)
+    await another_call()
+    await go_on(notes)
+
+with cluster:
+    leave_a_reader.enqueue().result(50)
+    session.enqueue().result(50)
+    may_go_on.set()
+    has_ended.wait(20)
+    read.enqueue().result(50)
+"""
+
+
+def test_an_iterator_never_reads_from_a_connection_that_is_back_in_the_pool(tmp_path, port):
+    lines = run(tmp_path, port, ENDED_ITERATOR, POOL, QUERY_THREADS=1)
+    assert [line for line in lines if "rolling back" not in line] == ["the cursor is closed"] * 2
