@@ -13,6 +13,7 @@ for name in $replicas; do
   done
   if ! docker compose up --detach --wait --no-deps "$name"; then
     echo "$name is not ready with the new image, so the rollout stops. See: docker compose logs $name" >&2
+    echo "Until it is back, the cluster can lose no other replica. Build an image that works, and run this script again." >&2
     exit 1
   fi
 done

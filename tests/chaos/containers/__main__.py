@@ -9,6 +9,7 @@ It needs only Python and Docker. For a short run, name setups or steps: `python 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import shutil
 import signal
@@ -16,7 +17,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from tests.chaos.containers.orders import MayRepeat, Orders, wait_until
@@ -25,21 +26,29 @@ from tests.chaos.containers.stage import Failed, Stage
 STEPS = ("deploy", "up", "upgrade", "scale", "stop", "replace", "recover", "restore")
 
 
+@contextlib.contextmanager
+def replacing(stage: Stage, services: str = "") -> Iterator[None]:
+    """Make a new release. The block must replace each container of `services`, or of all services, and keep their number."""
+    old = stage.shell(f"docker compose ps --quiet {services}").split()
+    stage.new_release()
+    yield
+    new = stage.shell(f"docker compose ps --quiet {services}").split()
+    if len(new) != len(old) or set(new) & set(old):
+        raise Failed(f"the deploy must replace each container of {old}, but left {new}")
+
+
 def one_host(stage: Stage, steps: list[str]) -> None:
     stage.follow("one-host-start")
     orders = Orders(stage, 8000)
     orders.check_servers()
     if "deploy" in steps:
-        with orders.during("one host, deploy"):
-            stage.new_release()
+        with orders.during("one host, deploy"), replacing(stage, "web worker"):
             stage.follow("one-host-deploy")
     if "up" in steps:
-        with orders.during("one host, deploy with a plain up"):
-            stage.new_release()
+        with orders.during("one host, deploy with a plain up"), replacing(stage, "web worker"):
             stage.shell("docker build -f deploy/shop/Dockerfile -t shop . && docker compose up --detach --wait")
     if "upgrade" in steps:
-        with orders.during("one host, upgrade of the node"):
-            stage.new_release()
+        with orders.during("one host, upgrade of the node"), replacing(stage):
             stage.follow("one-host-upgrade")
     if "recover" in steps:
         with orders.during("one host, recover"):
@@ -58,13 +67,8 @@ def replicas(stage: Stage, steps: list[str]) -> None:
         with orders.during("replicas, more workers"):
             stage.follow("replicas-scale")
     if "deploy" in steps:
-        with orders.during("replicas, deploy"):
-            old = stage.shell("docker compose ps --quiet").split()
-            stage.new_release()
+        with orders.during("replicas, deploy"), replacing(stage):
             stage.follow("replicas-deploy")
-            new = stage.shell("docker compose ps --quiet").split()
-            if len(new) != len(old) or set(new) & set(old):
-                raise Failed(f"the deploy must replace each container of {old}, but left {new}")
     if "stop" in steps:
         with orders.during("replicas, stop of all", MayRepeat.TASKS_OF_REPLICAS):
             stage.follow("replicas-stop")
