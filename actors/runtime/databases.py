@@ -277,6 +277,11 @@ def _in_transaction() -> bool:
 
 def _close_query_thread() -> None:
     _drop_open_transactions()
+    for connection in _connections():
+        if connection.autocommit and in_transaction(connection) and not connection.allow_thread_sharing:  # after a raw `BEGIN`
+            LOG.error("a call left a transaction open on the database %r, so its changes are rolled back", connection.alias)
+            with contextlib.suppress(Exception):  # it is broken
+                connection.connection.rollback()  # `close` leaves a SQLite database in memory as it is
     close_old_connections(everything=True)
 
 

@@ -295,7 +295,7 @@ with cluster:
 
 @pytest.mark.parametrize("database", [POOL, {}], ids=["pool", "no pool"])
 def test_a_raw_transaction_takes_no_writes_of_other_calls(tmp_path, port, database):
-    assert run(tmp_path, port, RAW_TRANSACTION, database, QUERY_THREADS=1)[-1] == "[1, 4]"  # the pool logs its rollback first
+    assert run(tmp_path, port, RAW_TRANSACTION, database, QUERY_THREADS=1)[-1] == "[1, 4]"  # the rollback is logged first
 
 
 END_SESSION = """
@@ -407,4 +407,39 @@ with cluster:
 
 def test_an_iterator_never_reads_from_a_connection_that_is_back_in_the_pool(tmp_path, port):
     lines = run(tmp_path, port, ENDED_ITERATOR, POOL, QUERY_THREADS=1)
-    assert [line for line in lines if "rolling back" not in line] == ["the cursor is closed"] * 2
+    assert [line for line in lines if "rolled back" not in line] == ["the cursor is closed"] * 2
+
+
+LEFT_OPEN = """
+@task
+async def leave() -> None:
+    await arun("begin")
+    await Note.objects.acreate(pk=1)
+
+@task
+async def write() -> list[int]:
+    await Note.objects.acreate(pk=2)
+    await sync_to_async(lambda: connection.rollback())()
+    return [note.pk async for note in Note.objects.filter(pk__gt=0)]
+
+with cluster:
+    leave.enqueue().result(50)
+    print(write.enqueue().result(50))
+"""
+
+
+@pytest.mark.parametrize("in_memory", [False, True], ids=["PostgreSQL", "SQLite in memory"])
+def test_a_raw_transaction_that_is_left_open_is_rolled_back_with_an_error(tmp_path, port, in_memory):
+    program = LEFT_OPEN
+    if in_memory:  # Django never closes such a connection
+        program = (
+            """
+connections.settings["default"].update(ENGINE=local["ENGINE"], NAME="file:shop?mode=memory&cache=shared")
+del connections["default"]
+run("create table shop_note (id integer primary key)")
+"""
+            + program
+        )
+    *logged, stored = run(tmp_path, port, program, {"CONN_MAX_AGE": None}, QUERY_THREADS=1)
+    assert stored == "[2]"
+    assert "left a transaction open on the database 'default'" in "".join(logged)
