@@ -239,7 +239,7 @@ def _return_to_pools(with_cursors: set[Any]) -> None:
 
 
 def _end_pooled_cursors(cursors: OpenCursors) -> None:
-    """Close server-side cursors, which would go on reading from the pool's connection."""
+    """Close server-side cursors, which would keep using the pool's connection."""
     for connection in filter(_is_pooled, _connections()):
         for cursor in cursors.named(connection):
             with contextlib.suppress(connection.Database.Error):  # the connection is broken, so the pool discards it
