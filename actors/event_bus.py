@@ -33,8 +33,8 @@ from coterie.actors.messages import (
     Subscribe,
     to_seconds,
 )
+from coterie.actors.orm.databases import FreshConnections
 from coterie.actors.runtime import Actor, Crash
-from coterie.actors.runtime.databases import FreshConnections
 from coterie.actors.runtime.durations import Duration
 from coterie.proto.dead_letter import MAILBOX
 

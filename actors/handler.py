@@ -34,11 +34,11 @@ from coterie.actors.handler_messages import (
     RestoreCommands,
     SnapshotCommands,
 )
+from coterie.actors.host_process.annotations import written_signature
+from coterie.actors.host_process.overrides import calls_inherited, locks_taken, needs_no_arguments
 from coterie.actors.messages import DeadLetter, Each, StartAt
+from coterie.actors.orm.databases import FreshConnections
 from coterie.actors.runtime import Actor
-from coterie.actors.runtime.annotations import written_signature
-from coterie.actors.runtime.databases import FreshConnections
-from coterie.actors.runtime.overrides import calls_inherited, locks_taken, needs_no_arguments
 from coterie.actors.runtime.registry import InternalEntry
 from coterie.actors.state_file import StateFile
 from coterie.actors.told import Outcome, TellCollector

@@ -25,8 +25,9 @@ from pykka._envelope import Envelope
 from pykka.messages import ProxyGetAttr
 
 from coterie.actors.errors import AccessDenied, CoterieError, Indeterminate, InvalidRequest, PayloadTooLarge, VersionMismatch
+from coterie.actors.host_process import forks
 from coterie.actors.messages import Publish, PublishMany, Request
-from coterie.actors.runtime import LightFuture, Ref, clock, forks
+from coterie.actors.runtime import LightFuture, Ref, clock
 from coterie.transport.logs import Log
 
 TIMEOUT: Final = 600.0  # seconds for one attempt. It is long, because later publishes could overtake one that expires

@@ -21,9 +21,9 @@ from opentelemetry.trace import Link, Span, SpanContext, SpanKind, Status, Statu
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from coterie.actors.errors import loggable
+from coterie.actors.host_process.forks import reset_after_fork
 from coterie.actors.messages import Apply, Here, Join, Leave, Publish, Published, PublishMany, Read, TransferLeadership, Write
 from coterie.actors.runtime import LightFuture, Ref
-from coterie.actors.runtime.forks import reset_after_fork
 from coterie.transport.background import Background
 from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.logs import Log

@@ -11,6 +11,9 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
 from coterie.actors.config import Config
 from coterie.actors.config.development import apart_from_tests
 from coterie.actors.config.keywords import ConfigKeywords
+from coterie.actors.host_process import preloading
+from coterie.actors.host_process.forks import ProcessLock
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import (
     Acks,
     Applied,
@@ -40,10 +43,7 @@ from coterie.actors.messages import (
     TransferLeadership,
     Write,
 )
-from coterie.actors.runtime import preloading
 from coterie.actors.runtime.durations import Duration
-from coterie.actors.runtime.forks import ProcessLock
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.actors.calling.naming import Naming
 from coterie.actors.service.base import ClusterBase
 from coterie.actors.service.link import Link, first_call

@@ -22,7 +22,8 @@ from coterie.actors.errors import (
     InvalidRequest,
     LockLost,
 )
-from coterie.actors.runtime import LightFuture, Ref, forks
+from coterie.actors.host_process import forks
+from coterie.actors.runtime import LightFuture, Ref
 from coterie.actors.runtime.arguments import plain, warn_once
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.runtime.futures import succeeded

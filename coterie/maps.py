@@ -14,11 +14,11 @@ from typing import Any, Final, Generic, TypeVar, overload
 import msgpack
 
 from coterie.actors.errors import InvalidRequest, RevisionConflict, UndecodablePayload
+from coterie.actors.host_process.forks import ProcessLock, reset_after_fork
 from coterie.actors.messages import to_seconds
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import if_valid, plain, whole
 from coterie.actors.runtime.durations import Duration, seconds
-from coterie.actors.runtime.forks import ProcessLock, reset_after_fork
 from coterie.actors.service.futures import AsyncStream, resolved
 from coterie.actors.service.link import first_call
 from coterie.actors.service.link.batching import Batcher

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, TypeVar
 from uuid import UUID
 
 from coterie.actors.errors import CoterieError, InvalidRequest
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.management import actor_calls
 from coterie.actors.management.actor_calls import Call, Calls, Document, Progress
 from coterie.actors.messages.fields import as_handler_name
 from coterie.actors.messages.requests import Operate
 from coterie.actors.runtime.durations import Duration
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.actors.encoding.names import check_key
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.link import Link

@@ -22,7 +22,8 @@ import msgspec
 import pykka
 
 from coterie.actors.errors import InvalidRequest, Unreachable
-from coterie.actors.runtime import LightFuture, Ref, clock, forks
+from coterie.actors.host_process import forks
+from coterie.actors.runtime import LightFuture, Ref, clock
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Combiner

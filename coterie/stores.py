@@ -31,7 +31,8 @@ from coterie.actors.errors import (
     UndecodablePayload,
     Unreachable,
 )
-from coterie.actors.runtime import LightFuture, arguments, green
+from coterie.actors.host_process import green
+from coterie.actors.runtime import LightFuture, arguments
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.accepted import Write

@@ -37,9 +37,10 @@ from coterie.actors.config.environment import DEVELOPMENT_ID
 from coterie.actors.config.keywords import ConfigKeywords
 from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.handler import HandlerActor, ObjectHandler
+from coterie.actors.host_process import frozen_time
 from coterie.actors.messages import Applied, Published, PublishedMany, RegisterHandler
 from coterie.actors.messages.fields import to_seconds
-from coterie.actors.runtime import Ref, frozen_time
+from coterie.actors.runtime import Ref
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.service.actors.calling import held
 from coterie.actors.service.actors.calling.naming import Naming

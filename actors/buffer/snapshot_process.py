@@ -20,7 +20,7 @@ from typing import IO, Any, Final
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.lmdb_env import Identity
 from coterie.actors.errors import Overloaded
-from coterie.actors.runtime import green
+from coterie.actors.host_process import green
 
 START_PATIENCE: Final = 30.0  # seconds for the child's imports
 OPEN_PATIENCE: Final = 5.0  # seconds for which the buffer's writes may wait for the child

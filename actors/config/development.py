@@ -23,7 +23,7 @@ import attrs
 from coterie.actors.config import Config, project
 from coterie.actors.config.environment import DEVELOPMENT_DIRECTORY
 from coterie.actors.errors import BindFailed
-from coterie.actors.runtime import frames
+from coterie.actors.host_process import frames
 from coterie.transport.addresses import Address, parse_address
 from coterie.transport.errors import BindError
 from coterie.transport.escaping import escaped

@@ -18,11 +18,11 @@ import attrs
 
 from coterie.actors.config.hosts import parse_hosts
 from coterie.actors.errors import ConfigError
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Retention
 from coterie.actors.runtime import arguments
 from coterie.actors.runtime.arguments import if_valid, plain, trimmed, warn_once
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.proto.gossip_security import KEY_SIZES
 from coterie.proto.record_batch import MAX_NAME
 from coterie.transport.addresses import Address, format_address, is_ip, parse_address

@@ -17,7 +17,7 @@ from typing import Any, Final
 from coterie.actors.config import Config
 from coterie.actors.config.environment import DEVELOPMENT_DIRECTORY
 from coterie.actors.errors import ConfigError
-from coterie.actors.runtime import frames
+from coterie.actors.host_process import frames
 
 # Locks of open file descriptions: unlike `flock`, they can be tested without being taken. Unlike POSIX locks, they survive a fork.
 _SUPPORTED: Final = sys.platform == "linux"

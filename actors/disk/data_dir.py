@@ -30,8 +30,8 @@ from coterie.actors.disk.owners import give_back, refuse_shared
 from coterie.actors.disk.platform_files import names_in, paths_below
 from coterie.actors.disk.remedies import REPLACE
 from coterie.actors.errors import StorageError
+from coterie.actors.host_process.forks import reset_after_fork
 from coterie.actors.reserve import reserve_of
-from coterie.actors.runtime.forks import reset_after_fork
 
 FORMAT: Final = 1
 LOCK_FILE: Final = "LOCK"

@@ -12,7 +12,7 @@ from grpclib.config import Configuration
 from grpclib.encoding.base import CodecBase
 from grpclib.exceptions import GRPCError, StreamTerminatedError
 
-from coterie.actors.runtime.patches import patching
+from coterie.actors.host_process.patches import patching
 from coterie.transport.addresses import Address
 from coterie.transport.grpc_server import MAX_MESSAGE
 from coterie.transport.tls import Tls

@@ -21,10 +21,10 @@ import msgspec
 
 from coterie.actors.disk.lmdb_env import LmdbEnvironment
 from coterie.actors.errors import StorageError
+from coterie.actors.host_process import green
 from coterie.actors.maintenance.findings import Finding
 from coterie.actors.maintenance.live_steps import BUFFER, LOG, Answer, Position, Request
 from coterie.actors.maintenance.tree_check import finding_of_exit
-from coterie.actors.runtime import green
 
 STEP_SECONDS: Final = 0.1
 OPEN_PATIENCE: Final = 1.0  # seconds for which writes may wait for the child

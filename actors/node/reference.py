@@ -18,10 +18,11 @@ from coterie.actors.cache.actor import CacheMessage
 from coterie.actors.cache.messages import CacheChange, CacheRead
 from coterie.actors.delivery.commands import CommandsMessage
 from coterie.actors.errors import CoterieError, DeadlineExceeded
+from coterie.actors.host_process import forks
 from coterie.actors.messages import Apply, GetAddresses, GetFailure, Publish, PublishMany, Read
 from coterie.actors.node.messages import SupervisorMessage
 from coterie.actors.replication.publisher import PublisherMessage
-from coterie.actors.runtime import LightFuture, Ref, forks
+from coterie.actors.runtime import LightFuture, Ref
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.runtime.outage import Outage
 from coterie.actors.state.actor import StateMessage

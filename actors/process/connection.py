@@ -22,11 +22,12 @@ from typing import IO, Any, ClassVar, Final, cast
 from coterie.actors.cache.messages import CacheChange, CacheRead
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, PayloadTooLarge, describe
 from coterie.actors.handler_messages import Deliver, Delivered
+from coterie.actors.host_process import forks, green
 from coterie.actors.messages import Publish, Published
 from coterie.actors.process.codec import MAX_BYTES, Unreadable, decoder, encode, encoder
 from coterie.actors.process.messages import CallHandler
 from coterie.actors.replication.publish_run import PublishRun, RunReply
-from coterie.actors.runtime import LATER, LightFuture, forks, green
+from coterie.actors.runtime import LATER, LightFuture
 from coterie.transport.logs import Log
 from coterie.transport.stream import hang_up, limit_sends, send_all
 

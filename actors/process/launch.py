@@ -31,8 +31,8 @@ from coterie.actors.disk.crash_file import CrashFile
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.presence import RunningFile, describe_exit
 from coterie.actors.errors import BindFailed, ConfigError, CoterieError, StorageError, Unreachable
+from coterie.actors.host_process import forks, green, preloading
 from coterie.actors.process.codec import decode, encode
-from coterie.actors.runtime import forks, green, preloading
 from coterie.transport.logs import Log
 from coterie.transport.socket_paths import MAX_SOCKET_PATH, short_temporary_directory
 

@@ -16,11 +16,12 @@ import coterie.actors.gocluster  # noqa: F401 - plugs in support for nodes of go
 from coterie.actors.config import Config
 from coterie.actors.config.hosts import is_one_host, parse_hosts
 from coterie.actors.errors import BindFailed
+from coterie.actors.host_process import forks
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.node.replica import wait_for_own_name
 from coterie.actors.node.supervisor import Supervisor
-from coterie.actors.runtime import LightFuture, forks, run_in_thread
+from coterie.actors.runtime import LightFuture, run_in_thread
 from coterie.actors.runtime.actor import Crash
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.transport.addresses import parse_address
 
 

@@ -15,7 +15,7 @@ import attrs
 from opentelemetry import trace
 from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode
 
-from coterie.actors.runtime import forks
+from coterie.actors.host_process import forks
 from coterie.actors.tracing import TRACING
 from coterie.transport import logs
 from coterie.transport.quota import Quota

@@ -1,4 +1,4 @@
-"""The actor runtime: actors, references, futures, and parsers of arguments.
+"""Our extension of pykka: actors, references, futures, and parsers of arguments.
 
 The names below load on first use, because the command needs only the parsers, and starts faster without pykka.
 """

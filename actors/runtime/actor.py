@@ -18,10 +18,10 @@ import pykka
 from pykka import messages as pykka_messages
 
 from coterie.actors.errors import CoterieError, StorageError
-from coterie.actors.runtime import forks, green
+from coterie.actors.host_process import forks, green
+from coterie.actors.host_process.patches import patching, replace
 from coterie.actors.runtime.alias import Alias
 from coterie.actors.runtime.futures import LightFuture
-from coterie.actors.runtime.patches import patching, replace
 from coterie.actors.runtime.registry import InternalEntry
 from coterie.transport.logs import Log
 

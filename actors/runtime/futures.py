@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import pykka
 
-from coterie.actors.runtime import forks
-from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.host_process import forks
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime.long_waits import LONG_WAIT, notifier
 from coterie.transport.interruptions import is_interruption, raise_if_interrupted
 from coterie.transport.logs import Log

@@ -15,7 +15,7 @@ from collections.abc import Container
 from pathlib import Path
 from typing import Final
 
-from coterie.actors.runtime.forks import reset_after_fork
+from coterie.actors.host_process.forks import reset_after_fork
 
 FOLDER: Final = "processes"
 STOP: Final = ("", 0)  # stands for an attempt in `note_begun` and `has_begun`: the process has begun to stop gracefully

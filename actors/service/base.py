@@ -12,7 +12,7 @@ import attrs
 
 from coterie.actors.config import Config, check_names, project
 from coterie.actors.config.keywords import ConfigKeywords
-from coterie.actors.runtime import late_threads
+from coterie.actors.host_process import late_threads
 from coterie.actors.service import unstarted
 from coterie.actors.service.calls import shutdown
 from coterie.actors.service.decorators import Decorators

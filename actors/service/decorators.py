@@ -8,10 +8,10 @@ from datetime import timedelta, tzinfo
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Each, RegisterHandler, StartAt
 from coterie.actors.messages.fields import either
 from coterie.actors.runtime.durations import Duration
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.functions import Functions
 from coterie.actors.service.link import Link
 from coterie.actors.service.tasks.worker_settings import DEFAULT_QUEUE

@@ -19,9 +19,10 @@ import attrs
 from coterie.actors.config import Config
 from coterie.actors.config.development import apart_from_tests
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.host_process import forks, green, preloading
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import RegisterHandler
-from coterie.actors.runtime import Ref, forks, green, preloading
-from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.runtime import Ref
 from coterie.actors.service import unstarted
 from coterie.actors.service.calls import shutdown
 from coterie.actors.service.calls.loop import EventLoop

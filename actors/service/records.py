@@ -13,9 +13,9 @@ from typing import Any
 import attrs
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.messages.fields import is_one_record
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.functions import Functions
 
 

@@ -18,11 +18,12 @@ import pykka
 
 from coterie.actors.config import Config
 from coterie.actors.errors import CoterieError, InvalidRequest, describe
+from coterie.actors.host_process import forks
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import GetFailure, RegisterHandler
-from coterie.actors.runtime import Actor, LightFuture, Ref, forks, gather, run_in_thread
+from coterie.actors.runtime import Actor, LightFuture, Ref, gather, run_in_thread
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.runtime.futures import succeeded
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.calls import shutdown
 from coterie.actors.service.calls.loop import EventLoop
 from coterie.actors.service.link import Link, in_thread

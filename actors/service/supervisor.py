@@ -21,10 +21,11 @@ import coterie
 from coterie.actors import told
 from coterie.actors.config import Config
 from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, describe
+from coterie.actors.host_process import forks, green
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Publish, PublishMany, RegisterHandler, Request, Subscribe
-from coterie.actors.runtime import LightFuture, Ref, forks, gather, green, run_in_thread
+from coterie.actors.runtime import LightFuture, Ref, gather, run_in_thread
 from coterie.actors.runtime.futures import refused
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.runtime.outage import Outage
 from coterie.actors.service.actors.calling.naming import Naming
 from coterie.actors.service.calls.actor_call import warn_of_bypass

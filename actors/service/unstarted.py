@@ -14,7 +14,7 @@ import sys
 import threading
 from typing import Final
 
-from coterie.actors.runtime import forks, green
+from coterie.actors.host_process import forks, green
 
 # Not a `Log`: after monkey-patching, it would start its greenlet in the timer's thread, and all later records would be lost.
 LOG: Final = logging.getLogger("coterie.cluster")

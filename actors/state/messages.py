@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any, Final
 import attrs
 
 from coterie.actors.errors import CoterieError, PayloadTooLarge
+from coterie.actors.host_process import forks
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Apply, Consistency, Read, Request
-from coterie.actors.runtime import LightFuture, forks
-from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.runtime import LightFuture
 from coterie.actors.state import standing
 from coterie.proto.packing import pack
 

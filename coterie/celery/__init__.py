@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from celery import canvas, signals
 
-from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.runtime.patches import patching
+from coterie.actors.host_process.imports import IMPORTING
+from coterie.actors.host_process.patches import patching
 from coterie.entry_points import limits_url  # noqa: F401 - registers the URL
 from coterie.entry_points.celery_urls import first_url, names_coterie
 

@@ -17,8 +17,8 @@ import pykka
 from celery import beat
 
 from coterie.actors.errors import CoterieError, LockLost, LockTimeout
+from coterie.actors.host_process.patches import patching
 from coterie.actors.runtime import arguments, run_in_thread
-from coterie.actors.runtime.patches import patching
 from coterie.celery.last_runs import LastRuns, Schedule, fitted
 from coterie.celery.process import cluster, namespace
 from coterie.locks import Held

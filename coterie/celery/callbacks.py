@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from celery import states
 
-from coterie.actors.runtime import forks, green
+from coterie.actors.host_process import forks, green
 from coterie.celery.storage import Storage
 from coterie.stores import StoreWatch
 

@@ -21,7 +21,7 @@ from celery.utils.functional import _regen
 from kombu.exceptions import EncodeError
 
 from coterie.actors.errors import InvalidRequest, LockLost
-from coterie.actors.runtime.patches import patching
+from coterie.actors.host_process.patches import patching
 from coterie.actors.state.messages import random_id
 from coterie.celery.process import UNAVAILABLE
 from coterie.celery.resending import sent_once

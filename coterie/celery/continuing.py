@@ -19,7 +19,7 @@ from typing import Final, TypeVar
 from celery import current_app, signals
 
 from coterie.actors.errors import describe
-from coterie.actors.runtime.frame_names import expect
+from coterie.actors.host_process.frame_names import expect
 from coterie.actors.service.accepted import awaiting_outcomes
 from coterie.actors.state import standing
 from coterie.celery import stopping, time_limits

@@ -20,7 +20,8 @@ import pykka
 
 from coterie.actors.broadcasts.messages import MAX_MESSAGE
 from coterie.actors.errors import CoterieError, describe
-from coterie.actors.runtime import LightFuture, forks
+from coterie.actors.host_process import forks
+from coterie.actors.runtime import LightFuture
 from coterie.actors.state.messages import random_id
 from coterie.broadcasts import Listener
 from coterie.celery.envelope import Incoming

@@ -9,7 +9,7 @@ import sys
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
-from coterie.actors.runtime.frame_names import expect
+from coterie.actors.host_process.frame_names import expect
 
 _FIELDS: Final = "max_retries", "interval_start", "interval_step", "interval_max"
 _OF_CELERY: Final = 3, 0, 0.2, 1  # the default of `task_publish_retry_policy`

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from billiard.einfo import ExceptionInfo
 
-from coterie.actors.runtime.patches import patching
+from coterie.actors.host_process.patches import patching
 from coterie.celery import early_acks
 from coterie.celery.envelope import Incoming
 from coterie.queues import Message

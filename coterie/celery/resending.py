@@ -14,7 +14,7 @@ from typing import Final
 
 from celery import canvas
 
-from coterie.actors.runtime.patches import patching, replace
+from coterie.actors.host_process.patches import patching, replace
 
 _occasion: Final[contextvars.ContextVar[tuple[str, Counter[str]] | None]] = contextvars.ContextVar("occasion", default=None)
 _random_id: Final = getattr(canvas, "uuid", uuid.uuid4)

@@ -23,7 +23,7 @@ from typing import Any, Final
 from celery import signals
 from celery.exceptions import SoftTimeLimitExceeded
 
-from coterie.actors.runtime.patches import patching, replace
+from coterie.actors.host_process.patches import patching, replace
 from coterie.celery import pool_file
 
 LOG: Final = logging.getLogger("coterie.celery")

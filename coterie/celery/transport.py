@@ -17,7 +17,7 @@ from typing import Any, Final
 from kombu.transport import virtual
 
 import coterie
-from coterie.actors.runtime.patches import patching, replace
+from coterie.actors.host_process.patches import patching, replace
 from coterie.celery import continuing, outages, process
 from coterie.celery.channel import Channel
 from coterie.celery.options import Options

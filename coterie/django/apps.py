@@ -10,7 +10,7 @@ from django.apps import AppConfig
 from django.core import checks
 from django.utils.module_loading import autodiscover_modules, import_string
 
-from coterie.actors.runtime.databases import query_threads
+from coterie.actors.orm.databases import query_threads
 from coterie.django import asgiref_checks, cache_checks, celery_checks, servers, transactions
 from coterie.django.project import SWITCHES, cluster, our_backends, switch
 from coterie.entry_points.after_import import after_import

@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from coterie.actors.errors import PayloadTooLarge, RejectRecord, Retry, meaning
-from coterie.actors.runtime import forks
-from coterie.actors.runtime.databases import FreshConnections
+from coterie.actors.host_process import forks
+from coterie.actors.orm.databases import FreshConnections
 from coterie.actors.service.adapter import QueueAttempt, QueueTask
 from coterie.actors.service.calls.core import TaskOptions
 from coterie.actors.service.calls.hooks import Arguments

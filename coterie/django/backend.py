@@ -16,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
 from coterie.actors.errors import InvalidRequest, UnknownTask
-from coterie.actors.runtime.forks import ProcessLock
+from coterie.actors.host_process.forks import ProcessLock
 from coterie.actors.service import adapter
 from coterie.actors.service.calls.core import TaskOptions
 from coterie.actors.service.calls.run import CURRENT

@@ -26,9 +26,9 @@ from coterie.actors.cache.calls import Steps, checked_name
 from coterie.actors.cache.commands import Command
 from coterie.actors.cache.messages import COUNTS
 from coterie.actors.errors import ConfigError, CoterieError, InvalidRequest, PayloadTooLarge, VersionMismatch, describe
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.shared.cache_client import CacheClient, too_large
 from coterie.cluster import connector_of
 from coterie.django.cache_keys import Pattern, escaped, is_shortened, listable, stored_key

@@ -24,7 +24,8 @@ from django.core.exceptions import ImproperlyConfigured
 
 from coterie.actors.broadcasts.messages import MAX_MESSAGE, RESERVED, DiscardKept, SendToOne
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded, Unreachable, describe
-from coterie.actors.runtime import LightFuture, forks, run_in_thread
+from coterie.actors.host_process import forks
+from coterie.actors.runtime import LightFuture, run_in_thread
 from coterie.actors.runtime.arguments import whole
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.calls.actor_call import warn_of_bypass

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from django.test import runner
 
-from coterie.actors.runtime.frames import pytest_config
-from coterie.actors.runtime.patches import patching
+from coterie.actors.host_process.frames import pytest_config
+from coterie.actors.host_process.patches import patching
 
 BETWEEN_TESTS: Final[list[Callable[[], None]]] = []  # the resets of other adapters
 

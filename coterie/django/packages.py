@@ -18,7 +18,7 @@ import django
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from coterie.actors.runtime.frame_names import expect
+from coterie.actors.host_process.frame_names import expect
 
 BACKPORT: Final = "django_tasks"
 NAMES: Final = ("django.tasks", BACKPORT) if django.VERSION >= (6,) else (BACKPORT,)

@@ -20,8 +20,8 @@ from django.utils.module_loading import import_string
 from coterie.actors.config import Config
 from coterie.actors.config.environment import DEVELOPMENT_DIRECTORY, DEVELOPMENT_ID
 from coterie.actors.errors import ConfigError, CoterieError
-from coterie.actors.runtime.databases import QUERY_THREADS
-from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.host_process.imports import IMPORTING
+from coterie.actors.orm.databases import QUERY_THREADS
 from coterie.actors.service.actors.calling import held
 from coterie.actors.service.functions import Functions
 from coterie.actors.service.tasks import deferred, eager_mode

@@ -25,8 +25,9 @@ from django.core.management.commands import runserver
 from django.core.signals import request_started
 
 from coterie.actors.errors import CoterieError, describe
-from coterie.actors.runtime import LightFuture, forks
-from coterie.actors.runtime.patches import patching
+from coterie.actors.host_process import forks
+from coterie.actors.host_process.patches import patching
+from coterie.actors.runtime import LightFuture
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.link import ending
 from coterie.django import surroundings

@@ -12,8 +12,8 @@ import os
 import sys
 from typing import Final
 
-from coterie.actors.runtime.frame_names import expect
-from coterie.actors.runtime.frames import frames_of, in_test_runner
+from coterie.actors.host_process.frame_names import expect
+from coterie.actors.host_process.frames import frames_of, in_test_runner
 
 _TEST_COMMANDS: Final = (["test"], ["testserver"])
 _BUILD_COMMANDS: Final = (["collectstatic"], ["compress"], ["compilemessages"])

@@ -18,7 +18,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from coterie.actors.errors import BatchFailed, Indeterminate, InvalidRequest, describe
-from coterie.actors.runtime.patches import patching
+from coterie.actors.host_process.patches import patching
 from coterie.actors.service.actors.calling import held
 from coterie.actors.service.actors.calling.held import HeldTell
 from coterie.actors.service.tasks import deferred

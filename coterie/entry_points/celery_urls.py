@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterable
 from typing import Any, Final
 
-from coterie.actors.runtime.patches import patching
+from coterie.actors.host_process.patches import patching
 from coterie.entry_points.after_import import after_import
 
 _SETTINGS: Final = ("broker_url", "broker_read_url", "broker_write_url", "result_backend")

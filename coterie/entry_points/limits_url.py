@@ -8,7 +8,7 @@ from __future__ import annotations
 import importlib
 from typing import Any
 
-from coterie.actors.runtime.patches import patching
+from coterie.actors.host_process.patches import patching
 from coterie.entry_points.after_import import after_import
 
 

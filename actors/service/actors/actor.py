@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from abc import ABCMeta as WithoutABC
     from typing import Generic
 else:
-    from coterie.actors.runtime.annotations import Parameterized as Generic
-    from coterie.actors.runtime.annotations import WithoutABC
+    from coterie.actors.host_process.annotations import Parameterized as Generic
+    from coterie.actors.host_process.annotations import WithoutABC
 
 S = TypeVar("S")
 

@@ -12,8 +12,8 @@ import attrs
 import pykka
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.host_process.annotations import written_signature
 from coterie.actors.messages import RegisterHandler, StartAt
-from coterie.actors.runtime.annotations import written_signature
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.service.actors.actor import AsyncClusterActor, StatefulActor
 from coterie.actors.service.actors.encoding.codec import ANY_JSON, Classes

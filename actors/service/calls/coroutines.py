@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from coterie.actors.errors import describe
-from coterie.actors.runtime import forks
+from coterie.actors.host_process import forks
 from coterie.actors.service.calls.green_loops import private_loop
 from coterie.actors.service.calls.interruptions import Began, LoopEnded
 

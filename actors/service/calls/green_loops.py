@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from coterie.actors.runtime import green
+from coterie.actors.host_process import green
 
 
 class _Tracer:

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from coterie.actors.runtime import forks
+from coterie.actors.host_process import forks
 from coterie.transport.logs import Log
 
 PAUSE: Final = 0.05  # seconds between two measurements

@@ -13,8 +13,8 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from coterie.actors import told
-from coterie.actors.runtime.databases import FreshConnections, like_a_request
-from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.host_process.imports import IMPORTING
+from coterie.actors.orm.databases import FreshConnections, like_a_request
 from coterie.actors.service.calls.interruptions import Began
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
-from coterie.actors.runtime import forks, green
-from coterie.actors.runtime.databases import close_old_connections
+from coterie.actors.host_process import forks, green
+from coterie.actors.orm.databases import close_old_connections
 from coterie.actors.service.calls.core import UNSTARTED, Call, Ending, Execution
 from coterie.actors.service.calls.hogs import HogWatch
 from coterie.actors.service.calls.loop import EventLoop

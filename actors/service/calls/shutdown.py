@@ -19,8 +19,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Protocol
 
-from coterie.actors.runtime import forks, late_threads, run_in_thread
-from coterie.actors.runtime.patches import patching
+from coterie.actors.host_process import forks, late_threads
+from coterie.actors.host_process.patches import patching
+from coterie.actors.runtime import run_in_thread
 from coterie.actors.service.link import ending, masters
 
 JOIN_PATIENCE: Final = 5.0  # seconds that the hand-over waits for the threads that Python joins, which may work for a function

@@ -17,7 +17,7 @@ from types import FunctionType
 from typing import Final, ForwardRef, cast
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.runtime.annotations import written_signature
+from coterie.actors.host_process.annotations import written_signature
 from coterie.actors.service.calls import wrappers
 
 _VARIABLE: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)

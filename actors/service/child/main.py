@@ -23,7 +23,8 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from coterie.actors.errors import InvalidRequest, describe
-from coterie.actors.runtime import clock, forks, green
+from coterie.actors.host_process import forks, green
+from coterie.actors.runtime import clock
 from coterie.actors.service.calls.core import Ending
 from coterie.actors.service.child.loader import Loader
 from coterie.actors.service.holder import Flag, Item

@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 import pykka
 
 from coterie.actors.errors import Indeterminate, SessionExpired, VersionMismatch
-from coterie.actors.runtime import LightFuture, forks
+from coterie.actors.host_process import forks
+from coterie.actors.runtime import LightFuture
 from coterie.actors.service.link import Link
 from coterie.actors.state.commands import Command, encode
 from coterie.actors.state.messages import MAX_BATCH, MAX_BATCH_BYTES, StateCommand, outcomes_of, request_encoded

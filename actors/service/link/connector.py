@@ -17,9 +17,10 @@ import pykka
 from coterie.actors.cache.calls import NODE_DOWN
 from coterie.actors.config import Config
 from coterie.actors.errors import Indeterminate, NoQuorum, Unreachable, describe
-from coterie.actors.runtime import LightFuture, clock, forks, run_in_thread
+from coterie.actors.host_process import forks
+from coterie.actors.host_process.imports import IMPORTING
+from coterie.actors.runtime import LightFuture, clock, run_in_thread
 from coterie.actors.runtime.arguments import warn_once
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.runtime.outage import PROBE_TIMEOUT, Outage
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.first_call import LEAST_WAIT

@@ -17,10 +17,11 @@ import pykka
 from coterie import __version__
 from coterie.actors.config.hosts import Host, parse_hosts
 from coterie.actors.errors import AccessDenied, CoterieError, NoQuorum, Unreachable, VersionMismatch
+from coterie.actors.host_process import green
 from coterie.actors.process.connection import Connection, Unanswered
 from coterie.actors.process.messages import ClientHello, ClientWelcome
 from coterie.actors.process.remote_connection import PROTOCOL, RemoteConnection
-from coterie.actors.runtime import LightFuture, green, run_in_thread
+from coterie.actors.runtime import LightFuture, run_in_thread
 from coterie.transport.addresses import Address
 from coterie.transport.errors import DialError, TlsError
 from coterie.transport.stream import dial

@@ -17,8 +17,8 @@ from typing import Final
 
 from coterie.actors.config import Config, development
 from coterie.actors.errors import CoterieError
-from coterie.actors.runtime import forks
-from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.host_process import forks
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.service.link import masters
 
 ANSWER_TIMEOUT: Final = 10.0  # seconds for a node to say whether it stops

@@ -20,6 +20,7 @@ from coterie.actors.errors import (
     StorageError,
     Unreachable,
 )
+from coterie.actors.host_process import green
 from coterie.actors.process.attendance import own_unit
 from coterie.actors.process.connection import Connection, DirectConnection
 from coterie.actors.process.launch import OUTPUT, RETRY_PAUSE, Launcher, connect, lock_directory, node_settings, unlock
@@ -30,7 +31,7 @@ from coterie.actors.process.messages import (
     Restart,
     Welcome,
 )
-from coterie.actors.runtime import LightFuture, green, presence, run_in_thread
+from coterie.actors.runtime import LightFuture, presence, run_in_thread
 from coterie.actors.service.link import child_role, ending, masters
 from coterie.actors.service.link.asking import STOP_TIMEOUT, ask_node
 from coterie.actors.service.link.requests import ANSWER_PATIENCE

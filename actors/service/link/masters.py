@@ -13,8 +13,8 @@ import time
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from coterie.actors.runtime import forks, frame_names, preloading
-from coterie.actors.runtime.frames import frames_of
+from coterie.actors.host_process import forks, frame_names, preloading
+from coterie.actors.host_process.frames import frames_of
 
 MASTER_PATIENCE: Final = 3.0  # seconds for a master to react to a signal
 POLL: Final = 0.02  # seconds

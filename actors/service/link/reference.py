@@ -21,14 +21,15 @@ from coterie.actors.errors import (
     DeadlineExceeded,
 )
 from coterie.actors.event_bus import Callbacks
+from coterie.actors.host_process import forks
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import (
     GetFailure,
     Request,
 )
 from coterie.actors.process.launch import with_absolute_paths
-from coterie.actors.runtime import LightFuture, Ref, forks, run_in_thread
+from coterie.actors.runtime import LightFuture, Ref, run_in_thread
 from coterie.actors.runtime.futures import succeeded
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.runtime.outage import Outage
 from coterie.actors.service.link import Link, innermost
 from coterie.actors.service.link.local import LocalRoute

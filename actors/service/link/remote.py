@@ -21,11 +21,11 @@ import pykka
 
 from coterie.actors.config import client_token, open_client_tls
 from coterie.actors.errors import CoterieError, NoQuorum, Unreachable
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.process.connection import Connection
 from coterie.actors.process.messages import Attach, Heartbeat, Leaving
 from coterie.actors.process.remote_connection import HEARTBEAT, OVERDUE, SILENCE
 from coterie.actors.runtime import LightFuture, clock, run_in_thread
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link.dialling import Dialler, Found, close_unused
 from coterie.actors.service.link.requests import ANSWER_PATIENCE
 from coterie.actors.service.link.session import Session

@@ -16,9 +16,9 @@ from coterie.actors.disk import address_space, reservation
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import ConfigError, CoterieError, Unreachable
+from coterie.actors.host_process import forks, frozen_time, green, late_threads
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import GetFailure, Status
-from coterie.actors.runtime import forks, frozen_time, green, late_threads
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.link import Link, child_role, innermost, users
 
 RETRY_PAUSE: Final = 0.1  # seconds

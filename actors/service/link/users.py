@@ -16,8 +16,8 @@ from coterie.actors.config.hosts import is_one_host
 from coterie.actors.disk import owners
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import StorageError
-from coterie.actors.runtime import frames
-from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.host_process import frames
+from coterie.actors.host_process.imports import IMPORTING
 
 # A process that one of these has called is the service itself, and no command beside it.
 _SERVICES: Final = (

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, Union, g
 
 import attrs
 
-from coterie.actors.runtime.annotations import written_annotations
+from coterie.actors.host_process.annotations import written_annotations
 
 
 class Open:

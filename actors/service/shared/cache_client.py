@@ -30,7 +30,8 @@ from coterie.actors.errors import (
     Unreachable,
     VersionMismatch,
 )
-from coterie.actors.runtime import clock, forks
+from coterie.actors.host_process import forks
+from coterie.actors.runtime import clock
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.connector import Connector, in_task

@@ -11,8 +11,8 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Final, NamedTuple
 
+from coterie.actors.host_process.forks import ProcessLock, reset_after_fork
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
-from coterie.actors.runtime.forks import ProcessLock, reset_after_fork
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.link import Link, first_call
 from coterie.actors.service.shared.lock_requests import LockItem, LockRequests

@@ -29,8 +29,9 @@ from coterie.actors.broadcasts.messages import (
     too_old,
 )
 from coterie.actors.errors import CoterieError, InvalidRequest
+from coterie.actors.host_process import forks
 from coterie.actors.messages import Request
-from coterie.actors.runtime import LightFuture, forks
+from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.service.futures import waker, waking_together

@@ -18,7 +18,8 @@ from typing import Final
 import msgpack
 
 from coterie.actors.errors import UNFIT, InvalidRequest, LockTimeout, NoQuorum, VersionMismatch
-from coterie.actors.runtime import clock, forks
+from coterie.actors.host_process import forks
+from coterie.actors.runtime import clock
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.service.link import Link
 from coterie.actors.service.shared.keeper import LeaveLock, Locks, Take, TaskLock

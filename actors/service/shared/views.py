@@ -12,8 +12,9 @@ from typing import Any, Final, Generic, Self, TypeVar, overload
 import attrs
 
 from coterie.actors.errors import UndecodablePayload
+from coterie.actors.host_process import forks
 from coterie.actors.messages import to_seconds
-from coterie.actors.runtime import clock, forks
+from coterie.actors.runtime import clock
 from coterie.actors.runtime.durations import Duration
 
 T = TypeVar("T")

@@ -16,8 +16,9 @@ from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, TypeVar
 
 from coterie.actors.errors import BatchFailed, Indeterminate, InvalidRequest, Overloaded, UnknownTask, VersionMismatch, describe
-from coterie.actors.runtime import LightFuture, forks, gather
-from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.host_process import forks
+from coterie.actors.host_process.imports import IMPORTING
+from coterie.actors.runtime import LightFuture, gather
 from coterie.actors.service.calls.run import CURRENT
 from coterie.actors.service.link import Link, batching
 from coterie.actors.state import commands

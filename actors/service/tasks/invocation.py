@@ -17,8 +17,8 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 
 from coterie.actors.errors import CoterieError, RejectRecord, Retry, RunLost, UndecodablePayload, describe, meaning
-from coterie.actors.runtime import forks
-from coterie.actors.runtime.databases import FreshConnections, like_a_request
+from coterie.actors.host_process import forks
+from coterie.actors.orm.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.service.calls import hooks, signals
 from coterie.actors.service.calls.core import Call, Ending

@@ -17,7 +17,8 @@ from uuid import UUID
 
 from coterie import deprecated
 from coterie.actors.errors import InvalidRequest, Retry
-from coterie.actors.runtime import clock, frozen_time
+from coterie.actors.host_process import frozen_time
+from coterie.actors.runtime import clock
 from coterie.actors.runtime.arguments import plain, switch
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.service.calls import notes, wrappers

@@ -14,9 +14,9 @@ import pykka
 
 from coterie.actors import errors
 from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded, TaskTimeout, describe
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.calls.run import CURRENT
 from coterie.actors.service.link import Link, first_call
 from coterie.actors.service.tasks import deferred, eager_mode, waits

@@ -19,8 +19,8 @@ import pykka
 from coterie.actors.errors import CoterieError, LockLost
 from coterie.actors.handler import HandlerActor, Record
 from coterie.actors.handler_messages import Deliver, Delivered, GetTurn
+from coterie.actors.host_process import forks
 from coterie.actors.messages import DeadLetter
-from coterie.actors.runtime import forks
 from coterie.actors.service.link import Link
 from coterie.actors.service.shared.keeper import Confirm, LeaveLock, Locks, Take, TaskLock
 from coterie.actors.service.topics.function import TopicFunction

@@ -14,9 +14,9 @@ from typing import Any, Final, Literal, cast, get_args, get_origin
 from coterie.actors.errors import InvalidRequest, RejectRecord, UndecodablePayload, meaning
 from coterie.actors.handler import Record
 from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import DeadLetter, Each, StartAt
 from coterie.actors.runtime.arguments import plain
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.calls.annotations import Annotations, UnresolvedAnnotation
 from coterie.actors.service.calls.interruptions import Began
 from coterie.actors.service.calls.loop import EventLoop

@@ -185,7 +185,8 @@ def test_a_waiting_thread_keeps_its_connection_and_the_cursors_of_others(tmp_pat
 
 CROWD = """
 import logging
-from coterie.actors.runtime import LightFuture, query_threads
+from coterie.actors.orm import query_threads
+from coterie.actors.runtime import LightFuture
 
 query_threads.MAX_RESERVED = 2
 warned = LightFuture()
@@ -209,7 +210,7 @@ def test_waiting_functions_get_a_bounded_number_of_threads(tmp_path):
 
 
 JAM = """
-from coterie.actors.runtime import query_threads, query_watch
+from coterie.actors.orm import query_threads, query_watch
 
 query_threads.MAX_RESERVED = 1
 query_threads.LONGEST_JAM = query_watch.LONGEST_TURN = 0.1
@@ -263,7 +264,7 @@ def test_a_wait_inside_async_to_sync_does_not_block_its_callee(tmp_path):
 
 CALLERS = """
 from coterie import AsyncClusterActor
-from coterie.actors.runtime import query_threads
+from coterie.actors.orm import query_threads
 
 query_threads.MAX_RESERVED = 1
 query_threads.LONGEST_JAM = 3600
@@ -298,7 +299,8 @@ def test_a_callee_passes_the_callers_that_wait_for_a_thread(tmp_path):
 
 
 FUNCTIONS = """
-from coterie.actors.runtime import LightFuture, query_threads
+from coterie.actors.orm import query_threads
+from coterie.actors.runtime import LightFuture
 
 query_threads.MAX_RESERVED = 1
 query_threads.LONGEST_JAM = 3600
@@ -373,7 +375,7 @@ def test_the_threads_that_a_long_call_had_to_leave_are_used_again(tmp_path):
 TURNS = """
 import types
 from django.db import transaction
-from coterie.actors.runtime import query_watch
+from coterie.actors.orm import query_watch
 
 now = 0
 has_written = threading.Event()

@@ -97,7 +97,7 @@ def test_an_unstarted_cluster_leaves_the_interpreter_alone(tmp_path: Path) -> No
 import atexit, sys, threading
 shutdown = threading._shutdown
 atexit.register(lambda: print("ctypes" in sys.modules, threading._shutdown is shutdown))
-from coterie.actors.runtime import late_threads
+from coterie.actors.host_process import late_threads
 late_threads.REFUSES_THREADS = True  # as on Python 3.12.1
 """
     assert output_of(tmp_path, "-c", start + UNSTARTED) == "False True\n"
@@ -106,7 +106,7 @@ late_threads.REFUSES_THREADS = True  # as on Python 3.12.1
 def test_a_thread_that_outlives_the_main_one_can_start_threads_for_a_cluster(tmp_path: Path) -> None:
     start = """
 import sys, threading
-from coterie.actors.runtime import late_threads
+from coterie.actors.host_process import late_threads
 late_threads.REFUSES_THREADS = True  # as on Python 3.12.1
 """
     serve = """

@@ -11,7 +11,8 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from coterie.actors.errors import InvalidRequest, Overloaded
-from coterie.actors.runtime import LightFuture, forks, gather
+from coterie.actors.host_process import forks
+from coterie.actors.runtime import LightFuture, gather
 from coterie.actors.service.calls.actor_call import CURRENT_CALL
 from coterie.actors.service.calls.run import CURRENT
 from coterie.transport.interruptions import is_interruption

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Any, overload
 
-from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.host_process.imports import IMPORTING
 
 if TYPE_CHECKING:
     from uuid import UUID

@@ -14,7 +14,8 @@ from typing import Final
 
 import pykka
 
-from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock, forks
+from coterie.actors.host_process import forks
+from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.actors.service.actors.calling.mailer import Call, Mailer, settle
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.link import Link, in_thread

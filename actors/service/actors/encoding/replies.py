@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 import pykka
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
-from coterie.actors.runtime.annotations import written_annotations
+from coterie.actors.host_process.annotations import written_annotations
 from coterie.actors.service.actors.encoding.codec import Classes
 from coterie.actors.service.actors.encoding.methods import MethodCall, method_of
 from coterie.actors.service.calls.annotations import RESULT, Annotations

@@ -17,7 +17,8 @@ import pykka
 from pykka.messages import _ActorStop
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.runtime import LightFuture, green
+from coterie.actors.host_process import green
+from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.turns.asks import Asked
 from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change
 from coterie.actors.state.actors.commands import Output, TimerChange

@@ -14,12 +14,12 @@ from uuid import UUID
 import pykka
 
 from coterie.actors.errors import DeadlineExceeded, InvalidRequest
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Publish, PublishMany, Request, Subscribe
 from coterie.actors.messages.fields import as_actor_name, to_seconds
 from coterie.actors.replication.publish_checks import check_name, check_timeout
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import Duration
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.actors.encoding.digests import meaning_of
 from coterie.actors.service.actors.encoding.methods import read_call
 from coterie.actors.service.actors.encoding.mistakes import no_attribute

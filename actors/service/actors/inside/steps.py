@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any
 from opentelemetry.trace import SpanKind
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
+from coterie.actors.host_process import forks
+from coterie.actors.orm.databases import FreshConnections
 from coterie.actors.replication.publish_checks import check_name
-from coterie.actors.runtime import LightFuture, forks
-from coterie.actors.runtime.databases import FreshConnections
+from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.encoding.failures import unstorable
 from coterie.actors.service.actors.encoding.methods import never_awaited
 from coterie.actors.service.actors.encoding.replies import results_of, warn_of_unknown_fields

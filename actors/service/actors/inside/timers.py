@@ -10,10 +10,10 @@ from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Final
 
 from coterie.actors.errors import InvalidRequest, RejectRecord, VersionMismatch
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages.fields import as_actor_name
 from coterie.actors.replication.publish_checks import check_name
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.actors.encoding.digests import digest_of
 from coterie.actors.service.actors.encoding.incoming import MessageReader
 from coterie.actors.service.actors.encoding.methods import MethodCall, encode_content

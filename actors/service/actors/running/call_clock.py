@@ -10,7 +10,7 @@ import time
 from datetime import datetime
 from typing import Final
 
-from coterie.actors.runtime import frozen_time
+from coterie.actors.host_process import frozen_time
 from coterie.actors.service.actors.turns.calendar import shift_in, shifted, time_of
 from coterie.actors.state.actors.commands import Identity, Message, TimerChange
 from coterie.proto.record_batch import TIMER_HEADER

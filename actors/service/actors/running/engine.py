@@ -17,9 +17,9 @@ import msgpack
 import pykka
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Applied, Request
 from coterie.actors.runtime import Actor, LightFuture, clock
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.actors.turns.suspects import Admission, Suspects
 from coterie.actors.service.calls.loop import EventLoop
 from coterie.actors.service.link import Link

@@ -13,7 +13,7 @@ from typing import Final
 import attrs
 
 from coterie.actors.handler import Record
-from coterie.actors.runtime.databases import CoroutineConnections, FreshConnections
+from coterie.actors.orm.databases import CoroutineConnections, FreshConnections
 from coterie.actors.service.calls.hooks import around
 
 

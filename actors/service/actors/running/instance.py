@@ -17,8 +17,8 @@ import pykka
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload, describe
 from coterie.actors.handler import Record
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime.futures import gather
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.actors.actor import StatefulActor
 from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.encoding.codec import Classes

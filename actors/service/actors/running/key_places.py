@@ -8,8 +8,8 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Final
 
-from coterie.actors.runtime import forks, green
-from coterie.actors.runtime.databases import close_old_connections
+from coterie.actors.host_process import forks, green
+from coterie.actors.orm.databases import close_old_connections
 from coterie.actors.service.calls.loop import EventLoop
 
 if TYPE_CHECKING:

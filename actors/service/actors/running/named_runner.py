@@ -16,8 +16,8 @@ import pykka
 from pykka.messages import _ActorStop
 
 from coterie.actors.errors import HandlerFailed, Indeterminate, describe
-from coterie.actors.runtime import forks
-from coterie.actors.runtime.databases import FreshConnections
+from coterie.actors.host_process import forks
+from coterie.actors.orm.databases import FreshConnections
 from coterie.actors.service.actors.definition import ActorClass, Offer
 from coterie.actors.service.actors.encoding.outputs import Sent
 from coterie.actors.service.actors.encoding.state import NoFirstState, StateMemory

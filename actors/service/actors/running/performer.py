@@ -17,8 +17,8 @@ from opentelemetry.trace import SpanKind
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, RejectRecord, describe
 from coterie.actors.handler import Record
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import DeadLetter
-from coterie.actors.runtime.imports import IMPORTING
 from coterie.actors.service.actors.encoding.failures import is_answer
 from coterie.actors.service.actors.encoding.methods import MethodCall
 from coterie.actors.service.actors.encoding.outputs import Enqueued, Sent, Tell, letters_of, outputs_of

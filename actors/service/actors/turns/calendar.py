@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from coterie.actors.runtime.imports import IMPORTING
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.state.actors.commands import Identity, Message, Plan, TimerChange
 from coterie.proto.record_batch import CRON_HEADER, PLAN_HEADER, RUNG_HEADER, SHIFT_HEADER, UNPLANNED_HEADER
 

@@ -9,7 +9,7 @@ from collections.abc import MutableMapping, MutableSequence, MutableSet
 from functools import lru_cache
 from typing import Any, Final
 
-from coterie.actors.runtime.annotations import written_annotations
+from coterie.actors.host_process.annotations import written_annotations
 from coterie.actors.service.payloads.exact.tags import subclasses
 from coterie.actors.service.payloads.shapes import Shape, has_fields, is_struct, keys_of
 from coterie.transport.logs import Log

@@ -12,7 +12,7 @@ import socket
 import threading
 from typing import Any, Final
 
-from coterie.actors.runtime import forks
+from coterie.actors.host_process import forks
 
 SMALL: Final = 2048  # bytes of a message that fits into the socket's buffer, even on macOS and behind a few others
 QUIETLY: Final = getattr(socket, "MSG_NOSIGNAL", 0)  # a server that embeds Python may not ignore SIGPIPE

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final
 
 from coterie.actors.disk.presence import describe_exit
+from coterie.actors.host_process import forks
 from coterie.actors.process.launch import interpreter
-from coterie.actors.runtime import forks
 from coterie.actors.service.tasks.children.channel import QUIETLY, Channel
 
 _GUARD: Final = str(Path(__file__).absolute().with_name("guard.py"))

@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Collection
 from logging.handlers import BaseRotatingHandler
 
-from coterie.actors.runtime.patches import patching
+from coterie.actors.host_process.patches import patching
 from coterie.transport.logs import Log
 
 

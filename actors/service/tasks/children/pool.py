@@ -20,8 +20,9 @@ import attrs
 
 from coterie.actors.config import Config
 from coterie.actors.errors import describe
+from coterie.actors.host_process import forks
 from coterie.actors.process.launch import with_absolute_paths
-from coterie.actors.runtime import clock, forks
+from coterie.actors.runtime import clock
 from coterie.actors.service.calls.core import STOPPED, UNSTARTED, Ending, Execution
 from coterie.actors.service.link import Link, child_role, in_thread
 from coterie.actors.service.link.child_role import Identity

@@ -11,7 +11,7 @@ import os
 import threading
 from typing import Final
 
-from coterie.actors.runtime.forks import reset_after_fork
+from coterie.actors.host_process.forks import reset_after_fork
 
 IMPORTING: Final = threading.RLock()
 

@@ -18,11 +18,11 @@ from importlib import import_module
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
-from coterie.actors.runtime import forks
+from coterie.actors.host_process import forks
+from coterie.actors.orm.open_cursors import OpenCursors
+from coterie.actors.orm.query_threads import CallExecutor, QueryThreads, Upkeep
+from coterie.actors.orm.query_watch import has_uncommitted_work, in_transaction
 from coterie.actors.runtime.long_waits import BLOCKED_THREAD
-from coterie.actors.runtime.open_cursors import OpenCursors
-from coterie.actors.runtime.query_threads import CallExecutor, QueryThreads, Upkeep
-from coterie.actors.runtime.query_watch import has_uncommitted_work, in_transaction
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.functions")

@@ -8,7 +8,7 @@ import sys
 import threading
 from typing import Final
 
-from coterie.actors.runtime.patches import patching
+from coterie.actors.host_process.patches import patching
 
 # These versions refuse new threads as soon as the main thread ends. The others do so only after `atexit`.
 REFUSES_THREADS: Final = sys.implementation.name == "cpython" and (3, 12) <= sys.version_info[:3] < (3, 12, 3)

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from os import getpid
 from typing import Any, Final
 
-from coterie.actors.runtime import green, late_threads, preloading
+from coterie.actors.host_process import green, late_threads, preloading
 from coterie.transport import logs
 
 LOG: Final = logs.Log("coterie.process")

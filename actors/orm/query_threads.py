@@ -19,11 +19,11 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from coterie.actors.runtime import forks
+from coterie.actors.host_process import forks
+from coterie.actors.orm.open_cursors import RUNNING, OpenCursors
+from coterie.actors.orm.query_watch import QueryWatch
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.long_waits import LONG_WAITS, Notify
-from coterie.actors.runtime.open_cursors import RUNNING, OpenCursors
-from coterie.actors.runtime.query_watch import QueryWatch
 
 IDLE_TIME: Final = 60.0  # seconds after which a thread without calls disconnects, and ends unless it is the first
 LONGEST_JAM: Final = 5.0  # seconds for which a waiting function may hold up others, beyond MAX_RESERVED

@@ -17,9 +17,9 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final
 
-from coterie.actors.runtime import frames
-from coterie.actors.runtime.imports import IMPORTING
-from coterie.actors.runtime.patches import patching
+from coterie.actors.host_process import frames
+from coterie.actors.host_process.imports import IMPORTING
+from coterie.actors.host_process.patches import patching
 
 # These keep deadlines for us. gRPC compares its own with the clock of its C library.
 _HELPERS: Final = ("asyncio.", "concurrent.futures.", "grpc.", "pykka.", "uvicorn.")

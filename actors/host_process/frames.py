@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any, Final
 
-from coterie.actors.runtime import forks, frame_names
+from coterie.actors.host_process import forks, frame_names
 
 _pausing: Final = forks.ProcessLock()  # of the garbage collector
 _TEST_RUNNERS: Final = ("_pytest", "django.test.runner", "unittest.main", "unittest.suite", "unittest.loader")

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from types import CodeType
 
-from coterie.actors.runtime.annotations import written_signature
+from coterie.actors.host_process.annotations import written_signature
 
 
 def calls_inherited(kind: type, base: type, name: str, through_helpers: bool = False) -> bool:

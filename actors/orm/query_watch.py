@@ -12,7 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from coterie.actors.runtime import forks, open_cursors
+from coterie.actors.host_process import forks
+from coterie.actors.orm import open_cursors
 from coterie.actors.runtime.arguments import warn_once
 
 LONGEST_TURN: Final = 5.0  # seconds after a write. The holder may be waiting for the next writer

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from coterie.actors.runtime.patches import patching
+from coterie.actors.host_process.patches import patching
 
 
 def patcher() -> str:
