@@ -1,4 +1,4 @@
-"""Lists and requeues dead letters, and runs the other requests of operators."""
+"""Lists the dead letters of the dead-letter topic, and requeues one at a time."""
 
 from __future__ import annotations
 
@@ -15,11 +15,9 @@ from coterie.actors.delivery.dead_letters import requeued
 from coterie.actors.delivery.letter_numbers import LetterNumbers
 from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, Overloaded, VersionMismatch
 from coterie.actors.handler_messages import REQUEUED
-from coterie.actors.management.actor_routes import operate
 from coterie.actors.management.audit import log_requeue
 from coterie.actors.management.shown_letters import MAX_LETTERS, MAX_SEQ, NotRequeued, letter_of_row, read_letter, with_call
 from coterie.actors.messages import DeadLetter, DeadLetters, LetterPage, Publish, Published, Requeue
-from coterie.actors.messages.requests import Operate
 from coterie.actors.replication.publish_checks import check_timeout, check_topic
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
 from coterie.actors.runtime.procedures import Procedure, Procedures
@@ -57,11 +55,11 @@ class _Stored(NamedTuple):
         return read_letter(self.seq, self.time, self.record)
 
 
-LetterMessage = DeadLetters | Requeue | Operate | NewBatch
+LetterMessage = DeadLetters | Requeue | NewBatch
 
 
 class DeadLetterService(Actor[LetterMessage]):
-    """Serves operators. It also gets each new batch of the dead-letter topic.
+    """Answers `DeadLetters` and `Requeue`, and gets each new batch of the topic.
 
     Args:
         topic: The dead-letter topic.
@@ -103,8 +101,6 @@ class DeadLetterService(Actor[LetterMessage]):
             self._begin(self._page(message), self.reply_to)
         elif isinstance(message, Requeue):
             self._begin(self._requeue(message), self.reply_to)
-        elif isinstance(message, Operate):
-            self._begin(operate(self._node_id, self._topic, self._state, message), self.reply_to)
         else:
             self._numbers.arrived(enumerate(message.records, message.first_seq))
         return LATER

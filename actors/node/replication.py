@@ -32,8 +32,10 @@ from coterie.actors.disk.data_dir import HANDLERS_FILE
 from coterie.actors.errors import CoterieError, StorageError
 from coterie.actors.handler_messages import AwaitCommands, CommandSupport, SetHandler
 from coterie.actors.maintenance.backup_header import BackupPositions, newest_write
+from coterie.actors.management.operator_service import OperatorService
 from coterie.actors.management.subscriptions import Subscriptions
 from coterie.actors.messages import DeadLetters, Publish, Read, RegisterHandler
+from coterie.actors.messages.requests import Operate
 from coterie.actors.raft.messages import AnnounceCommit, EntriesApplied, Propose, ReadIndex
 from coterie.actors.replication.administration import Report
 from coterie.actors.replication.applier import Collaborators
@@ -144,6 +146,7 @@ class Replication:
     commands: Ref[CommandsMessage]
     state: Ref[StateMessage]
     dead_letters: Ref[LetterMessage]
+    operators: Ref[Operate]
     reads: Ref[Read | Traced | Topology | SetHandler]
     writer: Ref[BufferWriterMessage]
     follower: Ref[Topology] | None = None
@@ -276,6 +279,7 @@ class Replication:
         self.dead_letters = DeadLetterService.start(
             node, buffer, delivery.dead_letter_topic, self._publish, self._ask_state, self._on_crash
         )
+        self.operators = OperatorService.start(node, delivery.dead_letter_topic, self._ask_state, self._on_crash)
         self.reads = Reads.start(
             node,
             self.read_from,
@@ -291,6 +295,7 @@ class Replication:
             "reads": self.reads,
             "publisher": self.publisher,
             "letters": self.dead_letters,
+            "operators": self.operators,
             "commands": self.commands,
             "state": self.state,
             "delivery": self.delivery,

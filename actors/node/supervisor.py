@@ -801,7 +801,7 @@ _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] =
     Publish: _ask(lambda components: components.publisher),
     PublishMany: _ask(lambda components: components.publisher),
     DeadLetters: lambda self, message, reply: self._components.replication.list_letters(message, reply),
-    Operate: _ask(lambda components: components.replication.dead_letters),
+    Operate: _ask(lambda components: components.replication.operators),
     Requeue: _ask(lambda components: components.replication.dead_letters),
     Subscribe: _ask(lambda components: components.events),
     GetReadiness: lambda self, message, reply: reply.set(self._readiness()),
