@@ -331,6 +331,9 @@ class BufferWriter(Actor[BufferWriterMessage]):
         return True
 
     def _make_safe(self) -> int:
+        # Raft may remove its entries up to the index that we return, and the buffer then has this node's only copy of their records. A
+        # power failure can undo the last transactions, so the sync must come before the answer. On a full disk, `_write` keeps the
+        # changes in memory. So we return the index that was stored, and not the latest one that has arrived.
         self._write()
         self._buffer.sync()
         return self._applied_stored
@@ -393,6 +396,9 @@ class BufferWriter(Actor[BufferWriterMessage]):
         return self._became(content)
 
     def _became(self, content: Content) -> Content:
+        # When we answer, Raft may replace its log with one that begins after the snapshot. Without this sync, a power failure could
+        # then undo the snapshot's last transaction. The buffer would be back at an older index, and the log would lack the entries from
+        # there to the end of the snapshot.
         self._buffer.sync()
         self._applied, self._roster, self._rules = None, None, None  # the snapshot contains them
         self._entered, self._left = {}, {}
@@ -538,6 +544,9 @@ class BufferWriter(Actor[BufferWriterMessage]):
 
     def _ceiling(self, name: str, topic: TopicState) -> int:
         """Return the first record of the topic that retention must keep."""
+        # A restart loads a handler's stored state, and replays the later commands from this topic. The Raft log may have dropped those
+        # commands already. If retention removed them because they were handled, the restart would lose their acknowledged changes. So
+        # the hold follows the stored state and not the cursor, and it applies even when the disk lacks room.
         if name in self._holds:
             hold = self._holds[name]
             return topic.next_seq if hold is None else hold
@@ -590,6 +599,10 @@ class BufferWriter(Actor[BufferWriterMessage]):
 
     def _note_places(self) -> None:
         """Store the next seqs as of the applied index, while the batches still show them."""
+        # A restart derives each topic's next seq at the applied index from the batches around that index. Streamed records can put a
+        # topic far ahead of the index, and retention then removes those batches. The restart would have to fail, or would give the
+        # entries that it applies again new numbers, and so store their records twice. So we store the seqs before the first write that
+        # could remove such a batch.
         if self._behind and self._applied_stored and not self._places_noted:
             self._buffer.write(BufferWrite(reached=reached(self._buffer, self._buffer.load())))
             self._places_noted = True
@@ -679,6 +692,10 @@ class BufferWriter(Actor[BufferWriterMessage]):
         change = BufferWrite(
             batches=batches, cursors=self._moved, trim=trim, results=self._results, results_anew=self._results_anew, deleting=deleting
         )
+        # A restart applies only the entries after the stored index, so that index must never be ahead of their effects. If it were
+        # stored before the batches, a crash in between would lose acknowledged records. If it were stored before the message ids, this
+        # node would take a publisher's retry for a new record. So the index shares one transaction with the batches, the ids, the
+        # roster and the rules.
         applied = None if self._behind else self._applied
         if applied is not None:
             change = attrs.evolve(

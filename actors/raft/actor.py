@@ -470,6 +470,9 @@ class RaftActor(Actor[_Message]):
             self._snapshots.send(ready, Header(self._me.id, self._me.address), links.where)
         for entry in ready.entries:
             self._unmeasured += len(entry.data or b"")
+        # The write must come before `after` and `replies`, because these messages promise that entries and votes are on disk. Suppose
+        # that we answered first and lost power. The leader would count our copy and acknowledge the entry to its caller. If the leader
+        # then failed, we and a server that never had the entry could elect a leader without it.
         stored_after = self._store(ready) if ready.must_store else None
         for send in ready.after:
             links.send(send)

@@ -156,6 +156,10 @@ class RaftCore(Node):
                 return
         else:
             progress = self.followers.get(peer)
+            # An answer says what the follower had when it answered. Suppose that it acknowledges entry 9, is removed, and joins again
+            # with an empty disk. If its late answer counted now, we could commit entry 9 with a copy that is gone. So each connection,
+            # membership and leadership has its own session, which starts with `match` at 0 and accepts only the answers to its own
+            # requests.
             if progress is not None and progress.session == token.session and self.term == token.term:
                 if isinstance(token, AppendToken):
                     leader.on_append_response(self, progress, token, message)
@@ -258,6 +262,10 @@ class RaftCore(Node):
         """
         self.now = now
         self._must_lead()
+        # Quorums are sure to overlap only if their configurations differ by one voter. If A, B and C added D and E at once, A and B
+        # could commit in the old configuration, while C, D and E elect a leader that lacks those entries. So a change waits until the
+        # previous one is committed. An earlier leader may also have begun a change that our log lacks. Once we have committed an entry
+        # of our own term, no server with that change can win an election.
         if self.commit < self.first_of_leadership:
             raise NoEntryInTerm(self.term)
         if self.configurations.index > self.commit:

@@ -289,6 +289,9 @@ def on_vote_request(node: Node, request: VoteRequest) -> VoteResponse:
         # Only a granted vote delays our own election (Raft paper, 5.2). Our log may be the only one that can win.
         node.election_deadline = min(node.election_deadline, deadline)
         return VoteResponse(node.header, node.term, granted=False)
+    # With two votes in one term, this server could elect two leaders. Both would append different entries with the same index and term,
+    # and followers would take those for the same entry. So only the candidate that has our vote may get it again. The answer leaves
+    # only after the vote is on disk (see `Ready`), so a restart does not free the vote either.
     if node.voted_for not in ("", candidate.id):
         return VoteResponse(node.header, node.term, granted=False)
     if node.role is not RaftRole.FOLLOWER:
@@ -333,6 +336,9 @@ def _goes_first(node: Node, candidate: Server, request: PreVoteRequest) -> bool:
 def _log_suffices(node: Node, request: VoteRequest | PreVoteRequest) -> bool:
     """Return whether the candidate's log is up-to-date enough (Raft paper, 5.4.1)."""
     log = node.log
+    # A leader overwrites the entries that differ from its own, so a winner that lacks a committed entry would erase it. Each quorum of
+    # voters includes a server that has the entry, and that server refuses here. The term must count before the index. A deposed leader
+    # that was cut off can have the longest log, full of uncommitted entries, and still lack all that its successor has committed.
     return (request.last_term, request.last_index) >= (log.last_term, log.last_index)
 
 

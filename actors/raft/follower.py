@@ -197,6 +197,9 @@ def _take(node: Node, request: AppendRequest) -> None:
                 if index >= new[0].index:
                     node.configurations.append(index, configuration)
                     node.configuration_changed()
+    # This request proves only that our log matches the leader's up to the request's last entry. After that we may still have entries of
+    # a deposed leader. Suppose that the logs match up to entry 7, our entry 8 is stale, and the leader has committed its own entry 8.
+    # If we took its commit index as it is, we would apply the stale entry, and never apply the acknowledged one.
     commit = min(request.commit, request.prev_index + len(entries or ()))
     if commit > node.commit:
         node.set_commit(commit)
@@ -237,6 +240,9 @@ def _cut_conflict(node: Node, entries: tuple[LogEntry, ...]) -> tuple[LogEntry, 
     log = node.log
     if entries[0].index == log.last_index + 1:
         return entries
+    # A request may arrive late or twice. Suppose that we have acknowledged entries 5 to 9, and then an old request with only 5 and 6
+    # arrives. If we truncated at each request, we would drop 7 to 9, although the leader has counted our copies and may have committed
+    # them. So we skip the entries that we have, and truncate only where the terms differ.
     for position, entry in enumerate(entries):
         if entry.index > log.last_index:
             return entries[position:]

@@ -379,6 +379,10 @@ def advance_commit(node: Node) -> None:
     The entry at that index must be of the current term (5.4.2).
     """
     index = of_quorum(node, node.log.stored_index, _counted_match, 0)
+    # A quorum of copies does not make an entry of an earlier term safe (Raft paper, figure 8). Suppose that we lead in term 4, copy an
+    # entry of term 2 to a quorum, acknowledge it, and crash. A server whose last entry is of term 3 can still win the election, and it
+    # overwrites that entry. Once a quorum has an entry of our own term, no server without that entry can win. So we count only those,
+    # and they commit all earlier entries.
     if index > node.commit and node.log.term(index) == node.term:
         node.set_commit(index)
         node.pump_wanted = True
@@ -388,6 +392,10 @@ def advance_commit(node: Node) -> None:
 
 
 def _counted_match(progress: Progress) -> int:
+    # A follower in doubt may have forgotten its term and its vote. Suppose that it helps to elect a new leader, loses its disk, and
+    # then accepts entries from us, the deposed leader. With its copy we could reach a quorum, and acknowledge entries that the new
+    # leader overwrites. So its copy counts only after the doubt has ended. Before its first answer in a session, `doubt` is -1, so it
+    # does not count then either.
     return 0 if progress.doubt else progress.match
 
 

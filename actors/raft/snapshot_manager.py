@@ -242,6 +242,9 @@ class SnapshotManager:
         index = min(index, self.core.handed_out)
         if self._compaction.squeezed:
             index = min(index, self.core.followers_have())
+        # The limit is what the state machine has synced, and not what it has applied. The buffer writer stores applied entries later,
+        # and a power failure can undo its last transactions. A restart then reads those entries from the log again. If we had removed
+        # them because they were applied, this node would have their records in neither place.
         self._compaction.allowed(index, self.core.commit)
         self._step_at = time.monotonic()
 

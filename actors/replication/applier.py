@@ -127,6 +127,10 @@ class Applier:
             for topic, next_seq in changes.next_seqs.items():
                 self.known[topic] = max(next_seq, self.known.get(topic, 0))
         changes.fresh = []  # the writer does not need the decoded records, and may be far behind
+        # The writer must get all changes in order, even those without a new record. The state machine hands out each change only once.
+        # Suppose that we skipped the changes of an entry that only raises the retention. The next changes would store a later applied
+        # index, so no restart would apply that entry again. This node would go on removing records that the cluster has promised to
+        # keep.
         self._writer.send(changes)
         self._answer_counting()
         self._advance(self._machine.applied[0])

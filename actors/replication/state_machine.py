@@ -143,6 +143,10 @@ class StateMachine:
         Returns:
             The sequence numbers of each batch.
         """
+        # An entry can arrive although its effects are here already. For example, a snapshot up to entry 90 is installed while Raft has
+        # handed out only the entries up to 80. If its log has entry 90 by then, Raft keeps the log and continues with 81. Applying
+        # those entries would give their records a second sequence number, and all later numbers would differ from those of the other
+        # nodes. So the publisher skips such entries, and this check holds for every other caller.
         if index <= self.applied[0]:
             return []
         self._log_time = log_time

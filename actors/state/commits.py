@@ -82,6 +82,9 @@ class Commit:
         self._storage = core.state.tables.storage
         self.weight = core.state.weight
         self.rest = 0
+        # `write` runs in another thread, while the state actor applies further commands. If it read the sessions or the rows only then,
+        # they would include commands after `_index`. A restart replays those commands, so it would apply them to a state that has their
+        # effects already. So we capture the index, the sessions and the changes together, between two commands.
         self._sessions = list(core.sessions.blocks())
         self._chunks, self._changes = core.state.begin_commit()
 

@@ -200,6 +200,9 @@ class Table(Generic[V]):
         return self._tables.storage
 
     def _is_outdated(self, key: bytes) -> bool:
+        # A removed row is absent from `_rows`, but the storage has it until a commit has written the removal. That commit runs in
+        # another thread, and `_changed` starts empty when it begins. Without `_committing`, a read in the meantime would find the old
+        # row in the storage. A handled message would be back in its mailbox, and only on the nodes whose commit is under way.
         return key in self._changed or key in self._committing
 
     def _valid(self, rows: Iterable[Row]) -> Iterator[Row]:
@@ -242,6 +245,10 @@ class Table(Generic[V]):
         self._reset_window(stored)
 
     def _abort_commit(self) -> None:
+        # The next commit must write these keys too, or it would store a later index without their changes. For a key in both, the older
+        # value must win, because it says whether the storage has the key. Suppose that a stored row is removed, and added again during
+        # the commit that fails. With the newer value, a further `remove` would assume that the storage never saw the row, and the old
+        # row would come back.
         self._changed |= self._committing
         self._committing = {}
 

@@ -86,6 +86,9 @@ class Journal(msgspec.Struct, array_like=True):
 
     def may_retry(self, entry: Entry) -> bool:
         """Return whether an error no longer counts, since the message was requeued."""
+        # A requeue should give a failed ask another attempt, but only if the call has not acted on the error. Suppose that a payment
+        # fails, the call catches the error and releases the goods in a further step, and then it fails too. If the requeue ran the
+        # payment again, the customer would pay for goods that are gone. So an error is final once another ask or step has followed it.
         return entry.failure is not None and entry.size > 0 and not entry.is_final and entry.round < self.round
 
 
@@ -275,6 +278,10 @@ class Journals(dict[str, JournalRows]):
         if isinstance(effects, Checkpoint):
             ended += [(topic, seq) for topic, seq in self._actors[party.actor].begun if seq < effects.positions.get(topic, 0)]
             ended += effects.notes.ended if effects.notes is not None else ()
+        # A message that leaves its mailbox may still run again: an operator can requeue its dead letter, and a caller can repeat its
+        # failed ask. If we freed its journal here, that run would repeat each step that had succeeded, such as a payment. So the
+        # journals in `kept` stay. We free the others only in the command that ends their message, since until then a crash makes the
+        # message run again.
         for place in ended:
             if place not in kept:
                 self._free(party.actor, journal_key(party.key, *place))

@@ -196,6 +196,10 @@ class Keys:
         refused = []
         for place, commit in enumerate(command.commits):
             grant = grants.held[command.lock].get(commit.key)
+            # A commit says how many messages it has handled, and not which ones. If it counted twice, it would remove messages that
+            # nobody has handled, and send its outputs again. The same can happen if its grant was taken back, and the key has run again
+            # since, even on the same worker. So a commit needs the number of the current grant, and its own number must be above that
+            # of the grant's latest commit.
             if grant is None or grant.number != commit.grant:
                 refused.append(place)
             elif commit.number > grant.commit:  # otherwise it is a repeat

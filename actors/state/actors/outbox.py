@@ -54,6 +54,10 @@ class OutboxSender:
         self._number += 1
         self._retry_at = now + RETRY
         outputs = []
+        # An entry that seems lost may only be slow, and a new leader may have its predecessor's entry in the log, not yet applied. The
+        # rows of such an entry are still in the outbox. If we sent them again and both entries were committed, their records would be
+        # published twice. So we send an entry without rows instead. Once it is applied, every earlier entry has removed its rows or
+        # will never be applied.
         if self._awaited is None:
             self._awaited = self._number
             outputs = _first_outputs(table)

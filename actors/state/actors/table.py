@@ -404,6 +404,10 @@ class ActorTable(dict[str, ActorRecord]):
 
     def _may_store(self, actor: ActorRecord, command: Checkpoint) -> bool:
         """Return whether the sender has the turn, and has built on the current state."""
+        # A process can stall, lose its turn, and send its checkpoint when the next holder has begun the same messages. The token
+        # refuses that checkpoint, even if the next holder has stored nothing yet. But the token alone is not enough. An operator may
+        # replace the state of a paused actor that keeps its turn, and a checkpoint that builds on the old state would undo that. So the
+        # checkpoint must also name the revision that it follows.
         holder = self.holder(actor.name)
         return holder is not None and holder.token == command.token and command.follows == actor.revision and not actor.lost
 
@@ -639,7 +643,10 @@ class ActorTable(dict[str, ActorRecord]):
         if output.kind == "publish" and output.target == letters:
             output = self._add_letter(actor.name, output)
         outgoing = Outgoing(output, actor.name, actor.node, letters)
-        if output.kind == "publish" or actor.last_output > self.sent:  # nothing overtakes an earlier output of the same actor
+        # A record waits in the outbox for a later log entry, while a reply or a tell could take effect in this command. Suppose that an
+        # actor publishes a record and then replies. If the reply went first, the caller could read the topic and miss the record. So
+        # while an actor has a row in the outbox, all its later outputs queue behind that row.
+        if output.kind == "publish" or actor.last_output > self.sent:
             actor.last_output = self._queue(outgoing)
         else:
             self._deliver(outgoing)
