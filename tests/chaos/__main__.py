@@ -1,12 +1,15 @@
 """Run rounds of faults on real processes.
 
-Run it with `python -m tests.chaos [--rounds N] [--nodes 3,5] [--seed S]`.
+Run it with `make chaos`, or `python -m tests.chaos [--rounds N] [--nodes 3,5] [--seed S]`.
 
 Each host has two workers, which share a node in its own process. In each round, hosts under load are killed, paused, disconnected or get
 another disk, or a worker or a node alone is killed or paused. After the repair, every node must accept writes within ten seconds.
 After every ten rounds, all nodes must have the same records, without losses, and the clients' histories must be linearizable.
 The cache may forget, but it must return no replaced value, and count each increment once.
 A violation ends the run with exit code 1 and keeps all data.
+
+All nodes must keep every acknowledged record and key, and grant locks again. No lock or run may have two holders. Network faults need
+root and iproute2.
 """
 
 from __future__ import annotations

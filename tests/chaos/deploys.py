@@ -2,6 +2,9 @@
 
 Run it with `python -m tests.chaos.deploys [--deploys 5]`. Its tasks have no retries, and use a thread pool as boto3 does. Its sessions are
 in the cache. A violation keeps all data.
+
+`make chaos-deploys` stops the hosts five times as a container platform does and five times as systemd does, and replaces one replica. No
+task may fail, although none has retries. The cache must keep its sessions, a counter and 100 MiB of pages.
 """
 
 from __future__ import annotations

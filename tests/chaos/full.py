@@ -2,6 +2,12 @@
 
 With `--upgrade`, a node of an earlier version is filled instead. Its directory and its backup must open whole.
 The nodes check their files all the time, and none may report damage.
+
+It fills three nodes with a million messages and a day of results. While work goes on, it kills the leader, replaces a disk, takes a
+backup and drains the queue. Nothing may be lost, no other election may happen, no node may need over 400 MiB, and all must end with the
+same digest.
+
+Then `make chaos-full` upgrades full nodes of 0.4.0 to 0.6.0, and restores their backups. It needs 15 GiB of disk.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Run it as root, with `python -m tests.chaos.remote [--rounds N] [--seed S]`. Each process has a network namespace, and all have the same
 variables. `remote_checks` has the rules. A violation ends the run with exit code 1 and keeps all data.
+
+`make chaos-clients` runs 30 rounds. No item may have two holders, and no task may be lost. No view may be staler than its age, and no
+watch or function may skip anything.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ Run it as root with `python -m tests.chaos.replicas [--sizes 3,7] [--rounds 20] 
 
 Each replica has a network namespace, a host name, and the same three variables. A DNS server in another namespace serves their name, and
 in every second round shows only two random addresses in each answer. Nobody runs a command. A violation keeps all data.
+
+`make chaos-replicas` starts 3 and 7 identical replicas, 20 times each. It then replaces each one under load, and restarts all with new
+and with swapped addresses. No acknowledged write may be lost. It needs iproute2.
 """
 
 from __future__ import annotations

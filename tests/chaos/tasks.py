@@ -2,6 +2,12 @@
 
 Run it with `python -m tests.chaos.tasks [--tasks N] [--rounds N] [--seed S]`. `task_checks` has the rules.
 A violation ends the run with exit code 1 and keeps all data.
+
+`make chaos-tasks` runs 20,000 tasks, during 30 rounds of killing or pausing a worker, a node or a host. Some have keys, delays, ids or
+errors. A task has only the retry that its planned error needs, so no fault may use one.
+
+Every acknowledged task must succeed, and only an error or a fault may repeat one. A function that returns because of `RunLost` must not
+count as a success. No attempt may start while an earlier one of its task or key has a valid lease, and each key must keep its order.
 """
 
 from __future__ import annotations

@@ -3,7 +3,10 @@
 The model gives only what the world `raft` checks: one leader in a term, proofs of leadership, and leases that end before the next term.
 Nodes learn of terms late or never. Messages arrive long after their stream or their call has ended, and each clock has its own speed.
 A third of the seeds have planned handovers and nothing else. In those, the cache must forget nothing.
-A fifth of the seeds have a sole voter, which saves its cache at each stop, and crashes at each step of that.
+A fifth of the seeds have a sole voter, which saves its cache at each stop, and crashes at each step of saving and loading.
+
+The faults are paused and deposed leaders, partitions and handovers. No read may return a replaced or expired value, and each increment
+counts once.
 """
 
 from __future__ import annotations

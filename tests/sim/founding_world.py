@@ -4,9 +4,11 @@ The real `ReplicaFounding`, `RecentSeeds` and `SeedSchedule` run on a model of g
 Replicas start late, crash, move, swap addresses and are replaced by empty ones. The worst faults come right after a founding.
 
 DNS keeps only the promise that docs/reference/quorum.md asks for: the views overlap. Each replica is shown one other, its parent in a random tree, and
-the root keeps its disk. All else in an answer is random, stale or missing.
+the root keeps its disk. All else in an answer is random, stale or missing, and a look-up may fail.
 
 Checked: there is never a second founding, a replica that waits says why, and a cluster exists once the faults end.
+
+No cluster need form if a founder lost its disk while founding. Give it 3,000 seeds.
 """
 
 from __future__ import annotations

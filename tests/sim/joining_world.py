@@ -2,6 +2,9 @@
 
 Raft, `QuorumPolicy`, `PendingChanges` and `Newcomer` are the real code. Gossip and the manager's timer are models.
 The platform follows docs/reference/quorum.md: it destroys the next replica, with its disk, as soon as all replicas are ready.
+
+It tests the rules for automatic changes of the quorum, and for readiness. New replicas are slow, restart or die at each step of joining,
+and old ones have outages.
 """
 
 from __future__ import annotations

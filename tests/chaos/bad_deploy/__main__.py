@@ -1,7 +1,14 @@
 """Deploy a method that raises, roll it back, and repair the keys as the runbook says.
 
+This is the third part of `make chaos-actors`. It needs iproute2 and Prometheus.
 Run it as root, with `python -m tests.chaos.bad_deploy [--keys N] [--seconds S]`. Each machine has a network namespace.
 `customers.check` has the rules. A violation ends the run with exit code 1 and keeps the logs.
+
+Three hosts have 10,000 keys that ask and have timers, half of them with `retries=math.inf`. A deploy lets one method raise for two
+minutes, and a shipped critical alert must fire for both classes. The campaign then follows the runbook with the real commands, and kills
+the leader during the requeue. Each message must take effect once, and with endless retries also in order.
+
+For a short run, add `--keys 1000 --seconds 15`. Below 120 s, the alerts get shorter durations, and the default is three attempts.
 """
 
 from __future__ import annotations

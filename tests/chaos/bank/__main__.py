@@ -1,7 +1,15 @@
 """Let three actors pass transfers in a circle while their hosts fail.
 
+This is the first part of `make chaos-actors`. It needs iproute2.
 Run it as root, with `python -m tests.chaos.bank [--transfers N] [--rounds N] [--seed S]`. Each machine has a network namespace.
 `checks` has the rules. A violation ends the run with exit code 1 and keeps all data.
+
+Three actors on three hosts and a client pass 20,000 transfers in a circle. Each keeps a random fee, and the first has coroutines as
+methods. One hop goes through a topic, and the others through mailboxes. Its 13 rounds kill, pause, cut off or deploy the holder of a
+turn, or the leader.
+
+The money must add up exactly, and each node must have each published record once and in order. Every reply must agree with those records
+and the final state. No node may need over 250 MiB.
 """
 
 from __future__ import annotations

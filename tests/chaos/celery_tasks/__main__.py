@@ -2,6 +2,13 @@
 
 Run it with `python -m tests.chaos.celery_tasks [--tasks N] [--rounds N] [--seed S]`. `checks` has the rules.
 A violation ends the run with exit code 1 and keeps all data.
+
+This first part of `make chaos-celery` runs 10,000 tasks of Celery with `acks_late` on three hosts, whose workers use the pools prefork,
+threads and gevent. It kills workers, nodes and hosts, pauses the leader, and makes one rolling deploy.
+
+No task may be lost or start before its countdown ends. Under gevent, whose timers fire early with any broker, a task only must not reach
+its worker too early. A task may run again only if its own worker was killed before the acknowledgement was committed. That includes the
+callback of a chord, which must get the results in order.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Fill the disks and the backlog of three nodes, and take their quorum away, while Celery's workflows run.
 
 Run it as root with `python -m tests.chaos.celery_tasks.bad_days [--outage SECONDS]`. Every accepted chain, retry and chord must finish.
+
+This is the second part of `make chaos-celery`. The quorum is lost for two minutes.
 """
 
 from __future__ import annotations

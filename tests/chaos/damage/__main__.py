@@ -1,6 +1,8 @@
 """Damages copies of used data directories: `make chaos-damage`.
 
-Each copy must be harmless, or `coterie check` must find the damage. Some then run as a replica, and some as a single host.
+It flips a bit, zeroes a page or cuts a file in 200 copies of used data directories, which also have keys of actors and timers. Each copy
+must be harmless, or `coterie check` must find the damage. Twenty then run as one replica of three, which must repair itself. Twenty run
+as a single host, which must start after `coterie recover`, unless that command names `restore`. No answer may be wrong.
 """
 
 from __future__ import annotations

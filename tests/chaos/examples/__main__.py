@@ -1,7 +1,16 @@
 """Run the shop, the chat, the fleet and the saga from a wheel, through the loss of a host and a rolling deploy.
 
-Run it with `python -m tests.chaos.examples [--only PROGRAM] [--devices N]`. The programs run together, on three hosts and under load.
+Run it with `python -m tests.chaos.examples [--only PROGRAM] [--devices N]`. The programs run together.
 `flaky` lets their outside calls fail, and `checks` has the rules. A violation ends the run with exit code 1 and keeps the logs.
+
+`make chaos-examples` installs a wheel into a new environment, and runs the four programs from it on three hosts. Under load, it kills the
+leader's host, replaces it, and deploys all three.
+
+Stock must be conserved, and histories must be exact. Of 10,000 devices, only the silent ones may have an alarm, and each has exactly one.
+Each order must end shipped or refunded. Every sixth call of the model, its tool and the bank fails. Any other step may run again only if
+it was running at the kill.
+
+`--only fleet --devices 500` runs a part.
 """
 
 from __future__ import annotations

@@ -1,7 +1,15 @@
 """Upgrade a bank from 0.6.0, and run its accounts as keys while their hosts fail.
 
+This is the second part of `make chaos-actors`. It needs iproute2, and a clone with the project's history.
 Run it as root, with `python -m tests.chaos.ledger [--accounts N] [--rounds N] [--seed S]`. Each machine has a network namespace.
 `checks` has the rules. A violation ends the run with exit code 1 and keeps the logs and histories.
+
+It upgrades the machines of `tests.chaos.bank` from 0.6.0, while a named actor must count each message once. A class with keys must wait
+for the last node. Its 10,000 accounts then get deposits, transfers, holds that expire by timers, and deletions. Nine rounds kill, pause,
+cut off and deploy machines, fill one disk, and replace one replica.
+
+The money must add up exactly. Each hold must expire once and not early, unless it is cancelled or its account is deleted. The records on
+each node, the replies and the stored keys must agree.
 """
 
 from __future__ import annotations

@@ -1,7 +1,16 @@
 """The `actors` world: actors that the cluster runs, on the nodes of the `state` world.
 
-A stand-in replaces the topics and their `Feed`. The actor "a" gets the topics "a.*", if it has any.
+A stand-in replaces the topics and the `Feed` that merges them with the mailbox. The actor "a" gets the topics "a.*", if it has any.
 There are no restores, since one repeats messages on purpose.
+
+It runs the real turns, mailboxes and outbox of actors under the faults of `state`. Actors decide at random, fail, have timers, publish
+and tell each other.
+
+`actor_rules` checks five rules. Each message takes effect once and in order, and replies agree with the state. Each output leaves exactly
+once, and never before its commit. Nobody stores without the turn, and all replicas agree. `actor_bugs.py` has the deliberate bugs.
+
+Stand-ins replace the threads of `NamedRunner` and `ClassHost`. Half of the seeds have only one node.
+`tests/unit/actors/state/test_state_actors.py` covers the limits and the commands of operators.
 """
 
 from __future__ import annotations

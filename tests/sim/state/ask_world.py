@@ -1,6 +1,13 @@
 """The `asks` world: keys and named actors that ask each other, under the faults of `keys`.
 
 Each message has a plan, which all its attempts follow. They differ in their timeouts, their failures and some arguments.
+
+The real `KeyRunner` and `NamedRunner` run the calls as asyncio tasks on a simulated event loop. Calls make chains, circles and several
+asks at once, also in `on_start`. They time out, cancel, fail, share a `message_id`, change their arguments, and publish before they
+reply. In half of the seeds, one waiting call is already too many for a process.
+
+`ask_rules` derives from the log who waits for whom, without reading the rules' own edges. No ask takes effect twice, no circle waits, and
+each `Deadlock` has a circle. `ask_bugs.py` has a deliberate bug for each of the three. `make sim` runs this world for every seventh seed.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The `clients` world: the `state` world, in which most processes are clients that move between the nodes.
 
 A stand-in replaces the client's port and connection. A node still carries out the requests of a client that has left it.
+
+It has the same checks as `state`.
 """
 
 from __future__ import annotations

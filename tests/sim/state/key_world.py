@@ -1,6 +1,16 @@
 """The `keys` world: a class with keys, and a named actor, on the nodes of `state`.
 
 Both have timers. There are no restores, since one repeats messages on purpose.
+
+It runs the real rules and the real `KeyRunner` for keys and timers under the faults of `actors`, in some seeds beside a named actor.
+Calls decide at random: they fail, tell each other, delete their key, and set, replace or cancel timers. Processes with an old version of
+the class decline messages and states, and an operator deletes keys.
+
+After each command, `key_rules` compares all states and timers with a model. Each message takes effect once and in order, and no key has
+two holders. A timer arrives once, or never after it was replaced or cancelled, and at most one tick waits. At the end, all mail is
+handled and all replicas agree. `key_bugs.py` has the deliberate bugs.
+
+Stand-ins replace `ClassHost` and all threads, and seeds shrink some limits. Seven of eight seeds have only one node.
 """
 
 from __future__ import annotations

@@ -1,6 +1,19 @@
 """The `steps` world: messages that pay with asks and steps, fail, and run again.
 
 An actor asks only those that follow it in `places`, so there are no circles. Each failure ends after a few attempts.
+
+It has the runners and the faults of `asks`, and adds blocking actors, whose real threads run one at a time. Messages come from callers,
+topics and timers. Calls use `gather` and `asyncio.TaskGroup`, refund after errors, and take idempotency keys from `uuid` and from
+generated defaults. Callees and steps fail for a while.
+
+An operator requeues each dead letter with the real commands, also twice, late, or after dismissing it. It also skips, pauses and retries.
+Every third seed has `retries=math.inf`. Two versions of the classes differ in keywords, defaults and the order of their asks. Every fifth
+seed instead upgrades from format 10.
+
+`step_rules` checks that no stored effect repeats, each payment is booked, and no outcome outlives its message. A step that has not failed
+may run again only after a lost turn. The letter of a replaced timer may run only if it had begun. `step_bugs.py` has the deliberate bugs.
+
+Processes of 0.7.0, timeouts, periodic timers and `--afresh` are not covered. `make sim` runs this world for every seventh seed.
 """
 
 from __future__ import annotations

@@ -1,8 +1,16 @@
 """The `tasks` world: the `state` world with tasks that misbehave, and workers that differ.
 
 Each run draws some features of `workload`, and may begin in format 5, 6 or 7. Some of its processes are clients.
-Some runs never have more than one worker.
 Periods of minutes are shortened to seconds, so that a run reaches their ends.
+
+It runs the real runner and the real rules for tasks, in a third of the seeds with a single worker. Tasks kill, hang or freeze their
+process, or wait for each other. Workers have two versions with different options, their clocks step, and disks fill during a stop. It
+also covers queues, priorities, expiry, reserved tasks, and upgrades from formats 5 and 6.
+
+It knows which functions were really called, and what their hooks saw. After every command and every call, it checks the five rules
+(`task_rules`), the promises in `tasks`, and that no slot idles while a task waits. `task_bugs.py` has deliberate bugs for each.
+
+Functions, threads and child processes are models. Nine of ten seeds have only one node.
 """
 
 from __future__ import annotations

@@ -2,6 +2,14 @@
 
 A run has three parts: random faults, in some runs one lasting fault in an otherwise healthy cluster, and the checks of liveness.
 The lasting fault has deadlines, which random faults would excuse.
+
+It runs the real maps, locks, jobs and tasks on the Raft of the world `raft`. Processes pause, die and attach late. Nodes restart, lag,
+fill their disks and are restored, and machines are suspended.
+
+After every step, it checks the rules for leases (docs/reference/guarantees.md), `view.age`, expiry, and the order and limits of tasks. At
+the end, all tasks must have ended and all locks must be free. `bugs` has a deliberate bug for each promise.
+
+Stand-ins replace the publisher, the buffer and a process's connection, and all nodes run the same version.
 """
 
 from __future__ import annotations

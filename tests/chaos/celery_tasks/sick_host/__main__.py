@@ -1,8 +1,19 @@
 """Make one host of three sick, while chains, chords, locks and an actor run.
 
-Run it as root with `python -m tests.chaos.celery_tasks.sick_host`. It restarts the sick host's worker during each fault.
+Run it as root with `python -m tests.chaos.celery_tasks.sick_host`.
 It prints the figures and all violations of each fault.
 After a violation, it ends with exit code 1, and keeps the logs and notes.
+
+This third part of `make chaos-celery` needs iproute2, nftables and Prometheus. Three hosts and a client run chains, chords, `cache.lock`
+and a `ClusterActor`. The leader, and then a follower, has a full disk, dropped incoming connections and a frozen node, for 90 s each.
+
+Every accepted workflow must finish, no step may run twice, and no rival may get a held lock. The other machines must serve again within
+20 s, and a shipped alert must name the sick host.
+
+Unless you add `--no-restarts`, the sick host's worker also gets SIGTERM during each fault, and SIGKILL 30 s later. Then a workflow may
+repeat steps if that worker began one after SIGTERM, and may stay unfinished if the kill hit a running step.
+
+For a short run, add `--faults disk --roles leader --seconds 30`. Below 90 s, the alerts get shorter durations.
 """
 
 from __future__ import annotations
