@@ -1,4 +1,6 @@
-"""The components of a node, one package for each.
+"""The actors of a node, and the code that runs in the application's process.
 
-In each package, a pure core makes the decisions and an actor carries them out.
+Six actors form the base of a node: `membership.actor`, `raft.actor`, `replication.publisher`, `replication.subscriber`,
+`management.server` and `event_bus`. `node` starts them and the node's other actors. `runtime` has their base class, which extends pykka.
+`service` is the application's side, including `ClusterActor`. docs/internals/architecture.md lists the six with their messages.
 """
