@@ -24,18 +24,8 @@ from typing import Any, Final, Literal, NamedTuple
 import msgpack
 
 from coterie.proto.errors import WireError, brief
+from coterie.proto.formats import FORMAT_2, FORMAT_3, FORMAT_4
 
-FORMAT: Final = 11  # the newest format that this version can read; every node reports it to the leader
-TIMED: Final = 2  # the first format with the log time
-TOPICS: Final = 3  # entries of this format are topic commands (`topic_command`), not batches
-SHARED: Final = 4  # entries with commands for the shared state
-BULK: Final = 5  # the shared state's commands for tasks, `expire_many` and `skip_to`; their entries have the layout of format 4
-POLICIES: Final = 6  # the commands for tasks from `upgrade_tasks` on, also in entries with the layout of format 4
-RULES: Final = 7  # the commands from `set_task_policy` on, likewise
-TABLES: Final = 8  # the commands from `set_limits` on, likewise
-ACTORS: Final = 9  # the commands of actors, likewise
-CALLS: Final = 10  # the methods, tasks, keys and timers of actors, likewise
-DEPLOYS: Final = 11  # the stored retries and the journals of actors, and receipts that know their method, likewise
 RESERVED_TOPICS: Final = ("coterie.commands", "coterie.state")  # the channels of `command`
 MAX_NAME: Final = 255  # bytes of UTF-8 in a topic, and in a message id
 MAX_RECORDS: Final = 65_536  # records in a batch; this also limits the memory that the decoder reserves for a list
@@ -60,7 +50,7 @@ IDENTITY_HEADER: Final = "dead-letter-identity"  # of an actor's message that ru
 EntryKind = Literal["batch", "roster", "topics", "unknown"]
 Record = Any  # bytes, or [bytes, str | None, dict[str, str] | None]
 
-_READABLE: Final = f"this version can read batches of the formats 1, {TIMED} and {SHARED}"
+_READABLE: Final = f"this version can read batches of the formats 1, {FORMAT_2} and {FORMAT_4}"
 _ONE_BATCH: Final = bytes((0x92, 1))  # how an entry of format 1 with one batch begins
 _ARRAY16: Final = struct.Struct(">BHB")
 _PLAIN: Final = {bytes}
@@ -126,7 +116,7 @@ def has_ids(records: Sequence[Record]) -> bool:
 def kind_of(data: bytes) -> EntryKind:
     """Return the kind of an entry from the first bytes of its data."""
     first = data[0] if data else 0
-    if 0x90 <= first <= 0x9F and data[1:2] == bytes((TOPICS,)):
+    if 0x90 <= first <= 0x9F and data[1:2] == bytes((FORMAT_3,)):
         return "topics"
     if 0x90 <= first <= 0x9F or first in (0xDC, 0xDD):
         return "batch"
@@ -135,7 +125,7 @@ def kind_of(data: bytes) -> EntryKind:
 
 def is_shared(data: bytes) -> bool:
     """Return whether an entry has commands for the shared state."""
-    return kind_of(data) == "batch" and data[1 if data[0] <= 0x9F else 3 : 4][:1] == bytes((SHARED,))
+    return kind_of(data) == "batch" and data[1 if data[0] <= 0x9F else 3 : 4][:1] == bytes((FORMAT_4,))
 
 
 def encode_batch(topic: str, time: int, records: list[Record]) -> Batch:
@@ -156,7 +146,7 @@ def encode_entry(batches: Sequence[bytes], log_time: int | None = None, shared: 
         shared: Whether a batch has commands for the shared state.
     """
     timed = log_time is not None or shared
-    length, form = len(batches) + 1 + timed, SHARED if shared else TIMED if timed else 1
+    length, form = len(batches) + 1 + timed, FORMAT_4 if shared else FORMAT_2 if timed else 1
     head = bytes((0x90 | length, form)) if length < 16 else _ARRAY16.pack(0xDC, length, form)
     return head + (msgpack.packb(log_time) if timed else b"") + b"".join(batches)
 
@@ -185,13 +175,13 @@ def decode_patiently(data: bytes) -> tuple[int | None, list[Batch]]:
         form = head.unpack() if length else None
         if form.__class__ is not int or form < 1:
             raise WireError(f"record batch: format {brief(form, 40)}; {_READABLE}")
-        if form > TIMED and form != SHARED:
+        if form > FORMAT_2 and form != FORMAT_4:
             raise UnknownFormat(f"format {form}; {_READABLE}")
-        timed = form >= TIMED
+        timed = form >= FORMAT_2
         if length < 2 + timed:
             raise WireError("record batch: the entry contains no batch")
         time = head.unpack() if timed else None
-        if timed and not (time is None and form == SHARED) and (time.__class__ is not int or not 0 <= time <= MAX_TIME):
+        if timed and not (time is None and form == FORMAT_4) and (time.__class__ is not int or not 0 <= time <= MAX_TIME):
             raise WireError(f"record batch: log time {brief(time)}; must be in milliseconds")
         batches, start = [], head.tell()
         count = length - 1 - timed

@@ -15,8 +15,9 @@ from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 from coterie.proto.errors import WireError, brief
+from coterie.proto.formats import FORMAT_3
 from coterie.proto.packing import pack, unpack
-from coterie.proto.record_batch import TOPICS, is_name
+from coterie.proto.record_batch import is_name
 
 MAX_TOPICS: Final = 4096  # topics that an entry can delete
 MAX_RULES: Final = 1000  # maximum number of rules; a leader refuses more
@@ -54,7 +55,7 @@ class TopicCommand(NamedTuple):
 def encode_topics(command: TopicCommand) -> bytes:
     """Encode a command as the data of a log entry."""
     body = [_DELETE, list(command.delete)] if command.rule is None else [_RETAIN, *command.rule]
-    return pack([TOPICS, *body])
+    return pack([FORMAT_3, *body])
 
 
 def decode_topics(data: bytes) -> TopicCommand:

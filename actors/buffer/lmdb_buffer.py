@@ -86,7 +86,7 @@ from coterie.actors.disk import lmdb_search
 from coterie.actors.disk.lmdb_env import META, Layout, LmdbEnvironment, LmdbStore, seal
 from coterie.actors.errors import DiskFull
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
-from coterie.proto.record_batch import DEPLOYS, SHARED, TIMED, TOPICS
+from coterie.proto.formats import FORMAT_2, FORMAT_3, FORMAT_4, NEWEST_FORMAT
 
 if TYPE_CHECKING:
     from coterie.actors.disk.lmdb_env import Database, Transaction
@@ -98,7 +98,7 @@ MOST_RECENT: Final = 1024  # topics whose position stays in memory after a write
 LAYOUT: Final = Layout(
     kind="coterie replication buffer",
     format=1,
-    newest=DEPLOYS,
+    newest=NEWEST_FORMAT,
     databases=("topics", "batches", "dedupe"),
     later=("blocks", "results"),
     optional=("shared", *ROW_TABLES),
@@ -529,7 +529,7 @@ class _Writer:
         if change.roster is not None:
             put(KEY_ROSTER, seal(KEY_ROSTER, pack_document(change.roster)), db=self._buffer._meta)
         if change.retention is not None:
-            self._buffer._environment.raise_format(self._transaction, TOPICS)
+            self._buffer._environment.raise_format(self._transaction, FORMAT_3)
             put(KEY_RETENTION, seal(KEY_RETENTION, pack_document(change.retention)), db=self._buffer._meta)
         if change.deleting is not None:
             put(KEY_DELETING, seal(KEY_DELETING, pack_deleting(change.deleting)), db=self._buffer._meta)
@@ -588,7 +588,7 @@ class _Writer:
             known, state = self._buffer._topic(self._transaction, topic, check_topic(topic))
             if not known:
                 if topic == STATE_TOPIC:
-                    self._buffer._environment.raise_format(self._transaction, SHARED)
+                    self._buffer._environment.raise_format(self._transaction, FORMAT_4)
                 self._topics += 1
                 known = self._topics
             self._ids[topic], self.states[topic], self._before[topic] = known, state, state
@@ -636,7 +636,7 @@ class _Writer:
             self._blocks_left += 1
         blocks = remembered_blocks(change)
         if blocks and not self._mirror.id_blocks:
-            buffer._environment.raise_format(transaction, TIMED)
+            buffer._environment.raise_format(transaction, FORMAT_2)
         for order, block in enumerate(blocks, first):
             key = order_key(order)
             transaction.put(key, seal(key, pack_id_block(block)), db=buffer._dedupe, append=True)

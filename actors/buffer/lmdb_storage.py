@@ -22,7 +22,7 @@ from coterie.actors.buffer.storage import Row, first_rows
 from coterie.actors.disk import lmdb_search
 from coterie.actors.disk.lmdb_env import META, LmdbEnvironment, seal, unseal
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
-from coterie.proto.record_batch import ACTORS, CALLS, DEPLOYS, TABLES
+from coterie.proto.formats import FORMAT_8, FORMAT_9, FORMAT_10
 
 if TYPE_CHECKING:
     from coterie.actors.disk.lmdb_env import Transaction
@@ -141,8 +141,11 @@ class RowTables:
         cursor = transaction.cursor(db=self._environment.database(table))
         letter = bytes(cursor.key()[:1]) if cursor.first() else b""
         if letter != b"A":  # that table has one row for each format from 10 on
-            return ACTORS if letter.isupper() else TABLES  # only the tables of actors have capitals
-        return DEPLOYS if cursor.next() and cursor.key()[:1] == b"A" else CALLS
+            return FORMAT_9 if letter.isupper() else FORMAT_8  # only the tables of actors have capitals
+        form = FORMAT_10
+        while cursor.next() and cursor.key()[:1] == b"A":
+            form += 1
+        return form
 
     def sweep(self) -> None:
         """Delete the rows that are neither current nor open. Raises DiskFull."""

@@ -8,15 +8,16 @@ from typing import Any, Final
 import msgpack
 
 from coterie.actors.messages import Requeue
-from coterie.actors.state.actors.repairs import REPAIR_OPS
+from coterie.actors.state.actors import repairs
 from coterie.actors.state.commands import decode
+from coterie.actors.state.declarations import ops_in
 from coterie.actors.state.messages import StateBatch, StateCommand
 from coterie.transport.logs import Log
 
 _DATA: Final = frozenset({"put", "delete"})  # these write the application's data, which is no act of an operator
 _LEFT_OUT: Final = frozenset({"time", "action", "step_bytes"})  # these add nothing to the log record and the route
 # A key of an actor is often personal data, which must not outlast its deletion.
-_WITH_KEYS: Final = frozenset({"change_key", *REPAIR_OPS})
+_WITH_KEYS: Final = frozenset({"change_key", *ops_in(repairs)})
 
 
 def log_act(node: str, route: str, message: Any, caller: str, answer: Mapping[str, Any]) -> None:

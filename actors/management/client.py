@@ -34,10 +34,10 @@ from coterie.actors.tracing import headers_of
 from coterie.proto import cluster_json
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.errors import WireError
+from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.generated import client_pb2 as client
 from coterie.proto.generated import cluster_pb2 as cluster
 from coterie.proto.generated import node_pb2 as node
-from coterie.proto.record_batch import FORMAT
 from coterie.transport.direct_stream import DirectStream
 from coterie.transport.grpc_client import CallResult, ChannelPool, ClientStream, Metadata
 
@@ -458,7 +458,7 @@ class AckStream:
             node_id=self._node_id,
             announce=announce,
             acks=[node.TopicAck(topic=topic, seq=seq) for topic, seq in acks],
-            reads=FORMAT if announce else 0,
+            reads=NEWEST_FORMAT if announce else 0,
             handler=report,
         )
         return self._stream.send(batch.SerializeToString())

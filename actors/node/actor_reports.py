@@ -13,6 +13,7 @@ from coterie.actors.replication.messages import GetTopicEnds
 from coterie.actors.runtime import LightFuture, WhenDone, run_in_thread
 from coterie.actors.state.actors.reports import ActorFacts, ActorMonitor, ActorReport, Backlog, Hosts, backlog_of
 from coterie.actors.state.messages import GetActors
+from coterie.proto.formats import FORMAT_10
 
 FEW_TOPICS: Final = 1000  # another thread matches more
 
@@ -49,7 +50,7 @@ class ActorReporter:
             if not self._observed.topology.leader_id:  # no actor can store anything
                 self._monitor.forget()
             refuses = self._observed.raft.refuses if self._observed.topology.leads else components.fitness.signs.low_disk
-            hosts = Hosts(self._observed.topology.unfit, bool(refuses), self._observed.topology.without_calls)
+            hosts = Hosts(self._observed.topology.unfit, bool(refuses), self._observed.topology.lacking(FORMAT_10))
             report = self._monitor.report(actors, backlog, time.monotonic(), time.time(), hosts)
             components.metrics.named_actors.show(report.actors or (), {actor.name: actor.calls for actor in actors})
             reply.set(report)

@@ -18,6 +18,7 @@ from coterie.actors.quorum.topology import META_CUT_OFF, META_GRPC, META_RAFT, O
 from coterie.actors.raft.messages import TakeOver
 from coterie.actors.runtime import LightFuture, WhenDone, run_in_thread
 from coterie.actors.runtime.futures import then
+from coterie.proto.formats import FORMAT_9
 from coterie.transport.addresses import NodeAddress
 from coterie.transport.port_check import closed_ports
 
@@ -86,7 +87,7 @@ class CallBacks:
         client = self._components.client
         own = self._components.addresses
         topology = self._observed.topology
-        if voter not in topology.without_actors:
+        if voter not in topology.lacking(FORMAT_9):
             return then(client.call_back(address, own["raft"], own["grpc"], PATIENCE), Report._make)
 
         def report(status: ClusterStatus) -> Report:

@@ -15,7 +15,7 @@ from coterie.actors.membership.messages import Member
 from coterie.actors.quorum.topology import LIVE, META_READS
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture, WhenDone, gather
-from coterie.proto.record_batch import FORMAT
+from coterie.proto.formats import FORMAT_5, NEWEST_FORMAT
 
 TOLERANCE: Final = 2.0  # seconds; the alert in deploy/prometheus has the same
 LONGEST_TRIP: Final = 1.0  # seconds. A reading is wrong by at most half its round trip, so a slow network can't look like a wrong clock
@@ -29,7 +29,7 @@ def compares(me: str, leader: str, members: Iterable[Member]) -> bool:
 
     An older leader may not do it, so the first member of this version does.
     """
-    current = [member.id for member in members if member.state in LIVE and member.meta.get(META_READS) == str(FORMAT)]
+    current = [member.id for member in members if member.state in LIVE and member.meta.get(META_READS) == str(NEWEST_FORMAT)]
     return me == (leader if leader in current else min(current, default=me))
 
 
@@ -76,7 +76,8 @@ class ClockCheck:
 
     def check(self, topology: Topology, members: Iterable[Member], now: float) -> None:
         """Begin a round, if one is due."""
-        others = topology.grpc_addr.keys() - topology.older - {self._me} if compares(self._me, topology.leader_id, members) else set()
+        older = topology.lacking(FORMAT_5) & topology.live  # they lack the call
+        others = topology.grpc_addr.keys() - older - {self._me} if compares(self._me, topology.leader_id, members) else set()
         self._readings = {name: reading for name, reading in self._readings.items() if name in others}
         self._asked = {name: self._asked.get(name, 0.0) for name in others}
         if not others:

@@ -38,6 +38,7 @@ from coterie.actors.state_file import StateFile
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.command_state import decode_block
 from coterie.proto.errors import WireError
+from coterie.proto.formats import FORMAT_5, FORMAT_6
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.state_rows import is_of_rows
 from coterie.transport.logs import Log
@@ -120,7 +121,12 @@ class Peers:
         """
         topology = self.topology
         voters = {voter.id: voter.meta or {} for voter in topology.voters}
-        if self._closed or self._node_id not in voters or leader_id in topology.older or leader_id not in topology.grpc_addr:
+        if (
+            self._closed
+            or self._node_id not in voters
+            or leader_id in topology.lacking(FORMAT_5) & topology.live
+            or leader_id not in topology.grpc_addr
+        ):
             return ""
         return voters.get(leader_id, {}).get(META_RAFT, "") if (leader_id, topology.term) != self._only_grpc else ""
 
@@ -144,7 +150,7 @@ class Peers:
         return self.connect(leader_id, lambda client, address: client.follow(address, cursors, on_batches, on_closed))
 
     def _read_index(self, leader_id: str, lease: bool, timeout: float, channel: str) -> LightFuture:
-        if leader_id not in self.topology.behind and (direct := self._direct_address(leader_id)):
+        if leader_id not in self.topology.lacking(FORMAT_6) and (direct := self._direct_address(leader_id)):
             with self._lock:
                 before = self._questions
                 if before is None or before[0] != leader_id or before[1].ended:

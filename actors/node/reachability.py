@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from coterie.actors.membership.messages import Member
 from coterie.actors.quorum.topology import LIVE, META_CUT_OFF
 from coterie.actors.replication.messages import Topology
+from coterie.proto.formats import FORMAT_9
 
 CONFIRM: Final = 4.0  # seconds between the first and the latest of a voter's failures before they count
 VALID: Final = 15.0  # seconds for which a report counts
@@ -87,7 +88,7 @@ def replaces_leader(me: str, topology: Topology, members: Iterable[Member]) -> b
 
     Before 0.6.0, such a leader does not hand over. Only one voter acts, so that the votes don't split.
     """
-    older = topology.without_actors
+    older = topology.lacking(FORMAT_9)
     voters = {voter.id for voter in topology.voters}
     cut_off = voters & {each.id for each in members if each.state in LIVE and each.meta.get(META_CUT_OFF) == str(topology.term)}
     return topology.leader_id in older and _is_majority(cut_off, voters) and me == min(cut_off - older, default="")

@@ -17,6 +17,8 @@ from coterie.actors.messages.requests import Operate
 from coterie.actors.process.messages import Attach, ClientHello, CloseWatch, OfferHandler, OpenWatch, StartTracing
 from coterie.actors.process.telemetry import Losses
 from coterie.actors.replication.publish_run import PublishRun
+from coterie.actors.state.commands import OPS
+from coterie.actors.state.declarations import DECLARED
 from coterie.actors.state.messages import STATE_COMMANDS, FetchMessages, GetDeliveryRules, StateRead, WatchMap, WatchOwned
 from coterie.proto.errors import WireError
 from coterie.transport.tokens import Role
@@ -43,16 +45,7 @@ QUERIES: Final[dict[str, Role]] = {
     **dict.fromkeys(("grants", "key", "key_details", "key_page", "orders", "open_letters", "latest_letters", "letter_fates"), Role.OPERATE),
     **dict.fromkeys(("pending_work", "pending_timers"), Role.OPERATE),
 }
-# These need `operate`. The other commands are those of the leader, of a restore, and of `Operate`, which writes an audit line.
-COMMANDS: Final = frozenset(
-    {
-        *("put", "delete", "acquire", "release", "break_lock", "move_positions", "end_process"),
-        *("register_job", "unregister_job", "claim", "finish", "change_job", "enqueue", "work", "end_attempt", "change_tasks"),
-        *("touch_stored", "incr_stored", "register_actor", "send_mail", "checkpoint", "replace_state", "delete_actor"),
-        *("note_attempt", "put_stored", "delete_stored", "expect_parts", "add_part", "acquire_timed", "extend_lock", "begin_format_10"),
-        *("key_steps", "change_key", "dismiss_letters", "begin_format_11", "ring_timers", "report_calls"),
-    }
-)
+COMMANDS: Final = frozenset(op for op, kind in OPS.items() if DECLARED[kind].role is Role.OPERATE)  # only nodes may send the others
 # A reader must know the key. Every change of the cache is a `CacheChange`.
 CACHE_READS: Final[dict[int, Role]] = {cache.GET: Role.READ, cache.QUERY: Role.READ, cache.SCAN: Role.OPERATE}
 PIPELINE_READS: Final[dict[str, Role]] = dict.fromkeys(("TTL", "GET", "HMGET", "HGETALL", "HLEN", "HSTRLEN", "STRLEN", "TYPE"), Role.READ)

@@ -16,7 +16,7 @@ from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import RosterMember
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.replication.messages import Topology
-from coterie.proto.record_batch import ACTORS, CALLS, DEPLOYS, FORMAT, POLICIES, RULES, TABLES
+from coterie.proto.formats import FORMAT_4, NEWEST_FORMAT
 from coterie.transport.addresses import Address, NodeAddress, host_of, parse_address
 from coterie.transport.errors import AddressError
 
@@ -106,13 +106,7 @@ def topology(
         slow=frozenset(name for name, meta in live.items() if meta.get(META_PACE) == Pace.SLOW.value),
         fast=frozenset(name for name, meta in live.items() if META_GRPC in meta and meta.keys().isdisjoint((META_PACE, META_UNFIT))),
         foreign=frozenset(name for name, meta in live.items() if is_foreign(meta)),
-        older=frozenset(name for name, meta in live.items() if META_GRPC in meta and META_READS not in meta),
-        behind=frozenset(m.id for m in others if _lacks(POLICIES, m.meta)),
-        outdated=frozenset(m.id for m in others if _lacks(RULES, m.meta)),
-        without_tables=frozenset(m.id for m in others if _lacks(TABLES, m.meta)),
-        without_actors=frozenset(m.id for m in others if _lacks(ACTORS, m.meta)),
-        without_calls=frozenset(m.id for m in others if _lacks(CALLS, m.meta)),
-        without_deploys=frozenset(m.id for m in others if _lacks(DEPLOYS, m.meta)),
+        reads={m.id: form for m in others if (form := _older_format(m.meta)) is not None},
         without_cache=frozenset(m.id for m in others if META_GRPC in m.meta and META_CACHE not in m.meta),
         voters=tuple(_voter(server, membership) for server in raft.servers if server.suffrage == "voter"),
         makes={m.id: META_GRPC in m.meta for m in membership.members if m.state != "left" and (META_GRPC in m.meta or is_foreign(m.meta))},
@@ -155,8 +149,12 @@ def is_foreign(meta: Mapping[str, str]) -> bool:
     return META_MGMT in meta and META_GRPC not in meta
 
 
-def _lacks(form: int, meta: Mapping[str, str]) -> bool:
-    return META_GRPC in meta and meta.get(META_READS, "1") in map(str, range(form))
+def _older_format(meta: Mapping[str, str]) -> int | None:
+    """Return the newest format that a member reads, if it runs an earlier coterie."""
+    if META_GRPC not in meta:
+        return None
+    announced = meta.get(META_READS, str(FORMAT_4))
+    return int(announced) if announced in map(str, range(NEWEST_FORMAT)) else None
 
 
 def _voter(server: ServerView, membership: MembershipView) -> RosterMember:
@@ -217,7 +215,7 @@ def own_meta(addresses: Mapping[str, str], leads_in: int | None) -> dict[str, st
         leads_in: The term in which this node leads, None if it does not.
     """
     meta = {META_MGMT: addresses["mgmt"], META_GRPC: addresses["grpc"], META_RAFT: addresses["raft"]}
-    meta |= {META_READS: str(FORMAT), META_CACHE: "1"}
+    meta |= {META_READS: str(NEWEST_FORMAT), META_CACHE: "1"}
     if addresses["http"] != addresses["mgmt"]:  # the management address serves gRPC
         meta[META_HTTP] = addresses["http"]
     if leads_in is not None:

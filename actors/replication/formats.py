@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Final
 
 from coterie.actors.errors import CoterieError, InvalidRequest, NoQuorum
 from coterie.actors.replication.message_ids import LogClock
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.state_machine import StateMachine
 from coterie.proto.command import STATE_TOPIC
-from coterie.proto.record_batch import BULK, FORMAT, SHARED, TIMED, TOPICS
-
-NEWER: Final = "actions on jobs and without tasks"  # the features that need format 5
+from coterie.proto.formats import FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, FORMATS, NEWEST_FORMAT
 
 
 class Formats:
@@ -57,21 +54,21 @@ class Formats:
             now: The monotonic time in seconds.
         """
         ids = self._machine.ids
-        return self._clock.read(now, term, ids.time) if ids.count or self.writes >= TIMED else None
+        return self._clock.read(now, term, ids.time) if ids.count or self.writes >= FORMAT_2 else None
 
     def reads_log(self, node: str) -> bool:
         """Return False if `node` has reported that it cannot read all of the log.
 
         Any thread may call this.
         """
-        return self._reads.get(node, FORMAT) >= self._written
+        return self._reads.get(node, NEWEST_FORMAT) >= self._written
 
     @property
     def _written(self) -> int:
         """The newest format in the log, according to the state machine."""
         if STATE_TOPIC in self._machine.next_seqs:
-            return SHARED
-        return TOPICS if self._machine.retention is not None else TIMED if self._machine.ids.count else 1
+            return FORMAT_4
+        return FORMAT_3 if self._machine.retention is not None else FORMAT_2 if self._machine.ids.count else 1
 
     def check_topic_commands(self) -> None:
         """Raise an error if a server may be unable to read a topic command.
@@ -80,9 +77,9 @@ class Formats:
             InvalidRequest: Some servers can't read it.
             NoQuorum: Some servers have not reported their format yet.
         """
-        if max(self.writes, self._written) >= TOPICS:
+        if max(self.writes, self._written) >= FORMAT_3:
             return
-        others = sorted(node for node in self._servers() if self._reads.get(node, TOPICS) < TOPICS)
+        others = sorted(node for node in self._servers() if self._reads.get(node, FORMAT_3) < FORMAT_3)
         if others:
             raise InvalidRequest(f"{', '.join(others)} cannot read this command yet: upgrade every server of the quorum, then repeat it")
         raise self._unheard(self._servers())
@@ -96,11 +93,11 @@ class Formats:
         Returns:
             InvalidRequest if some members can't read such commands. NoQuorum if some have not reported their format yet.
         """
-        if self._written >= SHARED:
+        if self._written >= FORMAT_4:
             return None
         members = self._running()
-        if others := sorted(node for node in members if self._reads.get(node, SHARED) < SHARED):
-            return too_old(others)
+        if others := sorted(node for node in members if self._reads.get(node, FORMAT_4) < FORMAT_4):
+            return too_old(others, FORMAT_4)
         return None if members <= self._reads.keys() else self._unheard(members)
 
     def refusal_of_tasks(self) -> CoterieError | None:
@@ -108,9 +105,10 @@ class Formats:
 
         Gossip tells the versions of members that have not reported one, also of a server that is only paused.
         """
-        members, unreported = self._running(), self._topology.older - self._reads.keys()
-        if others := sorted({node for node in members if self._reads.get(node, BULK) < BULK} | unreported):
-            return too_old(others, NEWER)
+        members = self._running()
+        unreported = (self._topology.lacking(FORMAT_5) & self._topology.live) - self._reads.keys()
+        if others := sorted({node for node in members if self._reads.get(node, FORMAT_5) < FORMAT_5} | unreported):
+            return too_old(others, FORMAT_5)
         return None if members <= self._reads.keys() else self._unheard(members)
 
     def heard_all(self) -> bool:
@@ -143,15 +141,22 @@ class Formats:
 
     def _look(self) -> None:
         told = [self._reads.get(node, 1) for node in self._servers()]
-        self.writes = min([FORMAT, *told]) if self._topology.servers else 1
+        self.writes = min([NEWEST_FORMAT, *told]) if self._topology.servers else 1
 
     def _servers(self) -> list[str]:
         """Return the quorum's other servers, except go-cluster nodes: they skip records."""
         return [node for node in self._topology.servers if node != self._node and self._topology.makes.get(node) is not False]
 
 
-def too_old(nodes: Sequence[str], feature: str = "maps, locks and jobs") -> InvalidRequest:
+def too_old(nodes: Sequence[str], form: int) -> InvalidRequest:
     """Return the error for a shared-state command while `nodes` run older versions."""
-    return InvalidRequest(
-        f"some nodes run a version of coterie without {feature} ({', '.join(nodes)}); nothing was changed: upgrade all nodes first"
+    return InvalidRequest(upgrade_first(nodes, form))
+
+
+def upgrade_first(nodes: Iterable[str], form: int) -> str:
+    """Return the text of an error for a request that needs a format which `nodes` lack."""
+    row = FORMATS[form]
+    return (
+        f"some nodes run a version of coterie without {row.features} ({', '.join(sorted(nodes))}); "
+        f"nothing was changed: upgrade all nodes first, to {row.release} or later"
     )

@@ -15,13 +15,14 @@ from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, N
 from coterie.actors.replication import spans
 from coterie.actors.replication.ack_window import AllAcks
 from coterie.actors.replication.chunks import BatchPosition, Chunk, Ticket, answer_batch
-from coterie.actors.replication.formats import NEWER, too_old
+from coterie.actors.replication.formats import too_old
 from coterie.actors.replication.message_ids import MIN_REMEMBERED_MS
 from coterie.actors.replication.messages import ForwardedBatch, ForwardReply, LinkClosed
 from coterie.actors.replication.publish_queue import Backlog, Limits, PublishQueue
 from coterie.actors.tracing import TRACING
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.errors import WireError
+from coterie.proto.formats import FORMAT_4, FORMAT_5
 from coterie.proto.forwarding import decode_answer, decode_forward, encode_forward
 from coterie.proto.record_batch import MAX_RECORDS, encode_batch
 
@@ -132,7 +133,7 @@ class Forwarding:
         self.committed = 0  # the last log entry that the leader has reported as committed on this connection
         self._linked_to = ""
         self._leader_id = ""
-        self.older: frozenset[str] = frozenset()  # see `Topology`; a leader among them can't name the others
+        self.older: frozenset[str] = frozenset()  # live members without format 5; a leader among them can't name the others
         self.outdated = False  # whether to replace the connection once it is idle, since a voter gets a faster one
         self.drained_by: float | None = None  # the end of the wait for a former leader's answers; until then, this node proposes nothing
         self._heard = 0.0  # when the leader last answered, or when a batch was sent while no other was unanswered
@@ -203,7 +204,8 @@ class Forwarding:
         elif error is not None:
             failure = error if isinstance(error, CoterieError) else Indeterminate(f"the leader {self._linked_to} failed: {error}")
             if sent.topic == STATE_TOPIC and "forward: format" in str(error) and not sent.chunks[0].forced:
-                failure = too_old(sorted({self._linked_to, *self.older}), NEWER) if sent.chunks[0].newer else too_old([self._linked_to])
+                newer = sent.chunks[0].newer
+                failure = too_old(sorted({self._linked_to, *self.older}), FORMAT_5) if newer else too_old([self._linked_to], FORMAT_4)
             for chunk in sent.chunks:
                 if chunk.told and isinstance(failure, Indeterminate):
                     topic.returned.append(chunk.again())

@@ -264,15 +264,11 @@ class Topology:
         raft_addr: The Raft addresses of the same members.
         in_quorum: This node is in the Raft configuration, so it gets entries through Raft and not over a stream.
         foreign: Live members that run go-cluster.
-        older: Live members that run version 0.1.0 or earlier, according to gossip.
-        behind: Live members, and servers of the quorum, that run version 0.2.0 or earlier, according to gossip.
-        outdated: The same for version 0.3.0 or earlier. It includes `behind`.
         joining: A leader has added this node to its quorum, and its log or its snapshot has not arrived yet.
-        without_tables: The same for version 0.4.0 or earlier.
-        without_actors: The same for version 0.5.0 or earlier.
-        without_calls: The same for version 0.6.0 or earlier.
-        without_deploys: The same for version 0.7.0 or earlier.
-        without_cache: Those of the same members whose version has neither the cache nor broadcasts. It includes `behind`.
+        reads: The newest format that a member reads, if it lacks one of ours, according to gossip. Use `lacking`.
+            It covers the other live members and the servers of the quorum, except those that run go-cluster.
+        without_cache: Those of the same members whose version has neither the cache nor broadcasts.
+            No format tells that, because neither needs the log.
         voters: The rows of the quorum's servers in the roster. If gossip does not know a server, its `meta` is None and its `addr` is the
             Raft address.
         makes: For each member in gossip that has not left: True if it runs coterie, False if it runs go-cluster.
@@ -292,19 +288,21 @@ class Topology:
     slow: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # live members whose disk stays slow
     fast: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # live members that can serve, and whose disk is clearly faster
     foreign: frozenset[str] = frozenset()
-    older: frozenset[str] = frozenset()
-    behind: frozenset[str] = frozenset()
+    reads: dict[str, int] = attrs.field(factory=dict)
     voters: tuple[RosterMember, ...] = ()
     makes: dict[str, bool] = attrs.field(factory=dict)
     servers: frozenset[str] = frozenset()
     raft_addr: dict[str, str] = attrs.field(factory=dict)
     without_cache: frozenset[str] = frozenset()
-    outdated: frozenset[str] = frozenset()
-    without_tables: frozenset[str] = frozenset()
-    without_actors: frozenset[str] = frozenset()
-    without_calls: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)
-    without_deploys: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)
     joining: bool = False
+
+    def lacking(self, form: int) -> frozenset[str]:
+        """Return the members whose version can't read a format of the log, from 5 on.
+
+        A server of the quorum counts even while it is down, but not if gossip has never seen it.
+        A go-cluster node never counts, because it skips our entries.
+        """
+        return frozenset([name for name, newest in self.reads.items() if newest < form])
 
     @property
     def fast_quorum(self) -> list[str]:

@@ -27,7 +27,8 @@ from coterie.actors.replication.spans import EntrySpans
 from coterie.actors.runtime import Ref
 from coterie.actors.tracing import TRACING
 from coterie.proto.command import CHANNELS, STATE_TOPIC
-from coterie.proto.record_batch import BULK, MAX_RECORDS, Batch, encode_batch, encode_entry
+from coterie.proto.formats import FORMAT_5
+from coterie.proto.record_batch import MAX_RECORDS, Batch, encode_batch, encode_entry
 
 FORWARD_PATIENCE: Final = 30.0  # extra seconds for the commit of a forwarded batch, since its follower watches the callers' deadlines
 FEW_COMMANDS: Final = 64  # see `Proposer._gathers_state`
@@ -217,7 +218,7 @@ class Proposer:
             if not self._formats.heard_all():
                 return False
             self._skipped_in = term
-            if self._formats.all_read(BULK, also_absent=False):
+            if self._formats.all_read(FORMAT_5, also_absent=False):
                 self._queue.add_state(
                     [self._skip(term // FORCED_TERMS, time.time())], self._limits.request_timeout, True, False, None, first=True
                 )

@@ -61,6 +61,7 @@ from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
 from coterie.actors.tracing import TRACING
 from coterie.proto.command import STATE_TOPIC
+from coterie.proto.formats import FORMAT_5, FORMAT_9
 from coterie.proto.forwarding import is_question
 
 TICK: Final = 0.05  # seconds between two checks of deadlines, metrics and everything else that no caller waits for
@@ -336,8 +337,8 @@ class Publisher(Actor[PublisherMessage]):
             self.formats.new_leadership()
         self.formats.set_topology(topology)
         self._proposer.alone = len(topology.servers) == 1
-        self._forwarding.older = topology.older
-        self._queue.all_upgraded = not topology.without_actors
+        self._forwarding.older = topology.lacking(FORMAT_5) & topology.live
+        self._queue.all_upgraded = not topology.lacking(FORMAT_9)
         self._forwarding.outdated |= topology.in_quorum != before.in_quorum
         self._subscribers.set_topology(topology)
         self._window.keep(self._subscribers.refs)

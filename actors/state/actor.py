@@ -37,7 +37,7 @@ from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import Traced
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC, UnknownCommand
 from coterie.proto.command_state import chunk_blocks
-from coterie.proto.record_batch import TABLES
+from coterie.proto.formats import FORMAT_8
 
 MAX_COMMANDS: Final = 512  # to apply before the actor handles its inbox again
 FEW: Final = 16  # commands that the publisher's thread may apply itself, since a thread switch takes longer
@@ -228,7 +228,7 @@ class StateActor(Actor[StateMessage]):
         self.core.state.tables.release()
         if (commit_at := self._commit_at) < self._report_at:
             self._report_at = commit_at
-        if self._room_at == math.inf and self.core.state.tables.changed and self.core.state.format >= TABLES:
+        if self._room_at == math.inf and self.core.state.tables.changed and self.core.state.format >= FORMAT_8:
             self._room_at = clock.now() + ROOM_PAUSE
         if self._awaited:
             self._answer_awaited()
@@ -344,7 +344,7 @@ class StateActor(Actor[StateMessage]):
         wanted = not self._snapshots.storing and any(command <= applied for command, _ in self._to_store)
         if self._busy or not able or self._committing:
             return
-        if self.core.state.format < TABLES:
+        if self.core.state.format < FORMAT_8:
             if self._snapshots.due(applied) or wanted:
                 self._take_snapshot()
         elif wanted or self._commit_at <= clock.now() or (self._commit_after <= clock.now() and self._snapshots.due(applied)):
@@ -356,7 +356,7 @@ class StateActor(Actor[StateMessage]):
     def _commit_at(self) -> float:
         """When the tables need a commit. Many commands and a backup cause one too."""
         state = self.core.state
-        if state.format < TABLES or self._committing or self._busy or self._snapshots.storing or self._progress.error is not None:
+        if state.format < FORMAT_8 or self._committing or self._busy or self._snapshots.storing or self._progress.error is not None:
             return math.inf
         storage = state.tables.storage
         if storage is not None and storage.current and state.weight < self._commit_size.weight and not self._snapshots.error:
@@ -434,7 +434,7 @@ class StateActor(Actor[StateMessage]):
         snapshots = self._snapshots
         if self._busy or self._committing:
             return
-        replaces_tables = self.core.state.format >= TABLES and snapshots.index > self._progress.applied  # no commit could follow it
+        replaces_tables = self.core.state.format >= FORMAT_8 and snapshots.index > self._progress.applied  # no commit could follow it
         if replaces_tables or 0 < self._missing <= snapshots.index or snapshots.saves_commands(self._progress.applied):
             self._load()
 

@@ -1,6 +1,6 @@
 """The commands of the shared state, their results, and the encoding of both.
 
-    data   = [1, field…]      msgpack; the version is 1, or 2 to 6 if it needs format 6 to 10 of the log; `op` names it
+    data   = [1, field…]      msgpack; the version is that of the format which it needs (`proto.formats`); `op` names it
     result = [kind, field…]
 
 A later version may append fields that don't change what a command does. Earlier versions ignore them.
@@ -13,19 +13,24 @@ from __future__ import annotations
 import math
 import types
 from collections.abc import Sequence
-from typing import Annotated, Any, Final, Literal, NamedTuple, get_origin, get_type_hints
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias, get_origin, get_type_hints
 
 import msgpack
 import msgspec
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import LONGEST
-from coterie.actors.state.actors.wire import ACTOR_OPS, ActorCommand, decode_for_actor, encode_for_actor, format_for_actor
+from coterie.actors.state.actors import calls, repairs  # noqa: F401  # they declare commands
+from coterie.actors.state.actors.wire import decode_for_actor, encode_for_actor, format_for_actor
+from coterie.actors.state.declarations import DECLARED, Effect, declare, ops_in, ops_with
 from coterie.actors.state.earlier.format5 import FIELDS_IN_5, needs_upgrade
-from coterie.actors.state.jobs.commands import CHANGES, JOB_OPS, JobCommand
+from coterie.actors.state.jobs import commands as job_commands
+from coterie.actors.state.jobs.commands import CHANGES
 from coterie.actors.state.limits import UNLIMITED, SetLimits
 from coterie.actors.state.standing import NEW
-from coterie.actors.state.stores.commands import MAX_CONTENT, MAX_PARTS, STORE_OPS, IncrStored, StoreCommand, TouchStored
+from coterie.actors.state.stores import commands as store_commands
+from coterie.actors.state.stores.commands import MAX_CONTENT, MAX_PARTS
+from coterie.actors.state.tasks import commands as task_commands
 from coterie.actors.state.tasks.commands import (
     ACTIONS,
     CAUSES,
@@ -39,18 +44,19 @@ from coterie.actors.state.tasks.commands import (
     MAX_MESSAGE,
     MAX_PRIORITY,
     MAX_SHORT,
-    TASK_OPS,
     EndAttempt,
     Enqueue,
-    TaskCommand,
+    SetTaskPolicy,
+    UpgradeTasks,
     Work,
 )
 from coterie.proto.command import ORIGIN_BYTES, UnknownCommand, encode_command
+from coterie.proto.formats import FORMAT_4, FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8, FORMAT_9, NEWEST_FORMAT, VERSIONS
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME
+from coterie.transport.tokens import Role
 
-FORMAT: Final = 1
-VERSIONS: Final = {5: FORMAT, 6: 2, 7: 3, 8: 4}  # {the format of the log that a command needs: its version}
+FORMAT: Final = 1  # the version of a command that format 5 can express
 
 # These limits are part of the protocol, since nodes with other limits would give other results.
 MAX_KEY: Final = 1024  # bytes of a key in UTF-8
@@ -77,6 +83,7 @@ class Owner(NamedTuple):
     number: int
 
 
+@declare("put", since=FORMAT_4, role=Role.OPERATE, effect=Effect.ADDS)
 class PutKey(NamedTuple):
     """Set a key. Returns Done or Conflict.
 
@@ -92,6 +99,7 @@ class PutKey(NamedTuple):
     ttl: float | None = None
 
 
+@declare("delete", since=FORMAT_4, role=Role.OPERATE, effect=Effect.FREES)
 class Delete(NamedTuple):
     """Delete a key. Returns Done, with revision 0 if the key was absent, or Conflict."""
 
@@ -100,6 +108,7 @@ class Delete(NamedTuple):
     if_revision: int | None = None
 
 
+@declare("expire", since=FORMAT_4, role=Role.NODE, effect=Effect.MAINTAINS)
 class Expire(NamedTuple):
     """Delete a key whose time to live has ended, unless its revision has changed.
 
@@ -111,6 +120,7 @@ class Expire(NamedTuple):
     revision: int
 
 
+@declare("expire_many", since=FORMAT_5, role=Role.NODE, effect=Effect.MAINTAINS)
 class ExpireMany(NamedTuple):
     """Expire several keys, each given as the fields of an `Expire`.
 
@@ -120,6 +130,7 @@ class ExpireMany(NamedTuple):
     keys: list[tuple[str, str, int]]
 
 
+@declare("acquire", since=FORMAT_4, role=Role.OPERATE, effect=Effect.ACQUIRES)
 class Acquire(NamedTuple):
     """Take a lock. Returns Granted, Queued, or Taken if `wait` is false.
 
@@ -139,8 +150,9 @@ class Acquire(NamedTuple):
     time: int = 0
 
 
+@declare("acquire_timed", since=FORMAT_8, role=Role.OPERATE, effect=Effect.ACQUIRES)
 class AcquireTimed(NamedTuple):
-    """Like `Acquire`, but the lock ends `seconds` after its grant. Needs format 8."""
+    """Like `Acquire`, but the lock ends `seconds` after its grant."""
 
     lock: str
     node: str
@@ -152,8 +164,9 @@ class AcquireTimed(NamedTuple):
     seconds: float
 
 
+@declare("extend_lock", since=FORMAT_8, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class ExtendLock(NamedTuple):
-    """Add to the timeout of a lock. Needs format 8.
+    """Add to the timeout of a lock.
 
     Returns Done, with revision 0 unless the holder has this token and a timeout.
 
@@ -167,10 +180,11 @@ class ExtendLock(NamedTuple):
     replace: bool
 
 
+@declare("expire_lock", since=FORMAT_8, role=Role.NODE, effect=Effect.MAINTAINS)
 class ExpireLock(NamedTuple):
     """End a lock if its timeout is still `seconds` after `revision`.
 
-    The leader proposes this. Needs format 8.
+    The leader proposes this.
     """
 
     lock: str
@@ -179,6 +193,7 @@ class ExpireLock(NamedTuple):
     time: int = 0
 
 
+@declare("release", since=FORMAT_4, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class Release(NamedTuple):
     """Release a lock, or leave its queue.
 
@@ -192,6 +207,7 @@ class Release(NamedTuple):
     time: int = 0
 
 
+@declare("break_lock", since=FORMAT_4, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class BreakLock(NamedTuple):
     """Take a lock away from its holder.
 
@@ -206,6 +222,7 @@ class BreakLock(NamedTuple):
     time: int = 0
 
 
+@declare("move_positions", since=FORMAT_5, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class MovePositions(NamedTuple):
     """Store where a function with `each="cluster"` continues. See `positions`.
 
@@ -226,6 +243,7 @@ class MovePositions(NamedTuple):
     sender: str = ""
 
 
+@declare("register_job", since=FORMAT_4, role=Role.OPERATE, effect=Effect.ACQUIRES)
 class RegisterJob(NamedTuple):
     """Register a process to run a job when it is due. Returns Registered.
 
@@ -246,6 +264,7 @@ class RegisterJob(NamedTuple):
     function: str = ""
 
 
+@declare("unregister_job", since=FORMAT_4, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class UnregisterJob(NamedTuple):
     """Remove a process's registration for a job.
 
@@ -258,6 +277,7 @@ class UnregisterJob(NamedTuple):
     time: int = 0
 
 
+@declare("claim", since=FORMAT_4, role=Role.OPERATE, effect=Effect.ACQUIRES)
 class Claim(NamedTuple):
     """Request the run of a job for one due time. Returns Granted or Taken.
 
@@ -276,6 +296,7 @@ class Claim(NamedTuple):
     time: int = 0
 
 
+@declare("finish", since=FORMAT_4, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class Finish(NamedTuple):
     """Record the end of a run.
 
@@ -294,6 +315,7 @@ class Finish(NamedTuple):
     time: int = 0
 
 
+@declare("end_process", since=FORMAT_4, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class EndProcess(NamedTuple):
     """Release everything that a process owns.
 
@@ -305,6 +327,7 @@ class EndProcess(NamedTuple):
     time: int = 0
 
 
+@declare("begin_term", since=FORMAT_4, role=Role.NODE, effect=Effect.MAINTAINS)
 class BeginTerm(NamedTuple):
     """Record that a new leader times the leases.
 
@@ -320,6 +343,7 @@ class BeginTerm(NamedTuple):
     elapsed: int = 0
 
 
+@declare("expire_leases", since=FORMAT_4, role=Role.NODE, effect=Effect.MAINTAINS)
 class ExpireLeases(NamedTuple):
     """Release the locks, runs and registrations of nodes whose leases have ended.
 
@@ -336,6 +360,7 @@ class ExpireLeases(NamedTuple):
     time: int = 0
 
 
+@declare("skip_revisions", since=FORMAT_4, role=Role.NODE, effect=Effect.MAINTAINS)
 class SkipRevisions(NamedTuple):
     """Advance revisions and tokens by `REVISION_GAP`. Returns Done.
 
@@ -344,6 +369,7 @@ class SkipRevisions(NamedTuple):
     """
 
 
+@declare("skip_to", since=FORMAT_5, role=Role.NODE, effect=Effect.MAINTAINS)
 class SkipTo(NamedTuple):
     """Advance revisions and tokens to `revision`, once in each epoch. Returns Done.
 
@@ -356,74 +382,29 @@ class SkipTo(NamedTuple):
     revision: int
 
 
-Command = (
-    PutKey
-    | Delete
-    | Expire
-    | ExpireMany
-    | Acquire
-    | AcquireTimed
-    | ExtendLock
-    | ExpireLock
-    | Release
-    | BreakLock
-    | MovePositions
-    | RegisterJob
-    | UnregisterJob
-    | Claim
-    | Finish
-    | EndProcess
-    | BeginTerm
-    | ExpireLeases
-    | SkipRevisions
-    | SkipTo
-    | SetLimits
-    | TaskCommand
-    | JobCommand
-    | StoreCommand
-    | ActorCommand
-)
-OPS: Final[dict[str, type[Any]]] = {
-    "put": PutKey,
-    "delete": Delete,
-    "expire": Expire,
-    "expire_many": ExpireMany,
-    "acquire": Acquire,
-    "acquire_timed": AcquireTimed,
-    "extend_lock": ExtendLock,
-    "expire_lock": ExpireLock,
-    "release": Release,
-    "break_lock": BreakLock,
-    "move_positions": MovePositions,
-    "register_job": RegisterJob,
-    "unregister_job": UnregisterJob,
-    "claim": Claim,
-    "finish": Finish,
-    "end_process": EndProcess,
-    "begin_term": BeginTerm,
-    "expire_leases": ExpireLeases,
-    "skip_revisions": SkipRevisions,
-    "skip_to": SkipTo,
-    "set_limits": SetLimits,
-    **TASK_OPS,
-    **JOB_OPS,
-    **STORE_OPS,
-    **ACTOR_OPS,
-}
-OF_FORMAT_7: Final[frozenset[type[Any]]] = frozenset(STORE_OPS.values())  # the commands that no earlier format has
-OF_FORMAT_8: Final[frozenset[type[Any]]] = frozenset({AcquireTimed, ExtendLock, ExpireLock, TouchStored, IncrStored})
-OF_FORMAT_9: Final[frozenset[type[Any]]] = frozenset(ACTOR_OPS.values())
-# Their version may be above 1.
-GATED: Final = frozenset({*TASK_OPS, *(op for op, kind in OPS.items() if kind in OF_FORMAT_7 | OF_FORMAT_8)})
+Command: TypeAlias = NamedTuple  # of a class with `declare`
+
+# These derive from the declarations, so declare no command below this line.
+OPS: Final = {each.op: kind for kind, each in DECLARED.items()}
+TASK_OPS: Final = ops_in(task_commands)
+JOB_OPS: Final = ops_in(job_commands)
+STORE_OPS: Final = ops_in(store_commands)
+# From format 9 on, each command is encoded like those of actors, and the first one that needs a format begins it.
+ACTOR_OPS: Final = frozenset(each.op for each in DECLARED.values() if each.since >= FORMAT_9)
+ADDING: Final = ops_with(Effect.ADDS)
+ACQUIRING: Final = ops_with(Effect.ACQUIRES, Effect.WORKS)  # a node that can't apply the log refuses these
+GROWING: Final = ops_with(Effect.ADDS, Effect.ACQUIRES, Effect.COMMITS)  # all others get into the log despite full queues and disks
+WINDOWED: Final = ops_with(Effect.ADDS, Effect.FREES)  # these stay in order, and wait if many are under way
 _NAMES: Final = {kind: op for op, kind in OPS.items()}
+# The format that must have begun before a command. These three begin their own, and may follow format 5 directly.
+_NEEDS: Final = {kind: max(FORMAT_5, each.since) for kind, each in DECLARED.items()}
+_NEEDS.update(dict.fromkeys((UpgradeTasks, SetTaskPolicy, SetLimits), FORMAT_5))
+_OF_ACTORS: Final = frozenset(OPS[op] for op in ACTOR_OPS)
+GATED: Final = TASK_OPS | {op for op, kind in OPS.items() if FORMAT_5 < _NEEDS[kind] < FORMAT_9}  # their version may be above 1
+_NEWEST_VERSIONS: Final = {op: VERSIONS[max(FORMAT_7, _NEEDS[OPS[op]])] for op in GATED}
 _FIELDS_IN_7: Final[dict[type[Any], int]] = {Enqueue: 13}
 _APPENDED: Final = {kind: tuple(kind._field_defaults[name] for name in kind._fields[first:]) for kind, first in FIELDS_IN_5.items()}
-LOCKING: Final = frozenset({"acquire", "acquire_timed"})
-ACQUIRING: Final = LOCKING | {"register_job", "claim", "work"}  # a node that can't apply the log refuses these
-ADDING: Final = frozenset({"put", "enqueue", "put_stored", "incr_stored", "expect_parts", "add_part", "send_mail", "import_keys"})
-# All other commands free or maintain, and get into the log despite full queues and disks. A worker frees the backlog.
-GROWING: Final = (ACQUIRING - {"work"}) | ADDING | {"checkpoint", "key_steps"}
-WINDOWED: Final = ADDING | {"delete", "delete_stored", "touch_stored"}  # these stay in order, and wait if many are under way
+LOCKING: Final = frozenset({_NAMES[Acquire], _NAMES[AcquireTimed]})
 
 
 class _Result(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -540,7 +521,7 @@ def encode(command: Command) -> tuple[str, bytes]:
         return usual
     if type(command) is Enqueue and (labelled := _encode_labelled(command)) is not None:
         return labelled
-    if type(command) in OF_FORMAT_9:
+    if type(command) in _OF_ACTORS:
         return _NAMES[type(command)], encode_for_actor(command)
     check(command)
     try:
@@ -553,21 +534,22 @@ def encode(command: Command) -> tuple[str, bytes]:
             values = values[: _FIELDS_IN_7[Enqueue]]
         return _NAMES[type(command)], pack((VERSIONS[format_needed(command)], *values))
     except OverflowError:
-        raise InvalidRequest(f"{_NAMES[type(command)]}: a number has more than 64 bits") from None
+        raise InvalidRequest("a number has more than 64 bits; use a smaller one") from None
 
 
 def format_needed(command: Command) -> int:
     """Return the first format of the log in which a command has the right effect."""
-    if type(command) in OF_FORMAT_9:
+    needs = _NEEDS[type(command)]
+    if needs >= FORMAT_9:
         return format_for_actor(command)
-    if type(command) in OF_FORMAT_8:
-        return 8
-    if type(command) in OF_FORMAT_7 or (isinstance(command, Enqueue) and len(command.arguments) > MAX_ARGUMENTS):
-        return 7
-    return 6 if needs_upgrade(command) else 5
+    if needs > FORMAT_5:
+        return needs
+    if isinstance(command, Enqueue) and len(command.arguments) > MAX_ARGUMENTS:
+        return FORMAT_7
+    return FORMAT_6 if needs_upgrade(command) else FORMAT_5
 
 
-def decode(op: str, data: bytes, form: int = 8) -> Command:
+def decode(op: str, data: bytes, form: int = NEWEST_FORMAT) -> Command:
     """Decode a command.
 
     Args:
@@ -581,31 +563,31 @@ def decode(op: str, data: bytes, form: int = 8) -> Command:
         return put
     if op in _USUAL_FOR_TASKS and (usual := _decode_for_tasks(op, data)) is not None:
         return usual
-    if op == "enqueue" and form > 5 and (labelled := _decode_labelled(data)) is not None:
+    if op == "enqueue" and form > FORMAT_5 and (labelled := _decode_labelled(data)) is not None:
         return labelled
     if op in ACTOR_OPS:  # the first one begins format 9
-        if form < 8:
+        if form < FORMAT_8:
             raise InvalidRequest(f"{op}: it needs format 8 of the log, which has not begun")
-        return decode_for_actor(op, data)
+        return decode_for_actor(OPS[op], data)
     kind = OPS.get(op)
     if kind is None:
         raise UnknownCommand(f"shared state: command {op!r}; this version does not know it")
     try:
         version, *values = msgpack.unpackb(data)
-        newest = VERSIONS[8 if kind in OF_FORMAT_8 else 7] if op in GATED else FORMAT
+        newest = _NEWEST_VERSIONS.get(op, FORMAT)
         if version not in range(FORMAT, newest + 1):
             if isinstance(version, int) and version > newest:
                 raise UnknownCommand(f"shared state: format {version} of {op!r}; this version knows {newest}")
             raise ValueError(f"it has the format {version!r:.40}")
         if version > VERSIONS.get(form, newest):
             raise ValueError(f"it needs format {version + 4} of the log, which has not begun")
-        known = FIELDS_IN_5 if form == 5 else _FIELDS_IN_7 if form < 8 else {}
+        known = FIELDS_IN_5 if form == FORMAT_5 else _FIELDS_IN_7 if form < FORMAT_8 else {}
         command: Command = of_row(kind, values[: known.get(kind)])
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise InvalidRequest(f"{op}: the data is not a command: {error}") from None
     check(command)
     # Its version may claim less. Format 5 has always accepted the `Work` of a hook then.
-    if form < 8 and kind is not Work and form < (needed := format_needed(command)):
+    if form < FORMAT_8 and kind is not Work and form < (needed := format_needed(command)):
         raise InvalidRequest(f"{op}: the data is not a command: it needs format {needed} of the log, which has not begun")
     return command
 
@@ -657,7 +639,7 @@ _SHORT: Final = frozenset({"label", "queue", "function", "pool"})
 _APPENDED_CONTENT: Final = _SHORT | {"headers", "priority", "hooks", "overdue", "awaited"}
 _FIELDS: Final = {
     kind: tuple((name, _accepted(hint), _BYTES.get(name)) for name, hint in get_type_hints(kind).items())
-    for kind in set(OPS.values()) - OF_FORMAT_9
+    for kind in set(OPS.values()) - _OF_ACTORS
 }
 
 

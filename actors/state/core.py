@@ -40,12 +40,26 @@ from coterie.actors.state import queries
 from coterie.actors.state.actors import node as actor_node
 from coterie.actors.state.actors import reports as actor_reports
 from coterie.actors.state.actors.commands import KEYS, BeginFormat
-from coterie.actors.state.actors.wire import ACTOR_OPS
 from coterie.actors.state.clients import Clients
-from coterie.actors.state.commands import ACQUIRING, ADDING, GATED, GROWING, LOCKING, WINDOWED, Command, decode, encode, format_needed
+from coterie.actors.state.commands import (
+    ACQUIRING,
+    ACTOR_OPS,
+    ADDING,
+    GATED,
+    GROWING,
+    JOB_OPS,
+    LOCKING,
+    STORE_OPS,
+    TASK_OPS,
+    WINDOWED,
+    Command,
+    decode,
+    encode,
+    format_needed,
+)
+from coterie.actors.state.declarations import Effect, ops_with
 from coterie.actors.state.formats import TaskFormat
 from coterie.actors.state.jobs import reports as job_reports
-from coterie.actors.state.jobs.commands import JOB_OPS
 from coterie.actors.state.leading import DELAY, Leading
 from coterie.actors.state.limit_warnings import reached_limits
 from coterie.actors.state.limits import SetLimits
@@ -77,15 +91,16 @@ from coterie.actors.state.standing_aside import StandingAside
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.stores import node as store_node
 from coterie.actors.state.stores import reports as store_reports
-from coterie.actors.state.stores.commands import GROUP_LOCK, STORE_OPS
+from coterie.actors.state.stores.commands import GROUP_LOCK
 from coterie.actors.state.tables import BrokenReference
 from coterie.actors.state.tasks import reports as task_reports
-from coterie.actors.state.tasks.commands import LEAVING, TASK_OPS, Work
+from coterie.actors.state.tasks.commands import LEAVING, Work
 from coterie.actors.state.tasks.node import TaskNode
 from coterie.actors.state.watches import StateWatches
 from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.errors import WireError
-from coterie.proto.record_batch import ACTORS, DEPLOYS, RULES, TABLES, Record
+from coterie.proto.formats import FORMAT_7, FORMAT_8, FORMAT_9, NEWEST_FORMAT
+from coterie.proto.record_batch import Record
 
 PROPOSAL_TIMEOUT: Final = 5.0  # seconds for the node's own commands; it proposes them again if they have had no effect
 MAX_BULK_READS: Final = 1024  # reads of whole maps that may wait for the thread that answers them
@@ -95,6 +110,7 @@ TABLE_OPS: Final = frozenset(
     {*TASK_OPS, *STORE_OPS, *ACTOR_OPS, "end_process", "expire_leases", *RELEASING}
 )  # the commands that may read the disk
 PORTABLE_OPS: Final = frozenset({"enqueue", "end_attempt", *STORE_OPS})  # see `Request.is_portable`
+MAY_FREE: Final = ops_with(Effect.COMMITS) | {"acquire"}  # see `StateCommand.frees`
 TABLE_READS: Final = queries.OF_TABLES.union(store_node.QUERIES, actor_node.QUERIES)
 CONSISTENCIES: Final = ("linearizable", "lease", "local")  # a read for `lease` gets the stronger guarantee
 CHANNEL: Final = Channel(
@@ -256,14 +272,14 @@ class StateCore:
 
     def _command(self, message: StateCommand, reply: LightFuture) -> None:
         request = _request(message, reply)
-        if self.state.format < DEPLOYS and self.progress.error is None and not request.ops.isdisjoint(ACTOR_OPS):
-            needs = max(ACTORS, *(format_of(data) for op, data in request.commands if op in ACTOR_OPS))
+        if self.state.format < NEWEST_FORMAT and self.progress.error is None and not request.ops.isdisjoint(ACTOR_OPS):
+            needs = max(FORMAT_9, *(format_of(data) for op, data in request.commands if op in ACTOR_OPS))
             if needs > self.state.format:
                 self._format.hold(message, reply, needs, check_timeout(message.timeout, self._timeout))
                 return
-        if self.state.format < TABLES and self.progress.error is None and not request.ops.isdisjoint(GATED):
+        if self.state.format < FORMAT_8 and self.progress.error is None and not request.ops.isdisjoint(GATED):
             needs = max(format_of(data) for op, data in request.commands if op in GATED)
-            may_wait = self.state.format < max(RULES, needs)
+            may_wait = self.state.format < max(FORMAT_7, needs)
             if may_wait and self._format.hold(message, reply, needs, check_timeout(message.timeout, self._timeout)):
                 return
         self._tasks.passing(request.commands)
@@ -273,12 +289,12 @@ class StateCore:
         request = request or _request(message, reply)
         request.newer = not self.state.tasks.used and not request.ops.isdisjoint(NEWER_OPS)
         request.newer |= not self.state.maps.has_positions and "move_positions" in request.ops
-        request.has_room = self.state.format >= TABLES and len(self.state.tasks.queues) < self.state.tasks.limits.task_names
+        request.has_room = self.state.format >= FORMAT_8 and len(self.state.tasks.queues) < self.state.tasks.limits.task_names
         if request.ops == {"work"} and (of_node or all(_leaves(data) for _, data in request.commands)):
             request.ops = {"leave"}  # it acquires nothing, so a full disk must not refuse it
         if not message.again:  # otherwise an error would wrongly say that nothing was changed
             if self.progress.error is not None:
-                raise HandlerFailed(f"{message.op}: the change was not applied, because {self.progress.error}")
+                raise HandlerFailed(f"the change was not applied, because {self.progress.error}")
             if not request.ops.isdisjoint(ACQUIRING):
                 self._check_able_to_own()
             stands_aside = request.is_portable and self._aside.others_serve
@@ -347,7 +363,7 @@ class StateCore:
         if state.tasks.used:
             self._tasks.applied(state.changes, now, self._leads and index >= self.progress.stored)
         self._stores.applied(state.changes, now, self._leads and index >= self.progress.stored)
-        if state.format >= ACTORS:
+        if state.format >= FORMAT_9:
             self._actors.applied(state.changes)
         self.needs.applied(state.changes)
         self._watches.take(state.changes)
@@ -527,7 +543,7 @@ def _request(message: StateCommand, reply: LightFuture) -> Request:
     request.is_portable = request.continues and not request.moves and request.session is not None and request.ops <= PORTABLE_OPS
     request.growing, request.windowed = request.ops & GROWING, not request.ops.isdisjoint(WINDOWED)
     if message.frees is True:
-        request.growing -= {"acquire", "checkpoint", "key_steps"}
+        request.growing -= MAY_FREE
     return request
 
 

@@ -2,7 +2,7 @@
 
 All nodes must apply each command by the same rules. So new rules begin at one command, which the leader proposes when they are wanted
 and no member runs an earlier version: `UpgradeTasks` for format 6, `SetTaskPolicy` for 7, and `SetLimits` for 8.
-Format 9 changes no rule, so it begins with the first actor, whose own node checks the versions. So do formats 10 and 11 with the
+Format 9 changes no rule, so it begins with the first actor, whose own node checks the versions. So do later formats with the
 first command that needs them, unless the leader has begun them earlier with a `BeginFormat`.
 """
 
@@ -16,28 +16,21 @@ from typing import Final, NamedTuple
 import attrs
 
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, VersionMismatch
+from coterie.actors.replication.formats import upgrade_first
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.actors.commands import BeginFormat, BeginFormat10, BeginFormat11
+from coterie.actors.state.actors.commands import BEGIN_FORMAT, BeginFormat
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.messages import StateCommand
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks.commands import AdvanceTasks, SetTaskPolicy, UpgradeTasks
-from coterie.proto.record_batch import ACTORS, CALLS, DEPLOYS, RULES, TABLES
+from coterie.proto.formats import FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8, FORMAT_9, NEWEST_FORMAT
 
 PAUSE: Final = 0.5  # seconds between two attempts to begin the format
 PATIENCE: Final = 2.0  # seconds for which the first commands of a cluster wait for the format, although they don't need it
 POLICY: Final = SetTaskPolicy()  # of this version
-FEATURES: Final = {
-    6: "queues, priorities, expiry, headers, progress, hooks, forced cancels and timeouts for one call",
-    7: "stores and messages of more than 1 MiB",
-    8: "a store's touch and incr, and locks with a timeout",
-    9: "actors that the cluster runs",
-    10: "the methods of actors, their keys, their timers and their tasks",
-    11: "format 11 for actors",
-}
 
 
 class _Held(NamedTuple):
@@ -93,27 +86,27 @@ class TaskFormat:
         topology = self._topology
         if not topology.leads:
             return None
-        if self.state.format >= RULES and tasks.policy != POLICY:
+        if self.state.format >= FORMAT_7 and tasks.policy != POLICY:
             return POLICY
-        if ACTORS <= self.state.format < DEPLOYS and not (topology.without_calls or topology.without_deploys or self._unknown):
-            return BeginFormat11()
-        if self.state.format == ACTORS and not (topology.without_calls or self._unknown):
-            return BeginFormat10()
-        if self.state.format >= TABLES:
+        if FORMAT_9 <= self.state.format < NEWEST_FORMAT and not self._unknown:
+            for form in range(NEWEST_FORMAT, self.state.format, -1):
+                if not topology.lacking(form):
+                    return BEGIN_FORMAT[form]()
+        if self.state.format >= FORMAT_8:
             return self._limits if self.state.limits != self._limits else None
-        if not (tasks.used or tasks.wanted) or topology.behind or self._unknown:
+        if not (tasks.used or tasks.wanted) or topology.lacking(FORMAT_6) or self._unknown:
             return None
-        if topology.outdated:
-            return UpgradeTasks() if self.state.format == 5 else None
-        if topology.without_tables:
-            return POLICY if self.state.format < RULES else None
+        if topology.lacking(FORMAT_7):
+            return UpgradeTasks() if self.state.format == FORMAT_5 else None
+        if topology.lacking(FORMAT_8):
+            return POLICY if self.state.format < FORMAT_7 else None
         return self._limits
 
     def warning(self) -> str:
         """Return a text if the leader's settings differ from those of this node, or ""."""
         ours = self._limits.backlog_bytes
         used = self.state.limits.backlog_bytes
-        if self.state.format < TABLES or self._topology.leader_id in ("", self._node) or ours == used:
+        if self.state.format < FORMAT_8 or self._topology.leader_id in ("", self._node) or ours == used:
             return ""
         return f"the task queue has the leader's backlog_size of {used:,} bytes, but {self._node} has {ours:,}; set the same on all nodes"
 
@@ -127,7 +120,7 @@ class TaskFormat:
             False if the caller must propose it now.
         """
         possible = needs <= self.state.format
-        if possible and (self.state.tasks.used or self._topology.behind or message.again):
+        if possible and (self.state.tasks.used or self._topology.lacking(FORMAT_6) or message.again):
             return False
         now = self._ports.now()
         patience = min(PATIENCE, timeout / 2) if possible else timeout
@@ -153,30 +146,22 @@ class TaskFormat:
 
     def _decide(self, held: _Held, now: float) -> None:
         topology = self._topology
-        lacking = {
-            RULES: topology.outdated,
-            TABLES: topology.without_tables,
-            ACTORS: topology.without_actors,
-            CALLS: topology.without_calls,
-            DEPLOYS: topology.without_calls | topology.without_deploys,
-        }
-        behind = lacking.get(held.needs, topology.behind)
-        begun = self.state.format >= max(6, held.needs)
-        if held.needs >= ACTORS and not begun and self.state.format >= TABLES:
+        behind = topology.lacking(max(FORMAT_6, held.needs))
+        begun = self.state.format >= max(FORMAT_6, held.needs)
+        if held.needs >= FORMAT_9 and not begun and self.state.format >= FORMAT_8:
             begun = bool(topology.leader_id) and not (behind or self._unknown)
         if now >= held.deadline:
             names = ", ".join(sorted(self._unknown))
             why = f"the version of {names} is unknown; start that node, or remove it from the quorum" if names else "no leader answered"
             self._fail(held, NoQuorum(f"nothing was changed within the deadline: {why}", reason="no_leader"))
-        elif begun or (held.needs == 5 and (behind or now >= held.until)):
+        elif begun or (held.needs == FORMAT_5 and (behind or now >= held.until)):
             try:
                 self._admit(attrs.evolve(held.message, timeout=held.deadline - now), held.reply)
             except CoterieError as error:
                 held.reply.fail(error)
         elif behind:
-            text = f"some nodes run a version of coterie without {FEATURES[held.needs]} ({', '.join(sorted(behind))})"
-            kind = VersionMismatch if held.needs >= ACTORS else InvalidRequest
-            self._fail(held, kind(f"{text}; nothing was changed: upgrade all nodes first"))
+            kind = VersionMismatch if held.needs >= FORMAT_9 else InvalidRequest
+            self._fail(held, kind(upgrade_first(behind, held.needs)))
         else:
             self._held.append(held)
 

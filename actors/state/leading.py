@@ -24,7 +24,7 @@ from coterie.actors.state.stores.expiry import StoreTimers
 from coterie.actors.state.stores.table import StoreChanged
 from coterie.actors.state.tasks.commands import AdvanceTasks
 from coterie.actors.state.tasks.times import SKEW
-from coterie.proto.record_batch import BULK
+from coterie.proto.formats import FORMAT_5
 
 DELAY: Final = 0.02  # seconds from a change of the state to the next check, so that one check serves many commands
 DELAY_PER_NAME: Final = 0.00005  # a check looks at each name of tasks, so with very many it is rarer
@@ -143,7 +143,7 @@ class Leading:
         return now + RETRY
 
     def _expire(self, keys: list[Expire]) -> None:
-        if len(keys) > 1 and self._ports.all_read(BULK):
+        if len(keys) > 1 and self._ports.all_read(FORMAT_5):
             self._propose(ExpireMany(list(keys)), None)
         else:
             for key in keys:

@@ -5,11 +5,15 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
+from coterie.actors.state.declarations import Effect, declare
 from coterie.actors.state.standing import CONTINUES, FROM_TASK
+from coterie.proto.formats import FORMAT_8
+from coterie.transport.tokens import Role
 
 UNLIMITED: Final = 1 << 50  # bytes that no disk holds
 
 
+@declare("set_limits", since=FORMAT_8, role=Role.NODE, effect=Effect.MAINTAINS)
 class SetLimits(NamedTuple):
     """Set the limits. The first one begins format 8. Returns Done.
 

@@ -20,6 +20,7 @@ from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Apply, Consistency, Read, Request
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state import standing
+from coterie.proto.formats import FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8, FORMAT_9, FORMATS, VERSIONS
 from coterie.proto.packing import pack
 
 if TYPE_CHECKING:
@@ -29,9 +30,9 @@ MAX_REQUEST: Final = 2 << 20  # bytes. A value in a map may have 1 MiB, whatever
 MAX_LARGE_REQUEST: Final = 17 << 20  # bytes of a `BatchOfFormat7`, whose last command may have a value of 16 MiB
 MAX_BATCH: Final = 128  # commands in a `StateBatch`; the cluster remembers this many of one session
 MAX_BATCH_BYTES: Final = 1 << 18  # a batch ends with the command that exceeds this
-_TASK_OPS: Final = frozenset(
-    {"enqueue", "work", "end_attempt", "advance_tasks", "change_tasks", "note_attempt"}
-)  # without importing msgspec
+# The commands of format 5 that travel in a `TaskBatch`. This never grows, because the version of a later command shows its format.
+_IN_TASK_BATCH: Final = frozenset({"enqueue", "work", "end_attempt", "advance_tasks", "change_tasks", "change_job"})
+_FORMAT_OF: Final = {pack(version): form for form, version in VERSIONS.items() if form > FORMAT_5}
 
 
 @attrs.define(slots=True)
@@ -84,31 +85,19 @@ class BatchOfFormat8(StateBatch):
     """A `StateBatch` that needs format 8. Version 0.4.0 doesn't know it."""
 
 
-@attrs.define(slots=True)
-class BatchOfFormat9(BatchOfFormat7):
-    """A `StateBatch` for actors. Version 0.5.0 doesn't know it."""
+def _batch_of(form: int) -> type[StateBatch]:
+    """Return the class for a format from 9 on. An earlier node refuses it by its name."""
+    return type(f"BatchOfFormat{form}", (BatchOfFormat7,), {"__slots__": (), "__module__": __name__})
 
 
-@attrs.define(slots=True)
-class BatchOfFormat10(BatchOfFormat7):
-    """A `StateBatch` that needs format 10. Version 0.6.0 doesn't know it."""
-
-
-@attrs.define(slots=True)
-class BatchOfFormat11(BatchOfFormat7):
-    """A `StateBatch` that needs format 11. Version 0.7.0 doesn't know it."""
-
-
-_BATCHES: Final = {
-    5: TaskBatch,
-    6: NewTaskBatch,
-    7: BatchOfFormat7,
-    8: BatchOfFormat8,
-    9: BatchOfFormat9,
-    10: BatchOfFormat10,
-    11: BatchOfFormat11,
+_BATCHES: Final[dict[int, type[StateBatch]]] = {
+    FORMAT_5: TaskBatch,
+    FORMAT_6: NewTaskBatch,
+    FORMAT_7: BatchOfFormat7,
+    FORMAT_8: BatchOfFormat8,
+    **{form: _batch_of(form) for form in FORMATS if form >= FORMAT_9},
 }
-STATE_COMMANDS: Final = (StateCommand, StateBatch, *_BATCHES.values())
+STATE_COMMANDS: Final[tuple[type[StateCommand], ...]] = (StateCommand, StateBatch, *_BATCHES.values())
 
 
 @attrs.define(eq=False)
@@ -162,20 +151,20 @@ def check_size(message: StateCommand, size: int) -> None:
     """Raise PayloadTooLarge if a request's data may not have `size` bytes."""
     most = MAX_LARGE_REQUEST if isinstance(message, BatchOfFormat7) else MAX_REQUEST
     if size > most:
-        raise PayloadTooLarge(f"{message.op:.80}: the request has {size} bytes, and the limit is {most}; store less")
+        raise PayloadTooLarge(f"the request has {size} bytes, and the limit is {most}; store less")
 
 
 def format_of(data: bytes) -> int:
     """Return the format of the log that an encoded command needs, at least 5."""
     version = data[3:4] if data[:1] == b"\xdc" else data[1:2]  # an array of 16 values has a longer head
-    return {b"\x02": 6, b"\x03": 7, b"\x04": 8, b"\x05": 9, b"\x06": 10, b"\x07": 11}.get(version, 5)
+    return _FORMAT_OF.get(version, FORMAT_5)
 
 
 def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None) -> StateCommand:
     """Like `request`, for up to `MAX_BATCH` results of `commands.encode`."""
     session = random_id(8)
     form = max(format_of(data) for _, data in commands)
-    if form > 5 or commands[0][0] in _TASK_OPS or commands[0][0] == "change_job":
+    if form > FORMAT_5 or commands[0][0] in _IN_TASK_BATCH:
         return _BATCHES[form]("batch", pack(commands), session=session, number=1, timeout=timeout)
     if len(commands) == 1:
         return StateCommand(*commands[0], session=session, number=1, timeout=timeout)

@@ -22,7 +22,7 @@ from coterie.actors.state.positions import PREFIX
 from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tasks.commands import Work
-from coterie.proto.record_batch import TABLES
+from coterie.proto.formats import FORMAT_8
 
 DELAY: Final = 1.0  # seconds in which gossip shows whether the other disks have filled up too
 REPEAT: Final = 3.0  # seconds between two checks while the node is unfit
@@ -125,7 +125,7 @@ class StandingAside:
             for owned in state.ownership.of_process(self._node, process):
                 if _is_turn(owned):
                     yield BeginTerm(0)  # has no effect but to raise the revision
-                elif owned.kind == "worker" and state.format >= TABLES:
+                elif owned.kind == "worker" and state.format >= FORMAT_8:
                     worker = state.tasks.queues[owned.name].workers[self._node, process]
                     if worker.slots + worker.lent > 0:
                         yield Work(

@@ -18,8 +18,7 @@ from coterie.actors.buffer.storage import RowChange, Storage
 from coterie.actors.errors import InvalidRequest, StorageError
 from coterie.actors.state.actors.calls import ReportCalls
 from coterie.actors.state.actors.commands import (
-    BeginFormat10,
-    BeginFormat11,
+    BEGIN_FORMAT,
     Checkpoint,
     DeleteActor,
     FireTimers,
@@ -32,16 +31,16 @@ from coterie.actors.state.actors.commands import (
 )
 from coterie.actors.state.actors.operations import OPERATIONS
 from coterie.actors.state.actors.table import ACTOR_ROWS, ActorChange, ActorTable
-from coterie.actors.state.actors.wire import ACTOR_OPS
 from coterie.actors.state.commands import (
+    ACTOR_OPS,
     NOTHING,
+    OPS,
     REVISION_GAP,
     Acquire,
     AcquireTimed,
     BeginTerm,
     BreakLock,
     Claim,
-    Command,
     Delete,
     Done,
     EndProcess,
@@ -66,6 +65,7 @@ from coterie.actors.state.commands import (
     encode_result,
     of_row,
 )
+from coterie.actors.state.declarations import DECLARED
 from coterie.actors.state.earlier.migration import FIRST_POLICY, migrated
 from coterie.actors.state.earlier.table import EarlierTable
 from coterie.actors.state.expiry import Elapsed
@@ -97,7 +97,7 @@ from coterie.actors.state.tasks.store import TASK_ROWS
 from coterie.actors.state.tasks.table import TaskTable
 from coterie.proto.command import UnknownCommand
 from coterie.proto.command_state import MAX_CHUNK
-from coterie.proto.record_batch import ACTORS, CALLS, DEPLOYS, RULES, TABLES
+from coterie.proto.formats import FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8, FORMAT_9, FORMAT_10, NEWEST_FORMAT
 
 SNAPSHOT: Final = 1  # version of the snapshot's format; a later one may append values to rows that earlier versions can ignore
 CHUNK_BYTES: Final = 1 << 20
@@ -114,7 +114,7 @@ class SharedState:
         skipped: See `commands.SkipRevisions`.
         epoch: See `commands.SkipTo`.
         term: The term of the leader that times the leases.
-        format: The format of the log that the commands have begun: 5 to 11.
+        format: The format of the log that the commands have begun, at least 5.
         tables: The rows of stores, and of tasks that don't run. From format 8 on, the node commits them to its disk.
         tasks: They follow the rules of `format`. Only this class chooses between those.
         changes: What the commands have changed, in order. The caller must empty the list.
@@ -133,7 +133,7 @@ class SharedState:
         self.jobs = JobTable(self.ownership, self.changes.append)
         self.actors = ActorTable(self.maps, self.locks, self.tables, self.changes.append, self._enqueue_for_actor)
         self.locks.left = self.actors.lock_left
-        self._commands: dict[type[Command], Callable[[Any, int], Result]] = {
+        self._commands: dict[type[Any], Callable[[Any, int], Result]] = {
             PutKey: self.maps.put,
             Delete: self.maps.delete,
             Expire: self.maps.expire,
@@ -152,8 +152,7 @@ class SharedState:
             Release: self.locks.release,
             BreakLock: self._break_lock,
             MovePositions: self.actors.move,
-            BeginFormat10: lambda command, index: Done(index),
-            BeginFormat11: lambda command, index: Done(index),
+            **dict.fromkeys(BEGIN_FORMAT.values(), lambda command, index: Done(index)),  # `apply` begins the format
             RegisterActor: self._register_actor,
             SendMail: self.actors.send,
             Checkpoint: self.actors.checkpoint,
@@ -180,7 +179,10 @@ class SharedState:
             SetTaskPolicy: self._set_task_policy,
             SetLimits: self._set_limits,
         }
-        self._use(EarlierTable(self.ownership, self.changes.append), 5)
+        self._use(EarlierTable(self.ownership, self.changes.append), FORMAT_5)
+        if unmatched := (self._commands.keys() | DECLARED.keys()) - (self._commands.keys() & OPS.values()):
+            names = ", ".join(sorted(kind.__name__ for kind in unmatched))
+            raise TypeError(f"{names}: a command needs both `declare` in a module that `commands` imports, and a rule in `SharedState`")
 
     def _use(self, tasks: TaskTable | EarlierTable, form: int) -> None:
         self.tasks = tasks
@@ -197,12 +199,12 @@ class SharedState:
     def _begin_format_6(self, command: UpgradeTasks, index: int) -> Result:
         if isinstance(self.tasks, TaskTable):  # from an earlier leader
             return NOTHING
-        self.format = 6
+        self.format = FORMAT_6
         return self.tasks.upgrade(command, index)
 
     def _set_task_policy(self, command: SetTaskPolicy, index: int) -> Result:
         if isinstance(self.tasks, EarlierTable):
-            self._use(migrated(self.tasks, self.tables, command, index), RULES)
+            self._use(migrated(self.tasks, self.tables, command, index), FORMAT_7)
         elif command != self.tasks.policy:
             self.tasks.set_policy(command)
         return Done(index)
@@ -210,12 +212,12 @@ class SharedState:
     def _set_limits(self, command: SetLimits, index: int) -> Result:
         if isinstance(self.tasks, EarlierTable):
             self._set_task_policy(FIRST_POLICY, index)
-        self.format = max(self.format, TABLES)
+        self.format = max(self.format, FORMAT_8)
         self.limits = self.tasks.limits = self.stores.limits = self.maps.limits = self.locks.limits = self.jobs.limits = command
         return Done(index)
 
     def _register_actor(self, command: RegisterActor, index: int) -> Result:
-        self.format = max(self.format, ACTORS)
+        self.format = max(self.format, FORMAT_9)
         return self.actors.register(command, index)
 
     def _enqueue_for_actor(self, data: bytes) -> str:
@@ -240,7 +242,7 @@ class SharedState:
         except InvalidRequest as error:
             result: Result = Refused(str(error))
         else:
-            if self.format < DEPLOYS and op in ACTOR_OPS and (needed := format_of(data)) > self.actors.format:
+            if self.format < NEWEST_FORMAT and op in ACTOR_OPS and (needed := format_of(data)) > self.actors.format:
                 self.format = needed
                 self.actors.begin_format(needed)
             self.actors.clock.revision = index + self.skipped
@@ -249,7 +251,7 @@ class SharedState:
             if self.actors.stirred:
                 self.actors.assign()
             if self.tasks.stirred:
-                time = self.actors.clock.milliseconds if op in ACTOR_OPS and self.format >= CALLS else getattr(command, "time", 0)
+                time = self.actors.clock.milliseconds if op in ACTOR_OPS and self.format >= FORMAT_10 else getattr(command, "time", 0)
                 self.tasks.assign(index + self.skipped, time)
         self.applied(index)
         return encode_result(result)
@@ -373,7 +375,7 @@ class SharedState:
         applies more commands. But once the tables have a storage, read all chunks before the next command.
         """
         maps = [(name, entries.copy()) for name, entries in self.maps.items()]
-        if self.format >= TABLES:  # a loaded copy has its keys in another order
+        if self.format >= FORMAT_8:  # a loaded copy has its keys in another order
             maps = [(name, dict(sorted(entries.items()))) for name, entries in sorted(maps)]
         keys = (("key", name, key, *entry) for name, entries in maps for key, entry in entries.items())
         return self._chunks(keys, self.tasks.rows(), self.stores.rows(), self.actors.rows())
@@ -417,8 +419,8 @@ class SharedState:
         locks = [("lock", name, [each.row() for each in requests.values()]) for name, requests in self.locks.items()]
         # Version 0.1.0 would ignore a pause in the row of a job, and diverge. It refuses a row of another kind.
         jobs = [("controlled_job" if job.controlled else "job", *job.row()) for job in self.jobs.values()]
-        limits = [("limits", *self.limits)] if self.format >= TABLES else []
-        return _chunks(chain(head, maps, locks, jobs, tasks, stores, limits, actors if self.format >= ACTORS else ()))
+        limits = [("limits", *self.limits)] if self.format >= FORMAT_8 else []
+        return _chunks(chain(head, maps, locks, jobs, tasks, stores, limits, actors if self.format >= FORMAT_9 else ()))
 
     @classmethod
     def restored(cls, chunks: Iterable[bytes], storage: Storage | None = None) -> Self:
@@ -464,7 +466,7 @@ class SharedState:
         elif kind in ("job", "controlled_job"):
             self.jobs.load(JobRecord.load(row))
         elif kind == "task_policy":  # the first row of tasks in format 7
-            self._use(TaskTable.of_row(self.ownership, self.changes.append, self.tables, row), RULES)
+            self._use(TaskTable.of_row(self.ownership, self.changes.append, self.tables, row), FORMAT_7)
         elif kind == "limits":  # after the tasks. Earlier versions refuse it
             self._set_limits(of_row(SetLimits, row), self.revision)
         elif kind in ACTOR_ROWS:
@@ -473,7 +475,7 @@ class SharedState:
         elif kind in TASK_ROWS:
             self.tasks.load(kind, row)
             if kind == "task_format":
-                self.format = 6
+                self.format = FORMAT_6
         else:
             raise UnknownCommand(f"shared state: the snapshot contains {kind!r} in a format that this version does not know")
 

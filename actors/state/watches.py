@@ -28,6 +28,7 @@ from coterie.actors.state.ownership import Lost, Owned, is_client, node_of
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.tasks.base import TaskAssigned
+from coterie.proto.formats import FORMAT_5
 from coterie.proto.packing import pack
 
 MAX_WAITING: Final = 10_000  # changes that may wait for a receiver, before it gets the whole content again
@@ -293,7 +294,7 @@ class TaskWatch(WatchQueue):
                 size += task.size
         self._rest = bool(self._ids)
         lost = tuple((each.owned.kind, each.owned.name) for each in changes if isinstance(each, Lost))
-        return TaskChanges(msgspec.msgpack.encode(tasks), lost, self._in_snapshot, state.format > 5)
+        return TaskChanges(msgspec.msgpack.encode(tasks), lost, self._in_snapshot, state.format > FORMAT_5)
 
 
 _WATCHED: Final = frozenset({KeyChanged, LockGranted, TaskAssigned, Lost, JobChanged})

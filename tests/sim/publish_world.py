@@ -26,8 +26,9 @@ from coterie.actors.raft.refusals import Refusal
 from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.state_machine import StateMachine, recovered
+from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.raft_messages import COMMAND, LogEntry
-from coterie.proto.record_batch import FORMAT, Batch, decode_batch, decode_timed, encode_batch, encode_entry
+from coterie.proto.record_batch import Batch, decode_batch, decode_timed, encode_batch, encode_entry
 from tests.sim.application import Application
 from tests.sim.handler_writes import HandlerWrite
 from tests.sim.node import SimNode
@@ -135,8 +136,8 @@ class Publishing(Application):
         if node.state is None:
             node.state = PublishState(MemoryBuffer())
         node.state.restart()
-        latest = not self.mixed or self.switched or self.reads.get(node.id) == FORMAT or self.world.kernel.chance(0.5)
-        self.reads[node.id] = FORMAT if latest else 1
+        latest = not self.mixed or self.switched or self.reads.get(node.id) == NEWEST_FORMAT or self.world.kernel.chance(0.5)
+        self.reads[node.id] = NEWEST_FORMAT if latest else 1
         self.formats[node.id] = Formats(node.id, node.state.machine)
         return node.state.index
 
@@ -241,12 +242,12 @@ class Publishing(Application):
         kernel = self.world.kernel
         asked: dict[str, float] = {}
         batches = self._batches(int(node.clock.wall(kernel.now) * 1000), asked)
-        log_time = self._format_of(node).log_time(node.now(), node.core.term) if asked and self.reads[node.id] == FORMAT else None
+        log_time = self._format_of(node).log_time(node.now(), node.core.term) if asked and self.reads[node.id] == NEWEST_FORMAT else None
         if log_time is not None and not self.switched:
             self.switched = True
             kernel.seen["formats switched"] += self.mixed
             members = {server.id for server in node.core.configuration.servers}
-            self.reads |= {name: FORMAT for name in self.reads if name not in members}  # no older version can join from now on
+            self.reads |= {name: NEWEST_FORMAT for name in self.reads if name not in members}  # no older version can join from now on
         return Packed(log_time, batches, asked)
 
     def _format_of(self, node: SimNode) -> Formats:

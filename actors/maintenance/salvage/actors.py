@@ -39,7 +39,8 @@ from coterie.actors.state.actors.table import Outgoing
 from coterie.actors.state.commands import Command
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import number_key, text_key, unpack
-from coterie.proto.record_batch import ACTORS, DEPLOYS, NUMBER_HEADER
+from coterie.proto.formats import FORMAT_9, FORMAT_11
+from coterie.proto.record_batch import NUMBER_HEADER
 
 NO_OUTPUT: Final = Outgoing(Output("reply", "", b""), "", "", "")
 NO_ANSWER: Final = Output("error", "", b"damage on a disk has destroyed the message or its reply")
@@ -67,7 +68,7 @@ class Actors(Part):
 
     def load(self) -> Iterator[None]:
         old = self._old
-        self._actors.mark_formats(after=ACTORS)
+        self._actors.mark_formats(after=FORMAT_9)
         for actor in self._actors.values():
             digest = text_key(actor.name)
             body = old.get(b"S" + digest)
@@ -212,7 +213,7 @@ class Actors(Part):
     def _finish_timers(self) -> Iterator[Loss]:
         for timers in self._timers.values():
             yield from timers.losses()
-        if self._actors.format >= DEPLOYS and any(timers.has_losses for timers in self._timers.values()):
+        if self._actors.format >= FORMAT_11 and any(timers.has_losses for timers in self._timers.values()):
             self._actors.recount_timers()
 
     def finish(self) -> Iterator[Loss]:

@@ -24,8 +24,8 @@ from coterie.actors.replication.state_machine import recovered
 from coterie.actors.state.commits import stored_state
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.command_state import chunk_blocks
+from coterie.proto.formats import FORMAT_8
 from coterie.proto.raft_messages import LogEntry
-from coterie.proto.record_batch import TABLES
 from coterie.transport.logs import Log
 
 SKIPPED_ENTRIES: Final = 1 << 20  # a learner may have uncommitted entries that never reached the leader's disk
@@ -57,7 +57,7 @@ def _skip_command(buffer: LmdbBuffer, entry: int) -> int | None:
     index, state, sessions = stored_state(buffer)
     with closing(state.tables):
         storage = state.tables.storage
-        if state.format < TABLES or storage is None:
+        if state.format < FORMAT_8 or storage is None:
             return None
         state.applied(index + 1)
         chunks, changes = state.begin_commit()

@@ -14,7 +14,7 @@ from coterie.actors.state.actors.letters import EARLIER, FATES, FATES_IN_ROW, NU
 from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.actors.timers import FAILED
 from coterie.actors.state.tables import number_key
-from coterie.proto.record_batch import DEPLOYS
+from coterie.proto.formats import FORMAT_11
 
 
 class OldLetters:
@@ -87,7 +87,7 @@ class OldLetters:
 
     def note_lost_output(self) -> None:
         """Note that a lost output is sent. The first time, it may have become a letter."""
-        if self._actors.format >= DEPLOYS:
+        if self._actors.format >= FORMAT_11:
             self._skipped += 1
             if self._last_certain is None:
                 self._last_certain = self._letters.last_id

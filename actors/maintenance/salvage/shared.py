@@ -33,7 +33,7 @@ from coterie.actors.state.state import SharedState
 from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.command_state import ROWS, chunk_blocks, decode_block
 from coterie.proto.errors import WireError
-from coterie.proto.record_batch import TABLES
+from coterie.proto.formats import FORMAT_8
 
 
 def copy_shared_state(old: OldBuffer, log: OldLog, buffer: LmdbBuffer, scratch: Storage) -> list[Loss]:
@@ -150,7 +150,7 @@ class _Builder:
     def _commit(self, least: int | None) -> None:
         """Store the state, unless its changes weigh less than `least`."""
         state = self._state
-        if state.format < TABLES or (least is not None and state.tables.weight < least):
+        if state.format < FORMAT_8 or (least is not None and state.tables.weight < least):
             return
         storage = state.tables.storage or self._buffer.new_storage()
         storage.release()

@@ -29,7 +29,7 @@ from coterie.actors.state.actors.commands import (
 from coterie.actors.state.actors.grants import Clock
 from coterie.actors.state.actors.receipts import Receipts, Settled
 from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
-from coterie.proto.record_batch import DEPLOYS
+from coterie.proto.formats import FORMAT_11
 
 NAMED_IN_CIRCLE: Final = 16  # actors that the text of a deadlock names
 KEY_IN_CIRCLE: Final = 80  # characters of each key
@@ -201,7 +201,7 @@ class Asks:
         new = OpenAsk(caller, ask.id, origin, ask.digest, callee, method_in(mail.headers), ticket, directory.clock.time)
         new.starts = ask.starts
         label = label_in(mail.headers)
-        new.label = label if directory.clock.format >= DEPLOYS else None
+        new.label = label if directory.clock.format >= FORMAT_11 else None
         self._add(new)
         if refusal := directory.refusal_for(ask.actor, mail.headers):
             self._answer(new, Output("error", REFUSED, refusal.encode()))
@@ -291,7 +291,7 @@ class Asks:
     def _answer(self, ask: OpenAsk, reply: Output | None) -> None:
         self._remove(ask)
         answer = Answer(ask.origin, ask.digest, reply or Output("error", NO_OUTCOME, b""))
-        is_kept = ask.origin.seq and self._directory.clock.format >= DEPLOYS
+        is_kept = ask.origin.seq and self._directory.clock.format >= FORMAT_11
         (self.kept if is_kept else self.answers)[ask.caller.actor].add(text_key(ask.caller.key) + ask.id, answer)
         if is_kept:
             self.on_answer(ask, answer.reply)

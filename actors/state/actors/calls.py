@@ -12,6 +12,9 @@ import msgspec
 from msgspec import Meta
 
 from coterie.actors.state.actors.commands import Name, Number
+from coterie.actors.state.declarations import Effect, declare
+from coterie.proto.formats import FORMAT_11
+from coterie.transport.tokens import Role
 
 # These values are part of the protocol.
 OUTCOMES: Final = ("succeeded", "refused", "failed", "failed_again")
@@ -45,6 +48,7 @@ def _sums(left: list[int], right: list[int]) -> list[int]:
     return [min(a + b, 1 << 62) for a, b in zip(left, right, strict=True)]
 
 
+@declare("report_calls", since=FORMAT_11, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class ReportCalls(NamedTuple):
     """Add the calls that a process has ended since its previous report."""
 

@@ -1,4 +1,4 @@
-"""The commands of actors, and the values in them. They need format 9, 10 or 11.
+"""The commands of actors, and the values in them. They need format 9 or later.
 
 The annotations are the checks: a command that doesn't fit them is refused on every node. `table` applies the commands.
 """
@@ -13,18 +13,12 @@ import msgspec
 from msgspec import Meta
 
 from coterie.actors.handler_messages import REQUEUED
+from coterie.actors.state.declarations import Effect, declare
 from coterie.proto import dead_letter
-from coterie.proto.record_batch import (
-    CLASS_HEADER,
-    CRON_HEADER,
-    DEPLOYS,
-    IDENTITY_HEADER,
-    KEY_HEADER,
-    MAX_NAME,
-    NUMBER_HEADER,
-    TIMER_HEADER,
-)
+from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMATS
+from coterie.proto.record_batch import CLASS_HEADER, CRON_HEADER, IDENTITY_HEADER, KEY_HEADER, MAX_NAME, NUMBER_HEADER, TIMER_HEADER
 from coterie.transport.escaping import as_argument
+from coterie.transport.tokens import Role
 
 METHOD: Final = "()"  # follows the name of a called method, in place of a message's class
 MAILBOX: Final = dead_letter.MAILBOX
@@ -356,6 +350,7 @@ class ActorRecord(msgspec.Struct, array_like=True):
     skips_before: int = 0  # the next turn sets its first message aside if that has an earlier log entry
 
 
+@declare("register_actor", since=FORMAT_9, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class RegisterActor(NamedTuple):
     """Create an actor's mailbox, unless it exists. Returns Done or Refused."""
 
@@ -365,6 +360,7 @@ class RegisterActor(NamedTuple):
     keyed: bool = False  # it has an actor for each key
 
 
+@declare("send_mail", since=FORMAT_9, role=Role.OPERATE, effect=Effect.ADDS)
 class SendMail(NamedTuple):
     """Add messages to the mailboxes of an actor. Returns Done, Declined or Refused."""
 
@@ -379,6 +375,7 @@ class SendMail(NamedTuple):
     most_timers: Number = 10_000_000_000
 
 
+@declare("checkpoint", since=FORMAT_9, role=Role.OPERATE, effect=Effect.COMMITS)
 class Checkpoint(NamedTuple):
     """Store all effects of some messages together. A repeat is harmless.
 
@@ -434,6 +431,7 @@ class KeyCommit(NamedTuple):
     notes: Notes | None = None  # from format 11 on
 
 
+@declare("key_steps", since=FORMAT_10, role=Role.OPERATE, effect=Effect.COMMITS)
 class KeyCommits(NamedTuple):
     """Offer slots for the keys of a class, and store commits of their grants.
 
@@ -457,6 +455,7 @@ class KeyCommits(NamedTuple):
     timeout: Timeout = 0.0
 
 
+@declare("recall_keys", since=FORMAT_10, role=Role.NODE, effect=Effect.MAINTAINS)
 class RecallKeys(NamedTuple):
     """Take the slots of a silent worker, and its grants above `after`."""
 
@@ -465,12 +464,14 @@ class RecallKeys(NamedTuple):
     after: Number
 
 
+@declare("fire_timers", since=FORMAT_10, role=Role.NODE, effect=Effect.MAINTAINS)
 class FireTimers(NamedTuple):
     """Move the timers that are due into their mailboxes. The leader proposes this."""
 
     most: Annotated[int, Meta(ge=1, le=1 << 16)] = 512
 
 
+@declare("review_actors", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
 class ReviewActors(NamedTuple):
     """Continue the work that is too much for one command. The leader proposes this.
 
@@ -480,6 +481,7 @@ class ReviewActors(NamedTuple):
     most: Annotated[int, Meta(ge=1, le=1 << 16)] = 1024  # rows
 
 
+@declare("change_key", since=FORMAT_10, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class ChangeKey(NamedTuple):
     """Replace the state of a key, or delete the key. Returns Done or Refused."""
 
@@ -497,6 +499,7 @@ class SentTell(NamedTuple):
     keep: Seconds
 
 
+@declare("sent_outbox", since=FORMAT_9, role=Role.NODE, effect=Effect.MAINTAINS)
 class SentOutbox(NamedTuple):
     """Remove the outbox up to a row. Its records are in the same log entry.
 
@@ -509,6 +512,7 @@ class SentOutbox(NamedTuple):
     tells: tuple[SentTell, ...] = ()  # only for `coterie recover`, which must number later messages although a row is lost
 
 
+@declare("replace_state", since=FORMAT_9, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class ReplaceState(NamedTuple):
     """Replace the state of an actor that doesn't run. Returns Done or Refused."""
 
@@ -516,6 +520,7 @@ class ReplaceState(NamedTuple):
     state: Data
 
 
+@declare("delete_actor", since=FORMAT_9, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class DeleteActor(NamedTuple):
     """Delete an actor that no process has. Returns Done or Refused.
 
@@ -526,21 +531,28 @@ class DeleteActor(NamedTuple):
     step_bytes: Number = 1 << 20
 
 
+@declare("dismiss_letters", since=FORMAT_10, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class DismissLetters(NamedTuple):
     """Stop counting the letters that only the topic has. Returns Done or Refused."""
 
     actor: Name
 
 
-class BeginFormat10(NamedTuple):
-    """Begin format 10. The leader proposes this once all members can read it."""
+class BeginFormat(NamedTuple):
+    """Begin a format, and all before it. Each format from 10 on has a subclass.
+
+    The leader proposes this once all members can read that format.
+    """
 
 
-class BeginFormat11(NamedTuple):
-    """Begin format 11, likewise. It includes format 10."""
+def _declare_beginning(form: int) -> type[BeginFormat]:
+    kind = type(f"BeginFormat{form}", (BeginFormat,), {"__slots__": ()})
+    return declare(f"begin_format_{form}", since=form, role=Role.OPERATE, effect=Effect.MAINTAINS)(kind)
 
 
-BeginFormat = BeginFormat10 | BeginFormat11
+BEGIN_FORMAT: Final = {form: _declare_beginning(form) for form in FORMATS if form >= FORMAT_10}
+BeginFormat10: Final = BEGIN_FORMAT[FORMAT_10]
+BeginFormat11: Final = BEGIN_FORMAT[FORMAT_11]
 decode_page: Final = msgspec.msgpack.Decoder(Page).decode
 decode_actor: Final = msgspec.msgpack.Decoder(tuple[ActorRecord | None, bytes | None]).decode
 decode_grants: Final = msgspec.msgpack.Decoder(GrantPage).decode
@@ -565,7 +577,7 @@ def has_identity(message: Message) -> bool:
     return headers is not None and IDENTITY_HEADER in headers and (not message.topic or REQUEUED in headers)
 
 
-def is_new_to_0_7(message: Message) -> bool:
+def is_of_format_11(message: Message) -> bool:
     """Return whether a process of 0.7.0 would mishandle a message, by its headers."""
     return has_identity(message) or bool(cron_in(message.headers))
 
@@ -598,7 +610,7 @@ def is_of_format_10(item: Mail | Output) -> bool:
 
 def fields_in(form: int, row: msgspec.Struct, first_of_11: str) -> tuple[object, ...]:
     """Return the fields that a snapshot has, on nodes of all versions alike."""
-    return msgspec.structs.astuple(row)[: None if form >= DEPLOYS else row.__struct_fields__.index(first_of_11)]
+    return msgspec.structs.astuple(row)[: None if form >= FORMAT_11 else row.__struct_fields__.index(first_of_11)]
 
 
 def ticket_of(actor: str, message_id: str, key: str = "") -> bytes:

@@ -14,7 +14,7 @@ import msgspec
 from coterie.actors.state.actors.commands import ActorRecord, label_in
 from coterie.actors.state.actors.key_rows import AWAITED, COMMON, Head, KeyRows, SideLine
 from coterie.actors.state.tables import text_key
-from coterie.proto.record_batch import ACTORS, DEPLOYS
+from coterie.proto.formats import FORMAT_9, FORMAT_11
 
 MAX_PASSED: Final = 256  # keys that one command moves from one line to those of workers, and likewise to side lines
 
@@ -58,7 +58,7 @@ class Clock(msgspec.Struct):
     time: float = 0.0  # of that entry
     revision: int = 0
     skipped: int = 0  # revisions, because of restores
-    format: int = ACTORS  # of the log
+    format: int = FORMAT_9  # of the log
 
     @property
     def milliseconds(self) -> int:
@@ -75,11 +75,11 @@ class Grants(dict[str, Grant]):
         clock: Clock,
         changed: Callable[[KeysGranted], object],
         is_awaited: Callable[[str], bool],
-        is_beyond_0_7: Callable[[Head], bool],
+        needs_format_11: Callable[[Head], bool],
     ) -> None:
         super().__init__()
         self._is_awaited = is_awaited
-        self._is_beyond_0_7 = is_beyond_0_7
+        self._needs_format_11 = needs_format_11
         self._record = record
         self._rows = rows
         self._clock = clock
@@ -119,7 +119,7 @@ class Grants(dict[str, Grant]):
 
     def fit_for(self, head: Head) -> Collection[Worker]:
         """Return the workers that would find all outcomes of a key's first message."""
-        if self._earlier and self._clock.format >= DEPLOYS and self._is_beyond_0_7(head):
+        if self._earlier and self._clock.format >= FORMAT_11 and self._needs_format_11(head):
             return [worker for worker in self.workers.values() if worker.keeps_outcomes]
         return self.workers.values()
 

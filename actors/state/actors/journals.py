@@ -29,7 +29,7 @@ from coterie.actors.state.actors.commands import (
     Output,
     Recorded,
     Waiting,
-    is_new_to_0_7,
+    is_of_format_11,
     key_in,
     label_in,
     size_of,
@@ -37,7 +37,8 @@ from coterie.actors.state.actors.commands import (
 from coterie.actors.state.actors.grants import Clock
 from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
 from coterie.proto.dead_letter import PREFIX
-from coterie.proto.record_batch import DEPLOYS, IDENTITY_HEADER
+from coterie.proto.formats import FORMAT_11
+from coterie.proto.record_batch import IDENTITY_HEADER
 
 SWEEP_STEP: Final = 256  # rows after which a command frees no further journal that has lost its owner
 DISMISSED_TIME: Final = 30 * 86_400_000  # milliseconds for which a dismissed letter keeps its outcomes
@@ -138,10 +139,10 @@ class Journals(dict[str, JournalRows]):
     def entries(self, name: str, row: bytes) -> Iterator[Entry]:
         return (entry for _, entry in self[name].entries.items(row, row + _LAST))
 
-    def is_beyond_0_7(self, party: Party, message: Message) -> bool:
+    def needs_format_11(self, party: Party, message: Message) -> bool:
         """Return whether a process of 0.7.0 would miss some outcomes of a message."""
         journal = self.find(party, message.topic, message.seq)
-        return is_new_to_0_7(message) or (journal is not None and journal.has_steps)
+        return is_of_format_11(message) or (journal is not None and journal.has_steps)
 
     def read(self, party: Party, topic: str, seq: int) -> list[Recorded] | None:
         """Return a message's asks and steps, oldest first, if it has any."""
@@ -262,7 +263,7 @@ class Journals(dict[str, JournalRows]):
         Returns:
             The outputs. Each dead letter says whether it has kept a journal.
         """
-        if self._clock.format < DEPLOYS:
+        if self._clock.format < FORMAT_11:
             return effects.outputs
         if effects.notes is not None:
             self._take_notes(party, effects.notes)

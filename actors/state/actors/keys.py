@@ -27,7 +27,7 @@ from coterie.actors.state.actors.commands import (
     Waiting,
     fields_in,
     has_identity,
-    is_new_to_0_7,
+    is_of_format_11,
     size_of,
 )
 from coterie.actors.state.actors.grants import Clock, Grant, Grants, KeysGranted, Worker
@@ -38,7 +38,8 @@ from coterie.actors.state.actors.schedule import Schedule
 from coterie.actors.state.actors.timers import Due, Timers
 from coterie.actors.state.locks import LockRequest
 from coterie.actors.state.tables import Tables, pack
-from coterie.proto.record_batch import DEPLOYS, IDENTITY_HEADER, KEY_HEADER
+from coterie.proto.formats import FORMAT_11
+from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER
 
 GRANT_MESSAGES: Final = 128  # that a worker gets with one grant
 GRANT_BYTES: Final = 256 << 10  # they end with the message that exceeds this
@@ -72,7 +73,7 @@ class Keys:
         self.rows = KeyRows(tables, record.name, counters)
         self.timers = timers
         self.grants = Grants(
-            record, self.rows, post.clock, changed, lambda key: post.asks.is_awaited(Party(record.name, key)), self._is_beyond_0_7
+            record, self.rows, post.clock, changed, lambda key: post.asks.is_awaited(Party(record.name, key)), self._needs_format_11
         )
         self._post = post
         self._clock = post.clock
@@ -82,7 +83,7 @@ class Keys:
     @property
     def needs_review(self) -> bool:
         counters = self.rows.counters
-        return counters.is_sorting or (counters.uncounted is not None and self._clock.format >= DEPLOYS)
+        return counters.is_sorting or (counters.uncounted is not None and self._clock.format >= FORMAT_11)
 
     def granted_keys(self, lock: str, after: int) -> Iterator[GrantedKey]:
         """Yield a worker's grants whose numbers are above `after`."""
@@ -99,7 +100,7 @@ class Keys:
         messages: list[Message] = []
         size = 0
         for waiting in islice(self.rows.messages(head), GRANT_MESSAGES):
-            if not is_new and is_new_to_0_7(waiting.message):
+            if not is_new and is_of_format_11(waiting.message):
                 break
             messages.append(self._checked(head, waiting.message) if messages else self.first(head, waiting.message, is_new))
             size += size_of(waiting.message)
@@ -120,8 +121,8 @@ class Keys:
         # It has arrived, even if its timer is gone. The header lets the worker read the journal.
         return message._replace(headers=(message.headers or {}) | {IDENTITY_HEADER: str(Identity.of(message))}) if is_new else message
 
-    def _is_beyond_0_7(self, head: Head) -> bool:
-        return self._post.journals.is_beyond_0_7(Party(self.record.name, head.key), next(self.rows.messages(head)).message)
+    def _needs_format_11(self, head: Head) -> bool:
+        return self._post.journals.needs_format_11(Party(self.record.name, head.key), next(self.rows.messages(head)).message)
 
     # -- mail -------------------------------------------------------------------------------------------------------------------
 
@@ -150,7 +151,7 @@ class Keys:
 
     def _pause(self, head: Head, pause: int) -> None:
         head.retry_at = max(1, self._clock.milliseconds + pause)
-        self.timers.file(Due(head.retry_at, head.key, "", max(1, pause) if self._clock.format >= DEPLOYS else 0))
+        self.timers.file(Due(head.retry_at, head.key, "", max(1, pause) if self._clock.format >= FORMAT_11 else 0))
         self._post.schedule.expect(head.retry_at)
 
     def bring_forward(self, due: Due) -> None:
@@ -186,7 +187,7 @@ class Keys:
             grants.note_new(worker)
         self.record.timeout = command.timeout
         self.record.keeps_outcomes = command.keeps_outcomes
-        if self._clock.format >= DEPLOYS:  # earlier snapshots lack it
+        if self._clock.format >= FORMAT_11:  # earlier snapshots lack it
             self.record.letters = command.letters
         worker.only_awaited = command.only_awaited
         worker.waiting_methods = command.waiting_methods
@@ -216,7 +217,7 @@ class Keys:
         if commit.error:
             self.record.error = commit.error
             self.record.error_at = self._clock.time
-            self.record.error_of = owner_of(self.record.name, head.key) if self._clock.format >= DEPLOYS else ""
+            self.record.error_of = owner_of(self.record.name, head.key) if self._clock.format >= FORMAT_11 else ""
         if commit.state is not None:
             rows.set_state(head, commit.state, grant.token)
         for change in commit.timers:
@@ -292,7 +293,7 @@ class Keys:
     def dismiss(self, lock: str) -> None:
         self.recall(lock, 0)
         self.grants.remove_worker(lock)
-        if self._clock.format >= DEPLOYS:  # the others may have declined a key only to leave it to this one
+        if self._clock.format >= FORMAT_11:  # the others may have declined a key only to leave it to this one
             self.grants.unpark()
 
     # -- operators --------------------------------------------------------------------------------------------------------------

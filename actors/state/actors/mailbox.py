@@ -11,7 +11,8 @@ from coterie.actors.state.actors.commands import ActorRecord, Identity, Mail, Me
 from coterie.actors.state.actors.grants import Clock
 from coterie.actors.state.actors.timers import Timers
 from coterie.actors.state.tables import Kind, Tables, number_key, pack, text_key
-from coterie.proto.record_batch import CALLS, NUMBER_HEADER, TIMER_HEADER
+from coterie.proto.formats import FORMAT_10
+from coterie.proto.record_batch import NUMBER_HEADER, TIMER_HEADER
 
 PAGE_MESSAGES: Final = 1024
 PAGE_BYTES: Final = 1 << 20  # a page ends with the message that exceeds this
@@ -56,7 +57,7 @@ class Mailbox:
             actor.waiting_since = clock.time
         actor.received += 1
         headers = mail.headers
-        if clock.skipped and clock.format >= CALLS:  # the cluster before the restore has used this number
+        if clock.skipped and clock.format >= FORMAT_10:  # the cluster before the restore has used this number
             headers = (headers or {}) | {NUMBER_HEADER: str(actor.received + clock.skipped)}
         message = Message(clock.entry, order, "", actor.received, clock.time, mail.data, headers, mail.asks)
         actor.mail_bytes += size_of(message)

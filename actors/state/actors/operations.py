@@ -33,7 +33,8 @@ from coterie.actors.state.actors.receipts import owner_of
 from coterie.actors.state.actors.table import ActorTable, is_topic
 from coterie.actors.state.commands import NOTHING, Conflict, Declined, Done, Refused, Result, Stepped
 from coterie.proto.erasure import erasure_headers
-from coterie.proto.record_batch import CALLS, UNPLANNED_HEADER
+from coterie.proto.formats import FORMAT_10
+from coterie.proto.record_batch import UNPLANNED_HEADER
 
 AWAITS_OUTBOX: Final = 1 << 52  # `EraseTraces.after` is this plus a row of the outbox while that row is not published
 ERASED: Final = "an operator has erased the key that this error was about"
@@ -62,7 +63,7 @@ def _may_be_in_call(table: ActorTable, actor: ActorRecord) -> bool:
 
 def _replace_named(table: ActorTable, actor: ActorRecord, state: bytes, index: int) -> Result:
     # A class that is no ClusterActor could never start again.
-    if table.format >= CALLS and actor.state_bytes is None and not actor.needs_state:
+    if table.format >= FORMAT_10 and actor.state_bytes is None and not actor.needs_state:
         return Refused(f"the actor {actor.name!r} has no state to replace; only a ClusterActor that has started has one")
     table.store(actor, state)
     table.fence(actor)
@@ -174,7 +175,7 @@ def dismiss_letters(table: ActorTable, command: DismissLetters, index: int) -> R
 
 
 def _ignores_orders(table: ActorTable, actor: ActorRecord) -> bool:
-    return actor.name not in table.keyed and table.runs_only_in_0_7(actor)
+    return actor.name not in table.keyed and table.runs_only_before_format_11(actor)
 
 
 def _needs_upgrade(actor: ActorRecord) -> Refused:

@@ -6,12 +6,15 @@
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import Annotated, Any, Final, Literal, NamedTuple
+from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta
 
 from coterie.actors.state.actors.commands import MAX_KEY, ActorRecord, Key, Name, Number, State, Text, TimerChange
+from coterie.actors.state.declarations import Effect, declare
+from coterie.proto.formats import FORMAT_11
+from coterie.transport.tokens import Role
 
 MAX_STEP: Final = 4096  # rows that one command may look at
 
@@ -19,6 +22,7 @@ AnyKey = Annotated[str, Meta(max_length=MAX_KEY)]
 Rows = Annotated[int, Meta(ge=1, le=MAX_STEP)]
 
 
+@declare("change_letters", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
 class ChangeLetters(NamedTuple):
     """Close the open letters that match, oldest first. Returns Stepped or Refused.
 
@@ -34,6 +38,7 @@ class ChangeLetters(NamedTuple):
     most: Rows = 256
 
 
+@declare("requeue_letter", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
 class RequeueLetter(NamedTuple):
     """Requeue a letter by its number on the topic. Returns Stepped or Refused.
 
@@ -46,12 +51,14 @@ class RequeueLetter(NamedTuple):
     most: Number = 100_000  # as in `SendMail`. An open letter is accepted work, and ignores it
 
 
+@declare("number_letters", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
 class NumberLetters(NamedTuple):
     """Note the numbers that the copies of letters have got on their topic."""
 
     numbers: Annotated[dict[Number, Text], Meta(max_length=MAX_STEP)]  # {number: its `LETTER_ID`}
 
 
+@declare("retry_actor", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
 class RetryActor(NamedTuple):
     """End the pauses of failed messages. Returns Stepped ("retried") or Refused."""
 
@@ -61,6 +68,7 @@ class RetryActor(NamedTuple):
     most: Rows = 256
 
 
+@declare("skip_message", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
 class SkipMessage(NamedTuple):
     """Set the first message aside. Returns Stepped with its label, or Refused.
 
@@ -71,6 +79,7 @@ class SkipMessage(NamedTuple):
     key: AnyKey = ""
 
 
+@declare("pause_actor", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
 class PauseActor(NamedTuple):
     """Pause or resume an actor, or all keys of a class. Returns Done or Refused."""
 
@@ -78,6 +87,7 @@ class PauseActor(NamedTuple):
     is_paused: bool
 
 
+@declare("correct_state", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
 class CorrectState(NamedTuple):
     """Replace a state unless it has changed. Returns Done, Conflict or Refused."""
 
@@ -93,6 +103,7 @@ class ImportedKey(NamedTuple):
     timers: tuple[TimerChange, ...] = ()  # a periodic one has both `at` and `every`
 
 
+@declare("import_keys", since=FORMAT_11, role=Role.NODE, effect=Effect.ADDS)
 class ImportKeys(NamedTuple):
     """Store keys. Returns Done, Refused, or Declined with those that it has kept."""
 
@@ -101,6 +112,7 @@ class ImportKeys(NamedTuple):
     overwrites: bool = False
 
 
+@declare("erase_traces", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
 class EraseTraces(NamedTuple):
     """Remove the replies, errors and copies of a key. Returns Stepped or Refused."""
 
@@ -111,6 +123,7 @@ class EraseTraces(NamedTuple):
     letters: Text = ""  # the topic of the copies. "": that of the latest commit
 
 
+@declare("ring_timers", since=FORMAT_11, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class RingTimers(NamedTuple):
     """Fire timers before they are due, for a test. Returns Counted or Refused."""
 
@@ -126,30 +139,6 @@ class Orders(msgspec.Struct, array_like=True):
     held: list[int] = []  # the numbers of those that have not ended
 
 
-Repair = (
-    ChangeLetters
-    | RequeueLetter
-    | NumberLetters
-    | RetryActor
-    | SkipMessage
-    | PauseActor
-    | CorrectState
-    | ImportKeys
-    | EraseTraces
-    | RingTimers
-)
-REPAIR_OPS: Final[dict[str, type[Any]]] = {
-    "change_letters": ChangeLetters,
-    "requeue_letter": RequeueLetter,
-    "number_letters": NumberLetters,
-    "retry_actor": RetryActor,
-    "skip_message": SkipMessage,
-    "pause_actor": PauseActor,
-    "correct_state": CorrectState,
-    "import_keys": ImportKeys,
-    "erase_traces": EraseTraces,
-    "ring_timers": RingTimers,
-}
 decode_orders: Final = msgspec.msgpack.Decoder(Orders).decode
 
 

@@ -29,7 +29,7 @@ from coterie.actors.state.maps import StoredValue
 from coterie.actors.state.positions import BEGUN, NEXT, PREFIX, TOKEN, number
 from coterie.actors.state.state import SharedState
 from coterie.proto.command import CHANNELS
-from coterie.proto.record_batch import DEPLOYS
+from coterie.proto.formats import FORMAT_11
 from coterie.transport.escaping import as_argument
 
 STALLED_AFTER: Final = 30.0  # seconds for which messages may wait without progress. A deploy or a takeover takes less
@@ -160,7 +160,7 @@ def _facts(state: SharedState, name: str) -> ActorFacts:
     waiters = table.asks.waiters[name]
     # An edge outlasts its caller's process. Without one, the callee is not what holds the actor up.
     runs = table.runs(table[name]) if keys is None else bool(processes)
-    is_outdated = keys is None and runs and table.format >= DEPLOYS and not table[name].keeps_outcomes
+    is_outdated = keys is None and runs and table.format >= FORMAT_11 and not table[name].keeps_outcomes
     unkept = table.unkept[name].number if name in table.unkept else 0
     return ActorFacts(
         name=name,

@@ -144,8 +144,8 @@ def _requeue(table: ActorTable, letter: Letter, afresh: bool, limits: SendMail |
     if identity is not None and afresh:
         table.journals.forget(party, identity)
         headers[IDENTITY_HEADER] = str(identity._replace(is_kept=False))
-    fits_0_7 = (afresh or not has_begun) and not cron_in(headers)
-    if fits_0_7 and letter.actor in table and table.runs_only_in_0_7(table[letter.actor]):
+    fits_format_10 = (afresh or not has_begun) and not cron_in(headers)
+    if fits_format_10 and letter.actor in table and table.runs_only_before_format_11(table[letter.actor]):
         headers.pop(IDENTITY_HEADER, None)  # it would wait for a newer process, although it has no outcomes
     if not letter.topic.startswith(MAILBOX):
         if identity is not None and letter.actor in table:

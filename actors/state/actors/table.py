@@ -43,7 +43,7 @@ from coterie.actors.state.actors.commands import (
     Waiting,
     fields_in,
     id_is_used,
-    is_new_to_0_7,
+    is_of_format_11,
     key_in,
     label_in,
     unknown_actor,
@@ -63,11 +63,15 @@ from coterie.actors.state.locks import LockRequest, LockTable
 from coterie.actors.state.maps import MapTable
 from coterie.actors.state.positions import NEXT, PREFIX
 from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
+from coterie.proto.command import UnknownCommand
 from coterie.proto.dead_letter import LETTER_TICKET, PARTIAL, letter_headers
 from coterie.proto.dead_letter import PREFIX as LETTER
-from coterie.proto.record_batch import CALLS, DEPLOYS, IDENTITY_HEADER, KEY_HEADER, RESERVED_TOPICS, TIMER_HEADER, is_name
+from coterie.proto.formats import FORMAT_10, FORMAT_11, NEWEST_FORMAT
+from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER, RESERVED_TOPICS, TIMER_HEADER, is_name
 
-ACTOR_ROWS: Final = frozenset({"actors", "actors_10", "actors_11", "actor", "actor_keys", "actor_asks", "actor_calls", "actor_row"})
+ACTOR_ROWS: Final = frozenset(
+    {"actors", "actors_10", "actors_11", "format", "actor", "actor_keys", "actor_asks", "actor_calls", "actor_row"}
+)
 DELETED: Final = "deleted"  # a key in the map of positions
 TASK: Final = "coterie.task/"  # before the name of a task, as the topic of its dead letter
 TELL_HEADERS: Final = 64  # so that an `Output` has room for those of a dead letter
@@ -182,7 +186,7 @@ class ActorTable(dict[str, ActorRecord]):
         holder = self.holder(actor.name)
         return holder is not None and holder.token == actor.token and actor.condition not in ("failed", "stopped") and not actor.lost
 
-    def runs_only_in_0_7(self, actor: ActorRecord) -> bool:
+    def runs_only_before_format_11(self, actor: ActorRecord) -> bool:
         """Return whether it runs, but only in processes of 0.7.0 or earlier."""
         if (keys := self.keyed.get(actor.name)) is None:
             return self.runs(actor) and not actor.keeps_outcomes
@@ -238,12 +242,12 @@ class ActorTable(dict[str, ActorRecord]):
         if actor.paused_at:
             return Page([], more=True)  # so the records of its topics wait too
         page = self._mailboxes[name].page(after)
-        if actor.keeps_outcomes or self.format < DEPLOYS:
+        if actor.keeps_outcomes or self.format < FORMAT_11:
             return page
         # A process of 0.7.0 would miss some outcomes, so the actor waits for a newer one.
         if any(journal and journal.has_steps for journal in (self.journals.find(Party(name, ""), *each) for each in actor.begun)):
             return Page([], more=True)
-        messages = list(takewhile(lambda message: not is_new_to_0_7(message), page.messages))
+        messages = list(takewhile(lambda message: not is_of_format_11(message), page.messages))
         return Page(messages, page.more or len(messages) < len(page.messages))
 
     # -- commands of processes --------------------------------------------------------------------------------------------------
@@ -251,15 +255,15 @@ class ActorTable(dict[str, ActorRecord]):
     def mark_formats(self, after: int) -> None:
         """Write the rows that mark the later formats, and change nothing else."""
         for form in range(after + 1, self.format + 1):
-            self._mark.add(b"" if form == CALLS else bytes([form]), form)
+            self._mark.add(b"" if form == FORMAT_10 else bytes([form]), form)
 
     def begin_format(self, form: int) -> None:
         before = self.format
         self.clock.format = form
         self.mark_formats(before)
-        if before < CALLS and any(name.startswith(PREFIX) and DELETED in entries for name, entries in self._maps.items()):
+        if before < FORMAT_10 and any(name.startswith(PREFIX) and DELETED in entries for name, entries in self._maps.items()):
             self.numbered = 1 << 32  # format 9 has not counted the messages of deleted actors
-        if before < DEPLOYS <= form:
+        if before < FORMAT_11 <= form:
             self.journals.adopt()
             self.recount_timers()
             self.schedule.begin_review()  # no earlier format has noticed a wrong clock
@@ -292,7 +296,7 @@ class ActorTable(dict[str, ActorRecord]):
         self._add(ActorRecord(name, index))
         self._states.add(text_key(name), b"")
         if command.keyed:
-            self._add_keys(name, key_rows.Counters(uncounted=None if self.format >= DEPLOYS else b""))
+            self._add_keys(name, key_rows.Counters(uncounted=None if self.format >= FORMAT_11 else b""))
         if self._maps.delete(Delete(PREFIX + name, DELETED), index) != NOTHING:  # the positions are those of a deleted actor
             self[name].received = self[name].handled = self.numbered
             if command.oldest:
@@ -348,7 +352,7 @@ class ActorTable(dict[str, ActorRecord]):
         return id_is_used(actor.name, earlier, label)
 
     def _misaddressed(self, name: str, key: str) -> str:
-        return wrong_address(name, name in self.keyed, key) if self.clock.format >= CALLS else ""
+        return wrong_address(name, name in self.keyed, key) if self.clock.format >= FORMAT_10 else ""
 
     def _next_seq(self, actor: ActorRecord) -> int:
         """Return the number of an actor's next message."""
@@ -366,7 +370,7 @@ class ActorTable(dict[str, ActorRecord]):
         else:
             return False
         label = label_in(mail.headers)
-        self.receipts.add(mail.ticket, label if self.clock.format >= DEPLOYS else None)
+        self.receipts.add(mail.ticket, label if self.clock.format >= FORMAT_11 else None)
         if mail.headers and IDENTITY_HEADER in mail.headers:
             self.journals.requeued(Party(actor.name, key), mail.headers[IDENTITY_HEADER])
         self.asks.arrived(mail.ticket, label)
@@ -421,7 +425,7 @@ class ActorTable(dict[str, ActorRecord]):
             actor.rests = command.notes.rests
         if moved:
             actor.skips_before = 0
-        if self.format >= DEPLOYS:  # earlier snapshots lack it
+        if self.format >= FORMAT_11:  # earlier snapshots lack it
             actor.letters = command.letters
         actor.needs_state = command.needs_state
         actor.keeps_outcomes = command.keeps_outcomes
@@ -558,7 +562,7 @@ class ActorTable(dict[str, ActorRecord]):
         def has_ended(origin: Origin) -> bool:
             if not origin.seq:
                 return origin.token != self.token_of(caller)
-            if self.format >= DEPLOYS:  # its journal decides
+            if self.format >= FORMAT_11:  # its journal decides
                 return False
             return origin.seq < moved.get(origin.topic, 0) if origin.topic else origin.seq <= handled
 
@@ -571,7 +575,9 @@ class ActorTable(dict[str, ActorRecord]):
         notes = effects.notes or Notes()
         self.journals.begin_steps(caller, notes)
         for ask in effects.asks:
-            recorded = self.journals.begin_ask(caller, ask, notes.meanings.get(ask.id, b"")) if ask.seq and self.format >= DEPLOYS else ask
+            recorded = (
+                self.journals.begin_ask(caller, ask, notes.meanings.get(ask.id, b"")) if ask.seq and self.format >= FORMAT_11 else ask
+            )
             if (output := self.asks.ask(caller, self.token_of(caller), recorded)) is not None:
                 self.emit(self[caller.actor], output, letters)
 
@@ -585,7 +591,7 @@ class ActorTable(dict[str, ActorRecord]):
 
     def failed_in(self, actor: ActorRecord, effects: Checkpoint | KeyCommit, letters: str) -> dict[int, int]:
         """See `failed_mail`. Before format 11, no rule needs to know them."""
-        return failed_mail(actor.name, effects.outputs, letters) if self.clock.format >= DEPLOYS else {}
+        return failed_mail(actor.name, effects.outputs, letters) if self.clock.format >= FORMAT_11 else {}
 
     def send_effects(self, party: Party, effects: Checkpoint | KeyCommit, handled: Sequence[Waiting], letters: str, is_new: bool) -> None:
         """Send the outputs and the replies of the messages that a commit has removed."""
@@ -593,7 +599,7 @@ class ActorTable(dict[str, ActorRecord]):
         if outputs := self.journals.end_messages(party, effects, handled, letters, is_new):
             for output in with_timers(outputs, self.failed_in(actor, effects, letters), handled):
                 self.emit(actor, output, letters)
-        owner = owner_of(*party) if party.key and effects.replies and self.clock.format >= DEPLOYS else None
+        owner = owner_of(*party) if party.key and effects.replies and self.clock.format >= FORMAT_11 else None
         for waiting in handled:
             self._answer(actor, waiting, effects.replies.get(waiting.message.seq), letters, owner)
 
@@ -622,14 +628,14 @@ class ActorTable(dict[str, ActorRecord]):
 
     def count_unkept(self, name: str, step: int) -> None:
         before = self.unkept.pop(name, Unkept(0, 0.0))
-        if self.format >= CALLS and name in self and before.number + step > 0:
+        if self.format >= FORMAT_10 and name in self and before.number + step > 0:
             self.unkept[name] = Unkept(before.number + step, self.time if step > 0 else before.time)
 
     def _add_letter(self, name: str, copy: Output) -> Output:
         is_open = False
         if copy.headers and LETTER + "topic" in copy.headers:
             self._changed(LetterMade(name, self.time, copy.headers))
-        if self.format >= DEPLOYS and LETTER + "topic" in (copy.headers or ()):  # an actor may publish other records there
+        if self.format >= FORMAT_11 and LETTER + "topic" in (copy.headers or ()):  # an actor may publish other records there
             copy, is_open = self.open_letters.add(name, copy)
         if not is_open:
             self.count_unkept(name, 1)
@@ -678,7 +684,7 @@ class ActorTable(dict[str, ActorRecord]):
     def _send_letter(self, outgoing: Outgoing, topic: str, reason: str) -> None:
         output = outgoing.output
         failure = letter_headers(topic, 0, self.entry, self.time, outgoing.node, 1, reason)
-        failure |= {LETTER_TICKET: output.ticket.hex()} if output.ticket and self.format >= DEPLOYS else {}
+        failure |= {LETTER_TICKET: output.ticket.hex()} if output.ticket and self.format >= FORMAT_11 else {}
         copy = Output("publish", outgoing.letters, output.data, (output.headers or {}) | failure)
         self._queue(outgoing._replace(output=self._add_letter(outgoing.actor, copy)))
 
@@ -703,7 +709,7 @@ class ActorTable(dict[str, ActorRecord]):
 
     def notify(self, actor: ActorRecord) -> None:
         """Let the processes of an actor read what an operator has changed."""
-        if self.format >= DEPLOYS:
+        if self.format >= FORMAT_11:
             actor.ordered = self.clock.revision
             self._changed(Ordered(text_key(actor.name)))
             self._changed(MailArrived(actor.name))
@@ -749,7 +755,7 @@ class ActorTable(dict[str, ActorRecord]):
         self._states.remove(text_key(name))
         self.timers.pop(name).clear("")
         self.asks.forget(Party(name, ""), lambda origin: True)
-        if self.format >= DEPLOYS:  # a key may have asked with the commit that removed its head
+        if self.format >= FORMAT_11:  # a key may have asked with the commit that removed its head
             for caller in [caller for caller in self.asks.open if caller.actor == name]:
                 self.asks.forget(caller, lambda origin: True)
         del self.asks.answers[name], self.asks.kept[name], self.asks.waiters[name], self.journals[name], self.open_letters[name]
@@ -759,7 +765,7 @@ class ActorTable(dict[str, ActorRecord]):
         self.unreviewed.discard(name)
         self.schedule.unreviewed.pop(name, None)
         self.unkept.pop(name, None)
-        if self.format >= CALLS:
+        if self.format >= FORMAT_10:
             self.numbered = max(self.numbered, actor.received)
         del self[name], self._mailboxes[name]
         # The positions stay, because a node that follows them would store them again.
@@ -772,10 +778,11 @@ class ActorTable(dict[str, ActorRecord]):
         return [
             ("actors", self.sent, pack(self.receipts.counters)),
             # Earlier versions refuse these two.
-            *([("actors_10", self.numbered, pack(sorted(self.unkept.items())))] if self.format >= CALLS else []),
-            *([("actors_11", self.schedule.row(), self.open_letters.last_id)] if self.format >= DEPLOYS else []),
+            *([("actors_10", self.numbered, pack(sorted(self.unkept.items())))] if self.format >= FORMAT_10 else []),
+            *([("actors_11", self.schedule.row(), self.open_letters.last_id)] if self.format >= FORMAT_11 else []),
+            *([("format", self.format)] if self.format > FORMAT_11 else []),
             *(("actor", pack(fields_in(self.format, actor, "retry"))) for actor in self.values()),
-            *(("actor_calls", name, pack((self.calls[name], self.timers[name].counts))) for name in self if self.format >= DEPLOYS),
+            *(("actor_calls", name, pack((self.calls[name], self.timers[name].counts))) for name in self if self.format >= FORMAT_11),
             *(("actor_keys", name, keys.row()) for name, keys in self.keyed.items()),
             *([("actor_asks", self.asks.row())] if self.asks.open else []),
         ]
@@ -805,13 +812,17 @@ class ActorTable(dict[str, ActorRecord]):
             self.sent = row[0]
             self.receipts.counters = msgspec.msgpack.decode(row[1], type=Counters)
         elif kind == "actors_10":
-            self.clock.format = CALLS
+            self.clock.format = FORMAT_10
             self.numbered = row[0]
             self.unkept = dict(msgspec.msgpack.decode(row[1], type=list[tuple[str, Unkept]]))
         elif kind == "actors_11":
-            self.clock.format = DEPLOYS
+            self.clock.format = FORMAT_11
             self.schedule.load(row[0])
             self.open_letters.last_id = row[1]
+        elif kind == "format":
+            if row[0] > NEWEST_FORMAT:
+                raise UnknownCommand(f"shared state: the snapshot has format {row[0]}; this version knows {NEWEST_FORMAT}")
+            self.clock.format = row[0]
         elif kind == "actor":
             self._add(msgspec.msgpack.decode(row[0], type=ActorRecord))
         elif kind == "actor_keys":

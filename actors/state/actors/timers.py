@@ -17,7 +17,8 @@ from coterie.actors.state.actors.calls import MAX_LISTED, MAX_METHOD
 from coterie.actors.state.actors.commands import Mail, Message, Notes, Plan, Tick, TimerChange, cron_in, method_in, seq_of
 from coterie.actors.state.actors.grants import Clock
 from coterie.actors.state.tables import END, Kind, Tables, pack, text_key, time_key
-from coterie.proto.record_batch import DEPLOYS, PLAN_HEADER, REACHED_HEADER, RUNG_HEADER, SHIFT_HEADER, TIMER_HEADER, UNPLANNED_HEADER
+from coterie.proto.formats import FORMAT_11
+from coterie.proto.record_batch import PLAN_HEADER, REACHED_HEADER, RUNG_HEADER, SHIFT_HEADER, TIMER_HEADER, UNPLANNED_HEADER
 
 NEVER: Final = 1 << 62
 REPLAN_PAUSE: Final = 60_000  # milliseconds before a further request for a plan, if a process could make none
@@ -106,7 +107,7 @@ class Timers:
         self.rows = tables.open(TIMERS, text_key(actor))
         self.due = tables.open(DUE, text_key(actor))
         self.failed = tables.open(FAILED, text_key(actor))
-        self.counts = TimerCounts(None if clock.format >= DEPLOYS else b"")
+        self.counts = TimerCounts(None if clock.format >= FORMAT_11 else b"")
 
     def count_some(self, most: int) -> int:
         """Add some of the uncounted timers to `counts`. Returns how many."""

@@ -12,7 +12,7 @@ from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.actors.timers import NEVER
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose
-from coterie.proto.record_batch import CALLS, DEPLOYS
+from coterie.proto.formats import FORMAT_10, FORMAT_11
 
 FIRE_PAUSE: Final = 0.005  # seconds between two commands that fire timers, so that each has several
 REVIEW_PAUSE: Final = 0.05  # seconds between two steps of a review, so that other commands have most of the time
@@ -36,7 +36,7 @@ class TimerFiring:
         self._leads = topology.leads
 
     def wake_at(self, table: ActorTable) -> float:
-        if not self._leads or table.clock.format < CALLS:
+        if not self._leads or table.clock.format < FORMAT_10:
             return math.inf
         if table.schedule.none_before != self._planned[0]:
             self._plan(table.schedule.none_before, self._ports.now())
@@ -50,7 +50,7 @@ class TimerFiring:
         if now < self.wake_at(table):
             return
         wall = self._ports.wall() * 1000
-        has_gone_back = table.format >= DEPLOYS and table.schedule.has_gone_back(wall)
+        has_gone_back = table.format >= FORMAT_11 and table.schedule.has_gone_back(wall)
         if now >= self._review_at and (has_gone_back or table.needs_review):
             self._review_at = math.inf
             self._ports.when_done(self._propose(ReviewActors(), None), self._reviewed)

@@ -1,15 +1,20 @@
 """The commands with which operators act on jobs. `commands` encodes them.
 
-They belong to format 5 of the log. Times are milliseconds since the epoch, on the clock of the sender.
+Times are milliseconds since the epoch, on the clock of the sender.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
+
+from coterie.actors.state.declarations import Effect, declare
+from coterie.proto.formats import FORMAT_5
+from coterie.transport.tokens import Role
 
 CHANGES: Final = ("run", "pause", "resume", "cancel", "abandon", "remove")  # see `ChangeJob`
 
 
+@declare("change_job", since=FORMAT_5, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class ChangeJob(NamedTuple):
     """Carry out an operator's request for a job.
 
@@ -30,12 +35,9 @@ class ChangeJob(NamedTuple):
     time: int = 0
 
 
+@declare("skip_missed_runs", since=FORMAT_5, role=Role.NODE, effect=Effect.MAINTAINS)
 class SkipMissedRuns(NamedTuple):
     """Drop all unfinished runs, and the due times until each job is next registered.
 
     `coterie restore` appends this to the log. It has no time, because all servers that restore a backup must get the same log.
     """
-
-
-JobCommand = ChangeJob | SkipMissedRuns
-JOB_OPS: Final[dict[str, type[Any]]] = {"change_job": ChangeJob, "skip_missed_runs": SkipMissedRuns}

@@ -1,11 +1,15 @@
 """The commands of stores. `commands` encodes them, and `table` applies them.
 
-They need format 7 of the log, or 8 if they say so. A `budget` is in bytes, and a `ttl` in seconds.
+A `budget` is in bytes, and a `ttl` in seconds.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
+
+from coterie.actors.state.declarations import Effect, declare
+from coterie.proto.formats import FORMAT_7, FORMAT_8
+from coterie.transport.tokens import Role
 
 # These limits are part of the protocol, since nodes with other limits would give other results.
 MAX_CONTENT: Final = 16 << 20  # bytes of a value or a part
@@ -13,6 +17,7 @@ MAX_PARTS: Final = 1 << 24  # that a group can expect for one reason; no budget 
 GROUP_LOCK: Final = "coterie.group/"  # begins the name of the lock under which a process claims a group
 
 
+@declare("put_stored", since=FORMAT_7, role=Role.OPERATE, effect=Effect.ADDS)
 class PutStored(NamedTuple):
     """Set a key of a store, and drop the oldest values if they exceed `budget`.
 
@@ -30,6 +35,7 @@ class PutStored(NamedTuple):
     final: bool = False
 
 
+@declare("delete_stored", since=FORMAT_7, role=Role.OPERATE, effect=Effect.FREES)
 class DeleteStored(NamedTuple):
     """Delete a value or a group. Returns Done, with revision 0 if there was none."""
 
@@ -37,8 +43,9 @@ class DeleteStored(NamedTuple):
     key: str
 
 
+@declare("touch_stored", since=FORMAT_8, role=Role.OPERATE, effect=Effect.FREES)
 class TouchStored(NamedTuple):
-    """Give a value a new `ttl`, even a final one. Needs format 8.
+    """Give a value a new `ttl`, even a final one.
 
     Returns Done, with revision 0 if the key has no value.
     """
@@ -48,14 +55,16 @@ class TouchStored(NamedTuple):
     ttl: float | None
 
 
+@declare("incr_stored", since=FORMAT_8, role=Role.OPERATE, effect=Effect.ADDS)
 class IncrStored(NamedTuple):
-    """Add 1 to a decimal number, or store 1. Returns Counted. Needs format 8."""
+    """Add 1 to a decimal number, or store 1. Returns Counted."""
 
     store: str
     key: str
     budget: int
 
 
+@declare("expire_stored", since=FORMAT_7, role=Role.NODE, effect=Effect.MAINTAINS)
 class ExpireStored(NamedTuple):
     """Like `ExpireMany`, for stores. It also frees some parts of a closed group.
 
@@ -65,6 +74,7 @@ class ExpireStored(NamedTuple):
     keys: list[tuple[str, str, int]]
 
 
+@declare("expect_parts", since=FORMAT_7, role=Role.OPERATE, effect=Effect.ADDS)
 class ExpectParts(NamedTuple):
     """Set how many parts a group needs. Returns like `AddPart`.
 
@@ -82,6 +92,7 @@ class ExpectParts(NamedTuple):
     time: int = 0
 
 
+@declare("add_part", since=FORMAT_7, role=Role.OPERATE, effect=Effect.ADDS)
 class AddPart(NamedTuple):
     """Add a part to a group, unless it has a part with this name.
 
@@ -95,15 +106,3 @@ class AddPart(NamedTuple):
     budget: int
     ttl: float | None = None
     time: int = 0
-
-
-StoreCommand = PutStored | DeleteStored | TouchStored | IncrStored | ExpireStored | ExpectParts | AddPart
-STORE_OPS: Final[dict[str, type[Any]]] = {
-    "put_stored": PutStored,
-    "delete_stored": DeleteStored,
-    "touch_stored": TouchStored,
-    "incr_stored": IncrStored,
-    "expire_stored": ExpireStored,
-    "expect_parts": ExpectParts,
-    "add_part": AddPart,
-}

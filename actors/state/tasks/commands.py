@@ -8,9 +8,13 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import msgspec
+
+from coterie.actors.state.declarations import Effect, declare
+from coterie.proto.formats import FORMAT_5, FORMAT_6, FORMAT_7
+from coterie.transport.tokens import Role
 
 # These limits are part of the protocol, since nodes with other limits would give other results.
 MAX_ARGUMENTS: Final = 1 << 20  # bytes of a task's arguments, and of its result
@@ -80,6 +84,7 @@ ENDINGS: Final = tuple(dict.fromkeys(ending for ending, _ in _OUTCOMES))
 CAUSES: Final = tuple(dict.fromkeys(cause for _, cause in _OUTCOMES))
 
 
+@declare("enqueue", since=FORMAT_5, role=Role.OPERATE, effect=Effect.ADDS)
 class Enqueue(NamedTuple):
     """Add a task.
 
@@ -103,6 +108,7 @@ class Enqueue(NamedTuple):
     standing: int = 0  # see `standing`. Formats before 8 ignore it
 
 
+@declare("work", since=FORMAT_5, role=Role.OPERATE, effect=Effect.WORKS)
 class Work(NamedTuple):
     """Register a process for the tasks of a name, or change its registration.
 
@@ -130,6 +136,7 @@ class Work(NamedTuple):
     awaited: Sequence[str] = ()  # the ids of the tasks, of any name, that its waiting functions may need. The most urgent is first
 
 
+@declare("end_attempt", since=FORMAT_5, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class EndAttempt(NamedTuple):
     """End the attempt of a task, and give its slot the next task.
 
@@ -151,6 +158,7 @@ class EndAttempt(NamedTuple):
         return _OUTCOMES.get((self.ending, self.cause)) or _OUTCOMES[self.ending, ""]
 
 
+@declare("note_attempt", since=FORMAT_6, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class NoteAttempt(NamedTuple):
     """Record a fact about an attempt that goes on. It belongs to format 6.
 
@@ -166,10 +174,12 @@ class NoteAttempt(NamedTuple):
     text: str = ""
 
 
+@declare("upgrade_tasks", since=FORMAT_6, role=Role.NODE, effect=Effect.MAINTAINS)
 class UpgradeTasks(NamedTuple):
     """Apply the rules of format 6 from here on. From the leader; see `formats`."""
 
 
+@declare("set_task_policy", since=FORMAT_7, role=Role.NODE, effect=Effect.MAINTAINS)
 class SetTaskPolicy(NamedTuple):
     """Set the numbers in the rules for tasks. The first one begins format 7.
 
@@ -183,12 +193,14 @@ class SetTaskPolicy(NamedTuple):
     declines: int = MAX_DECLINED  # how often a task is handed back as undecodable before it fails
 
 
+@declare("advance_tasks", since=FORMAT_5, role=Role.NODE, effect=Effect.MAINTAINS)
 class AdvanceTasks(NamedTuple):
     """Let due tasks wait for a slot, and forget old results. From the leader."""
 
     time: int
 
 
+@declare("change_tasks", since=FORMAT_5, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class ChangeTasks(NamedTuple):
     """Carry out a request of an operator or of the application. Returns Counted.
 
@@ -200,19 +212,6 @@ class ChangeTasks(NamedTuple):
     name: str = ""  # "": all names
     time: int = 0
     force: bool = False  # with `cancel` of one running task: kill its child process after the grace period
-
-
-TaskCommand = Enqueue | Work | EndAttempt | NoteAttempt | UpgradeTasks | SetTaskPolicy | AdvanceTasks | ChangeTasks
-TASK_OPS: Final[dict[str, type[Any]]] = {
-    "enqueue": Enqueue,
-    "work": Work,
-    "end_attempt": EndAttempt,
-    "advance_tasks": AdvanceTasks,
-    "change_tasks": ChangeTasks,
-    "note_attempt": NoteAttempt,
-    "upgrade_tasks": UpgradeTasks,
-    "set_task_policy": SetTaskPolicy,
-}
 
 
 def is_celery(name: str) -> bool:

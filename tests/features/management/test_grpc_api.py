@@ -46,8 +46,8 @@ from coterie.actors.messages import Join, Joined, Leave, Left, Publish, Publishe
 from coterie.actors.raft.messages import RaftSnapshot
 from coterie.actors.replication.messages import HandlerTrouble
 from coterie.actors.runtime import LightFuture
+from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.generated import cluster_pb2
-from coterie.proto.record_batch import FORMAT
 from coterie.transport.errors import BindError
 from coterie.transport.grpc_client import CallResult, ChannelPool
 from coterie.transport.grpc_server import HALF_CALLS, MAX_MESSAGE, WAITING, Call, GrpcServer, Method, StreamLimits
@@ -386,7 +386,7 @@ def test_acknowledgements_arrive_with_announcements_and_handler_errors(rpc: Serv
     trouble = HandlerTrouble("a/b", 14, "ValueError", True)
     assert acks.send({"a/b": 8}.items(), troubles=[trouble])
     assert acks.send((), troubles=[])
-    assert rpc.replication.acks.get(timeout=TIMEOUT) == ("n2", {"a/b": 7, "ü": 2**40}, True, FORMAT, None)
+    assert rpc.replication.acks.get(timeout=TIMEOUT) == ("n2", {"a/b": 7, "ü": 2**40}, True, NEWEST_FORMAT, None)
     assert rpc.replication.acks.get(timeout=TIMEOUT) == ("n2", {"a/b": 8}, False, 0, [trouble])
     assert rpc.replication.acks.get(timeout=TIMEOUT) == ("n2", {}, False, 0, [])
     acks.close()

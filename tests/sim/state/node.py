@@ -28,8 +28,9 @@ from coterie.actors.state.messages import ProcessEnded, ProcessStarted, RenewLea
 from coterie.actors.state.ports import Ports
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC
 from coterie.proto.command_state import chunk_blocks
+from coterie.proto.formats import FORMAT_8
 from coterie.proto.raft_messages import COMMAND, LogEntry, Server
-from coterie.proto.record_batch import TABLES, decode_timed, encode_batch, encode_entry
+from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry
 from coterie.transport.logs import Log
 from tests.sim.application import Application
 from tests.sim.node import SimNode
@@ -127,7 +128,7 @@ class NodeRun:
         self.core.progress.stored = self.stored_at_start = len(self.buffer.commands)
         self.attached: set[str] = set()
         self._noticed: tuple[Any, ...] = ()
-        self._topology = Topology(**self.world.older)
+        self._topology = Topology(reads=self.world.older)
         self._queue: list[Publish] = []
         self._forwarded: dict[int, Publish] = {}
         self._forwards = self._skipped_in = 0
@@ -169,7 +170,7 @@ class NodeRun:
             self._later(0.3, partial(self._load, buffer.image, buffer.commands[: buffer.covered]))
             return
         self._apply_slice(buffer.commands[progress.applied : progress.applied + SLICE])
-        if self.core.state.format >= TABLES and not self.committing and self.kernel.chance(COMMITS):
+        if self.core.state.format >= FORMAT_8 and not self.committing and self.kernel.chance(COMMITS):
             self.committing = True
             self.thread.after(self.kernel.between(0.0, 0.4), partial(self._write, Commit(self.core, buffer.index)))
         if progress.applied < progress.stored:
@@ -197,7 +198,7 @@ class NodeRun:
 
     def take_image(self) -> None:
         core = self.core
-        if core.state.format < TABLES and core.progress.applied > self.buffer.covered:
+        if core.state.format < FORMAT_8 and core.progress.applied > self.buffer.covered:
             blocks = [*core.sessions.blocks(), *chunk_blocks(core.state.snapshot())]
             self.buffer.image = Image(StateHead(core.progress.applied, self.buffer.index, len(blocks), sum(map(len, blocks))), blocks)
 
@@ -235,7 +236,7 @@ class NodeRun:
         noticed = core.term, core.leader.id if core.leader else "", leads, self.world.older
         if noticed != self._noticed:
             self._noticed = noticed
-            self.thread.post(partial(self._set_topology, Topology(*noticed[:3], **self.world.older)))
+            self.thread.post(partial(self._set_topology, Topology(*noticed[:3], reads=self.world.older)))
         self.thread.resume()
 
     def _set_topology(self, topology: Topology) -> None:

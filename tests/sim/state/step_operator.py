@@ -11,7 +11,8 @@ from typing import Any
 
 from coterie.actors.state.actors.commands import Message, key_in
 from coterie.actors.state.actors.letters import Fate, place_of
-from coterie.actors.state.actors.repairs import ChangeLetters, NumberLetters, PauseActor, Repair, RequeueLetter, RetryActor, SkipMessage
+from coterie.actors.state.actors.repairs import ChangeLetters, NumberLetters, PauseActor, RequeueLetter, RetryActor, SkipMessage
+from coterie.actors.state.commands import Command
 from coterie.proto.dead_letter import LETTER_ID
 from tests.sim.state.step_rules import Payment
 
@@ -31,7 +32,7 @@ class Operator:
         self._meddling = self._kernel.random.choice((0.0, 0.1, 0.3))
         self.pending = 0
 
-    def _send(self, command: Repair) -> None:
+    def _send(self, command: Command) -> None:
         if (processes := self._world.processes()) and not self._world.is_upgrading:
             self._kernel.random.choice(processes).command(command)
 

@@ -22,7 +22,7 @@ import math
 from collections.abc import Collection
 
 from coterie.actors.service.actors.definition import CallOptions
-from coterie.proto.record_batch import DEPLOYS
+from coterie.proto.formats import FORMAT_11
 from tests.sim.state.actor_rules import RULES
 from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS
 from tests.sim.state.ask_world import AskWorld
@@ -65,7 +65,7 @@ class StepWorld(AskWorld):
         self._rolls_back = False
         self.deploys = seed % 5 != 4
         if not self.deploys:
-            self.older = {"without_deploys": frozenset({"old"})}
+            self.older = {"old": 10}
         self.is_endless = seed % 3 == 0
         # The longer pause outlasts the run, unless the operator ends it.
         self.options = CallOptions(math.inf, random.choice((0.1, 600.0))) if self.is_endless else CallOptions()
@@ -76,7 +76,7 @@ class StepWorld(AskWorld):
 
     @property
     def is_upgrading(self) -> bool:
-        return not self.deploys and self.truth.state.format < DEPLOYS
+        return not self.deploys and self.truth.state.format < FORMAT_11
 
     def run(self) -> None:
         with blocking():

@@ -45,7 +45,7 @@ CONDITIONS = {  # with their probabilities
     "jobs": 0.3,
     "lasting fault": 0.2,
 }
-OLD = frozenset({"old"})  # a member of an earlier version
+OLD = "old"  # a member of an earlier version
 SMALL_BUDGET = 2000  # bytes of results, and of failed tasks: four of each
 PROMPTLY = 1.5  # seconds in which a healthy cluster runs a few tiny tasks
 
@@ -99,11 +99,11 @@ class TaskWorld(ClientWorld):
         )
         self.workload = Workload(self, focus)
         if "format 5" in focus and "step_clock" not in focus:  # it trusts the clocks
-            self.older = {"behind": OLD, "outdated": OLD}
+            self.older = {OLD: 5}
         elif "format 6" in focus:
-            self.older = {"outdated": OLD}
-        if self.older or "format 7" in focus:
-            self.older["without_tables"] = OLD
+            self.older = {OLD: 6}
+        elif "format 7" in focus:
+            self.older = {OLD: 7}
         self._stores = False
         self.limits = SetLimits(ended_bytes=SMALL_BUDGET) if "small budgets" in focus else SetLimits()
         self.chaos = TaskFaults(self, [each for each in focus if each in NODE_FAULTS + WORKER_FAULTS])
@@ -147,11 +147,11 @@ class TaskWorld(ClientWorld):
                     self.chaos.stop(process)
 
     def _upgrade(self) -> None:
-        form = 5 if "behind" in self.older else 6 if "outdated" in self.older else 7
+        form = self.older[OLD]
         self.kernel.seen[f"upgrades from format {form}"] += 1
         self.older = {}
         if form < 7 and "format 7" in self._focus:
-            self.older = {"without_tables": OLD}
+            self.older = {OLD: 7}
             self.kernel.after(self.kernel.between(0.5, 2.0), self._upgrade)
         for node in self.nodes.values():
             node.step()

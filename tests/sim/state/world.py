@@ -81,7 +81,7 @@ class StateWorld(RaftWorld):
         choice = kernel.random.choice
         self.ttls = choice(((1.0, 2.0), (1.0, 4.0)))
         self.workload = Workload(self)
-        self.older: dict[str, frozenset[str]] = {}
+        self.older: dict[str, int] = {}  # see `Topology.reads`
         self._lasts = kernel.chance(0.4)  # whether a lasting fault follows
         self.warnings: list[str] = []
         self.begun: set[tuple[str, str, int]] = set()

@@ -26,8 +26,8 @@ from coterie.actors.raft.messages import (
 from coterie.actors.replication.messages import AcksArrived, ForwardedBatch, GetDeliveryView, GetReplicationView, SessionClosed, Topology
 from coterie.actors.replication.publish_queue import Limits
 from coterie.actors.runtime import LATER, Actor, LightFuture
+from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.raft_messages import COMMAND, LogEntry
-from coterie.proto.record_batch import FORMAT
 from coterie.proto.roster import encode_command
 from tests.support.cores.actors import actor_of
 
@@ -161,7 +161,7 @@ class Links:
             replication = self.nodes.get(leader_id)
             if replication is None or leader_id in self.down:
                 return False
-            replication.subscribers.acks_arrived(AcksArrived(me, acks, announce, self.reads.get(me, FORMAT), troubles))
+            replication.subscribers.acks_arrived(AcksArrived(me, acks, announce, self.reads.get(me, NEWEST_FORMAT), troubles))
             return True
 
         return send

@@ -23,8 +23,7 @@ from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState
 from coterie.actors.state.actors.commands import Checkpoint, Mail, Output, RegisterActor, SendMail, ticket_of
 from coterie.actors.state.actors.outbox import OutboxSender
-from coterie.actors.state.actors.wire import decode_for_actor
-from coterie.actors.state.commands import Acquire, Command, PutKey, Refused, decode_result, encode
+from coterie.actors.state.commands import Acquire, Command, PutKey, Refused, decode, decode_result, encode
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.stores.commands import AddPart, ExpectParts, PutStored
@@ -105,7 +104,7 @@ class History:
         while self.state.actors.outbox:
             sender.send(self.state.actors, 0.0)
             record = decode_command(entries.pop().records[STATE_TOPIC][0])
-            command = decode_for_actor(record.op, record.data)
+            command = decode(record.op, record.data)
             self.do(command)
             sender.applied(command)
 

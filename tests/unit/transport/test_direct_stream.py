@@ -15,9 +15,9 @@ from coterie.actors.replication.messages import ReadFrom
 from coterie.actors.runtime import LightFuture
 from coterie.cli.tls import make_files
 from coterie.proto.direct_stream import BEGIN, MAX_MESSAGE, Greeting, MessageDecoder, encode_greeting, encode_message
+from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.generated.node_pb2 import AckBatch
 from coterie.proto.packing import pack
-from coterie.proto.record_batch import FORMAT
 from coterie.transport import direct_stream, raft_server
 from coterie.transport.raft_server import RaftServer
 from coterie.transport.tls import Tls
@@ -151,7 +151,7 @@ def test_the_leader_gets_acknowledgements_and_asks_for_more(start):
     leader, follower = start(), Follower()
     stream = follower.client.open_acks(leader.address, "n1", lambda: follower.seen.put("wanted"), follower.seen.put)
     stream.send([("orders", 4)], announce=True)
-    assert leader.next() == ("n2", {"orders": 4}, True, FORMAT, None)
+    assert leader.next() == ("n2", {"orders": 4}, True, NEWEST_FORMAT, None)
     leader.service.want_acks()
     assert follower.next() == "wanted"
     stream.close()

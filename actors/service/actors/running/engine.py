@@ -26,8 +26,8 @@ from coterie.actors.service.link import Link
 from coterie.actors.service.shared.keeper import Locks
 from coterie.actors.state.actors.commands import BeginFormat, BeginFormat10, BeginFormat11
 from coterie.actors.state.messages import StateRead, request
+from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11
 from coterie.proto.packing import pack
-from coterie.proto.record_batch import ACTORS, CALLS, DEPLOYS
 
 if TYPE_CHECKING:
     from coterie.actors.service.shared.listeners import Hub
@@ -113,7 +113,7 @@ class Engine(Actor[Alarm]):
             # A node of 0.6.0 refuses the query.
             if read.error is not None and not isinstance(read.error, InvalidRequest) and not self.has_format_10:
                 known.fail(read.error)
-            elif ACTORS <= self._note_format(read) < DEPLOYS:  # in a new cluster, the leader may be slower than the first call
+            elif FORMAT_9 <= self._note_format(read) < FORMAT_11:  # in a new cluster, the leader may be slower than the first call
                 begin(BeginFormat11())
             else:
                 known.set(None)
@@ -145,8 +145,8 @@ class Engine(Actor[Alarm]):
 
     def _note_format(self, read: LightFuture[bytes]) -> int:
         form: int = 0 if read.error is not None else msgpack.unpackb(read.get())
-        self.has_format_10 |= form >= CALLS
-        self.has_format_11 |= form >= DEPLOYS
+        self.has_format_10 |= form >= FORMAT_10
+        self.has_format_11 |= form >= FORMAT_11
         return form
 
     def ask_node(self, message: Request[T], then: Callable[[LightFuture[T]], None]) -> None:

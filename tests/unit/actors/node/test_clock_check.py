@@ -11,10 +11,10 @@ from coterie.actors.membership.messages import Member
 from coterie.actors.node import clocks
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.proto.record_batch import FORMAT
+from coterie.proto.formats import NEWEST_FORMAT
 
 
-def member(name, reads=FORMAT):
+def member(name, reads=NEWEST_FORMAT):
     return Member(name, f"{name}:1", {"reads": str(reads)} if reads else {}, "alive")
 
 
@@ -36,7 +36,7 @@ def test_the_warning_names_the_clocks_that_differ_from_most(ahead, expected):
 
 @pytest.mark.parametrize(("leader", "expected"), [("c", "c"), ("old", "b"), ("go", "b"), ("", "b")])
 def test_one_node_compares_whatever_leads(leader, expected):
-    members = [member("b"), member("c"), member("old", FORMAT - 1), member("go", 0)]
+    members = [member("b"), member("c"), member("old", NEWEST_FORMAT - 1), member("go", 0)]
     assert [name for name in "bc" if clocks.compares(name, leader, members)] == [expected]
 
 
@@ -52,7 +52,11 @@ def test_members_that_cannot_tell_their_time_or_have_left_are_not_blamed(monkeyp
 
     check = clocks.ClockCheck("a", call, lambda future, then: then(future), shown.append)
     addresses = {name: name for name in ("a", "b", "c", "old", "refuses")}
-    check.check(Topology(leader_id="a", grpc_addr=addresses, older=frozenset({"old"}), foreign=frozenset({"go"})), [member("a")], 1.0)
+    check.check(
+        Topology(leader_id="a", grpc_addr=addresses, live=frozenset(addresses), reads={"old": 4}, foreign=frozenset({"go"})),
+        [member("a")],
+        1.0,
+    )
     assert sorted(asked) == ["b", "c", "refuses"]
     assert {name: round(offset, -2) for name, offset in shown[-1].items()} == {"a": 0, "b": 0, "c": -900}
     check.check(Topology(leader_id="b", grpc_addr=addresses), [member("a"), member("b")], 99.0)

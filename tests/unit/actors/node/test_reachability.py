@@ -64,7 +64,7 @@ def test_the_verdict_ends_with_a_success_or_with_silence() -> None:
 )
 def test_one_voter_replaces_an_older_leader(older: str, cut_off: str, term: int, acts: str) -> None:
     voters = tuple(RosterMember(name, "", None) for name in "abc")
-    topology = Topology(term=7, leader_id="a", voters=voters, without_actors=frozenset(older))
+    topology = Topology(term=7, leader_id="a", voters=voters, reads=dict.fromkeys(older, 8))
     members = [Member(id=name, addr="", state="alive", meta={"cut_off": str(term)}) for name in cut_off]
     assert [name for name in "abc" if replaces_leader(name, topology, members)] == list(acts)
 

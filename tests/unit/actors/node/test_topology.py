@@ -100,7 +100,7 @@ def test_a_member_lacks_the_cache_unless_it_says_otherwise_whatever_format_it_re
     members = member("n1"), member("n2", reads="6", cache="1"), member("n3", reads="6"), member("n4", reads="5")
     gone = member("voter", "failed", reads="6"), member("other", "failed", reads="6")
     seen = topology("n1", raft("n1", "voter"), MembershipView((*members, *gone)))
-    assert (seen.without_cache, seen.behind) == ({"n3", "n4", "voter"}, {"n4"})
+    assert (seen.without_cache, seen.lacking(6)) == ({"n3", "n4", "voter"}, {"n4"})
 
 
 def test_roster_consists_of_the_voters_with_their_gossip_metadata() -> None:

@@ -236,7 +236,7 @@ def test_format_matches_the_documentation():
 
 def test_an_older_server_that_is_only_paused_holds_back_the_first_task() -> None:
     everyone = frozenset({"n1", "n2", "n3"})
-    topology = Topology(leader_id="n1", leads=True, live=everyone, servers=everyone, silent=frozenset({"n3"}), older=frozenset({"n3"}))
+    topology = Topology(leader_id="n1", leads=True, live=everyone, servers=everyone, silent=frozenset({"n3"}), reads={"n3": 4})
     formats = Formats("n1", StateMachine())
     formats.set_topology(topology)
     formats.heard("n2", 5)

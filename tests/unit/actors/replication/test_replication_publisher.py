@@ -18,8 +18,9 @@ from coterie.actors.replication.applier import TELL_BYTES, TELL_ENTRIES
 from coterie.actors.replication.messages import AcksArrived, CommandsUpTo, GetReplicationView, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_queue import Limits
+from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.raft_messages import COMMAND, NOOP, LogEntry
-from coterie.proto.record_batch import FORMAT, encode_batch, encode_entry
+from coterie.proto.record_batch import encode_batch, encode_entry
 from tests.support.cores.publishing import ask
 from tests.support.cores.replication import cluster
 from tests.support.waiting import eventually
@@ -229,7 +230,7 @@ def test_entry_of_another_kind_is_skipped_and_counted(data):
 def test_batch_of_a_later_format_stops_the_node():
     """Skipping it would give all later records other numbers than on newer nodes."""
     batch = encode_entry([encode_batch("t", 0, [b"x"]).data])
-    later = bytes((batch[0], FORMAT + 1)) + batch[2:]
+    later = bytes((batch[0], NEWEST_FORMAT + 1)) + batch[2:]
     with cluster("n1") as (n1, _):
         n1.publisher.tell(Committed([(LogEntry(index, 1, COMMAND, data), None) for index, data in enumerate((batch, later, batch), 1)]))
         (crash,) = eventually(lambda: n1.crashes)

@@ -57,7 +57,7 @@ def test_the_next_leader_continues_the_timeout_from_a_snapshot(leader):
 
 def test_a_timeout_is_refused_until_the_last_node_is_upgraded(leader):
     assert type(request(timed(1, 5))) is BatchOfFormat8, "a node of version 0.4.0 must refuse it too"
-    leader.ask(Topology(term=1, leader_id="n1", leads=True, without_tables=frozenset({"n3"})))
+    leader.ask(Topology(term=1, leader_id="n1", leads=True, reads={"n3": 7}))
     with pytest.raises(InvalidRequest, match=r"locks with a timeout \(n3\); nothing was changed"):
         leader.do(timed(1, 5))
     assert not leader.proposed

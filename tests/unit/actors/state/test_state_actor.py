@@ -427,7 +427,7 @@ def test_a_snapshot_that_arrives_during_a_commit_replaces_the_tables(reopen, mon
 
 def test_a_migration_that_ends_before_its_last_transaction_starts_again(reopen, monkeypatch):
     with monkeypatch.context() as patched, cluster("n1", buffers={"n1": reopen()}, retain_records=1) as (n1, _):
-        n1.replication.set_topology(Topology(term=1, leader_id="n1", leads=True, in_quorum=True, without_tables=frozenset({"n2"})))
+        n1.replication.set_topology(Topology(term=1, leader_id="n1", leads=True, in_quorum=True, reads={"n2": 7}))
         put(n1, "a")
         assert store(n1)
         fail_commits(patched, n1.buffer)
@@ -445,7 +445,7 @@ def test_a_migration_that_ends_before_its_last_transaction_starts_again(reopen, 
 def test_a_migration_without_room_refuses_new_work_only_once_the_state_has_grown(monkeypatch):
     monkeypatch.setattr("coterie.actors.state.actor.REFUSE_WEIGHT", 10_000)
     with cluster("n1") as (n1, _):
-        n1.replication.set_topology(Topology(term=1, leader_id="n1", leads=True, in_quorum=True, without_tables=frozenset({"n2"})))
+        n1.replication.set_topology(Topology(term=1, leader_id="n1", leads=True, in_quorum=True, reads={"n2": 7}))
         apply(n1, PutStored("s", "a", bytes(20_000), 1 << 20))
         mended = fail_commits(monkeypatch, n1.buffer)
         apply(n1, SetLimits())

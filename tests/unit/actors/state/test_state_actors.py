@@ -24,8 +24,9 @@ from coterie.actors.state.actors.commands import (
     StoredRetry,
     size_of,
 )
-from coterie.actors.state.actors.wire import ACTOR_OPS, VERSIONS, decode_for_actor, encode_for_actor
+from coterie.actors.state.actors.wire import encode_for_actor
 from coterie.actors.state.commands import (
+    ACTOR_OPS,
     NOTHING,
     Acquire,
     BreakLock,
@@ -35,6 +36,7 @@ from coterie.actors.state.commands import (
     MovePositions,
     Refused,
     Taken,
+    decode,
     decode_result,
     encode,
 )
@@ -43,6 +45,7 @@ from coterie.actors.state.messages import request
 from coterie.actors.state.positions import NEXT, PREFIX
 from coterie.actors.state.state import SharedState
 from coterie.proto.command import STATE_TOPIC, UnknownCommand
+from coterie.proto.formats import NEWEST_FORMAT, VERSIONS
 from coterie.proto.record_batch import CLASS_HEADER
 from tests.support.cores.state_cores import Driven
 
@@ -286,9 +289,9 @@ def test_a_state_over_the_limit_needs_format_11():
     keyed = KeyCommits("a", "lock", 1, 1, [KeyCommit("ada", 1, 1, 0, state, {}, [])], "letters")
     for op, command in {"checkpoint": named, "key_steps": keyed}.items():
         data = encode_for_actor(command)
-        assert decode_for_actor(op, data) == command
+        assert decode(op, data) == command
         with pytest.raises(InvalidRequest, match="it has the format 6"):
-            decode_for_actor(op, data[:1] + b"\x06" + data[2:])
+            decode(op, data[:1] + b"\x06" + data[2:])
 
 
 def test_a_checkpoint_without_a_token_is_not_confirmed_as_a_repeat(replica):
@@ -315,12 +318,12 @@ def test_an_invalid_command_changes_nothing(replica, command):
     assert list(replica.actors.rows()) == before
 
 
-@pytest.mark.parametrize("op", ACTOR_OPS)
+@pytest.mark.parametrize("op", sorted(ACTOR_OPS))
 def test_malformed_data_is_refused_and_a_later_version_needs_an_upgrade(replica, op):
     for data in (b"", b"\xc1", msgspec.msgpack.encode((VERSIONS[9], b"\x90")), msgspec.msgpack.encode((VERSIONS[9] - 1, b""))):
         assert "not a command" in replica.apply(op, data).text
     with pytest.raises(UnknownCommand):
-        replica.apply(op, msgspec.msgpack.encode((VERSIONS[11] + 1, b"")))
+        replica.apply(op, msgspec.msgpack.encode((VERSIONS[NEWEST_FORMAT] + 1, b"")))
 
 
 # -- formats 9 to 11
@@ -331,11 +334,11 @@ def test_malformed_data_is_refused_and_a_later_version_needs_an_upgrade(replica,
 def test_no_command_of_actors_reaches_the_log_of_an_old_member(leader, command):
     node = Driven(leader)
     node.apply(SetLimits())
-    node.ask(Topology(1, leader, leader == "n1", without_actors=frozenset({"n3"})))
+    node.ask(Topology(1, leader, leader == "n1", reads={"n3": 8}))
     with pytest.raises(VersionMismatch, match=r"n3.*upgrade all nodes"):
         node.do(command)
     assert (node.proposed, node.state.format) == ([], 8)
-    node.ask(Topology(1, leader, leader == "n1", without_calls=frozenset({"n3"})))
+    node.ask(Topology(1, leader, leader == "n1", reads={"n3": 9}))
     assert isinstance(node.do(RegisterActor("a")), Done)
     assert node.state.format == 9
 
@@ -369,12 +372,12 @@ def test_a_call_of_a_method_waits_for_the_last_member_of_format_9(leader):
     call = SendMail("a", [Mail(b"[]", {CLASS_HEADER: "add()"})])
     node = Driven(leader)
     node.apply(SetLimits())
-    node.ask(Topology(1, leader, leader == "n1", without_calls=frozenset({"n3"})))
+    node.ask(Topology(1, leader, leader == "n1", reads={"n3": 9}))
     assert isinstance(node.do(RegisterActor("a")), Done)
     with pytest.raises(VersionMismatch, match=r"methods of actors.*n3"):
         node.do(call)
     assert (node.state.format, node.state.actors["a"].received) == (9, 0)
-    node.ask(Topology(1, leader, leader == "n1", without_deploys=frozenset({"n3"})))
+    node.ask(Topology(1, leader, leader == "n1", reads={"n3": 10}))
     node.do(call)
     assert (node.state.format, node.state.actors["a"].received) == (10, 1)
 
@@ -382,7 +385,7 @@ def test_a_call_of_a_method_waits_for_the_last_member_of_format_9(leader):
 def test_the_leader_begins_format_11_when_the_last_member_can_read_it():
     node = Driven("n1")
     node.apply(SetLimits())
-    node.ask(Topology(1, "n1", True, without_deploys=frozenset({"n3"})))
+    node.ask(Topology(1, "n1", True, reads={"n3": 10}))
     node.do(RegisterActor("a", keyed=True))
     with pytest.raises(VersionMismatch, match=r"format 11.*n3"):
         node.do(Replica().checkpoint(needs_state=True))

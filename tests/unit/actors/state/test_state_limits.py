@@ -133,7 +133,7 @@ def test_the_limits_of_the_leader_win_and_a_node_with_others_warns():
 
 def test_format_7_and_its_limits_last_while_a_node_has_no_tables():
     node = Driven()
-    lead(node, without_tables=frozenset({"n3"}))
+    lead(node, reads={"n3": 7})
     large = PutStored("s", "a", b"", 3 << 30)
     assert isinstance(node.do(large), Refused)
     node.run(60)

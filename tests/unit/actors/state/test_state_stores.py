@@ -103,7 +103,7 @@ def test_incr_refuses_all_but_a_number_that_may_change(node):
 
 @pytest.mark.parametrize("command", [TouchStored("s", "a", 1.0), IncrStored("s", "a", BUDGET)])
 def test_touch_and_incr_never_reach_a_node_that_lacks_them(node, command):
-    node.ask(Topology(term=1, leader_id="n1", leads=True, without_tables=frozenset({"n3"})))
+    node.ask(Topology(term=1, leader_id="n1", leads=True, reads={"n3": 7}))
     node.do(PutStored("s", "a", b"1", BUDGET))
     with pytest.raises(InvalidRequest, match=r"touch and incr.*\(n3\); nothing was changed"):
         node.do(command)

@@ -43,8 +43,8 @@ def leader(known=SERVERS, behind=(), outdated=()):
 
 
 def set_members(node, known=SERVERS, behind=(), outdated=()):
-    old = {"behind": frozenset(behind), "outdated": frozenset({*behind, *outdated})}
-    node.ask(Topology(term=1, leader_id="n1", leads=True, servers=SERVERS, makes=dict.fromkeys(known, True), **old))
+    reads = dict.fromkeys(outdated, 6) | dict.fromkeys(behind, 5)
+    node.ask(Topology(term=1, leader_id="n1", leads=True, servers=SERVERS, makes=dict.fromkeys(known, True), reads=reads))
 
 
 def send(node, command):
