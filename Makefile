@@ -246,6 +246,7 @@ reference: install
 	$(BIN)/python -m tools.generate_configuration
 	$(BIN)/python -m tools.generate_cli_reference
 	$(BIN)/python -m tools.generate_api
+	$(BIN)/python -m tools.generate_warnings
 	$(BIN)/python -m tools.generate_import_diagram
 	$(BIN)/python -m tools.generate_screenshots
 	$(BIN)/python -m tools.public_surface

@@ -88,6 +88,7 @@ nav:
           - Management API: reference/management.md
           - Monitoring: reference/monitoring.md
           - Errors and warnings: reference/errors.md
+          - Warning codes: reference/warnings.md
       - Promises and limits:
           - Guarantees: reference/guarantees.md
           - Limits: reference/limits.md

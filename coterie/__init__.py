@@ -48,7 +48,7 @@ _NAMES = {
         "Event EventsMissed Failing JobRun JobStatus Join Joined "
         "LeaderChanged LeaderInfo Leave Left LetterPage MemberEvent MemberFailed MemberJoin MemberLeave MemberStatus Publish PublishMany Published PublishedMany "
         "Read RegisterHandler ReplicationGap Requeue Retention RosterMember SetRetention Status StoreStatus Subscribe "
-        "TaskQueueStatus TopicStatus TransferLeadership Write"
+        "TaskQueueStatus TopicStatus WarningRecord TransferLeadership Write"
     ),
     "coterie.actors.service.actors.actor": "AsyncClusterActor ClusterActor",
     "coterie.actors.service.actors.calling.address": "ActorAddress AsyncActorAddress",

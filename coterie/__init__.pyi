@@ -85,6 +85,7 @@ from coterie.actors.messages import Subscribe as Subscribe
 from coterie.actors.messages import TaskQueueStatus as TaskQueueStatus
 from coterie.actors.messages import TopicStatus as TopicStatus
 from coterie.actors.messages import TransferLeadership as TransferLeadership
+from coterie.actors.messages import WarningRecord as WarningRecord
 from coterie.actors.messages import Write as Write
 from coterie.actors.service.actors.actor import AsyncClusterActor as AsyncClusterActor
 from coterie.actors.service.actors.actor import ClusterActor as ClusterActor

@@ -13,9 +13,11 @@ from coterie.actors.commands.sessions import Row, Sessions, StateSessions
 from coterie.actors.errors import DiskFull, StorageError, describe
 from coterie.actors.runtime import LightFuture, Ref
 from coterie.actors.state_file import StateFile
+from coterie.proto import warning_kinds
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.command_state import ROWS, decode_block
 from coterie.proto.errors import WireError
+from coterie.proto.status_warnings import NO_WARNING, StatusWarning
 
 COMMAND_BYTES: Final = 16  # the next snapshot of the shared state waits for one command per this many bytes of the last one
 LONGEST_WAIT: Final = 10  # for such a snapshot, as a multiple of `snapshot_every`
@@ -46,7 +48,7 @@ class Snapshots:
         self._buffer, self._channel, self._every, self._most_bytes = buffer, channel, every, most_bytes
         self.sessions: type[Sessions] = Sessions if channel == COMMANDS_TOPIC else StateSessions
         self._head = buffer.state_head(channel)
-        self.error = ""
+        self.error = NO_WARNING
         self.storing = False
         self._tried = 0  # the last command at the latest attempt
         self._bytes = 0  # bytes of commands since the latest attempt
@@ -84,12 +86,16 @@ class Snapshots:
         """Return whether restoring is cheaper than applying commands after `position`."""
         return self.index - position >= self._every
 
-    def failed(self, method: str, error: BaseException) -> str:
-        """Record an error of the handler, and return the warning for the status.
+    def failed(self, method: str, error: BaseException, private: bool = True) -> StatusWarning:
+        """Record an error, and return the warning for the status.
 
-        `management.access` recognizes the warning by its first words.
+        Args:
+            private: Whether the application's code has raised the error.
         """
-        self.error = f"{method} fails, so all commands after number {self.index} are kept: {describe(error)}"
+        text = f"{method} fails, so all commands after number {self.index} are kept: "
+        self.error = (
+            warning_kinds.SNAPSHOT_FAILS(text, detail=describe(error)) if private else warning_kinds.SNAPSHOT_FAILS(text + describe(error))
+        )
         return self.error
 
     def store(self, writer: Ref[KeepState], head: StateHead, file: StateFile, storage: Storage | None = None) -> LightFuture:
@@ -104,9 +110,11 @@ class Snapshots:
     def stored(self, error: BaseException | None) -> None:
         self.storing = False
         if error is None:
-            self.error = ""
+            self.error = NO_WARNING
         elif isinstance(error, DiskFull):
-            self.error = f"the disk has no space for the handler's snapshot, so all commands after number {self.index} are kept"
+            self.error = warning_kinds.SNAPSHOT_FAILS(
+                f"the disk has no space for the handler's snapshot, so all commands after number {self.index} are kept"
+            )
 
     def read(self) -> tuple[int, Sessions, Iterator[bytes]]:
         """Read the snapshot in the buffer.

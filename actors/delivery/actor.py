@@ -43,7 +43,9 @@ from coterie.actors.replication.messages import (
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref
 from coterie.actors.state.messages import DeliveryRules, FetchMessages, GetDeliveryRules
+from coterie.proto import warning_kinds
 from coterie.proto.command import CHANNELS
+from coterie.proto.status_warnings import StatusWarning
 
 STOP_TIMEOUT: Final = 2.0  # seconds to wait for the handler when the node stops
 REPORT_INTERVAL: Final = 1.0  # seconds; if the disk is lost, the handler gets the records since the last report again
@@ -59,7 +61,7 @@ class CommandsMoved:
     channel: str  # the topic of the commands
     acked: int  # index of the last command that this node acknowledges
     delivered: int  # index of the last command that its handler has applied
-    warnings: tuple[str, ...]
+    warnings: tuple[StatusWarning, ...]
     counters: dict[str, int]
 
 
@@ -421,7 +423,7 @@ class Delivery(Actor[DeliveryMessage]):
                 rows = other.failing()
                 failing += rows
                 warnings += map(other.letters.warning, rows)
-        ended = [text for consumer in (*self._others.values(), main) if (text := consumer.end_warning())]
+        ended = [warning_kinds.HANDLER_ENDED(text) for consumer in (*self._others.values(), main) if (text := consumer.end_warning())]
         warnings += ended
         if self._acks.others and main.handler is None and not main.handler_died:  # only functions get records
             delivered = {name: self._acks.by_all(name, acked.get(name, 0)) for name in wanted}

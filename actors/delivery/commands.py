@@ -46,7 +46,9 @@ from coterie.actors.replication.publish_statistics import PublishStatistics
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock
 from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import Traced, headers_of
+from coterie.proto import warning_kinds
 from coterie.proto.command import COMMANDS_TOPIC, ORIGIN_BYTES, UnknownCommand
+from coterie.proto.status_warnings import NO_WARNING
 
 MAX_COMMANDS: Final = 1024  # commands in one message to the handler
 REPORT_PAUSE: Final = 0.01  # seconds between reports of the position
@@ -483,7 +485,12 @@ class Commands(Actor[CommandsMessage]):
         self._metrics.position(COMMANDS_TOPIC, position if present else None)
         # If no handler applies commands, the node acknowledges the commands that it stores, so that it does not block publishers.
         acked = position if present and self._error is None else self._queue.last
-        warnings = (f"the handler takes no commands: {self._error}" if self._error is not None else "", self._snapshots.error)
+        stopped = (
+            NO_WARNING
+            if self._error is None
+            else warning_kinds.COMMANDS_STOPPED("the handler takes no commands: ", detail=str(self._error))
+        )
+        warnings = (stopped, self._snapshots.error)
         counters = {**self._log.counters, **self._statistics.counters}
         self._delivery(CommandsMoved(COMMANDS_TOPIC, acked, position, tuple(filter(None, warnings)), counters))
 

@@ -23,8 +23,10 @@ from coterie.actors.management.shown_letters import application_headers, read_le
 from coterie.actors.messages import DeadLetter, DeadLettered, Failing, Publish
 from coterie.actors.runtime import LightFuture, WhenDone
 from coterie.actors.runtime.durations import brief_duration
+from coterie.proto import warning_kinds
 from coterie.proto.dead_letter import PREFIX, letter_headers
 from coterie.proto.record_batch import CLASS_HEADER, Record, content_of
+from coterie.proto.status_warnings import StatusWarning
 from coterie.transport.logs import Log
 
 _LOG: Final = Log("coterie.handler")
@@ -215,7 +217,7 @@ class Letters:
         letter = self._pending.get(topic)
         return "" if letter is None else letter.refused or "publishing is in progress"
 
-    def warning(self, row: Failing) -> str:
+    def warning(self, row: Failing) -> StatusWarning:
         limit = f" of {self.limit}" if self.limit else ""
         skip = (
             f"it skips the record after attempt {self.limit}"
@@ -224,6 +226,7 @@ class Letters:
         )
         text = (
             f"topic {row.topic!r} has waited for {brief_duration(row.seconds)} ({skip}), because "
-            f"the handler fails on {row.topic!r} seq {row.seq} on {row.node} (attempt {row.attempts}{limit}): {row.error}"
+            f"the handler fails on {row.topic!r} seq {row.seq} on {row.node} (attempt {row.attempts}{limit}): "
         )
-        return f"{text}; its dead letter is not published yet: {row.waiting}" if row.waiting else text
+        detail = f"{row.error}; its dead letter is not published yet: {row.waiting}" if row.waiting else row.error
+        return warning_kinds.HANDLER_FAILS(text, detail=detail)

@@ -15,7 +15,9 @@ from typing import Final, NamedTuple
 from coterie.actors.disk.lmdb_env import LmdbStore
 from coterie.actors.disk.pace import Pace, PaceMeter
 from coterie.actors.errors import StorageError
+from coterie.proto import warning_kinds
 from coterie.proto.raft_messages import FULL, LOW
+from coterie.proto.status_warnings import StatusWarning
 from coterie.transport.logs import Log
 
 EVERY: Final = 0.25  # seconds between two checks
@@ -145,7 +147,7 @@ class DiskWatch:
         self._unseen: dict[str, float] = {}  # how many seconds of the current write don't count
         self._looked = math.inf
         self._meter = PaceMeter()
-        self.warnings: dict[str, str] = {}
+        self.warnings: dict[str, StatusWarning] = {}
         self.next_time = 0.0
 
     @property
@@ -172,7 +174,7 @@ class DiskWatch:
         for name, store in self._stores.items():
             seconds = store.stalled(now)
             if seconds - self._not_seen(name, seconds, elapsed) >= self._patience:
-                self.warnings[name] = self._describe(name, store, seconds)
+                self.warnings[name] = warning_kinds.DISK_STALLED(self._describe(name, store, seconds))
                 if name not in self._since:
                     self._log.error("%s", self.warnings[name])
                 self._since[name] = now - seconds
@@ -185,7 +187,7 @@ class DiskWatch:
         self._reserve.look()
         warning, before = self._reserve.warning(), self.lacks_room
         if warning:
-            self.warnings[ROOM] = warning
+            self.warnings[ROOM] = warning_kinds.DISK_LOW(warning)
             if not before:
                 self._log.warning("%s", warning)
         elif before:
@@ -196,7 +198,7 @@ class DiskWatch:
         self._meter.look(store.last_commit, now)
         if self.pace is Pace.SLOW:
             before = self.warnings.get(SLOW)
-            self.warnings[SLOW] = (
+            self.warnings[SLOW] = warning_kinds.DISK_SLOW(
                 f"the disk of the {_NAMES[LOG]} is slow: a write in {store.path} usually takes {self._meter.seconds:.1f} s. "
                 "Actors and the leadership move to faster hosts, if those form a quorum; check the load and the limits of that disk"
             )

@@ -6,7 +6,6 @@ not start if a gRPC method has no role. Without an `auth_file`, we don't check r
 
 from __future__ import annotations
 
-import re
 import urllib.parse
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -16,7 +15,8 @@ import attrs
 from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed
 from coterie.actors.management.failures import KIND, TRAILER, to_failure
 from coterie.actors.messages import ClusterStatus, DeadLettered, Event
-from coterie.actors.messages.status import ACTOR_ERROR
+from coterie.actors.messages.status import warnings_of, with_warnings
+from coterie.proto.status_warnings import HIDDEN
 from coterie.transport.addresses import parse_address
 from coterie.transport.certificate_ids import node_ids
 from coterie.transport.grpc_server import Call, CallRefused, Method
@@ -29,12 +29,6 @@ if TYPE_CHECKING:
 
 ON_BEHALF_OF: Final = "coterie-asked-by-bin"  # metadata key: the original caller of a request that a node has forwarded
 MAX_ON_BEHALF_OF: Final = 200  # bytes
-HIDDEN: Final = "shown to callers with the role operate, and in the log of the node"
-# Matches warnings about the handler, which end with the text of its exception.
-_RAISED: Final = re.compile(r"(the handler (?:fails|takes no commands)|handle_\w+ fails)(.*?): .*", re.DOTALL)
-# Matches warnings about an actor or a thread that has ended, which quote its exception.
-_CRASHED: Final = re.compile(r"( crashed| ended) \((\w+): .*\)", re.DOTALL)
-_OF_ACTOR: Final = re.compile(f"(?<={re.escape(ACTOR_ERROR)}).*", re.DOTALL)
 
 
 class NoToken(AccessDenied):
@@ -174,14 +168,12 @@ def shown_status(status: ClusterStatus, role: Role) -> ClusterStatus:
     if role >= Role.OPERATE:
         return status
     failing = tuple(attrs.evolve(one, error=HIDDEN) for one in status.failing)
-    warnings = tuple(_OF_ACTOR.sub(HIDDEN, warning) for warning in status.warnings)
-    warnings = tuple(_RAISED.sub(rf"\1\2: {HIDDEN}", warning) for warning in warnings)
-    warnings = tuple(_CRASHED.sub(rf"\1 (\2: {HIDDEN})", warning) for warning in warnings)
+    status = with_warnings(status, [warning.public() for warning in warnings_of(status)])
     jobs = tuple(
         attrs.evolve(job, runs=tuple(attrs.evolve(run, text=HIDDEN) if run.text else run for run in job.runs)) for job in status.jobs
     )
     actors = status.actors and tuple(attrs.evolve(actor, last_error=actor.last_error and HIDDEN) for actor in status.actors)
-    return attrs.evolve(status, failing=failing, warnings=warnings, jobs=jobs, actors=actors)
+    return attrs.evolve(status, failing=failing, jobs=jobs, actors=actors)
 
 
 def shown_event(event: Event, role: Role) -> Event:

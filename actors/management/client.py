@@ -38,6 +38,7 @@ from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.generated import client_pb2 as client
 from coterie.proto.generated import cluster_pb2 as cluster
 from coterie.proto.generated import node_pb2 as node
+from coterie.proto.status_warnings import StatusWarning
 from coterie.transport.direct_stream import DirectStream
 from coterie.transport.grpc_client import CallResult, ChannelPool, ClientStream, Metadata
 
@@ -276,9 +277,10 @@ class NodeClient:
         """Check that a node's gRPC port answers. Returns True."""
         return self._call(address, "/grpc.health.v1.Health/Check", Empty(), timeout, Empty, lambda _: True, repeatable=True)
 
-    def report_warnings(self, address: str, warnings: Sequence[str], failed: bool, timeout: float) -> LightFuture:
+    def report_warnings(self, address: str, warnings: Sequence[StatusWarning], failed: bool, timeout: float) -> LightFuture:
         """Replace this node's warnings in the status of another node. Returns True."""
-        request = node.WarningReport(node_id=self._node_id, warnings=warnings, failed=failed)
+        records = [node.WarningRecord(**warning.facts._asdict()) for warning in warnings]
+        request = node.WarningReport(node_id=self._node_id, warnings=warnings, failed=failed, records=records)
         return self._call(address, _NODE + "ReportWarnings", request, timeout, node.WarningsTaken, lambda _: True, repeatable=True)
 
     def _call(

@@ -25,8 +25,10 @@ from coterie.actors.replication.messages import MOST_TROUBLES, HandlerTrouble
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import refused
 from coterie.proto.command import COMMANDS_TOPIC
+from coterie.proto.earlier_warnings import received
 from coterie.proto.generated import node_pb2 as node
 from coterie.proto.record_batch import is_name
+from coterie.proto.status_warnings import Facts, StatusWarning
 from coterie.transport.grpc_server import Call, CallRefused, Method
 from coterie.transport.quota import Quota
 from coterie.transport.tokens import Role
@@ -132,7 +134,7 @@ class NodePorts:
     keep_positions: Callable[[str, dict[str, int]], bool] = lambda node_id, cursors: False
     positions: Callable[[str, bool], StoredPosition] = lambda node_id, ends: StoredPosition({}, known=False)
     shortfall: Callable[[dict[str, int]], tuple[int, bool]] = refuse
-    warnings: Callable[[str, Sequence[str], bool], object] = lambda node_id, texts, failed: None
+    warnings: Callable[[str, Sequence[StatusWarning], bool], object] = lambda node_id, texts, failed: None
     call_back: Callable[[str, str, str], tuple[Sequence[str], bool]] = refuse
 
 
@@ -314,7 +316,8 @@ class _Node:
         with refuse_errors():
             request = decode(node.WarningReport, body)
             self._check_caller(call, request.node_id)
-            self._ports.warnings(check_id(request.node_id), list(request.warnings), request.failed)
+            facts = [Facts(*(getattr(record, name) for name in Facts._fields)) for record in request.records]
+            self._ports.warnings(check_id(request.node_id), received(request.warnings, facts), request.failed)
         return node.WarningsTaken().SerializeToString()
 
     def forward(self, requests: Iterator[bytes], call: Call) -> Iterator[bytes]:

@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, get_args
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.management.access import HIDDEN
 from coterie.actors.management.field_names import named
 from coterie.actors.management.requests import Document, Operation, optional, refusal_document
 from coterie.actors.runtime.arguments import switch
@@ -33,6 +32,7 @@ from coterie.actors.state.tasks.warnings import DEFAULT_QUEUE, DJANGO, pid_of
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME
 from coterie.proto.shown_arguments import arguments_document, value_document
+from coterie.proto.status_warnings import HIDDEN
 from coterie.proto.untrusted import shown
 from coterie.transport.tokens import Role
 

@@ -33,6 +33,7 @@ from coterie.actors.membership.seed_source import Discovery
 from coterie.actors.membership.seeds import SeedSearch
 from coterie.actors.membership.settings import GossipSettings
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
+from coterie.proto import warning_kinds
 from coterie.proto.gossip_messages import LEFT, Ack, Message, NodeState, Ping, PushPull, StreamMessage
 from coterie.proto.gossip_security import Security
 from coterie.transport.addresses import format_address
@@ -347,7 +348,10 @@ class MembershipActor(Actor[MembershipMessage]):
             tuple(map(Member.of, members)),
             self._all_counters(),
             self._search.schedule.states(),
-            (*self._conflict_warnings(members), *filter(None, [self._udp_warning])),
+            (
+                *map(warning_kinds.ID_CONFLICT, self._conflict_warnings(members)),
+                *filter(None, [warning_kinds.UDP_BLOCKED(self._udp_warning)]),
+            ),
             self._search.warnings(members),
             self._search.found_seeds,
             tuple(map(Member.of, self._search.unheard(members))),

@@ -11,6 +11,7 @@ import attrs
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.membership.effects import PeerView
 from coterie.proto.gossip_messages import ALIVE, DEAD, LEFT, META_MAX, SUSPECT
+from coterie.proto.status_warnings import StatusWarning
 from coterie.transport.addresses import format_address
 
 STATES: Final = {ALIVE: "alive", SUSPECT: "suspect", DEAD: "failed", LEFT: "left"}
@@ -41,7 +42,7 @@ class MembershipView:
     members: tuple[Member, ...] = ()
     counters: dict[str, int] = attrs.field(factory=dict)
     seeds: dict[str, str] = attrs.field(factory=dict)  # each configured or discovered seed -> the result of the latest attempt to reach it
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[StatusWarning, ...] = ()
     discovery: tuple[str, ...] = ()  # problems with this node's own seeds
     sought: bool = False  # whether the lookup of seeds has succeeded at least once
     unheard: tuple[Member, ...] = ()  # members that a seed reports as dead or suspect, and that gossip does not know

@@ -67,6 +67,7 @@ from coterie.actors.messages.status import (
     StoreStatus,
     TaskQueueStatus,
     TopicStatus,
+    WarningRecord,
 )
 
 __all__ = [
@@ -130,6 +131,7 @@ __all__ = [
     "TaskQueueStatus",
     "TopicStatus",
     "TransferLeadership",
+    "WarningRecord",
     "Write",
     "to_seconds",
 ]

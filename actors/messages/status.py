@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 import attrs
 
 from coterie.actors.messages.fields import as_size, as_text, as_whole, to_seconds
+from coterie.proto.earlier_warnings import received, with_facts
+from coterie.proto.status_warnings import NOTICE, Facts, StatusWarning
 
 
 @attrs.define(frozen=True)
@@ -322,8 +325,7 @@ class ActorStatus:
         last_error_at: Its time, in seconds since the epoch.
         missed: Records that retention has removed before the actor got them.
         gap: Describes the latest of those.
-        problems: The kinds of its present warnings: failed, stopped, retrying, hung, absent, blocked, full, gap, stuck_keys, hung_keys,
-            asking, behind, late, letters, large, dropped, unused, paused, missing_method.
+        problems: The codes of its present warnings without "actor_", such as retrying or stuck_keys.
         keys: Keys that have a state, timers or waiting messages. None unless it is a class with keys, like the next two.
         active_keys: Keys that a process is handling now.
         stuck_keys: Keys whose next message keeps failing, or whose state no process can read.
@@ -371,6 +373,29 @@ class ActorStatus:
 
 
 @attrs.define(frozen=True)
+class WarningRecord:
+    """A warning or a notice of the status, as data.
+
+    Attributes:
+        code: Its kind, such as "no_quorum". Codes stay the same in later versions, but texts may change.
+        scope: "cluster", or "work" for the application's actors, tasks, jobs and data. `coterie status --wait` ignores the latter.
+        severity: "warning" or "notice".
+        text: The text as the role `read` sees it.
+        detail: What that text hides, such as the message of an exception. The role `read` gets "".
+        reporter: The member that has sent it to the leader, or "".
+        stands_for: The number of warnings that were left out for this one, or else 1.
+    """
+
+    code: str
+    scope: str
+    severity: str
+    text: str
+    detail: str = ""
+    reporter: str = ""
+    stands_for: int = 1
+
+
+@attrs.define(frozen=True)
 class ClusterStatus:
     """The state of the cluster as the node `answered_by` sees it.
 
@@ -396,6 +421,8 @@ class ClusterStatus:
         actors: All actors, sorted by name. None if a node of an older version has answered.
         last_checks: {node: when its regular check last found its files intact, in seconds since 1970}, for `answered_by` and the node
             that received the request. A node is missing until its first check has finished.
+        warning_records: One record for each of `warnings`, and then for each of `notices`. Empty if the node that received the request is
+            older than 0.9.0.
     """
 
     healthy: bool
@@ -428,9 +455,23 @@ class ClusterStatus:
     stores: tuple[StoreStatus, ...] | None = None
     actors: tuple[ActorStatus, ...] | None = None
     last_checks: dict[str, float] = attrs.field(factory=dict)
+    warning_records: tuple[WarningRecord, ...] = ()
 
 
-ACTOR_ERROR: Final = "; its error: "  # in a warning. The rest may quote the application's data
+def warnings_of(status: ClusterStatus) -> list[StatusWarning]:
+    """Return the warnings and the notices of a status."""
+    return received((*status.warnings, *status.notices), [Facts(*attrs.astuple(record)) for record in status.warning_records])
+
+
+def with_warnings(status: ClusterStatus, warnings: Iterable[StatusWarning]) -> ClusterStatus:
+    """Return the status with these warnings and notices, as plain texts and records."""
+    given = [with_facts(warning) for warning in warnings if warning]
+    present = [warning for warning in given if warning.facts.severity != NOTICE]
+    notices = [warning for warning in given if warning.facts.severity == NOTICE]
+    records = tuple(WarningRecord(*warning.facts) for warning in (*present, *notices))
+    return attrs.evolve(status, warnings=tuple(map(str, present)), notices=tuple(map(str, notices)), warning_records=records)
+
+
 NO_LEADER: Final = "no leader is known"  # the reason why a node without a leader is not ready
 
 

@@ -20,6 +20,7 @@ from coterie.actors.node.start import Components
 from coterie.actors.node.warnings import RECENT
 from coterie.actors.quorum.topology import Observed
 from coterie.actors.runtime import LightFuture, run_in_thread
+from coterie.proto import warning_kinds
 
 NOTICE: Final = 2.0  # seconds before a node leaves, in which it hears of others that found damage at the same time
 RETRY_PAUSE: Final = 30.0  # seconds after a start that could not repair
@@ -60,7 +61,13 @@ class DamageControl:
         self._ask_at = -math.inf
         self._has_old_copies = bool(components.repair)
         if components.repair:
-            set_problem(SetProblem("repaired", f"{observed.me} has replaced damaged files: {components.repair}", time.monotonic() + RECENT))
+            set_problem(
+                SetProblem(
+                    "repaired",
+                    warning_kinds.REPAIRED(f"{observed.me} has replaced damaged files: {components.repair}"),
+                    time.monotonic() + RECENT,
+                )
+            )
         for where, what in components.damage.items():
             self.found(DamageFound(where, what))
 
@@ -107,7 +114,7 @@ class DamageControl:
         warning = f"on {me}, {self.text}. " + (f"It keeps its files, because {obstacle}" if obstacle else step)
         if warning != self._warning:
             self._warning = warning
-            self._set_problem(SetProblem("damaged", warning))
+            self._set_problem(SetProblem("damaged", warning_kinds.DAMAGED(warning)))
         if obstacle:
             self._leave_at = max(self._leave_at, now + NOTICE)
         if topology.leads and self.heirs:

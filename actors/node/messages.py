@@ -16,6 +16,7 @@ from coterie.actors.raft.messages import GetRaftReport, RaftView
 from coterie.actors.runtime import Crash
 from coterie.actors.state.messages import StateRequest
 from coterie.actors.tracing import Traced
+from coterie.proto.status_warnings import StatusWarning
 
 
 class GetReadiness(NamedTuple):
@@ -71,7 +72,7 @@ class SetProblem(NamedTuple):
     """A component outside the supervisor has found a problem. See `Problems.set`."""
 
     kind: str
-    text: str
+    text: StatusWarning
     until: float = math.inf
 
 

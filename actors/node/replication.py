@@ -53,6 +53,7 @@ from coterie.actors.state.commands import skip_command
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.tracing import Traced
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
+from coterie.proto.status_warnings import StatusWarning
 
 STOP_PATIENCE: Final = 6.0  # seconds for each actor to stop; long enough for delivery, which waits for the handler
 
@@ -333,7 +334,7 @@ class Replication:
     def _last_command(self, channel: str, leader: str, timeout: float) -> LightFuture:
         return self.read_from(False, channel) if leader == self._node else self._links.read_index(leader, False, timeout, channel)
 
-    def _state_moved(self, applied: int, acknowledged: int, warnings: tuple[str, ...], counters: dict[str, int]) -> None:
+    def _state_moved(self, applied: int, acknowledged: int, warnings: tuple[StatusWarning, ...], counters: dict[str, int]) -> None:
         """Report the position of the shared state to the status and to the leader."""
         self._metrics.delivered(STATE_TOPIC, max(0, applied - self._state_position))
         self._metrics.position(STATE_TOPIC, applied)

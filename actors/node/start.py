@@ -76,8 +76,10 @@ from coterie.actors.runtime import Actor, Crash, Message, Ref, run_in_thread
 from coterie.actors.state.messages import ReleaseEnded, StoreState
 from coterie.actors.tracing import Traced
 from coterie.commit import commit
+from coterie.proto import warning_kinds
 from coterie.proto.gossip_security import Security
 from coterie.proto.raft_messages import FULL
+from coterie.proto.status_warnings import StatusWarning
 from coterie.transport import local_users
 from coterie.transport.addresses import host_of, is_loopback, leaves_machine, local_ipv4, parse_address
 from coterie.transport.errors import AddressError, BindError
@@ -536,7 +538,7 @@ class Components:
             **self.interop.counters(),
         }
 
-    def own_warnings(self) -> tuple[str, ...]:
+    def own_warnings(self) -> tuple[StatusWarning, ...]:
         """Return the warnings that only this node can give.
 
         They concern its addresses, its certificates, its tokens, and foreign members.
@@ -547,11 +549,19 @@ class Components:
             f"members on other machines can't reach {self.config.node_id} at {' and '.join(local)}; set an address of this machine"
         )
         return (
-            *([unreachable] if local and self._elsewhere else []),
-            *([unverified] if unverified else []),
-            *(warning for source in (self.tls, self._secret_of_gossip, self.tokens) if source is not None for warning in source.warnings()),
-            *(self._gossip_security.warnings(self.config.node_id) if self._gossip_security is not None else ()),
-            *self.interop.warnings(self.peers.topology),
+            *([warning_kinds.LOCAL_ADDRESS(unreachable)] if local and self._elsewhere else []),
+            *([warning_kinds.IDS_UNVERIFIED(unverified)] if unverified else []),
+            *(
+                warning_kinds.CREDENTIALS(warning)
+                for source in (self.tls, self._secret_of_gossip, self.tokens)
+                if source is not None
+                for warning in source.warnings()
+            ),
+            *map(
+                warning_kinds.SECRETS_DIFFER,
+                self._gossip_security.warnings(self.config.node_id) if self._gossip_security is not None else (),
+            ),
+            *map(warning_kinds.FOREIGN_MEMBERS, self.interop.warnings(self.peers.topology)),
         )
 
     def note_damage(self, store: Path, stopped: bool = False) -> None:

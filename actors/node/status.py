@@ -22,13 +22,14 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.event_bus import MISSED, GetMissed
 from coterie.actors.membership.messages import GetMembership, Member, MembershipView
 from coterie.actors.messages import ClusterStatus, JobStatus, MemberStatus, Status
+from coterie.actors.messages.status import warnings_of, with_warnings
 from coterie.actors.node import clocks
 from coterie.actors.node.actor_reports import ActorReporter
 from coterie.actors.node.events import stopped_quorum
 from coterie.actors.node.fitness import SICKNESSES, Cause, sick_members
 from coterie.actors.node.leader_probe import LeaderProbe, cut_off_members
 from coterie.actors.node.start import Components
-from coterie.actors.node.warnings import REPEAT, Problems, RecentWarnings, WarningSender, prefix_of, with_notices
+from coterie.actors.node.warnings import REPEAT, Problems, RecentWarnings, WarningSender
 from coterie.actors.quorum.identities import known_cluster
 from coterie.actors.quorum.manager import TWO_CLUSTERS, wanted_voters
 from coterie.actors.quorum.topology import LIVE, META_RAFT, META_UNFIT, META_WANTS, Observed
@@ -41,6 +42,8 @@ from coterie.actors.state.jobs.reports import job_warnings
 from coterie.actors.state.messages import GetJobs, GetTasks
 from coterie.actors.state.tasks.reports import TaskReport
 from coterie.actors.tracing import TRACING
+from coterie.proto import warning_kinds
+from coterie.proto.status_warnings import NO_WARNING, StatusWarning
 from coterie.transport import logs
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
@@ -106,7 +109,7 @@ def combine(
     membership: MembershipView,
     replication: ReplicationView,
     mgmt_addr: Mapping[str, str],
-    notes: tuple[str, ...] = (),
+    notes: tuple[StatusWarning, ...] = (),
     management: Mapping[str, int] | None = None,
     events: Mapping[str, int] | None = None,
     two_clusters: bool = False,
@@ -137,22 +140,12 @@ def combine(
     needed = len(voters) // 2 + 1
     healthy = bool(raft.leader_id) and bool(voters) and len(set(living) - raft.doubtful) >= needed and not two_clusters and not raft.refuses
     sick = sick_members(membership.members)
-    return ClusterStatus(
+    status = ClusterStatus(
         healthy=healthy,
         term=raft.term,
         leader_id=raft.leader_id,
         leader_addr=mgmt_addr.get(raft.leader_id, ""),
         members=rows,
-        warnings=(
-            *(f"{name} can't serve: {why}" for name, why in sorted(sick.items()) if why != SICKNESSES[Cause.CUT_OFF]),
-            *cut_off_members(me, raft.term, membership.members),
-            *notes,
-            *_warnings(me, raft, voters, living, needed, rows, max_voters),
-            *membership.warnings,
-            *membership.discovery,
-            *replication.warnings,
-            *job_warnings(jobs),
-        ),
         answered_by=me,
         role=raft.role,
         commit_index=raft.commit_index,
@@ -175,6 +168,21 @@ def combine(
         may_fail=max(0, len(set(living) - raft.doubtful - sick.keys()) - needed) if healthy else 0,
         jobs=jobs,
     )
+    warnings = (
+        *(
+            warning_kinds.MEMBER_UNFIT(f"{name} can't serve: {why}")
+            for name, why in sorted(sick.items())
+            if why != SICKNESSES[Cause.CUT_OFF]
+        ),
+        *map(warning_kinds.LEADER_UNREACHABLE, cut_off_members(me, raft.term, membership.members)),
+        *notes,
+        *_warnings(me, raft, voters, living, needed, rows, max_voters),
+        *membership.warnings,
+        *map(warning_kinds.DISCOVERY, membership.discovery),
+        *replication.warnings,
+        *job_warnings(jobs),
+    )
+    return with_warnings(status, warnings)
 
 
 def _replaced(membership: MembershipView) -> set[str]:
@@ -218,44 +226,55 @@ def _row(name: str, member: Member | None, server: ServerView | None) -> MemberS
 
 def _warnings(
     me: str, raft: RaftView, voters: list[ServerView], living: list[str], needed: int, rows: tuple[MemberStatus, ...], max_voters: int
-) -> list[str]:
-    found: list[str] = []
+) -> list[StatusWarning]:
+    found: list[StatusWarning] = []
     if not voters and not raft.leader_id and any(known_cluster(row.meta) for row in rows):
-        found.append(f"this node is in no quorum, and its cluster has no leader that could add it. {NO_LEADER_REMEDY}")
+        found.append(
+            warning_kinds.NOT_IN_QUORUM(f"this node is in no quorum, and its cluster has no leader that could add it. {NO_LEADER_REMEDY}")
+        )
     elif not voters:
         found.append(
-            "this node is in no quorum: join it (POST /join on the leader, or coterie join), or start the first node of a new cluster with bootstrap; "
-            "if it was a voter and lost its disk, start the other voters, and it catches up by itself"
+            warning_kinds.NOT_IN_QUORUM(
+                "this node is in no quorum: join it (POST /join on the leader, or coterie join), or start the first node of a new cluster with bootstrap; "
+                "if it was a voter and lost its disk, start the other voters, and it catches up by itself"
+            )
         )
     elif len(living) < needed:
         found.append(
-            f"no quorum: {len(living)} of {len(voters)} voters are alive ({', '.join(living) or 'none'}), {needed} are needed. {NO_LEADER_REMEDY}"
+            warning_kinds.NO_QUORUM(
+                f"no quorum: {len(living)} of {len(voters)} voters are alive ({', '.join(living) or 'none'}), {needed} are needed. {NO_LEADER_REMEDY}"
+            )
         )
     others = sorted(raft.doubtful - {me})
     if others:
         remedy = f". {RECOVER}" if len(set(living) - raft.doubtful) < needed else ""
         found.append(
-            f"voters that do not vote yet: {', '.join(others)}; each started with an empty, older or damaged data directory and waits until a quorum of the others "
-            f"has brought it up to date{remedy}"
+            warning_kinds.VOTERS_IN_DOUBT(
+                f"voters that do not vote yet: {', '.join(others)}; each started with an empty, older or damaged data directory and waits until a quorum "
+                f"of the others has brought it up to date{remedy}"
+            )
         )
     if voters and not raft.leader_id:
-        found.append("no leader is known")
+        found.append(warning_kinds.NO_LEADER("no leader is known"))
     dead = [server.id for server in voters if server.id not in living]
     if dead and len(living) >= needed:
         unfit = {row.id for row in rows if META_UNFIT in row.meta}
         spare = max(0, len(set(living) - unfit) - needed)
         found.append(
-            f"voters that do not answer: {', '.join(dead)}; " + (f"{spare} more may fail" if spare else "one more failure stops all writes")
+            warning_kinds.VOTERS_SILENT(
+                f"voters that do not answer: {', '.join(dead)}; "
+                + (f"{spare} more may fail" if spare else "one more failure stops all writes")
+            )
         )
-    found += filter(None, (raft.refuses, raft.waits_for))
+    found += filter(None, (warning_kinds.WRITES_REFUSED(raft.refuses), warning_kinds.NODE_WAITS(raft.waits_for)))
     spares = [row.id for row in rows if row.suffrage == "learner" and row.state in LIVE and META_WANTS in row.meta]
     if len(living) < max(3, wanted_voters(len(living) + len(spares), max_voters)) or not max_voters:
         spares = []  # some of them should vote
     for row in rows:
         if row.state == "failed" and row.suffrage == "none":
-            found.append(f"member {row.id} at {row.addr} failed")
+            found.append(warning_kinds.MEMBER_FAILED(f"member {row.id} at {row.addr} failed"))
         elif row.suffrage == "learner" and row.id not in spares:
-            found.append(f"{row.id} is a learner: it has no vote until it has caught up and joined")
+            found.append(warning_kinds.LEARNER(f"{row.id} is a learner: it has no vote until it has caught up and joined"))
     return found
 
 
@@ -284,8 +303,8 @@ class StatusReporter:
         self,
         components: Components,
         observed: Observed,
-        notes: dict[str, str],
-        disks: Mapping[str, str],
+        notes: dict[str, StatusWarning],
+        disks: Mapping[str, StatusWarning],
         recent: RecentWarnings,
         when_done: WhenDone,
         update_meta: Callable[[], object] = lambda: None,
@@ -339,13 +358,13 @@ class StatusReporter:
             self._log.warning("this node has known no leader for %.0f s. %s", now - self._led_at, NO_LEADER_REMEDY)
 
     def _probed(self) -> None:
-        self.problems.set("leader_unreachable", self.probe.warning())
+        self.problems.set("leader_unreachable", warning_kinds.LEADER_UNREACHABLE(self.probe.warning()))
         self._update_meta()
         self._check_at = min(self._check_at, time.monotonic() + RECHECK)
 
     def _compared(self, offsets: Mapping[str, float]) -> None:
         self._components.metrics.clocks(offsets)
-        self.problems.set("clock_skew", clocks.warning(offsets))
+        self.problems.set("clock_skew", warning_kinds.CLOCK_SKEW(clocks.warning(offsets)))
 
     def report_soon(self) -> None:
         """Check this node's warnings now, because they or the leader have changed."""
@@ -356,18 +375,20 @@ class StatusReporter:
         self._failed, self._replication = True, ReplicationView()
         self._report({}, [])
 
-    def _recent_warnings(self, now: float) -> list[str]:
+    def _recent_warnings(self, now: float) -> list[StatusWarning]:
         recent, me = self._recent, self._observed.me
         recent.counted(
             "log records",
             logs.backlog.dropped,
-            f"log records were dropped on {me}: a log handler of this process is blocked or too slow; use a faster one, or log less",
+            warning_kinds.LOGS_DROPPED(
+                f"log records were dropped on {me}: a log handler of this process is blocked or too slow; use a faster one, or log less"
+            ),
             now,
         )
         recent.counted(
             "spans",
             TRACING.finished.dropped,
-            f"spans were dropped on {me}: a span processor of this process blocks; use a BatchSpanProcessor",
+            warning_kinds.SPANS_DROPPED(f"spans were dropped on {me}: a span processor of this process blocks; use a BatchSpanProcessor"),
             now,
         )
         failed = self._components.metrics.failed_tells()
@@ -375,7 +396,9 @@ class StatusReporter:
         recent.counted(
             "tells",
             sum(failed.values()),
-            f"of the messages sent with tell on {me} failed ({errors:.200}); see the log of their process, or use ask to get the error",
+            warning_kinds.TELLS_FAILED(
+                f"of the messages sent with tell on {me} failed ({errors:.200}); see the log of their process, or use ask to get the error"
+            ),
             now,
         )
         return recent.warnings(now)
@@ -420,7 +443,12 @@ class StatusReporter:
             if asked.error is None:
                 self._with_own(asked.get(timeout=0), reply)
             else:
-                self._local(reply, f"the leader {leader} at {address} did not answer ({asked.error}); this status is this node's own view")
+                self._local(
+                    reply,
+                    warning_kinds.LEADER_SILENT(
+                        f"the leader {leader} at {address} did not answer ({asked.error}); this status is this node's own view"
+                    ),
+                )
 
         self._when_done(self._components.client.status(address, patience), answered)
 
@@ -430,11 +458,11 @@ class StatusReporter:
         def answer(views: Mapping[str, Any], late: list[str]) -> None:
             own, jobs = views.get(_HANDLERS, ReplicationView()), views.get(_JOBS, ())
             # The leader's copy of this node's warnings is older.
-            others = (text for text in (*status.warnings, *status.notices) if not text.startswith(prefix_of(self._observed.me)))
+            others = (warning for warning in warnings_of(status) if warning.facts.reporter != self._observed.me)
             warnings = tuple(dict.fromkeys((*others, *self._incomplete(late), *self._for_leader(own), *job_warnings(jobs))))
             seeds = self._observed.membership.seeds
             checked = self._with_last_check(status)
-            reply.set(with_notices(attrs.evolve(checked, seeds=seeds, failing=status.failing + own.failing, warnings=warnings, jobs=jobs)))
+            reply.set(with_warnings(attrs.evolve(checked, seeds=seeds, failing=status.failing + own.failing, jobs=jobs), warnings))
 
         self._collect({_HANDLERS: self._ask_publisher(0), _JOBS: self._components.replication.state.ask(GetJobs(), block=False)}, answer)
 
@@ -461,7 +489,7 @@ class StatusReporter:
         self._when_done(gather(list(asks.values())), finish)
         self._waiting.append((time.monotonic() + LOCAL_PATIENCE, finish))
 
-    def _incomplete(self, late: list[str]) -> list[str]:
+    def _incomplete(self, late: list[str]) -> list[StatusWarning]:
         """Count and log a status that lacks the parts `late`. Returns its warning."""
         if not late:
             return []
@@ -472,7 +500,7 @@ class StatusReporter:
         self._components.metrics.incomplete_statuses.inc()
         if (held := self._repeats.held_back("incomplete")) is not None:
             self._log.warning("%s%s", text, not_logged(held))
-        return [text]
+        return [warning_kinds.STATUS_LACKS_TASKS(text) if _TASKS in late else warning_kinds.STATUS_INCOMPLETE(text)]
 
     def _check_maps(self) -> None:
         """Measure the maps. All nodes have the same, so only the leader warns."""
@@ -483,9 +511,12 @@ class StatusReporter:
             f"the maps are {100 * size // limit} % full: they have {size:,} of {limit:,} bytes, and writes beyond that are refused; "
             "delete keys, give them a ttl, or store large values elsewhere"
         )
-        self.problems.set("maps_nearly_full", text if self._observed.topology.leads and size >= MAPS_NEARLY_FULL * limit else "")
+        self.problems.set(
+            "maps_nearly_full",
+            warning_kinds.MAPS_NEARLY_FULL(text if self._observed.topology.leads and size >= MAPS_NEARLY_FULL * limit else ""),
+        )
 
-    def _own_warnings(self) -> tuple[str, ...]:
+    def _own_warnings(self) -> tuple[StatusWarning, ...]:
         now = time.monotonic()
         self._check_maps()
         return (
@@ -496,10 +527,15 @@ class StatusReporter:
             *self._components.own_warnings(),
         )
 
-    def _for_leader(self, replication: ReplicationView) -> list[str]:
+    def _for_leader(self, replication: ReplicationView) -> list[StatusWarning]:
         """Return the warnings of this node that the leader can't find out by itself."""
         observed = self._observed
-        return [*self._own_warnings(), *filter(None, [observed.raft.waits_for]), *observed.membership.discovery, *replication.warnings]
+        return [
+            *self._own_warnings(),
+            *filter(None, [warning_kinds.NODE_WAITS(observed.raft.waits_for)]),
+            *map(warning_kinds.DISCOVERY, observed.membership.discovery),
+            *replication.warnings,
+        ]
 
     def _report(self, views: Mapping[str, Any], late: list[str]) -> None:
         """Send this node's warnings to the leader."""
@@ -513,7 +549,7 @@ class StatusReporter:
         if warnings:
             self._check_at = min(self._check_at, now + RECHECK)
 
-    def _local(self, reply: LightFuture, note: str = "") -> None:
+    def _local(self, reply: LightFuture, note: StatusWarning = NO_WARNING) -> None:
         """Resolve `reply` with this node's own view.
 
         If a component does not answer in time, use its last known view, and warn.
@@ -543,7 +579,7 @@ class StatusReporter:
                 views.get(_MEMBERS, observed.membership),
                 views.get(_TOPICS, self._replication),  # the latter has all its topics in `left_out`
                 observed.topology.mgmt_addr,
-                (*([note] if note else []), *self._own_warnings(), *self._incomplete(late)),
+                (note, *self._own_warnings(), *self._incomplete(late)),
                 components.management_counters(),
                 {MISSED: views.get(_EVENTS, 0)},
                 TWO_CLUSTERS in self._notes,
@@ -552,16 +588,15 @@ class StatusReporter:
                 bool(components.config.hosts),
             )
             members = {member.id for member in status.members}
-            reported = components.peers.warnings.warnings(members, status.warnings, time.monotonic()) if raft.role == "leader" else []
+            own = warnings_of(status)
+            reported = components.peers.warnings.warnings(members, own, time.monotonic()) if raft.role == "leader" else []
             commits, syncs = components.metrics.commits(), components.metrics.syncs()
             tasks: TaskReport = views.get(_TASKS, TaskReport())
             actors: ActorReport = views.get(_ACTORS, ActorReport())
-            warnings = (*status.warnings, *reported, *tasks.warnings, *actors.warnings)
+            warnings = (*own, *reported, *tasks.warnings, *actors.warnings)
             queues = tuple(sorted(tasks.queues, key=lambda queue: queue.name))
             status = attrs.evolve(status, cache=views.get(_CACHE), broadcasts=views.get(_BROADCASTS, ()), stores=tasks.stores)
             status = self._with_last_check(status)
-            reply.set(
-                with_notices(attrs.evolve(status, warnings=warnings, commits=commits, syncs=syncs, tasks=queues, actors=actors.actors))
-            )
+            reply.set(with_warnings(attrs.evolve(status, commits=commits, syncs=syncs, tasks=queues, actors=actors.actors), warnings))
 
         self._collect(asks, answer)

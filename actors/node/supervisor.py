@@ -107,6 +107,8 @@ from coterie.actors.state.messages import (
     WatchOwned,
 )
 from coterie.actors.tracing import TRACING, Traced, TracedPublisher
+from coterie.proto import warning_kinds
+from coterie.proto.status_warnings import StatusWarning
 from coterie.transport.background import NodeThread
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
@@ -160,7 +162,7 @@ class Supervisor(Actor[SupervisorMessage]):
         self._elections = Elections()
         self._journal = Journal(config.node_id, self.log)
         self._router = Router(config.node_id, self.when_done)
-        self._notes: dict[str, str] = {}  # warnings for the status, by subject
+        self._notes: dict[str, StatusWarning] = {}  # warnings for the status, by subject
         self._recent = RecentWarnings()
         self._meta: dict[str, str] = {}  # this node's metadata, as last sent to gossip
         self._first_crash = LightFuture()  # the error of the first actor that ended for good
@@ -286,14 +288,16 @@ class Supervisor(Actor[SupervisorMessage]):
         self._running = RunningFile(directory)
         restarted, until = f"the node {self.config.node_id} has restarted because its", time.monotonic() + RECENT
         if self._running.take_failure():
-            self._status.problems.set("failed", f"{restarted} process had failed; its log has the reason", until)
+            self._status.problems.set(
+                "failed", warning_kinds.NODE_RESTARTED(f"{restarted} process had failed; its log has the reason"), until
+            )
         if ending := self._running.create():
             remedy = "look for a lack of memory in the kernel's log, and for a traceback in the node's output"
             if crash := self._components.crash:
                 ending = ending if "killed by" in ending else f"process crashed ({crash.splitlines()[0]})"
                 found = "found damage" if self._components.repair else "found no damage, so please report the tracebacks in the node's log"
                 remedy = f"a check of its files {found}"
-            self._status.problems.set("killed", f"{restarted} {ending}; {remedy}", until)
+            self._status.problems.set("killed", warning_kinds.NODE_RESTARTED(f"{restarted} {ending}; {remedy}"), until)
 
     def _cause_of(self, error: BaseException) -> BaseException:
         """Return why the start failed: for an ActorDeadError, that actor's error."""
@@ -310,7 +314,7 @@ class Supervisor(Actor[SupervisorMessage]):
         """
         self._components.metrics.actor_restarts.labels(self.concern).inc()
         text = f"the supervisor of {self.config.node_id} crashed and was restarted; see the log"
-        self._recent.happened("supervisor", text, time.monotonic())
+        self._recent.happened("supervisor", warning_kinds.PART_RESTARTED(text), time.monotonic())
 
     def on_stop(self) -> None:
         self._stopping = True
@@ -496,7 +500,7 @@ class Supervisor(Actor[SupervisorMessage]):
                 self._journal.update(self._observed.raft, now)
         if self._metrics.on_wake(now):
             if self._interpreter is not None and (text := self._interpreter.warning()):
-                self._recent.happened("interpreter", text, now)
+                self._recent.happened("interpreter", warning_kinds.INTERPRETER_BUSY(text), now)
                 if (held := self._interpreter_logs.held_back("interpreter")) is not None:
                     self.log.warning("%s%s", text, not_logged(held))
             self._components.tidy()
@@ -528,7 +532,7 @@ class Supervisor(Actor[SupervisorMessage]):
             self._call_backs.check(now)
         if (verdict := self._call_backs.verdict) != before:
             self._unreachable = verdict.warning if verdict.heirs else ""
-            self._set_problem(SetProblem("ports_closed", verdict.warning))
+            self._set_problem(SetProblem("ports_closed", warning_kinds.PORTS_CLOSED(verdict.warning)))
             self._observed.unreachable = bool(self._unreachable)
             self._refresh_topology()
 
@@ -702,21 +706,24 @@ class Supervisor(Actor[SupervisorMessage]):
 
     def _crash(self, crash: Crash) -> None:
         fatal = crash.fatal and (crash.concern in FATAL or isinstance(crash.error, StorageError))
-        text = f"{crash.concern} of {self.config.node_id} crashed ({type(crash.error).__name__}: {crash.error}) and "
+        kind = warning_kinds.PART_ENDED if crash.fatal else warning_kinds.PART_RESTARTED
+        warning = kind(f"{crash.concern} of {self.config.node_id} crashed ({type(crash.error).__name__}: ", detail=str(crash.error))
+        warning = warning.wrapped(after=") and has stopped" if crash.fatal else ") and was restarted")
         if not crash.fatal:
             self._components.metrics.actor_restarts.labels(crash.concern).inc()
-            self._recent.happened(crash.concern, text + "was restarted", time.monotonic())
+            self._recent.happened(crash.concern, warning, time.monotonic())
         elif not fatal:
-            self._go_on_without(crash.concern, text + "has stopped", crash.error)
+            self._go_on_without(crash.concern, warning, crash.error)
         else:
-            self._notes[crash.concern] = text + "has stopped"
+            self._notes[crash.concern] = warning
             self._fail_closed(crash)
 
     def _find_ended(self) -> None:
         """Find actors and threads that ended without a reported crash."""
         me = self.config.node_id
         for name, error in NodeThread.ended_early(me).items():
-            self._go_on_without(name.partition("/")[2], f"the thread {name} ended ({type(error).__name__}: {error})", error)
+            warning = warning_kinds.PART_ENDED(f"the thread {name} ended ({type(error).__name__}: ", detail=str(error))
+            self._go_on_without(name.partition("/")[2], warning.wrapped(after=")"), error)
         stopped = {ref.actor_urn: concern for concern, ref in self._components.actors() if concern != "handler" and not ref.is_alive()}
         before, self._missing = self._missing, frozenset(stopped)
         for urn in before & self._missing:  # missing at two checks; a subscriber whose peer has just left is missing at only one
@@ -725,14 +732,15 @@ class Supervisor(Actor[SupervisorMessage]):
             if concern in FATAL:
                 self._fail_closed(Crash(concern, CoterieError(text), fatal=True))
             elif concern not in self._notes:
-                self._go_on_without(concern, text, None)
+                self._go_on_without(concern, warning_kinds.PART_ENDED(text), None)
 
-    def _go_on_without(self, concern: str, text: str, error: BaseException | None) -> None:
+    def _go_on_without(self, concern: str, warning: StatusWarning, error: BaseException | None) -> None:
         """Report that `concern` has ended, and continue to serve.
 
         An operator decides when to restart the node.
         """
-        self._notes[concern] = text = f"{text}; restart the node"
+        self._notes[concern] = warning.wrapped(after="; restart the node")
+        text = str(self._notes[concern])
         if self._ended is None:
             self._ended = CoterieError(text)
             self._components.health.failed()
@@ -752,7 +760,7 @@ class Supervisor(Actor[SupervisorMessage]):
             error = components.quorum_file.leave_own_cluster(str(error))
         reason = f"this node has failed and no longer serves requests: {crash.concern}: {type(error).__name__}: {error}"
         self._fatal = error if isinstance(error, StorageError) else StorageError(reason)
-        self._notes["node"] = reason
+        self._notes["node"] = warning_kinds.NODE_FAILED(reason)
         self.log.critical(reason)
         components.health.failed()
         ref = self._ref

@@ -14,6 +14,7 @@ from typing import Final
 from coterie.actors.errors import StorageError
 from coterie.actors.node.messages import DamageFound, SetProblem
 from coterie.actors.node.warnings import RECENT
+from coterie.proto import warning_kinds
 
 ATTEMPTS: Final = 3  # of a check whose process is killed
 MIN_PAUSE: Final = 60.0  # seconds for which a check that found nothing also covers the same sign
@@ -71,7 +72,11 @@ class Suspicions:
 
     def alert(self, text: str) -> None:
         """Warn of a failure that no damage explains."""
-        self._report(SetProblem("rule_failed", f"{text}; please report this with the node's log", time.monotonic() + RECENT))
+        self._report(
+            SetProblem(
+                "rule_failed", warning_kinds.RULE_FAILED(f"{text}; please report this with the node's log"), time.monotonic() + RECENT
+            )
+        )
 
     def _run_check(self, sign: str) -> None:
         just_checked = time.monotonic() < self._start_covers

@@ -7,15 +7,14 @@ So a healthy member sends one empty report to each new leader and nothing else, 
 from __future__ import annotations
 
 import math
-import re
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
-import attrs
-
-from coterie.actors.messages import ClusterStatus
 from coterie.actors.runtime import LightFuture
+from coterie.proto import warning_kinds
+from coterie.proto.earlier_warnings import with_facts
+from coterie.proto.status_warnings import NO_WARNING, StatusWarning
 from coterie.transport.logs import Log
 
 RECENT: Final = 900.0  # seconds; the alerts in deploy/prometheus cover the same period
@@ -24,8 +23,6 @@ VALID: Final = 3 * REPEAT  # seconds for which the leader shows a report
 MOST_WARNINGS: Final = 10  # of one member in the leader's status
 MOST_CHARACTERS: Final = 1000  # of one such warning
 MOST_REPORTS: Final = 1000  # members whose reports a node keeps
-# Notices travel between nodes as warnings, as version 0.2.0 sends and shows them. So their text tells them apart.
-_NOTICE: Final = re.compile(r"(?:\S+ reports: )?the node .+ has restarted because its process ")
 
 
 class Problems:
@@ -39,9 +36,9 @@ class Problems:
 
     def __init__(self, log: Log, measure: Callable[[str, bool], object]) -> None:
         self._log, self._measure = log, measure
-        self._present: dict[str, tuple[str, float]] = {}  # {kind: (text, when it ends by itself)}
+        self._present: dict[str, tuple[StatusWarning, float]] = {}  # {kind: (text, when it ends by itself)}
 
-    def set(self, kind: str, text: str, until: float = math.inf) -> None:
+    def set(self, kind: str, text: StatusWarning, until: float = math.inf) -> None:
         """Begin or update a problem. An empty `text` ends it."""
         if not text:
             self._present.pop(kind, None)
@@ -51,10 +48,10 @@ class Problems:
             self._present[kind] = text, until
         self._measure(kind, bool(text))
 
-    def warnings(self, now: float) -> list[str]:
+    def warnings(self, now: float) -> list[StatusWarning]:
         """Return the texts. Call this regularly, so that problems end in time."""
         for kind in [kind for kind, (_, until) in self._present.items() if until <= now]:
-            self.set(kind, "")
+            self.set(kind, NO_WARNING)
         return [text for text, _ in self._present.values()]
 
 
@@ -62,43 +59,41 @@ class RecentWarnings:
     """Stores warnings about past events for `RECENT` seconds. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._warnings: dict[str, tuple[float, str]] = {}  # {subject: (time, text)}
+        self._warnings: dict[str, tuple[float, StatusWarning]] = {}  # {subject: (time, text)}
         self._counts: dict[str, int] = {}
 
-    def happened(self, subject: str, text: str, now: float) -> None:
+    def happened(self, subject: str, text: StatusWarning, now: float) -> None:
         """Warn about an event. Replaces the last warning about the same `subject`."""
         self._warnings[subject] = (now, text)
 
-    def counted(self, subject: str, count: int, text: str, now: float) -> None:
+    def counted(self, subject: str, count: int, text: StatusWarning, now: float) -> None:
         """Warn if `count` has grown since the last call."""
         if count > self._counts.get(subject, 0):
             self._counts[subject] = count
-            self.happened(subject, f"{count} {text}", now)
+            self.happened(subject, with_facts(text).wrapped(f"{count} "), now)
 
-    def warnings(self, now: float) -> list[str]:
+    def warnings(self, now: float) -> list[StatusWarning]:
         self._warnings = {subject: warning for subject, warning in self._warnings.items() if now - warning[0] < RECENT}
         return [text for _, text in self._warnings.values()]
 
 
-def with_notices(status: ClusterStatus) -> ClusterStatus:
-    """Return the status with its notices moved from `warnings` to `notices`."""
-    notices = tuple(filter(_NOTICE.match, status.warnings))
-    return attrs.evolve(status, warnings=tuple(text for text in status.warnings if text not in notices), notices=notices)
-
-
-def prefix_of(member: str) -> str:
-    """Return how the warnings of a member begin in the leader's status."""
-    return f"{member} reports: "
-
-
-def shortened(warnings: Sequence[str]) -> tuple[str, ...]:
+def shortened(warnings: Sequence[StatusWarning]) -> tuple[StatusWarning, ...]:
     """Limit the number and the length of a member's warnings."""
     if len(warnings) > MOST_WARNINGS:
         more = len(warnings) - MOST_WARNINGS + 1
-        warnings = [*warnings[: MOST_WARNINGS - 1], f"{more:,} more warnings, which the status at its own address shows"]
-    # A path or an exception may contain surrogates, which protobuf refuses.
-    texts = (text.encode(errors="backslashreplace").decode() for text in warnings)
-    return tuple(text if len(text) <= MOST_CHARACTERS else text[: MOST_CHARACTERS - 1] + "…" for text in texts)
+        warnings = [
+            *warnings[: MOST_WARNINGS - 1],
+            warning_kinds.MORE_OF_MEMBER(f"{more:,} more warnings, which the status at its own address shows", stands_for=more),
+        ]
+    return tuple(
+        StatusWarning(_cut(warning), warning.facts._replace(text=_cut(warning.facts.text), detail=_cut(warning.facts.detail)))
+        for warning in map(with_facts, warnings)
+    )
+
+
+def _cut(text: str) -> str:
+    text = text.encode(errors="backslashreplace").decode()  # a path or an exception may contain surrogates, which protobuf refuses
+    return text if len(text) <= MOST_CHARACTERS else text[: MOST_CHARACTERS - 1] + "…"
 
 
 class MemberWarnings:
@@ -106,9 +101,9 @@ class MemberWarnings:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._reports: dict[str, tuple[tuple[str, ...], float]] = {}  # {member: (warnings, when they expire)}
+        self._reports: dict[str, tuple[tuple[StatusWarning, ...], float]] = {}  # {member: (warnings, when they expire)}
 
-    def take(self, member: str, warnings: Sequence[str], failed: bool, now: float) -> None:
+    def take(self, member: str, warnings: Sequence[StatusWarning], failed: bool, now: float) -> None:
         """Replace the warnings of a member.
 
         Args:
@@ -119,12 +114,12 @@ class MemberWarnings:
             if warnings and len(self._reports) < MOST_REPORTS:
                 self._reports[member] = shortened(warnings), now + (RECENT if failed else VALID)
 
-    def warnings(self, members: Collection[str], known: Collection[str], now: float) -> list[str]:
+    def warnings(self, members: Collection[str], known: Collection[str], now: float) -> list[StatusWarning]:
         """Return the warnings of `members`, without the texts that are `known` already."""
         with self._lock:
             reports = sorted(self._reports.items())
         return [
-            prefix_of(member) + text
+            text.reported_by(member)
             for member, (texts, until) in reports
             if member in members and now < until
             for text in texts
@@ -134,7 +129,7 @@ class MemberWarnings:
 
 class _Sent(NamedTuple):
     term: int
-    warnings: tuple[str, ...]
+    warnings: tuple[StatusWarning, ...]
     time: float
     call: LightFuture
 
@@ -146,11 +141,11 @@ class WarningSender:
         send(address, warnings, failed): Makes the call, and returns its future.
     """
 
-    def __init__(self, send: Callable[[str, Sequence[str], bool], LightFuture]) -> None:
+    def __init__(self, send: Callable[[str, Sequence[StatusWarning], bool], LightFuture]) -> None:
         self._send = send
         self._sent: dict[str, _Sent] = {}  # the latest report to each address
 
-    def update(self, addresses: Iterable[str], term: int, warnings: Sequence[str], failed: bool, now: float) -> None:
+    def update(self, addresses: Iterable[str], term: int, warnings: Sequence[StatusWarning], failed: bool, now: float) -> None:
         """Send the warnings to those of `addresses` that need them."""
         texts, before, self._sent = shortened(warnings), self._sent, {}
         for address in addresses:
@@ -160,7 +155,7 @@ class WarningSender:
             self._sent[address] = last
 
 
-def _is_due(last: _Sent, term: int, warnings: tuple[str, ...], now: float) -> bool:
+def _is_due(last: _Sent, term: int, warnings: tuple[StatusWarning, ...], now: float) -> bool:
     if not last.call.done:  # a second call could overtake it
         return False
     if (term, warnings) != (last.term, last.warnings):

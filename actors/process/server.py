@@ -78,6 +78,7 @@ from coterie.actors.runtime.futures import succeeded
 from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateCommand, StopWatch, TaskBatch
 from coterie.actors.state_file import NAMED, StateFile
 from coterie.actors.tracing import Traced
+from coterie.proto import warning_kinds
 
 MAX_EVENTS: Final = 1 << 16  # events that may wait for the server, or for one process
 FIRST_LINGER: Final = 10.0  # seconds for the first process to connect, after it has started the node
@@ -547,7 +548,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
         self._refused = {other: text for other, text in (self._refused | {process: problem}).items() if text}
         latest = next(reversed(self._refused.values()), "")
         text = f"{self.node} keeps its old settings, because no node can start with those of a new process: {latest}; correct them, and deploy again"
-        self._node.send(SetProblem("settings_refused", text if latest else ""))
+        self._node.send(SetProblem("settings_refused", warning_kinds.SETTINGS_REFUSED(text if latest else "")))
 
     def _outdated(self, processes: Mapping[ServiceProcess, Hello]) -> bool:
         """Whether each of these processes would start a different node, which works."""

@@ -55,6 +55,8 @@ from coterie.actors.raft.messages import (
     ServerView,
 )
 from coterie.actors.runtime import LightFuture, Ref, WhenDone
+from coterie.proto import warning_kinds
+from coterie.proto.status_warnings import NO_WARNING, StatusWarning
 
 SMALL_LAG: Final = 64  # entries that a server may always lack and still count as caught up
 STEADY: Final = 2.0  # seconds for which a learner must have kept up
@@ -269,7 +271,7 @@ class QuorumManager:
         self,
         components: QuorumComponents,
         observed: Observed,
-        notes: dict[str, str],
+        notes: dict[str, StatusWarning],
         when_done: WhenDone,
         log: Any,
         fail: Callable[[StorageError], object] = lambda error: None,
@@ -359,14 +361,14 @@ class QuorumManager:
         if self._identities.elsewhere != self._elsewhere:
             self._elsewhere = self._identities.elsewhere
             self._components.raft.send(PeersElsewhere(self._elsewhere))
-        self._note("identities", "; ".join(self._identities.warnings))
+        self._note("identities", warning_kinds.SERVER_MOVED("; ".join(self._identities.warnings)))
         is_server = any(server.id == self._observed.me for server in raft.servers)
         # An empty node with the address of a former server hears the leader too. It then has a term, but no log of another cluster.
         if is_server or (raft.leader_id and not raft.last_index):
             self._learn_cluster()
         cluster = self._file.now.cluster if is_server else ""
         self._strangers = strangers(cluster, members)
-        self._note(TWO_CLUSTERS, "; ".join(two_clusters(cluster, raft.servers, self._strangers)))
+        self._note(TWO_CLUSTERS, warning_kinds.TWO_CLUSTERS("; ".join(two_clusters(cluster, raft.servers, self._strangers))))
         if is_server:
             self._removed = False
         elif self._was_server and raft.configuration_is_news:
@@ -404,7 +406,7 @@ class QuorumManager:
         if leads_in != self._leads_in:
             self._leads_in = leads_in
             self._policy.begin()
-            self._note("conflicts", "")
+            self._note("conflicts", NO_WARNING)
         address = self._components.addresses["raft"]
         moved = bool(self._elsewhere) or any(server.id == self._observed.me and server.address != address for server in raft.servers)
         manages = leads_in is not None and (moved or self._config.auto_join or self._config.remove_dead_after)
@@ -426,7 +428,7 @@ class QuorumManager:
 
         After a restart, the node learns the file's content again.
         """
-        self._note("quorum file", str(error))
+        self._note("quorum file", warning_kinds.QUORUM_FILE(str(error)))
 
     # -- regular checks -------------------------------------------------------------------------------------------------------
 
@@ -473,7 +475,7 @@ class QuorumManager:
                 f"{name} can't join the quorum, because {server} has the same Raft address; if {name} has replaced {server}, {remedy.format(server)}"
                 for name, server in self._policy.conflicts.items()
             )
-            self._note("conflicts", "; ".join(conflicts))
+            self._note("conflicts", warning_kinds.ADDRESS_CONFLICT("; ".join(conflicts)))
             if step is not None:
                 self._take(step, now)
         elif self._ask_leader_at is not None and now >= self._ask_leader_at:
@@ -497,7 +499,7 @@ class QuorumManager:
         """Form a cluster, unless this node is already part of one."""
         if _has_state(raft):
             self._founding = self._next = None
-            self._note("founding", "")
+            self._note("founding", NO_WARNING)
             self._schedule(0.0)
             return
         membership = self._observed.membership
@@ -510,7 +512,7 @@ class QuorumManager:
                 self._log.warning("%s", decision.note)
         else:
             decision = founding.decide((*membership.members, *membership.unheard), _unanswered(membership), self._directory[:8])
-        self._note("founding", decision.note)
+        self._note("founding", warning_kinds.FOUNDING(decision.note))
         before = self.meta()
         self._file.promise(decision.founder, decision.promises, decision.saw)
         self._group = decision.group
@@ -590,7 +592,7 @@ class QuorumManager:
 
         self._wait_for(self._components.client.status(self._observed.topology.grpc_addr[leader], STATUS_TIMEOUT), answered)
 
-    def _note(self, subject: str, text: str) -> None:
+    def _note(self, subject: str, text: StatusWarning) -> None:
         if not text:
             self._notes.pop(subject, None)
         elif self._notes.get(subject) != text:

@@ -27,7 +27,9 @@ from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.replication.subscriber import MOST_SAID
 from coterie.actors.runtime import LightFuture, Ref, gather
 from coterie.actors.runtime.durations import LONGEST
+from coterie.proto import warning_kinds
 from coterie.proto.errors import brief
+from coterie.proto.status_warnings import StatusWarning
 from coterie.proto.topic_command import MAX_RULES, MAX_TOPICS, Rule, TopicCommand, encode_topics
 
 AdminMessage = GetReplicationView | GetTopicEnds | DeleteTopics | SetRetention
@@ -155,7 +157,11 @@ class Report:
         members: list[LightFuture] = [subscriber.ask(GetStalled(), block=False) for subscriber in part.subscribers]
 
         def complete() -> None:
-            found = delivery.get() if delivery.error is None else DeliveryView({}, {}, (f"delivery does not answer: {delivery.error}",))
+            found = (
+                delivery.get()
+                if delivery.error is None
+                else DeliveryView({}, {}, (warning_kinds.DELIVERY_SILENT(f"delivery does not answer: {delivery.error}"),))
+            )
             topics = tuple(
                 TopicStatus(
                     name,
@@ -173,7 +179,7 @@ class Report:
                 applied,
                 part.waiting,
                 {name: part.counters.get(name, 0) + found.counters.get(name, 0) for name in {**part.counters, **found.counters}},
-                (*_stalled(members), *part.warnings, *found.warnings),
+                (*_stalled(members), *map(warning_kinds.OLD_VERSION, part.warnings), *found.warnings),
                 roster,
                 found.failing,
                 found.dead_letters,
@@ -185,9 +191,12 @@ class Report:
         gather([delivery, *members]).on_done(complete)
 
 
-def _stalled(members: list[LightFuture]) -> list[str]:
+def _stalled(members: list[LightFuture]) -> list[StatusWarning]:
     """Return warnings about stalled handlers, for the first topics by name."""
     found = [member.get() for member in members if member.error is None]
-    warnings = [text for _, _, text in nsmallest(MOST_SAID, (warning for stalled in found for warning in stalled.warnings))]
+    warnings = [
+        warning_kinds.HANDLER_BEHIND(text)
+        for _, _, text in nsmallest(MOST_SAID, (warning for stalled in found for warning in stalled.warnings))
+    ]
     more = sum(stalled.topics for stalled in found) - len(warnings)
-    return [*warnings, f"{more:,} more topics have a member whose handler is behind"] if more else warnings
+    return [*warnings, warning_kinds.HANDLER_BEHIND(f"{more:,} more topics have a member whose handler is behind")] if more else warnings

@@ -13,6 +13,7 @@ from coterie.actors.errors import NotLeader
 from coterie.actors.messages import Failing, Publish, RosterMember, TopicStatus
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.record_batch import Record
+from coterie.proto.status_warnings import StatusWarning
 
 
 @attrs.define(eq=False)
@@ -211,7 +212,7 @@ class DeliveryView:
 
     delivered: dict[str, int]
     counters: dict[str, int]
-    warnings: tuple[str, ...]
+    warnings: tuple[StatusWarning, ...]
     failing: tuple[Failing, ...] = ()
     dead_letters: dict[str, int] = attrs.field(factory=dict)
 
@@ -370,7 +371,7 @@ class ReplicationView:
     applied_index: int = 0
     waiting: int = 0
     counters: dict[str, int] = attrs.field(factory=dict)
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[StatusWarning, ...] = ()
     roster: tuple[RosterMember, ...] = ()
     failing: tuple[Failing, ...] = ()
     dead_letters: dict[str, int] = attrs.field(factory=dict)

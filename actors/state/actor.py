@@ -35,9 +35,11 @@ from coterie.actors.state.messages import ProcessEnded, RenewLease, StoreState
 from coterie.actors.state.ports import Ports
 from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import Traced
+from coterie.proto import warning_kinds
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC, UnknownCommand
 from coterie.proto.command_state import chunk_blocks
 from coterie.proto.formats import FORMAT_8
+from coterie.proto.status_warnings import NO_WARNING, StatusWarning
 
 MAX_COMMANDS: Final = 512  # to apply before the actor handles its inbox again
 FEW: Final = 16  # commands that the publisher's thread may apply itself, since a thread switch takes longer
@@ -90,7 +92,7 @@ class Neighbours:
     all_read: Callable[[int], bool]
     refusal: Callable[[], CoterieError | None]
     fetch_state: FetchState | None
-    report: Callable[[int, int, tuple[str, ...], dict[str, int]], object]
+    report: Callable[[int, int, tuple[StatusWarning, ...], dict[str, int]], object]
     rule_failed: Callable[[str, bool], object] = lambda sign, read_disk: None
     query_failed: Callable[[str], object] = lambda sign: None
     ask_outcomes: Callable[[bytes, float], LightFuture] = lambda question, timeout: LightFuture()
@@ -380,13 +382,13 @@ class StateActor(Actor[StateMessage]):
         if storage is not None:
             self._commit_size.learn(commit.weight, commit.rest, storage.burst)
         if written.error is None:
-            self._snapshots.error = ""
+            self._snapshots.error = NO_WARNING
         else:
             self._commit_after = clock.now() + max(1.0, RETRY_SHARE * (clock.now() - began))
             if not self._snapshots.error:
                 note = self.log.info if isinstance(written.error, Overloaded) else self.log.error  # a snapshot is arriving
                 note("storing tasks and stores fails, so their changes stay in memory: %s", describe(written.error))
-            self._snapshots.failed("storing tasks and stores", written.error)
+            self._snapshots.failed("storing tasks and stores", written.error, private=False)
         self.core.uncommitted = self._snapshots.error if state.tables.weight > self._migrating + REFUSE_WEIGHT else ""
         self._after_storing(failed=written.error is not None)
 
@@ -412,7 +414,7 @@ class StateActor(Actor[StateMessage]):
             self._store(StateHead(index, log_index, file.blocks, file.size), file)
             return
         self._snapshots.storing = False
-        self.log.error("%s", self._snapshots.failed("the snapshot of maps, locks and jobs", written.error))
+        self.log.error("%s", self._snapshots.failed("the snapshot of maps, locks and jobs", written.error, private=False))
         self._answer_to_store(failed=True)
         self._report_soon()
 
@@ -447,7 +449,7 @@ class StateActor(Actor[StateMessage]):
         self._report_soon()
         if loaded.error is None:
             self._missing, self._fetch_at, self._unstored = 0, math.inf, False
-            self._snapshots.error = ""
+            self._snapshots.error = NO_WARNING
             replaced = self.core.state
             self.core.restore(*loaded.get())
             replaced.tables.close()
@@ -478,7 +480,7 @@ class StateActor(Actor[StateMessage]):
             return
         self._fetch_at = clock.now() + max(FETCH_PAUSE, RETRY_SHARE * (clock.now() - began))  # each attempt costs the sender a copy
         if fetched.error is not None:
-            self._snapshots.error = f"{self.node} lacks the shared state: {fetched.error}"
+            self._snapshots.error = warning_kinds.STATE_MISSING(f"{self.node} lacks the shared state: {fetched.error}")
             self._report_soon()
         elif found is None and self._progress.error is None and not self._busy:
             first = self._progress.applied + 1

@@ -97,10 +97,12 @@ from coterie.actors.state.tasks import reports as task_reports
 from coterie.actors.state.tasks.commands import LEAVING, Work
 from coterie.actors.state.tasks.node import TaskNode
 from coterie.actors.state.watches import StateWatches
+from coterie.proto import warning_kinds
 from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.errors import WireError
 from coterie.proto.formats import FORMAT_7, FORMAT_8, FORMAT_9, NEWEST_FORMAT
 from coterie.proto.record_batch import Record
+from coterie.proto.status_warnings import StatusWarning
 
 PROPOSAL_TIMEOUT: Final = 5.0  # seconds for the node's own commands; it proposes them again if they have had no effect
 MAX_BULK_READS: Final = 1024  # reads of whole maps that may wait for the thread that answers them
@@ -253,9 +255,14 @@ class StateCore:
         if now >= self._clients.wake_at:
             self._clients.check(now)
 
-    def warnings(self) -> tuple[str, ...]:
+    def warnings(self) -> tuple[StatusWarning, ...]:
         """Return the warnings about this node alone."""
-        return tuple(filter(None, (str(self.progress.error or ""), self._format.warning())))
+        return tuple(
+            filter(
+                None,
+                (warning_kinds.STATE_STOPPED(str(self.progress.error or "")), warning_kinds.BACKLOG_SIZE_DIFFERS(self._format.warning())),
+            )
+        )
 
     def stop(self) -> None:
         self._proposals.fail_all(Indeterminate("the node stopped before the outcome was known"))

@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from coterie.actors.state.state import SharedState
+from coterie.proto import warning_kinds
+from coterie.proto.status_warnings import StatusWarning
 
 
-def reached_limits(state: SharedState) -> Iterator[str]:
-    """Yield the warnings. `coterie status --wait` ignores them by their first words."""
+def reached_limits(state: SharedState) -> Iterator[StatusWarning]:
     limits = state.limits
     # A new name or job replaces an unused one.
     queues = state.tasks.queues.values()
@@ -25,5 +26,5 @@ def reached_limits(state: SharedState) -> Iterator[str]:
         yield _warning(limits.places, "holders and waiters of locks", "look for a holder that hangs, with coterie locks")
 
 
-def _warning(limit: int, what: str, remedy: str) -> str:
-    return f"the limit of {limit:,} {what} is reached, and more are refused; {remedy}"
+def _warning(limit: int, what: str, remedy: str) -> StatusWarning:
+    return warning_kinds.LIMIT_REACHED(f"the limit of {limit:,} {what} is reached, and more are refused; {remedy}")

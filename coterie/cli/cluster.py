@@ -34,7 +34,9 @@ from coterie.cli.output import (
     print_note,
     print_result,
     status_code,
+    warnings_in,
 )
+from coterie.proto import warning_kinds
 
 T = TypeVar("T")
 
@@ -216,7 +218,8 @@ def topics_document(status: Document) -> Document:
     ]
     source = {key: status.get(key) for key in ("LeaderID", "AnsweredBy")}
     document = {**source, "Topics": topics, "TopicsLeftOut": status.get("TopicsLeftOut", 0)}
-    incomplete = [text for text in status.get("Warnings") or () if text.startswith("this status is incomplete")]
+    codes = warning_kinds.STATUS_INCOMPLETE.code, warning_kinds.STATUS_LACKS_TASKS.code
+    incomplete = [str(warning) for warning in warnings_in(status) if warning.facts.code in codes]
     return document | {"Warnings": incomplete} if incomplete else document
 
 

@@ -17,6 +17,8 @@ from typing import Any, Final
 
 import click
 
+from coterie.proto.earlier_warnings import received
+from coterie.proto.status_warnings import NOTICE, WORK, Facts, StatusWarning
 from coterie.transport.escaping import escaped, escaped_json
 
 Document = dict[str, Any]
@@ -25,12 +27,6 @@ COMMAND_NAMES: Final[list[str]] = []  # the package fills it, since it imports t
 OK: Final = 0
 REFUSED: Final = 1  # the request was refused, or the cluster is degraded
 FAILED: Final = 2  # no quorum, no answer, wrong usage or configuration
-
-# Warnings about the application's work and data. Replacing a node neither mends nor worsens those. Nodes of all versions begin them so.
-_ABOUT_WORK: Final = re.compile(
-    r"(?:\S+ reports: )?(?:task ['\"]|tasks(?::| (?!is a learner|reports:|can't reach))|jobs: |actors: |the actor ['\"]"
-    r"|the (?:task queue|maps are|job|limit of|store|open groups) |(?:no process runs|the last .{3,20} of) the job )"
-)
 
 
 class CommandError(click.ClickException):
@@ -150,6 +146,13 @@ def output_closed() -> bool:
         return False
 
 
+def warnings_in(status: Document) -> list[StatusWarning]:
+    """Return the warnings and the notices of a status."""
+    keys = ("Code", "Scope", "Severity", "Text", "Detail", "Reporter", "StandsFor")
+    facts = [Facts(*(record[key] for key in keys)) for record in status.get("WarningRecords") or ()]
+    return received([*(status.get("Warnings") or ()), *(status.get("Notices") or ())], facts)
+
+
 def status_code(document: Document, work: bool = True) -> int:
     """Return the exit code for a status.
 
@@ -162,9 +165,7 @@ def status_code(document: Document, work: bool = True) -> int:
     alive = [m for m in voters if m.get("State", "alive") in ("alive", "suspect")]
     if voters and len(alive) < len(voters) // 2 + 1:
         return FAILED
-    # A node of 0.2.0 has the notice of a restart among its warnings.
-    present = [text for text in document.get("Warnings") or () if " has restarted because its process " not in text]
-    present = [text for text in present if work or not _ABOUT_WORK.match(text)]
+    present = [each for each in warnings_in(document) if each.facts.severity != NOTICE and (work or each.facts.scope != WORK)]
     return OK if document["Healthy"] and not present and len(alive) == len(voters) else REFUSED
 
 

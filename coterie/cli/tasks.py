@@ -11,7 +11,8 @@ from coterie.cli.answers import print_answer
 from coterie.cli.client import Target
 from coterie.cli.cluster import fetch_status, refusal
 from coterie.cli.flags import OUTPUT, combine, examples, flag, target_options
-from coterie.cli.output import REFUSED, CommandError, Document, is_celery, print_result
+from coterie.cli.output import REFUSED, CommandError, Document, is_celery, print_result, warnings_in
+from coterie.proto import warning_kinds
 
 STATES: Final = ("delayed", "waiting", "running", "succeeded", "failed", "cancelled")
 
@@ -186,7 +187,7 @@ def _queues(target: Target, name: str | None) -> list[Document]:
     if "Tasks" not in status:
         raise CommandError("this node runs a version without tasks; upgrade it", REFUSED)
     # The status would show no queues, or old ones, and a command would then seem to have nothing to do.
-    if not status["LeaderID"] or any("status is incomplete" in text and "tasks" in text for text in status["Warnings"] or ()):
+    if not status["LeaderID"] or any(warning.facts.code == warning_kinds.STATUS_LACKS_TASKS.code for warning in warnings_in(status)):
         raise CommandError("the node doesn't know the current tasks; see coterie status, and try again")
     queues = [queue for queue in status["Tasks"] if name in (None, queue["Name"])]
     if name is not None and not queues:

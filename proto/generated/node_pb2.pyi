@@ -246,14 +246,34 @@ class ShortfallReply(_message.Message):
     def __init__(self, missing: _Optional[int] = ..., unreadable: bool = ...) -> None: ...
 
 class WarningReport(_message.Message):
-    __slots__ = ("node_id", "warnings", "failed")
+    __slots__ = ("node_id", "warnings", "failed", "records")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     WARNINGS_FIELD_NUMBER: _ClassVar[int]
     FAILED_FIELD_NUMBER: _ClassVar[int]
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
     node_id: str
     warnings: _containers.RepeatedScalarFieldContainer[str]
     failed: bool
-    def __init__(self, node_id: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., failed: bool = ...) -> None: ...
+    records: _containers.RepeatedCompositeFieldContainer[WarningRecord]
+    def __init__(self, node_id: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., failed: bool = ..., records: _Optional[_Iterable[_Union[WarningRecord, _Mapping]]] = ...) -> None: ...
+
+class WarningRecord(_message.Message):
+    __slots__ = ("code", "scope", "severity", "text", "detail", "reporter", "stands_for")
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    SEVERITY_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    DETAIL_FIELD_NUMBER: _ClassVar[int]
+    REPORTER_FIELD_NUMBER: _ClassVar[int]
+    STANDS_FOR_FIELD_NUMBER: _ClassVar[int]
+    code: str
+    scope: str
+    severity: str
+    text: str
+    detail: str
+    reporter: str
+    stands_for: int
+    def __init__(self, code: _Optional[str] = ..., scope: _Optional[str] = ..., severity: _Optional[str] = ..., text: _Optional[str] = ..., detail: _Optional[str] = ..., reporter: _Optional[str] = ..., stands_for: _Optional[int] = ...) -> None: ...
 
 class WarningsTaken(_message.Message):
     __slots__ = ()

@@ -21,6 +21,7 @@ from tools import (
     generate_configuration,
     generate_import_diagram,
     generate_screenshots,
+    generate_warnings,
     public_surface,
 )
 
@@ -233,6 +234,10 @@ def test_troubleshooting_lists_every_public_error() -> None:
 
 def test_api_page_lists_every_public_name() -> None:
     assert set(coterie.__all__) <= set(re.findall(r"^### `(\w+)`$", text_of(generate_api.PAGE), re.M))
+
+
+def test_warnings_page_is_up_to_date() -> None:
+    assert generate_warnings.PAGE.read_text() == generate_warnings.page(), "run `make reference`"
 
 
 def test_api_page_is_up_to_date() -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import filterfalse, islice
 from typing import Final, NamedTuple
 
@@ -15,7 +15,6 @@ import attrs
 
 from coterie.actors.buffer.patterns import PatternIndex
 from coterie.actors.messages import ActorStatus
-from coterie.actors.messages.status import ACTOR_ERROR
 from coterie.actors.runtime.durations import brief_duration
 from coterie.actors.state.actors.asks import Waiters
 from coterie.actors.state.actors.calls import FAILED, FAILED_AGAIN, Tally
@@ -28,8 +27,10 @@ from coterie.actors.state.locks import LockRequest
 from coterie.actors.state.maps import StoredValue
 from coterie.actors.state.positions import BEGUN, NEXT, PREFIX, TOKEN, number
 from coterie.actors.state.state import SharedState
+from coterie.proto import warning_kinds
 from coterie.proto.command import CHANNELS
 from coterie.proto.formats import FORMAT_11
+from coterie.proto.status_warnings import StatusWarning
 from coterie.transport.escaping import as_argument
 
 STALLED_AFTER: Final = 30.0  # seconds for which messages may wait without progress. A deploy or a takeover takes less
@@ -44,6 +45,7 @@ SAMPLE: Final = 8  # keys of each line, of each worker and of the stuck ones, am
 MOST_HUNG: Final = 16  # keys of each worker that can count as hung
 MOST_WARNINGS: Final = 20
 MAX_ERROR: Final = 500  # characters, so that the status of many actors stays small
+ACTOR_ERROR: Final = "; its error: "  # in a warning, before its private detail
 _LIMITS: Final = SendMail("", [])
 
 
@@ -142,7 +144,7 @@ HEALTHY: Final = Hosts()
 
 class ActorReport(NamedTuple):
     actors: tuple[ActorStatus, ...] | None = None
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[StatusWarning, ...] = ()
 
 
 def facts_of(state: SharedState) -> list[ActorFacts]:
@@ -267,7 +269,7 @@ class ActorMonitor:
         self._before = self._since
         self._since = {}
         rows = []
-        warnings: list[str] = []
+        warnings: list[StatusWarning] = []
         for facts in actors:
             if (record := facts.record) is None:
                 rows.append(ActorStatus(facts.name, "function", _host(facts), "running", facts.processes))
@@ -280,22 +282,25 @@ class ActorMonitor:
             else:
                 row, problems = self._of_keys(row, facts.keys, facts.asks, record, now, hosts)
             if row.oldest_ask is not None and min(self._lasted(now, "asking", row.name), row.oldest_ask) >= HUNG + facts.patience:
-                problems["asking"] = _why_asking(row)
+                problems["asking"] = warning_kinds.ACTOR_ASKING(_why_asking(row))
             if facts.keys is not None and facts.keys.at_limit and facts.asks.callees:
-                problems["asking"] = _why_at_limit(facts.keys, facts.asks)
+                problems["asking"] = warning_kinds.ACTOR_ASKING(_why_at_limit(facts.keys, facts.asks))
             if record.paused_at:
-                problems = {"paused": _why_paused(record, wall), **problems}
+                problems = {"paused": warning_kinds.ACTOR_PAUSED(_why_paused(record, wall)), **problems}
             # After an outage, timers are late for a moment.
             is_late = (
                 row.timer_delay > ON_TIME and self._lasted(now, "late", row.name) >= STALLED_AFTER and row.timer_delay >= STALLED_AFTER
             )
-            problems |= _shared_problems(row, facts.patience, is_late, is_explained=not problems.keys() <= {"gap"})
-            problems |= _missing_methods(facts.missing)
-            problems |= _risks(record, facts.keys, wall)
+            problems |= _by_problem(_shared_problems(row, facts.patience, is_late, is_explained=not problems.keys() <= {"gap"}))
+            problems |= _by_problem(_missing_methods(facts.missing))
+            problems |= _by_problem(_risks(record, facts.keys, wall))
             rows.append(attrs.evolve(row, problems=tuple(problems)))
-            warnings += (f"the actor {facts.name!r} {text}" for text in problems.values())
+            warnings += (warning.wrapped(f"the actor {facts.name!r} ") for warning in problems.values())
         if len(warnings) > MOST_WARNINGS:
-            warnings[MOST_WARNINGS:] = [f"actors: {len(warnings) - MOST_WARNINGS:,} more warnings; see `coterie actors`"]
+            more = len(warnings) - MOST_WARNINGS
+            warnings[MOST_WARNINGS:] = [
+                warning_kinds.MORE_OF_WORK(f"actors: {more:,} more warnings; see `coterie actors`", stands_for=more)
+            ]
         return ActorReport(tuple(rows), tuple(warnings))
 
     def _lasted(self, now: float, *situation: object) -> float:
@@ -305,7 +310,7 @@ class ActorMonitor:
 
     def _of_named(
         self, row: ActorStatus, facts: ActorFacts, record: ActorRecord, backlog: Backlog, now: float, wall: float, hosts: Hosts
-    ) -> tuple[ActorStatus, dict[str, str]]:
+    ) -> tuple[ActorStatus, dict[str, StatusWarning]]:
         waiting = record.received - record.handled + backlog.waiting[facts.name]
         token = facts.holder.token if facts.holder is not None else 0
         progress = record.handled + backlog.passed[facts.name]
@@ -323,11 +328,11 @@ class ActorMonitor:
             missed=record.missed,
             gap=record.gap,
         )
-        return row, dict(_problems(row, facts, record, stalled, wall, hosts))
+        return row, _by_problem(_problems(row, facts, record, stalled, wall, hosts))
 
     def _of_keys(
         self, row: ActorStatus, keys: KeyFacts, asks: AskFacts, record: ActorRecord, now: float, hosts: Hosts
-    ) -> tuple[ActorStatus, dict[str, str]]:
+    ) -> tuple[ActorStatus, dict[str, StatusWarning]]:
         row = attrs.evolve(
             row,
             kind="keys",
@@ -344,7 +349,12 @@ class ActorMonitor:
         hung = [grant for grant in grants if self._lasted(now, "granted", grant.lock, grant.number) >= limit]
         row = attrs.evolve(row, hung_keys=len(hung))
         is_absent = bool(keys.waiting) and row.condition == "absent" and self._lasted(now, "absent", row.name) >= STALLED_AFTER
-        return row, dict(_key_problems(row, keys, hung, limit, is_absent, hosts))
+        return row, _by_problem(_key_problems(row, keys, hung, limit, is_absent, hosts))
+
+
+def _by_problem(warnings: Iterable[StatusWarning]) -> dict[str, StatusWarning]:
+    """Return the warnings by their names in `ActorStatus.problems`."""
+    return {warning.facts.code.removeprefix("actor_"): warning for warning in warnings}
 
 
 def _host(facts: ActorFacts) -> str:
@@ -389,10 +399,10 @@ def _condition(facts: ActorFacts, record: ActorRecord, stalled: bool, wall: floa
 
 def _problems(
     actor: ActorStatus, facts: ActorFacts, record: ActorRecord, stalled: bool, wall: float, hosts: Hosts
-) -> Iterator[tuple[str, str]]:
-    """Yield the kind and the text of each warning. Errors follow `ACTOR_ERROR`."""
+) -> Iterator[StatusWarning]:
+    """Yield the warnings, without the actor's name at their start."""
     if record.lost:
-        yield "stopped", lost_to_damage(record)
+        yield warning_kinds.ACTOR_STOPPED(lost_to_damage(record))
         return
     name = as_argument(actor.name)
     ended = record.gave_up
@@ -403,62 +413,71 @@ def _problems(
             text = (
                 f"has stopped itself on {ended.node}, and the next instance takes over; see the log of that process, and correct its code"
             )
-        yield ended.condition, text + ACTOR_ERROR + _short(ended.error)
+        kind = warning_kinds.ACTOR_FAILED if ended.condition == "failed" else warning_kinds.ACTOR_STOPPED
+        yield kind(text + ACTOR_ERROR, detail=_short(ended.error))
     if actor.condition == "retrying":
         remedy = f"correct the cause and run `coterie actors retry {name}`, or set it aside with `coterie actors skip {name}`"
         text = f"keeps failing on a message on {actor.host}, and later ones wait; {remedy}"
-        yield "retrying", text + ACTOR_ERROR + actor.last_error
+        yield warning_kinds.ACTOR_RETRYING(text + ACTOR_ERROR, detail=actor.last_error)
     elif actor.condition == "hung":
-        yield "hung", _why_hung(actor, record, hosts, facts.is_outdated)
+        yield warning_kinds.ACTOR_HUNG(_why_hung(actor, record, hosts, facts.is_outdated))
     elif facts.is_withheld:
         cause = f"its process on {actor.host} has version 0.7.0 or earlier, and can't read the stored outcomes of its next message"
-        yield "blocked", f"waits, because {cause}; upgrade that process, or stop it so that a newer one takes over"
+        yield warning_kinds.ACTOR_BLOCKED(f"waits, because {cause}; upgrade that process, or stop it so that a newer one takes over")
     elif actor.condition == "blocked":
         remedy = "register its class, or give the instance or function another name"
-        yield "blocked", f"has a state, so the running instance or function with its name on {record.refused_on} gets no records; {remedy}"
+        yield warning_kinds.ACTOR_BLOCKED(
+            f"has a state, so the running instance or function with its name on {record.refused_on} gets no records; {remedy}"
+        )
     elif stalled:
-        yield "absent", f"has waiting messages ({actor.waiting:,}), but {_why_absent(hosts)}"
+        yield warning_kinds.ACTOR_ABSENT(f"has waiting messages ({actor.waiting:,}), but {_why_absent(hosts)}")
     if (count := record.received - record.handled) >= _LIMITS.most or record.mail_bytes >= _LIMITS.most_bytes:
         size = f"{count:,} messages, {record.mail_bytes:,} bytes"
-        yield "full", f"has a full mailbox ({size}), which refuses senders; check that it runs, make it faster, or send less"
+        yield warning_kinds.ACTOR_FULL(
+            f"has a full mailbox ({size}), which refuses senders; check that it runs, make it faster, or send less"
+        )
     if record.gap and wall < record.gap_at + GAP_FOR:
-        yield "gap", f"has missed {record.gap}, which retention had removed; check its state, and keep more with `coterie topics retain`"
+        yield warning_kinds.ACTOR_GAP(
+            f"has missed {record.gap}, which retention had removed; check its state, and keep more with `coterie topics retain`"
+        )
 
 
 def _key_problems(
     actor: ActorStatus, keys: KeyFacts, hung: list[OldestGrant], limit: float, is_absent: bool, hosts: Hosts
-) -> Iterator[tuple[str, str]]:
+) -> Iterator[StatusWarning]:
     """Like `_problems`. Only an error may quote a key."""
     name = as_argument(actor.name)
     see = f"see `coterie actors keys --stuck {name}`"
     skip = f"`coterie actors skip --key KEY {name}`"
     if is_absent:
-        yield "absent", f"has waiting messages ({keys.waiting:,}), but {_why_absent(hosts)}"
+        yield warning_kinds.ACTOR_ABSENT(f"has waiting messages ({keys.waiting:,}), but {_why_absent(hosts)}")
     if keys.stuck:
         text = f"has stuck keys ({keys.stuck:,}), whose message keeps failing or whose state no process can read; {see}"
         text += f", then correct the cause and run `coterie actors retry {name}`, or set a message aside with {skip}"
-        yield "stuck_keys", text + ACTOR_ERROR + _short(keys.error)
+        yield warning_kinds.ACTOR_STUCK_KEYS(text + ACTOR_ERROR, detail=_short(keys.error))
     if hung:
         remedy = (
             f"{see}, then set its message aside with {skip}, end that process, or run `coterie locks break {as_argument(hung[0].lock)}`"
         )
         if hosts.short_of_room:
             remedy = "the disks are nearly full, so only work that frees space is stored; free space on them"
-        yield "hung_keys", f"has a key whose call has not ended for {limit:g} s on {hung[0].node}; {remedy}"
+        yield warning_kinds.ACTOR_HUNG_KEYS(f"has a key whose call has not ended for {limit:g} s on {hung[0].node}; {remedy}")
     if keys.is_full:
-        yield "full", "has reached a limit for its keys, timers or waiting messages, and refuses senders; delete keys, or send less"
+        yield warning_kinds.ACTOR_FULL(
+            "has reached a limit for its keys, timers or waiting messages, and refuses senders; delete keys, or send less"
+        )
 
 
-def _shared_problems(actor: ActorStatus, patience: float, is_late: bool, is_explained: bool) -> Iterator[tuple[str, str]]:
+def _shared_problems(actor: ActorStatus, patience: float, is_late: bool, is_explained: bool) -> Iterator[StatusWarning]:
     """Like `_problems`. If another warning explains a long wait, that needs none."""
     if actor.oldest_wait is not None and actor.oldest_wait >= LONG_WAIT + patience and not is_explained:
         remedy = "start more processes, or raise its concurrency" if actor.kind == "keys" else "make it faster, or send less"
-        yield "behind", f"is behind: a message has waited for {brief_duration(actor.oldest_wait)}; {remedy}"
+        yield warning_kinds.ACTOR_BEHIND(f"is behind: a message has waited for {brief_duration(actor.oldest_wait)}; {remedy}")
     if is_late:
         remedy = "check the leader's load, clock and disk, or let fewer timers fall due at once"
-        yield "late", f"has timers that are {brief_duration(actor.timer_delay)} late; {remedy}"
+        yield warning_kinds.ACTOR_LATE(f"has timers that are {brief_duration(actor.timer_delay)} late; {remedy}")
     if actor.dead_letters:
-        yield "letters", _why_letters(actor)
+        yield warning_kinds.ACTOR_LETTERS(_why_letters(actor))
 
 
 def _why_letters(actor: ActorStatus) -> str:
@@ -477,34 +496,38 @@ def _why_paused(record: ActorRecord, wall: float) -> str:
     return f"has been paused for {since}, so its messages and timers wait; run `coterie actors resume {as_argument(record.name)}`"
 
 
-def _missing_methods(missing: Mapping[str, int]) -> Iterator[tuple[str, str]]:
+def _missing_methods(missing: Mapping[str, int]) -> Iterator[StatusWarning]:
     if missing:
         names = _short(", ".join(map(repr, sorted(missing))))
         remedy = "restore that name before they are due, and keep it until they are replaced"
-        yield "missing_method", f"has timers ({sum(missing.values()):,}) for a method that no running process has: {names}; {remedy}"
+        yield warning_kinds.ACTOR_MISSING_METHOD(
+            f"has timers ({sum(missing.values()):,}) for a method that no running process has: {names}; {remedy}"
+        )
 
 
-def _risks(record: ActorRecord, keys: KeyFacts | None, wall: float) -> Iterator[tuple[str, str]]:
+def _risks(record: ActorRecord, keys: KeyFacts | None, wall: float) -> Iterator[StatusWarning]:
     """Like `_problems`, for what holds no message up."""
     limit = f"over {LARGE_STATE / MAX_DATA * 100:.0f} % of the limit of {MAX_DATA:,} bytes"
     remedy = "remove old data, or divide it among more keys"
     if keys is not None and keys.large:
         see = f"see `coterie actors keys --largest {as_argument(record.name)}`"
-        yield "large", f"has keys ({keys.large:,}) whose state is {limit}; {see}, then {remedy}"
+        yield warning_kinds.ACTOR_LARGE(f"has keys ({keys.large:,}) whose state is {limit}; {see}, then {remedy}")
     elif (record.state_bytes or 0) > LARGE_STATE:
-        yield "large", f"has a state of {record.state_bytes:,} bytes, which is {limit}; {remedy}"
+        yield warning_kinds.ACTOR_LARGE(f"has a state of {record.state_bytes:,} bytes, which is {limit}; {remedy}")
     if record.dropped and wall < record.dropped_at + DROPPED_FOR:
-        yield "dropped", f"has dropped a tell of {_short(record.dropped)}; give each message its own message_id"
+        yield warning_kinds.ACTOR_DROPPED(f"has dropped a tell of {_short(record.dropped)}; give each message its own message_id")
     if record.unused and wall < record.unused_at + UNUSED_FOR:
-        yield "unused", _why_unused(record.unused)
+        yield _why_unused(record.unused)
 
 
-def _why_unused(unused: str) -> str:
+def _why_unused(unused: str) -> StatusWarning:
     """The name of a step may quote the application's data, so it counts as an error."""
     public, has_step, _ = unused.partition("the step ")
     if has_step:
-        return f"may have repeated an effect: {_short(public)}a step; {SAME_NAMES}{ACTOR_ERROR}{_short(unused)}"
-    return f"may have repeated an effect: {_short(unused)}; {SAME_NAMES}"
+        return warning_kinds.ACTOR_UNUSED(
+            f"may have repeated an effect: {_short(public)}a step; {SAME_NAMES}{ACTOR_ERROR}", detail=_short(unused)
+        )
+    return warning_kinds.ACTOR_UNUSED(f"may have repeated an effect: {_short(unused)}; {SAME_NAMES}")
 
 
 def _why_at_limit(keys: KeyFacts, asks: AskFacts) -> str:

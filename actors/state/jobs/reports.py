@@ -10,6 +10,8 @@ from coterie.actors.state.commands import SUCCEEDED
 from coterie.actors.state.jobs import schedules
 from coterie.actors.state.jobs.table import SKIPPED, JobRecord, RunRecord
 from coterie.actors.state.state import SharedState
+from coterie.proto import warning_kinds
+from coterie.proto.status_warnings import StatusWarning
 
 SHOWN_RUNS: Final = 5  # runs of each job in the status
 MOST_WARNINGS: Final = 10
@@ -70,25 +72,34 @@ def _is_overdue(job: JobRecord, running: RunRecord, now: int) -> bool:
     return now - running.started > 2 * usual and (skipped == 2 or now - running.started >= LONG_RUN)
 
 
-def job_warnings(jobs: Iterable[JobStatus]) -> list[str]:
+def job_warnings(jobs: Iterable[JobStatus]) -> list[StatusWarning]:
     """Return the warnings about jobs.
 
     They contain no text of an exception, which the role `read` may not see.
     """
     jobs, found = list(jobs), []
-    groups = {
-        "no process runs {}; start one that defines them, or see coterie jobs remove": [job.name for job in jobs if _is_unserved(job)],
-        "the last run of {} failed; see coterie jobs, and the logs of their processes": [job.name for job in jobs if _fails(job)],
-    }
+    groups = (
+        (
+            warning_kinds.JOB_UNSERVED,
+            "no process runs {}; start one that defines them, or see coterie jobs remove",
+            [job.name for job in jobs if _is_unserved(job)],
+        ),
+        (
+            warning_kinds.JOB_FAILED,
+            "the last run of {} failed; see coterie jobs, and the logs of their processes",
+            [job.name for job in jobs if _fails(job)],
+        ),
+    )
     grouped: set[str] = set()
-    for text, names in groups.items():
+    for kind, text, names in groups:
         if len(names) > MOST_NAMES:
             shown = f"{len(names):,} jobs ({', '.join(map(repr, names[:MOST_NAMES]))} and {len(names) - MOST_NAMES:,} more)"
-            found.append(f"jobs: {text.format(shown)}")
+            found.append(kind(f"jobs: {text.format(shown)}"))
             grouped.update(names)
     found += [text for job in jobs for text in _warnings(job, job.name in grouped)]
     if len(found) > MOST_WARNINGS:
-        found[MOST_WARNINGS - 1 :] = [f"jobs: {len(found) - MOST_WARNINGS + 1:,} more warnings; see coterie jobs"]
+        more = len(found) - MOST_WARNINGS + 1
+        found[MOST_WARNINGS - 1 :] = [warning_kinds.MORE_OF_WORK(f"jobs: {more:,} more warnings; see coterie jobs", stands_for=more)]
     return found
 
 
@@ -100,22 +111,22 @@ def _fails(job: JobStatus) -> bool:
     return not job.paused and bool(job.processes and job.failures)
 
 
-def _warnings(job: JobStatus, grouped: bool) -> Iterator[str]:
+def _warnings(job: JobStatus, grouped: bool) -> Iterator[StatusWarning]:
     for schedule, node in job.others.items():
-        yield (
+        yield warning_kinds.JOB_SCHEDULES_DIFFER(
             f"the job {job.name!r} has the schedule {job.schedule!r}, but a process on {node} wants {schedule!r}; "
             "run the same version everywhere"
         )
     if job.overdue:
         run = next(run for run in job.runs if run.outcome == "running")
-        yield (
+        yield warning_kinds.JOB_OVERDUE(
             f"the job {job.name!r} may hang: its run on {run.node}, in process {run.pid}, takes unusually long and holds back later runs; "
             "look at that process, or see coterie jobs cancel"
         )
     if grouped:
         return
     if _is_unserved(job):
-        yield f"no process runs the job {job.name!r}; start one that defines it, or see coterie jobs remove"
+        yield warning_kinds.JOB_UNSERVED(f"no process runs the job {job.name!r}; start one that defines it, or see coterie jobs remove")
     elif _fails(job):
         runs = "last run" if job.failures == 1 else f"last {job.failures:,} runs"
-        yield f"the {runs} of the job {job.name!r} failed; see coterie jobs, and the log of its process"
+        yield warning_kinds.JOB_FAILED(f"the {runs} of the job {job.name!r} failed; see coterie jobs, and the log of its process")

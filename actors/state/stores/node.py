@@ -26,7 +26,9 @@ from coterie.actors.state.ports import Ports
 from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.stores.entries import VALUES, Value
 from coterie.actors.state.stores.table import StoreChanged
+from coterie.proto import warning_kinds
 from coterie.proto.packing import pack
+from coterie.proto.status_warnings import StatusWarning
 
 QUERIES: Final = ("stored", "parts", "groups")
 MAX_AWAITED: Final = 1 << 20  # keys for which callers wait
@@ -211,13 +213,15 @@ class StoreNode:
                 self._logged_at = now
                 self._ports.log.warning("%s", self._warning(name))
 
-    def warnings(self, now: float) -> tuple[str, ...]:
+    def warnings(self, now: float) -> tuple[StatusWarning, ...]:
         """Return a text for each store that drops values, or fills with groups."""
         recent = [name for name, when in self._dropped_at.items() if now < when + WARNING_TIME]
-        texts = [self._warning(name) for name in recent if name in self._state.stores]
+        texts = [warning_kinds.STORE_FULL(self._warning(name)) for name in recent if name in self._state.stores]
         texts += [
-            f"the open groups of the store {name!r} take {store.group_bytes:,} of its {store.budget:,} bytes, and more will be refused; "
-            "close the abandoned ones (for Celery, see `celery coterie chords`), or raise the budget"
+            warning_kinds.STORE_GROUPS(
+                f"the open groups of the store {name!r} take {store.group_bytes:,} of its {store.budget:,} bytes, and more will be refused; "
+                "close the abandoned ones (for Celery, see `celery coterie chords`), or raise the budget"
+            )
             for name, store in self._state.stores.items()
             if store.group_bytes > store.budget // 2
         ]

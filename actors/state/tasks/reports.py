@@ -23,6 +23,7 @@ from coterie.actors.state.tasks.base import ALL_ORDERS
 from coterie.actors.state.tasks.commands import CELERY, CHILDREN, HOOK_PREFIX, TaskRecord
 from coterie.actors.state.tasks.queue import Worker
 from coterie.actors.state.tasks.warnings import DEFAULT_QUEUE, DJANGO, UNNAMED, AnyQueue, AnyTasks, Finding, Overdue, label_of, options_of
+from coterie.proto.status_warnings import StatusWarning
 
 ALL_NAMES: Final = msgspec.msgpack.encode(())  # as the data of the read `task_counts`
 MAX_PAGE: Final = 1000  # tasks in one list
@@ -35,7 +36,7 @@ class TaskReport(NamedTuple):
     queues: tuple[TaskQueueStatus, ...] = ()  # in the order of their first use
     totals: Mapping[str, Mapping[str, int]] = {}  # {name: `TaskQueue.totals`}
     open_bytes: int = 0
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[StatusWarning, ...] = ()
     oldest_lock: float = 0.0  # seconds for which the oldest lock has had its holder
     findings: tuple[Finding, ...] = ()
     processes: Mapping[str, int] = {}  # {queue: the number of processes that serve it}

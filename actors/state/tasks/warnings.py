@@ -1,7 +1,6 @@
 """Finds what is wrong with the tasks of the shared state, and words the warnings.
 
-The role `read` sees warnings, so they contain no arguments, results or error texts. Each begins with "task" or "the task",
-by which `coterie status --wait` knows to ignore it. Times are milliseconds since the epoch.
+The role `read` sees warnings, so they contain no arguments, results or error texts. Times are milliseconds since the epoch.
 """
 
 from __future__ import annotations
@@ -21,6 +20,8 @@ from coterie.actors.state.tasks.base import TaskBase
 from coterie.actors.state.tasks.commands import CELERY, TaskRecord, is_celery
 from coterie.actors.state.tasks.queue import Worker
 from coterie.actors.state.tasks.records import StoredQueue
+from coterie.proto import warning_kinds
+from coterie.proto.status_warnings import Kind, StatusWarning
 
 # Reports serve all formats.
 AnyTasks = TaskBase[Any]
@@ -49,6 +50,7 @@ class Finding(NamedTuple):
     name: str
     number: int
     text: str
+    declared: Kind
 
 
 class Overdue(NamedTuple):
@@ -83,14 +85,16 @@ def _written(worker: Worker) -> dict[str, object]:
 def findings(table: AnyTasks, status: TaskQueueStatus, overdue: Sequence[Overdue], served: Collection[str], now: int) -> Iterator[Finding]:
     """Yield the troubles of one name. `served` are the queues that have a worker."""
     queue = table.queues[status.name]
-    for kind, number, text in (
-        *_stuck(table, status, served),
-        *_calls(table, overdue, now),
-        *_repeated(table, queue),
-        *_workers(queue, status),
-        *_ended(table, queue, now),
+    for declared, troubles in (
+        (warning_kinds.TASKS_WAITING, _stuck(table, status, served)),
+        (warning_kinds.TASKS_OVERDUE, _calls(table, overdue, now)),
+        (warning_kinds.TASKS_REPEATED, _repeated(table, queue)),
+        (warning_kinds.TASK_WORKERS_DIFFER, _workers(queue, status)),
+        (warning_kinds.TASKS_DROPPED, _dropped(table, queue, now)),
+        (warning_kinds.TASKS_FAILED, _failed(table, queue)),
     ):
-        yield Finding(kind, status.name, number, text)
+        for kind, number, text in troubles:
+            yield Finding(kind, status.name, number, text, declared)
 
 
 def _stuck(table: AnyTasks, queue: TaskQueueStatus, served: Collection[str]) -> Iterator[tuple[str, int, str]]:
@@ -180,7 +184,7 @@ def _workers(queue: AnyQueue, status: TaskQueueStatus) -> Iterator[tuple[str, in
         yield "options", len(workers), f"{text}; the first one's limit, retries and keep apply to all, so run the same version everywhere"
 
 
-def _ended(table: AnyTasks, queue: AnyQueue, now: int) -> Iterator[tuple[str, int, str]]:
+def _dropped(table: AnyTasks, queue: AnyQueue, now: int) -> Iterator[tuple[str, int, str]]:
     totals, room = queue.totals, f"together may have {table.limits.ended_bytes >> 20} MiB"
     if totals["dropped"] and now - totals["dropped_at"] < 1000 * RECENT_DROP:
         text = f"failed and dropped for lack of space, since all failed tasks {room}"
@@ -189,37 +193,43 @@ def _ended(table: AnyTasks, queue: AnyQueue, now: int) -> Iterator[tuple[str, in
     if totals["evicted"] and not is_celery(queue.name) and now - totals["evicted_at"] < 1000 * RECENT_DROP:
         text = f"results were dropped early, and their ids no longer prevent a second enqueue, since all results {room}"
         yield "evicted", totals["evicted"], f"{text}; lower keep, or return less"
+
+
+def _failed(table: AnyTasks, queue: AnyQueue) -> Iterator[tuple[str, int, str]]:
     if queue.failed:
         labels = sorted({label_of(task) for task in islice(table.in_order([queue], "failed", reverse=True), RECENT_FAILURES)} - {""})
         of = f", lately of {_some(labels[:MOST_NAMES], len(labels))}" if labels else ""
         yield "failed", len(queue.failed), f"failed for good{of}; see coterie tasks list --state failed, then retry or delete"
 
 
-def warnings(found: Iterable[Finding], open_bytes: int, limit: int) -> tuple[str, ...]:
+def warnings(found: Iterable[Finding], open_bytes: int, limit: int) -> tuple[StatusWarning, ...]:
     """Return the warnings. Many names with one kind of trouble share one."""
     kinds: dict[tuple[str, bool], list[Finding]] = {}
     for finding in found:
         kinds.setdefault((finding.kind, is_celery(finding.name)), []).append(finding)
-    texts: list[str] = []
+    texts: list[StatusWarning] = []
     for (_, of_celery), group in kinds.items():
         if len(group) <= MOST_NAMES:
             texts += map(warning, group)
         else:
             names = _some([repr(each.name) for each in group[:MOST_NAMES]], len(group))
             total = group[0]._replace(number=sum(each.number for each in group))
-            texts.append(f"tasks of {len(group):,} {'queues' if of_celery else 'functions'} ({names}): {_counted(total)}")
+            texts.append(total.declared(f"tasks of {len(group):,} {'queues' if of_celery else 'functions'} ({names}): {_counted(total)}"))
     if len(texts) > MOST_WARNINGS:
-        texts[MOST_WARNINGS - 1 :] = [f"tasks: {len(texts) - MOST_WARNINGS + 1:,} more warnings; see coterie tasks"]
+        more = len(texts) - MOST_WARNINGS + 1
+        texts[MOST_WARNINGS - 1 :] = [warning_kinds.MORE_OF_WORK(f"tasks: {more:,} more warnings; see coterie tasks", stands_for=more)]
     if open_bytes >= NEARLY_FULL * limit:
         texts.append(
-            f"the task queue is {100 * open_bytes // limit} % full: its tasks have {open_bytes:,} of "
-            f"{limit:,} bytes, and enqueue is refused beyond that; add workers, cancel tasks, or raise backlog_size"
+            warning_kinds.BACKLOG_NEARLY_FULL(
+                f"the task queue is {100 * open_bytes // limit} % full: its tasks have {open_bytes:,} of "
+                f"{limit:,} bytes, and enqueue is refused beyond that; add workers, cancel tasks, or raise backlog_size"
+            )
         )
     return tuple(texts)
 
 
-def warning(finding: Finding) -> str:
-    return f"{'the task queue' if is_celery(finding.name) else 'task'} {finding.name!r}: {_counted(finding)}"
+def warning(finding: Finding) -> StatusWarning:
+    return finding.declared(f"{'the task queue' if is_celery(finding.name) else 'task'} {finding.name!r}: {_counted(finding)}")
 
 
 def _counted(finding: Finding) -> str:

@@ -28,10 +28,12 @@ from coterie.actors.management.access import Access
 from coterie.actors.management.http_app import http_app
 from coterie.actors.management.status_page import status_page
 from coterie.actors.messages import ActorStatus, JobRun, JobStatus, Status, Subscribe, TaskQueueStatus
+from coterie.actors.messages.status import with_warnings
 from coterie.actors.state.messages import StateRead, request
 from coterie.actors.state.tasks.commands import Enqueue, TaskRecord
 from coterie.cli.client import Target
 from coterie.cli.ui import page_server
+from coterie.proto.warning_kinds import JOB_FAILED, MORE_OF_WORK
 from coterie.testing import LocalCluster
 from coterie.transport.http_server import HttpServer
 from coterie.transport.tokens import TokenFile, line_of
@@ -440,7 +442,8 @@ def test_an_operator_sees_and_changes_tasks_and_other_sites_do_not(browser: Brow
 def test_the_role_read_gets_no_errors_and_no_buttons(browser: Browser, tmp_path: Path) -> None:
     (tmp_path / "auth").write_text(line_of("read", TOKEN))
     cluster = FakeCluster()
-    cluster.answers[Status] = attrs.evolve(STATUS, tasks=(TaskQueueStatus("mail", failed=1),), warnings=("jobs: 12 more warnings", "other"))
+    warnings = MORE_OF_WORK("many", stands_for=12), JOB_FAILED("other")
+    cluster.answers[Status] = with_warnings(attrs.evolve(STATUS, tasks=(TaskQueueStatus("mail", failed=1),)), warnings)
     cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
     record = TaskRecord(1, "mail-1", "mail", b"", "failed", 1000, 1000, ended=2000, error="SECRET")
     cluster.answers[StateRead] = lambda read: msgspec.msgpack.encode(

@@ -1,0 +1,445 @@
+"""Declares each kind of status warning. `make reference` lists them in docs/reference/warnings.md.
+
+A producer calls its kind with the text. Nodes and commands before 0.9.0 get only that text, and judge it as `earlier_warnings` does.
+So while they are supported, a warning about work, a notice or a private detail needs a text that those patterns match.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coterie.proto.status_warnings import CLUSTER, NOTICE, WARNING, WORK, Kind
+
+# -- the quorum and its members -------------------------------------------------------------------------------------------------------
+
+NOT_IN_QUORUM: Final = Kind(
+    "not_in_quorum",
+    CLUSTER,
+    WARNING,
+    "This node is in no quorum.",
+    "A new replica joins by itself. Without `hosts`, run `coterie join`, or start the first node of a new cluster with `bootstrap`. "
+    "If the cluster has lost most of its disks, [recover it](../operate/runbooks.md#a-lost-quorum).",
+)
+NO_QUORUM: Final = Kind(
+    "no_quorum",
+    CLUSTER,
+    WARNING,
+    "Too few voters are alive.",
+    "Start the voters that are down. If their data is lost, [recover the quorum](../operate/runbooks.md#a-lost-quorum).",
+)
+NO_LEADER: Final = Kind(
+    "no_leader", CLUSTER, WARNING, "This node knows no leader.", "Wait for the election. If it lasts, check the voters and the network."
+)
+VOTERS_SILENT: Final = Kind(
+    "voters_silent",
+    CLUSTER,
+    WARNING,
+    "Some voters do not answer, but the others form a quorum.",
+    "Start them, or [replace them](../operate/runbooks.md#replace-a-replica).",
+)
+VOTERS_IN_DOUBT: Final = Kind(
+    "voters_in_doubt",
+    CLUSTER,
+    WARNING,
+    "Some voters have lost data, and do not vote until they have caught up.",
+    "Start the other voters. If most have lost their data, [recover the quorum](../operate/runbooks.md#a-lost-quorum).",
+)
+LEARNER: Final = Kind("learner", CLUSTER, WARNING, "A member has no vote yet.", "Wait. If its join was interrupted, repeat it.")
+MEMBER_FAILED: Final = Kind("member_failed", CLUSTER, WARNING, "A member outside the quorum has failed.", "Start it again.")
+MEMBER_UNFIT: Final = Kind("member_unfit", CLUSTER, WARNING, "A member can't serve.", "Mend the cause that the warning names.")
+NODE_WAITS: Final = Kind(
+    "node_waits",
+    CLUSTER,
+    WARNING,
+    "This node can't vote or store entries yet.",
+    "Start the other voters, or free space on its disk, as the warning says.",
+)
+FOUNDING: Final = Kind(
+    "founding",
+    CLUSTER,
+    WARNING,
+    "This node waits before it founds or joins a cluster.",
+    "Start the other nodes, and check their addresses.",
+)
+TWO_CLUSTERS: Final = Kind(
+    "two_clusters",
+    CLUSTER,
+    WARNING,
+    "Gossip shows a second cluster.",
+    "Decide which cluster has the right data, and stop the nodes of the other.",
+)
+SERVER_MOVED: Final = Kind(
+    "server_moved",
+    CLUSTER,
+    WARNING,
+    "Raft doesn't use the new address of a server.",
+    "Remove the server from the quorum, and join it again.",
+)
+ADDRESS_CONFLICT: Final = Kind(
+    "address_conflict",
+    CLUSTER,
+    WARNING,
+    "A node can't join, because a server has its Raft address.",
+    "Remove the server that the node has replaced.",
+)
+ID_CONFLICT: Final = Kind("id_conflict", CLUSTER, WARNING, "Two nodes use the same id.", "Give each node its own id.")
+OLD_VERSION: Final = Kind("old_version", CLUSTER, WARNING, "A node can't read the format of the log.", "Upgrade that node.")
+FOREIGN_MEMBERS: Final = Kind(
+    "foreign_members",
+    CLUSTER,
+    WARNING,
+    "A Go node leads, or this installation can't work with Go nodes.",
+    "See [migration](migration.md#while-go-nodes-are-in-the-quorum).",
+)
+
+# -- the network and security ---------------------------------------------------------------------------------------------------------
+
+DISCOVERY: Final = Kind(
+    "discovery", CLUSTER, WARNING, "A node can't find its seeds, or no seed answers.", "Check `hosts` or the seeds, and the gossip port."
+)
+UDP_BLOCKED: Final = Kind(
+    "udp_blocked",
+    CLUSTER,
+    WARNING,
+    "Gossip gets answers only over TCP. News of members can then take minutes to spread, and a new cluster as long to form.",
+    "Open the [gossip port](../operate/deployment.md#ports) for UDP too.",
+)
+LEADER_UNREACHABLE: Final = Kind(
+    "leader_unreachable",
+    CLUSTER,
+    WARNING,
+    "A member can't reach the gRPC port of the leader.",
+    "Open that [port](../operate/deployment.md#ports).",
+)
+PORTS_CLOSED: Final = Kind(
+    "ports_closed", CLUSTER, WARNING, "Other members can't reach a port of a node.", "Open its [ports](../operate/deployment.md#ports)."
+)
+LOCAL_ADDRESS: Final = Kind(
+    "local_address", CLUSTER, WARNING, "A node announces an address that other machines can't reach.", "Set an address of its machine."
+)
+CLOCK_SKEW: Final = Kind("clock_skew", CLUSTER, WARNING, "The clocks of the members differ.", "Synchronize them, for example with NTP.")
+CREDENTIALS: Final = Kind(
+    "credentials",
+    CLUSTER,
+    WARNING,
+    "A certificate, the secret or `auth_file` can't be used, expires, or is still being rotated.",
+    "Correct or renew the file that the warning names, or finish the rotation.",
+)
+SECRETS_DIFFER: Final = Kind("secrets_differ", CLUSTER, WARNING, "Two nodes have different secrets.", "Give all nodes the same secret.")
+IDS_UNVERIFIED: Final = Kind(
+    "ids_unverified",
+    CLUSTER,
+    WARNING,
+    "A node accepts any node's certificate for every id.",
+    "Issue certificates that name the node ids, then turn on `tls_verify_ids`.",
+)
+
+# -- disks ----------------------------------------------------------------------------------------------------------------------------
+
+DISK_LOW: Final = Kind(
+    "disk_low", CLUSTER, WARNING, "A disk has less free space than its reserve.", "[Make room](../operate/runbooks.md#full-disks)."
+)
+WRITES_REFUSED: Final = Kind(
+    "writes_refused",
+    CLUSTER,
+    WARNING,
+    "So many disks lack space that the cluster refuses writes.",
+    "[Make room](../operate/runbooks.md#full-disks).",
+)
+DISK_STALLED: Final = Kind(
+    "disk_stalled",
+    CLUSTER,
+    WARNING,
+    "A write waits for its disk, or for free space.",
+    "Check that disk, or [make room](../operate/runbooks.md#full-disks).",
+)
+DISK_SLOW: Final = Kind("disk_slow", CLUSTER, WARNING, "The disk of the Raft log is slow.", "Check the load and the limits of that disk.")
+QUORUM_FILE: Final = Kind(
+    "quorum_file", CLUSTER, WARNING, "A node could not write its quorum file.", "Check the space and the permissions of its data directory."
+)
+DAMAGED: Final = Kind(
+    "damaged",
+    CLUSTER,
+    WARNING,
+    "A node has found damage in its files.",
+    "Restart it if the warning says so, or mend the obstacle that it names.",
+)
+REPAIRED: Final = Kind("repaired", CLUSTER, WARNING, "A node has replaced damaged files.", "Check its disk.")
+
+# -- the node's process ---------------------------------------------------------------------------------------------------------------
+
+NODE_FAILED: Final = Kind(
+    "node_failed",
+    CLUSTER,
+    WARNING,
+    "A node has failed, and serves no requests.",
+    "Mend the cause that the warning names, and restart the node.",
+)
+PART_RESTARTED: Final = Kind(
+    "part_restarted", CLUSTER, WARNING, "A part of a node crashed, and was restarted.", "See the node's log, and report the traceback."
+)
+PART_ENDED: Final = Kind("part_ended", CLUSTER, WARNING, "A part of a node has ended.", "See the node's log, and restart the node.")
+NODE_RESTARTED: Final = Kind(
+    "node_restarted",
+    CLUSTER,
+    NOTICE,
+    "A node has restarted, because its process had failed or was killed.",
+    "See the node's log, and look for a lack of memory in the kernel's log.",
+)
+RULE_FAILED: Final = Kind(
+    "rule_failed", CLUSTER, WARNING, "The shared state had a failure that no damage explains.", "Report it with the node's log."
+)
+STATE_STOPPED: Final = Kind(
+    "state_stopped",
+    CLUSTER,
+    WARNING,
+    "Maps, locks and jobs have stopped on a node.",
+    "Mend the cause that the warning names, and restart the node.",
+)
+STATE_MISSING: Final = Kind(
+    "state_missing",
+    CLUSTER,
+    WARNING,
+    "A node lacks the shared state, and could not fetch it.",
+    "Start a node that has the state, and check the gRPC ports.",
+)
+SETTINGS_REFUSED: Final = Kind(
+    "settings_refused", CLUSTER, WARNING, "No node can start with the settings of a new process.", "Correct them, and deploy again."
+)
+INTERPRETER_BUSY: Final = Kind(
+    "interpreter_busy",
+    CLUSTER,
+    WARNING,
+    "A node waits for the Python interpreter.",
+    "See [the cost of threads that compute](processes.md#cost).",
+)
+LOGS_DROPPED: Final = Kind(
+    "logs_dropped", CLUSTER, WARNING, "A log handler is too slow, so records were dropped.", "Use a faster handler, or log less."
+)
+SPANS_DROPPED: Final = Kind(
+    "spans_dropped", CLUSTER, WARNING, "A span processor blocks, so spans were dropped.", "Use a `BatchSpanProcessor`."
+)
+TELLS_FAILED: Final = Kind(
+    "tells_failed",
+    CLUSTER,
+    WARNING,
+    "Messages that were sent with `tell` have failed.",
+    "See the log of their process, or use `ask` to get the error.",
+)
+
+# -- handlers -------------------------------------------------------------------------------------------------------------------------
+
+HANDLER_FAILS: Final = Kind(
+    "handler_fails",
+    CLUSTER,
+    WARNING,
+    "A handler keeps failing on a record.",
+    "Correct the handler, or set `repl_attempts` to skip such records.",
+)
+HANDLER_ENDED: Final = Kind(
+    "handler_ended",
+    CLUSTER,
+    WARNING,
+    "Records wait for a handler that has ended or was refused.",
+    "Register a handler again, as the warning says.",
+)
+HANDLER_BEHIND: Final = Kind(
+    "handler_behind", CLUSTER, WARNING, "A member's handler makes no progress in a topic.", "See the log of its process."
+)
+COMMANDS_STOPPED: Final = Kind(
+    "commands_stopped", CLUSTER, WARNING, "A handler takes no commands.", "Correct the handler, and restart its process."
+)
+SNAPSHOT_FAILS: Final = Kind(
+    "snapshot_fails",
+    CLUSTER,
+    WARNING,
+    "A snapshot can't be taken or restored, so all later commands are kept.",
+    "Correct the handler, or free space on the disk.",
+)
+DELIVERY_SILENT: Final = Kind(
+    "delivery_silent", CLUSTER, WARNING, "A node can't tell the progress of its handlers.", "Ask again. If it lasts, see the node's log."
+)
+
+# -- the status itself ----------------------------------------------------------------------------------------------------------------
+
+LEADER_SILENT: Final = Kind(
+    "leader_silent", CLUSTER, WARNING, "The leader did not answer, so you see this node's own view.", "Check the leader's gRPC port."
+)
+STATUS_INCOMPLETE: Final = Kind(
+    "status_incomplete",
+    CLUSTER,
+    WARNING,
+    "A part of the status took too long.",
+    "Ask again. If it happens often, check the node's load and disk.",
+)
+STATUS_LACKS_TASKS: Final = Kind(
+    "status_lacks_tasks",
+    CLUSTER,
+    WARNING,
+    "The status is incomplete, and the tasks are among the missing parts.",
+    "Ask again. If it happens often, check the node's load and disk.",
+)
+MORE_OF_MEMBER: Final = Kind(
+    "more_of_member",
+    CLUSTER,
+    WARNING,
+    "A member has more warnings than the leader shows.",
+    "Ask for the status at the member's own address.",
+)
+EARLIER: Final = Kind(
+    "earlier",
+    CLUSTER,
+    WARNING,
+    "A node before 0.9.0 has passed the warning on without its code. Its scope and severity follow from its text.",
+    "Follow the text.",
+)
+
+# -- tasks, jobs and shared data ------------------------------------------------------------------------------------------------------
+
+TASKS_WAITING: Final = Kind(
+    "tasks_waiting", WORK, WARNING, "Tasks don't start.", "Start or add workers, or resume the queue, as the warning says."
+)
+TASKS_OVERDUE: Final = Kind(
+    "tasks_overdue", WORK, WARNING, "Calls run past their timeout.", "End their process, and give the function `process=True`."
+)
+TASKS_REPEATED: Final = Kind(
+    "tasks_repeated",
+    WORK,
+    WARNING,
+    "Tasks are interrupted or handed back again and again.",
+    "Look for crashes in the logs, raise `grace`, or finish the deploy.",
+)
+TASK_WORKERS_DIFFER: Final = Kind(
+    "task_workers_differ",
+    WORK,
+    WARNING,
+    "Workers have different functions or options for one name.",
+    "Run the same version everywhere, and give each function its own name.",
+)
+TASKS_DROPPED: Final = Kind(
+    "tasks_dropped",
+    WORK,
+    WARNING,
+    "Failed tasks or results were dropped for lack of space.",
+    "Retry or delete failed tasks, lower `keep`, or return less.",
+)
+TASKS_FAILED: Final = Kind(
+    "tasks_failed", WORK, WARNING, "Tasks have failed for good.", "See `coterie tasks list --state failed`, then retry or delete them."
+)
+BACKLOG_NEARLY_FULL: Final = Kind(
+    "backlog_nearly_full", WORK, WARNING, "The task queue is nearly full.", "Add workers, cancel tasks, or raise `backlog_size`."
+)
+BACKLOG_SIZE_DIFFERS: Final = Kind(
+    "backlog_size_differs", WORK, WARNING, "A node has another `backlog_size` than the leader.", "Set the same on all nodes."
+)
+JOB_UNSERVED: Final = Kind(
+    "job_unserved", WORK, WARNING, "No process runs a job.", "Start one that defines it, or see `coterie jobs remove`."
+)
+JOB_FAILED: Final = Kind("job_failed", WORK, WARNING, "The last run of a job failed.", "See `coterie jobs`, and the log of its process.")
+JOB_OVERDUE: Final = Kind(
+    "job_overdue", WORK, WARNING, "A run of a job takes unusually long.", "Look at its process, or see `coterie jobs cancel`."
+)
+JOB_SCHEDULES_DIFFER: Final = Kind(
+    "job_schedules_differ", WORK, WARNING, "Processes want different schedules for a job.", "Run the same version everywhere."
+)
+MAPS_NEARLY_FULL: Final = Kind(
+    "maps_nearly_full", WORK, WARNING, "The maps are nearly full.", "Delete keys, give them a `ttl`, or store large values elsewhere."
+)
+STORE_FULL: Final = Kind("store_full", WORK, WARNING, "A store drops its oldest values.", "Let them expire sooner, or raise its budget.")
+STORE_GROUPS: Final = Kind(
+    "store_groups", WORK, WARNING, "Open groups take over half of a store's budget.", "Close the abandoned ones, or raise the budget."
+)
+LIMIT_REACHED: Final = Kind(
+    "limit_reached", WORK, WARNING, "The cluster has as many task names, jobs or locks as it allows.", "Use fewer, as the warning says."
+)
+MORE_OF_WORK: Final = Kind(
+    "more_of_work",
+    WORK,
+    WARNING,
+    "There are more warnings about tasks, jobs or actors than the status shows.",
+    "See `coterie tasks`, `coterie jobs` or `coterie actors`.",
+)
+
+# -- actors. `ActorStatus.problems` has these codes without "actor_" ------------------------------------------------------------------
+
+ACTOR_FAILED: Final = Kind(
+    "actor_failed", WORK, WARNING, "An actor can't start.", "Correct its code, or its state with `coterie actors replace`."
+)
+ACTOR_STOPPED: Final = Kind(
+    "actor_stopped",
+    WORK,
+    WARNING,
+    "An actor has stopped itself, or damage has destroyed its state.",
+    "See the log of its process, and follow the warning.",
+)
+ACTOR_RETRYING: Final = Kind(
+    "actor_retrying",
+    WORK,
+    WARNING,
+    "An actor keeps failing on a message.",
+    "Correct the cause and run `coterie actors retry`, or run `coterie actors skip`.",
+)
+ACTOR_HUNG: Final = Kind("actor_hung", WORK, WARNING, "An actor makes no progress.", "End its process, or follow the warning.")
+ACTOR_ABSENT: Final = Kind(
+    "actor_absent", WORK, WARNING, "Messages wait for an actor that no process runs.", "Start a process that registers its class."
+)
+ACTOR_BLOCKED: Final = Kind(
+    "actor_blocked",
+    WORK,
+    WARNING,
+    "The process that has an actor's turn can't run it.",
+    "Upgrade that process, or register the actor's class.",
+)
+ACTOR_FULL: Final = Kind("actor_full", WORK, WARNING, "An actor refuses senders.", "Make it faster, delete keys, or send less.")
+ACTOR_GAP: Final = Kind(
+    "actor_gap",
+    WORK,
+    WARNING,
+    "An actor has missed records that retention had removed.",
+    "Check its state, and keep more with `coterie topics retain`.",
+)
+ACTOR_STUCK_KEYS: Final = Kind(
+    "actor_stuck_keys",
+    WORK,
+    WARNING,
+    "The messages of some keys keep failing.",
+    "See [One key is stuck](../operate/runbooks.md#one-key-is-stuck).",
+)
+ACTOR_HUNG_KEYS: Final = Kind(
+    "actor_hung_keys", WORK, WARNING, "The call of a key does not end.", "See [One key is stuck](../operate/runbooks.md#one-key-is-stuck)."
+)
+ACTOR_ASKING: Final = Kind(
+    "actor_asking", WORK, WARNING, "An actor has waited long for another one.", "Find out why the other actor doesn't answer."
+)
+ACTOR_BEHIND: Final = Kind(
+    "actor_behind",
+    WORK,
+    WARNING,
+    "A message has waited long, although its actor works.",
+    "Make the actor faster, start more processes, or send less.",
+)
+ACTOR_LATE: Final = Kind("actor_late", WORK, WARNING, "An actor's timers are late.", "Check the leader's load, clock and disk.")
+ACTOR_LETTERS: Final = Kind(
+    "actor_letters", WORK, WARNING, "An actor has dead letters.", "See `coterie actors letters`, then requeue or dismiss them."
+)
+ACTOR_LARGE: Final = Kind(
+    "actor_large", WORK, WARNING, "An actor's state is near its limit.", "Remove old data, or divide it among more keys."
+)
+ACTOR_DROPPED: Final = Kind("actor_dropped", WORK, WARNING, "An actor has dropped a tell.", "Give each message its own `message_id`.")
+ACTOR_UNUSED: Final = Kind(
+    "actor_unused",
+    WORK,
+    WARNING,
+    "An actor may have repeated an effect.",
+    "Check that effect, and keep the names of steps the same in each attempt.",
+)
+ACTOR_PAUSED: Final = Kind("actor_paused", WORK, WARNING, "An actor is paused.", "Run `coterie actors resume`.")
+ACTOR_MISSING_METHOD: Final = Kind(
+    "actor_missing_method",
+    WORK,
+    WARNING,
+    "An actor has timers for a method that no process has.",
+    "Restore the method before they are due.",
+)
+
+KINDS: Final = tuple(kind for kind in tuple(globals().values()) if isinstance(kind, Kind))
