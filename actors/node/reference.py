@@ -20,6 +20,7 @@ from coterie.actors.delivery.commands import CommandsMessage
 from coterie.actors.errors import CoterieError, DeadlineExceeded
 from coterie.actors.host_process import forks
 from coterie.actors.messages import Apply, GetAddresses, GetFailure, Publish, PublishMany, Read
+from coterie.actors.messages.requests import shown_name
 from coterie.actors.node.messages import SupervisorMessage
 from coterie.actors.replication.publisher import PublisherMessage
 from coterie.actors.runtime import LightFuture, Ref
@@ -94,7 +95,7 @@ class ClusterRef(Ref[SupervisorMessage]):
         except DeadlineExceeded:
             raise
         except pykka.Timeout:
-            raise DeadlineExceeded(f"{type(message).__name__}: no answer within {timeout:g} s; the request may still take effect") from None
+            raise DeadlineExceeded(f"{shown_name(message)}: no answer within {timeout:g} s; the request may still take effect") from None
         finally:
             del future  # the traceback of its error refers to this frame, which would keep the message in memory
 

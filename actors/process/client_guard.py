@@ -22,6 +22,7 @@ from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed, Inv
 from coterie.actors.handler_messages import CommandSupport, Deliver, Delivered, GetTurn
 from coterie.actors.management.access import describe_caller, shown_error, shown_status
 from coterie.actors.management.private_names import check_broadcast, check_map
+from coterie.actors.messages.requests import shown_name
 from coterie.actors.process.client_input import Forbidden
 from coterie.actors.process.client_roles import COMMANDS, REQUESTS, needed_role
 from coterie.actors.process.messages import Attach, ClientHello, CloseWatch, OfferHandler, OpenWatch, StartTracing
@@ -244,7 +245,7 @@ class Guard:
         quota = self._open if kind in _FREQUENT else self._control
         if not quota.take(0):
             self._complain("requests above the limit", f"a client may have {quota.most:,} such requests open")
-            raise Overloaded(f"{kind.__name__} was not carried out: {quota.most:,} requests of this client are open; wait for them")
+            raise Overloaded(f"{shown_name(request)} was not carried out: {quota.most:,} requests of this client are open; wait for them")
         reply.on_done(partial(quota.release, 0))
         request = self._checked(request)
         if self.role < Role.OPERATE:
@@ -265,11 +266,10 @@ class Guard:
         self.role = role
 
     def _check_role(self, request: Any) -> None:
-        kind = request.__class__
         needed = needed_role(request, self.role)
         if self.role < needed:
             role, wanted = self.role.name.lower(), needed.name.lower()
-            self._complain("requests above the client's role", f"it has {role}, and {kind.__name__} needs {wanted}")
+            self._complain("requests above the client's role", f"it has {role}, and {shown_name(request)} needs {wanted}")
             raise AccessDenied(f"the role {role} does not allow this request: give this client a token with the role {wanted}")
         if self.role < Role.OPERATE:
             try:

@@ -24,10 +24,12 @@ from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, P
 from coterie.actors.handler_messages import Deliver, Delivered
 from coterie.actors.host_process import forks, green
 from coterie.actors.messages import Publish, Published
+from coterie.actors.messages.requests import shown_name
 from coterie.actors.process.codec import MAX_BYTES, Unreadable, decoder, encode, encoder
 from coterie.actors.process.messages import CallHandler
 from coterie.actors.replication.publish_run import PublishRun, RunReply
 from coterie.actors.runtime import LATER, LightFuture
+from coterie.actors.state.messages import StateBatch, unknown_batch
 from coterie.transport.logs import Log
 from coterie.transport.stream import hang_up, limit_sends, send_all
 
@@ -157,10 +159,10 @@ class Connection:
         try:  # a value that can't be encoded must raise here
             item = encode(_request(number, message, self.has_classes))
         except (TypeError, ValueError, OverflowError) as error:
-            answer.fail(InvalidRequest(f"{type(message).__name__}: a field has a wrong type or value: {error}"))
+            answer.fail(InvalidRequest(f"{shown_name(message)}: a field has a wrong type or value: {error}"))
             return
         if len(item) > self.max_item:
-            answer.fail(PayloadTooLarge(f"{type(message).__name__} has {len(item)} bytes, and the limit is {self.max_item}; split it"))
+            answer.fail(PayloadTooLarge(f"{shown_name(message)} has {len(item)} bytes, and the limit is {self.max_item}; split it"))
             return
         self._asked[number] = message, answer
         # Until `_reported`, the reader reports this request, after the earlier ones.
@@ -373,7 +375,7 @@ class Connection:
         elif kind not in (_REPLY, _FAILED, _PUBLISHED, _DELIVERED):
             raise ValueError(f"a message of the unknown kind {kind!r}")
         elif (asked := self._asked.pop(number, None)) is not None:
-            _resolve(asked[1], kind, *content)
+            _resolve(asked[0], asked[1], kind, *content)
 
     def _run_published(self, numbers: Sequence[int], topic: str, first_seq: int, index: int) -> None:
         for seq, number in enumerate(numbers, first_seq):
@@ -461,12 +463,14 @@ def _request(number: int, message: Any, has_classes: bool) -> list[Any]:
     return [_ASK, number, message]
 
 
-def _resolve(answer: LightFuture, kind: int, *content: Any) -> None:
+def _resolve(request: object, answer: LightFuture, kind: int, *content: Any) -> None:
     """Resolve the future of a request with the answer of the other side."""
     if kind == _PUBLISHED:
         answer.set(Published(*content))
     elif kind == _DELIVERED:
         answer.set(Delivered(*content))
+    elif kind == _FAILED and isinstance(request, StateBatch) and type(content[0]).__name__ == Unreadable.__name__:
+        answer.fail(unknown_batch(request))  # the node's own text names the class, which means nothing to users
     elif kind == _FAILED or isinstance(content[0], Unreadable):
         answer.fail(*content)
     else:
@@ -604,7 +608,7 @@ class DirectConnection:
             if self.closed:
                 self.close()
         if item is not None:
-            _resolve(answer, item[0], *item[2:])
+            _resolve(message, answer, item[0], *item[2:])
         return True
 
     def _send(self, frame: bytes, timeout: float) -> bool:

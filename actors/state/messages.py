@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import attrs
 
-from coterie.actors.errors import CoterieError, PayloadTooLarge
+from coterie.actors.errors import CoterieError, PayloadTooLarge, VersionMismatch
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Apply, Consistency, Read, Request
@@ -47,6 +47,8 @@ class StateCommand(Apply):
         continues: Accepted work needs it, so it may use half of `disk_reserve`. Nodes before 0.5.0 ignore this field.
         frees: It asks for a turn, or is a checkpoint that frees space. It may use all of the reserve. Nodes before 0.7.0 ignore this field.
     """
+
+    shown_as: ClassVar[str] = "change of the shared state"
 
     moves: bool = False
     continues: bool = False
@@ -154,6 +156,14 @@ def check_size(message: StateCommand, size: int) -> None:
         raise PayloadTooLarge(f"the request has {size} bytes, and the limit is {most}; store less")
 
 
+def unknown_batch(batch: StateBatch) -> VersionMismatch:
+    """Return the error for a batch whose class the node doesn't know."""
+    row = FORMATS[next((form for form, kind in _BATCHES.items() if kind is type(batch)), FORMAT_5)]
+    return VersionMismatch(
+        f"the node runs a version of coterie without {row.features}; nothing was changed: upgrade it to {row.release} or later"
+    )
+
+
 def format_of(data: bytes) -> int:
     """Return the format of the log that an encoded command needs, at least 5."""
     version = data[3:4] if data[:1] == b"\xdc" else data[1:2]  # an array of 16 values has a longer head
@@ -186,6 +196,8 @@ class StateRead(Read):
 
     See `queries` for `op` and `data`, and `Read` for `consistency`.
     """
+
+    shown_as: ClassVar[str] = "read of the shared state"
 
     consistency: Consistency | None = "linearizable"
 

@@ -35,6 +35,7 @@ from coterie.actors.messages import (
     PublishMany,
     Request,
 )
+from coterie.actors.messages.requests import shown_name
 from coterie.actors.process.connection import MESSAGE_BYTES, Connection, DirectConnection, Unanswered
 from coterie.actors.process.messages import (
     CloseWatch,
@@ -216,11 +217,11 @@ class Requests:
         return lost
 
     def _stopped(self, message: object) -> pykka.ActorDeadError:
-        return pykka.ActorDeadError(f"the node {self._owner.node} was stopped before it got the {type(_untraced(message)).__name__}")
+        return pykka.ActorDeadError(f"the node {self._owner.node} was stopped before it got the {shown_name(_untraced(message))}")
 
     def unknown_outcome(self, message: object) -> CoterieError:
         return Indeterminate(
-            f"{type(_untraced(message)).__name__}: {self._wording.ended} before it answered; the request may have taken effect"
+            f"{shown_name(_untraced(message))}: {self._wording.ended} before it answered; the request may have taken effect"
         )
 
     def _repeated(self, message: object, attempt: LightFuture, answer: LightFuture) -> None:
@@ -327,7 +328,7 @@ class Requests:
             kind = Indeterminate if request.sent else NoQuorum
             outcome = "it may have taken effect" if request.sent else "it was not carried out"
             request.answer.fail(
-                kind(f"{type(_untraced(request.message)).__name__}: {self._wording.absent}: {outcome}; {failure or 'it is starting'}")
+                kind(f"{shown_name(_untraced(request.message))}: {self._wording.absent}: {outcome}; {failure or 'it is starting'}")
             )
 
     def expire_sent(self, connection: Connection) -> None:
@@ -383,7 +384,7 @@ def _memory(message: object) -> int:
 
 def _too_many(message: object, node: str) -> Overloaded:
     return Overloaded(
-        f"{type(_untraced(message)).__name__} was not carried out: {MAX_UNSENT >> 20} MiB of requests already wait for the node {node}. "
+        f"{shown_name(_untraced(message))} was not carried out: {MAX_UNSENT >> 20} MiB of requests already wait for the node {node}. "
         "Send fewer requests at once, and check the node with `coterie status`",
         reason="queue_full",
     )
@@ -410,4 +411,4 @@ def _repeatable(message: object) -> bool:
 
 
 def no_answer(message: object, timeout: float) -> DeadlineExceeded:
-    return DeadlineExceeded(f"{type(_untraced(message)).__name__}: no answer within {timeout:g} s; it may still take effect")
+    return DeadlineExceeded(f"{shown_name(_untraced(message))}: no answer within {timeout:g} s; it may still take effect")

@@ -14,10 +14,13 @@ import pytest
 from coterie import PayloadTooLarge, Read, Status
 from coterie.actors.cache.messages import CacheChange, CacheRead
 from coterie.actors.errors import CoterieError, VersionMismatch
+from coterie.actors.process import codec
 from coterie.actors.process import connection as module
 from coterie.actors.process.codec import encode
 from coterie.actors.process.connection import HEAD, Connection, DirectConnection
 from coterie.actors.runtime import LATER, LightFuture
+from coterie.actors.state import messages as state
+from coterie.actors.state.actors.commands import FireTimers
 
 
 @pytest.fixture
@@ -170,3 +173,28 @@ def test_a_request_after_the_end_is_reported_after_the_earlier_ones() -> None:
     connection.wait_closed(60)
     connection.ask(Read("third"), LightFuture())
     assert reported == ["first", "second", "third"]
+
+
+@pytest.mark.parametrize("is_direct", [False, True])
+def test_an_older_node_is_blamed_for_the_features_that_it_lacks(
+    connect: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, is_direct: bool
+) -> None:
+    monkeypatch.delitem(codec._CLASSES, "BatchOfFormat10")
+    _, other = connect()
+    answer = LightFuture()
+    if is_direct:
+        direct = DirectConnection(other, lambda *_: None, False)
+        assert direct.ask(state.request(FireTimers()), answer, 60.0)
+        direct.close()
+    else:
+        connect(end=other)[0].ask(state.request(FireTimers()), answer)
+    with pytest.raises(VersionMismatch, match=r"^the node runs a version of coterie without the methods of actors.*to 0\.7\.0 or later$"):
+        answer.get(timeout=60)
+
+
+def test_an_error_does_not_name_the_class_of_a_batch(connect: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "MAX_ITEM", 10)
+    client, other = connect()
+    connect(end=other)
+    with pytest.raises(PayloadTooLarge, match=r"^change of the shared state has \d+ bytes"):
+        ask(client, state.request(FireTimers()))
