@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from coterie.actors.errors import AlreadyApplied, DeadlineExceeded, HandlerFailed, Indeterminate
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
-from coterie.actors.service.actors.turns.turn import DEATHS
+from coterie.actors.service.actors.turns.verdicts import DEATHS
 from coterie.actors.state.actors.commands import ChangeKey, Checkpoint, KeyCommits, Message, Tick
 from coterie.actors.state.commands import decode
 from coterie.actors.state.state import SharedState

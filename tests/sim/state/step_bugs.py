@@ -74,8 +74,12 @@ def refunded_ask_runs_again() -> Patch:
 
 def replaced_timer_drops_its_call() -> Patch:
     """A timer's message is dropped after half of its payments."""
-    original = Turn._is_void
-    return Turn, "_is_void", lambda self, message: original(self, message) or (not message.topic and self._timers.has_replaced(message))
+    original = Turn._needs_no_call
+
+    def needs_no_call(self: Turn, message: Any) -> bool:
+        return original(self, message) or (not message.topic and self._timers.has_replaced(message))
+
+    return Turn, "_needs_no_call", needs_no_call
 
 
 def outcomes_come_in_any_order() -> Patch:

@@ -19,7 +19,7 @@ from pykka.messages import _ActorStop
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.host_process import green
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.turns.asks import Asked
+from coterie.actors.service.actors.turns.asks import Beginning, StepResult
 from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change
 from coterie.actors.state.actors.commands import Output, TimerChange
 
@@ -45,12 +45,19 @@ class TimerClock(Protocol):
         """Convert a timer from the application's clock to the node's. Only tests differ."""
 
 
+class WaitControls(NamedTuple):
+    """Reaches the turn that has begun a wait. Any thread may call these."""
+
+    give_up: Callable[[BaseException], object]  # ends the wait with this error, unless it has ended
+    end_step: Callable[[StepResult, Output | None], object]  # see `Waits.end_step`
+
+
 class Keeper(Protocol):
     """The part of a `Performer` that keeps the outcomes of a call."""
 
     @property
     def clock(self) -> TimerClock: ...
-    def begin_wait(self, call: ActorCall, asked: Asked) -> None: ...
+    def begin_wait(self, call: ActorCall, wait: Beginning) -> WaitControls: ...
     def identify(self) -> str: ...
     def prepare_broadcast(self, name: str, data: bytes, message: object) -> Callable[[], object]: ...
     def time_of_call(self) -> int: ...

@@ -308,13 +308,13 @@ class InnerAddress(_InnerAddress[M_contra, R_co]):
             DeadlineExceeded: The `timeout` has passed. The callee may still handle the message.
         """
         asked, seconds, decode = self._encode(args, kwargs)
-        self._node._keeper.begin_wait(self._node._asking_call(), asked)
+        controls = self._node._keeper.begin_wait(self._node._asking_call(), asked)
         try:
             with contextlib.suppress(pykka.Timeout):
                 return decode(asked.reply.get(timeout=seconds))
         finally:
             if not asked.reply.done:
-                asked.give_up(self._late())
+                controls.give_up(self._late())
         return decode(asked.reply.get())
 
 
@@ -336,8 +336,8 @@ class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
         call = self._node._asking_call()
         await call.after_lead()
         arrival = asked.arrival()
-        self._node._keeper.begin_wait(call, asked)
-        timer = None if seconds is None else asyncio.get_running_loop().call_later(seconds, asked.give_up, self._late())
+        controls = self._node._keeper.begin_wait(call, asked)
+        timer = None if seconds is None else asyncio.get_running_loop().call_later(seconds, controls.give_up, self._late())
         try:
             await arrival()
             if asked.reply.error is not None:
@@ -347,4 +347,4 @@ class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
             if timer is not None:
                 timer.cancel()
             if not asked.reply.done:
-                asked.give_up(self._late())
+                controls.give_up(self._late())

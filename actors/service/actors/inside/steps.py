@@ -1,6 +1,7 @@
 """Runs a step: a function whose result stays with the current message.
 
 Its beginning is stored first, with all earlier effects. So whatever the function was given is the same if the message runs again.
+If an earlier attempt has stored a result, the step returns that, and the function is not called. `Waits._begin` decides this.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Executor, Future
 from contextvars import copy_context
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from opentelemetry.trace import SpanKind
@@ -22,11 +24,11 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.encoding.failures import unstorable
 from coterie.actors.service.actors.encoding.methods import never_awaited
 from coterie.actors.service.actors.encoding.replies import results_of, warn_of_unknown_fields
-from coterie.actors.service.actors.inside.call import ActorCall, InsideStep, Keeper
-from coterie.actors.service.actors.turns.asks import RUN, Asked
+from coterie.actors.service.actors.inside.call import ActorCall, InsideStep, Keeper, WaitControls
+from coterie.actors.service.actors.turns.asks import RUN, StepResult, StepStart
 from coterie.actors.service.calls.actor_call import CURRENT_CALL
 from coterie.actors.service.calls.wrappers import layers
-from coterie.actors.state.actors.commands import Ask, Mail, Output
+from coterie.actors.state.actors.commands import Output
 from coterie.actors.tracing import TRACING, current_context
 
 if TYPE_CHECKING:
@@ -67,12 +69,12 @@ class StepRun:
         self._name = check_name("the name of a step", name)
         self._function = function
         self._results = results_of(function, hint, name)
-        self._begun = Asked(Ask(b"", "", 0, b"", "", Mail(b"")), step=name)
-        self._stored = Asked(self._begun.ask, step=name)
+        self._begun = StepStart(name)
+        self._stored = StepResult(self._begun)
         self._ended: LightFuture[None] = LightFuture()
 
     def run(self) -> Any:
-        self._keeper.begin_wait(self._call, self._begun)
+        controls = self._keeper.begin_wait(self._call, self._begun)
         try:
             if (outcome := self._begun.reply.get()) is not RUN:
                 return self._decode(outcome)
@@ -81,9 +83,9 @@ class StepRun:
             if inspect.iscoroutine(result):
                 result.close()
                 raise InvalidRequest(never_awaited(self._call.actor_class, f"the step {self._name!r}"))
-            self._store(result)
+            self._store(controls, result)
         except BaseException as error:
-            self._fail(error)
+            self._fail(controls, error)
             raise
         return self._decode(self._stored.reply.get())
 
@@ -93,7 +95,7 @@ class StepRun:
         await self._call.after_lead()
         begun = self._begun.arrival()
         stored = self._stored.arrival()
-        self._keeper.begin_wait(self._call, self._begun)
+        controls = self._keeper.begin_wait(self._call, self._begun)
         self._call.steps.append(self._ended)
         thread = None
         try:
@@ -110,12 +112,12 @@ class StepRun:
                     thread = None
                 if isinstance(result, Awaitable):
                     result = await result
-            self._store(result)
+            self._store(controls, result)
         except BaseException as error:
             if thread is not None and isinstance(error, asyncio.CancelledError):  # nothing stops a thread, so its result still counts
-                thread.add_done_callback(self._thread_ended)
+                thread.add_done_callback(partial(self._thread_ended, controls))
             else:
-                self._fail(error)
+                self._fail(controls, error)
             raise
         await stored()
         return self._decode(self._stored.reply.get())
@@ -124,11 +126,11 @@ class StepRun:
         with FreshConnections(last=True):
             return self._function()
 
-    def _thread_ended(self, thread: asyncio.Future[object]) -> None:
+    def _thread_ended(self, controls: WaitControls, thread: asyncio.Future[object]) -> None:
         try:
-            self._store(thread.result())
+            self._store(controls, thread.result())
         except BaseException as error:  # noqa: BLE001 - nobody waits for this step
-            self._fail(error)
+            self._fail(controls, error)
 
     @contextlib.contextmanager
     def _inside(self) -> Iterator[None]:
@@ -146,19 +148,18 @@ class StepRun:
             TRACING.start(f"step {self._name}", SpanKind.INTERNAL, [parent] if parent else [], {"coterie.step": self._name})
         )
 
-    def _store(self, result: object) -> None:
+    def _store(self, controls: WaitControls, result: object) -> None:
         try:
             output = Output("reply", "", *self._results.encode_reply(result))
         except (InvalidRequest, PayloadTooLarge) as error:
             remedy = "" if isinstance(error, PayloadTooLarge) else "; self.node.step_as can give the type too"
             raise unstorable(type(error)(f"the step {self._name!r} has run, but its result can't be stored: {error}{remedy}")) from None
-        self._stored.ask = self._begun.ask
         self._stored.reply.on_done(lambda: self._ended.set(None))
-        self._begun.end_step(self._stored, output)
+        controls.end_step(self._stored, output)
 
-    def _fail(self, error: BaseException) -> None:
-        self._begun.give_up(error)
-        self._begun.end_step(self._begun, None)
+    def _fail(self, controls: WaitControls, error: BaseException) -> None:
+        controls.give_up(error)
+        controls.end_step(self._stored, None)
         if not self._ended.done:
             self._ended.set(None)
 

@@ -22,12 +22,12 @@ from coterie.actors.messages import DeadLetter
 from coterie.actors.service.actors.encoding.failures import is_answer
 from coterie.actors.service.actors.encoding.methods import MethodCall
 from coterie.actors.service.actors.encoding.outputs import Enqueued, Sent, Tell, letters_of, outputs_of
-from coterie.actors.service.actors.inside.call import ActorCall
+from coterie.actors.service.actors.inside.call import ActorCall, WaitControls
 from coterie.actors.service.actors.running.failure_log import FAILURE_LOGS, Failure, Place
 from coterie.actors.service.actors.running.hooks import INTEGRATIONS, NO_HOOKS, ActorRun, django_hook
 from coterie.actors.service.actors.running.instance import Instance, Work
 from coterie.actors.service.actors.running.tenure import LOG, Tenure
-from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Abandoned, Aborted, Asked
+from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Abandoned, Aborted, Beginning
 from coterie.actors.service.actors.turns.turn import Effects, Turn
 from coterie.actors.state.actors.calls import FAILED, FAILED_AGAIN, REFUSED, SUCCEEDED
 from coterie.actors.state.actors.commands import MAILBOX, Identity, Message, Output, label_in, seq_of
@@ -80,16 +80,15 @@ class Performer:
             self._tenure.change(self._turn.note, describe(error))
             return letters_of(sent, error, self._name, self._tenure.engine.link.node, self._tenure.rules)
 
-    def begin_wait(self, call: ActorCall, asked: Asked) -> None:
+    def begin_wait(self, call: ActorCall, wait: Beginning) -> WaitControls:
         """Begin an ask or a step."""
         tenure = self._tenure
         with tenure.mutex:
-            call.check_open("a step" if asked.step else "an actor's ask")  # under the mutex, so the turn is still at this call
+            call.check_open(wait.description)  # under the mutex, so the turn is still at this call
             assert self._instance is not None
-            asked.give_up = partial(tenure.change, self._turn.stop_waiting, asked)
-            if asked.step:
-                asked.end_step = partial(tenure.change, self._turn.end_step, asked)
-            tenure.change(self._turn.ask, asked, call.has_message, self._instance.take_generated())
+            turn = self._turn  # a key's instance may have another one by the time that a step ends
+            tenure.change(turn.ask, wait, call.has_message, self._instance.take_generated())
+        return WaitControls(partial(tenure.change, turn.stop_waiting, wait), partial(tenure.change, turn.end_step))
 
     def prepare_broadcast(self, name: str, data: bytes, message: object) -> Callable[[], object]:
         return self._tenure.engine.prepare_broadcast(name, data)
@@ -136,7 +135,7 @@ class Performer:
         is_cancelled = self._task is not None and self._task.cancelling()
         if self._turn.lost or (is_cancelled and self._tenure.engine.loop.coroutines().is_closing()):
             raise Aborted
-        if self._turn.is_call_void:
+        if self._turn.must_drop_call:
             raise Abandoned("its process is stopping")
 
     def _handle_stored(self, instance: Instance, message: Message) -> None:

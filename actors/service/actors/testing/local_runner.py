@@ -26,15 +26,15 @@ from coterie.actors.runtime.futures import succeeded
 from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.encoding.failures import reply_for
 from coterie.actors.service.actors.encoding.outputs import Sent, outputs_of
-from coterie.actors.service.actors.inside.call import ActorCall
+from coterie.actors.service.actors.inside.call import ActorCall, WaitControls
 from coterie.actors.service.actors.running.instance import Instance, Work
 from coterie.actors.service.actors.testing.local_node import NAME, RULES, LocalNode, without_margin
-from coterie.actors.service.actors.turns.asks import Answers, Asked
+from coterie.actors.service.actors.turns.asks import Answers, Asked, Beginning, StepResult
 from coterie.actors.service.actors.turns.commits import BATCH_TIME
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.service.actors.turns.named_turn import NamedTurn
+from coterie.actors.service.actors.turns.replay_order import ORDER_WAIT
 from coterie.actors.service.actors.turns.turn import CallPhase, Effects, Surroundings, Turn
-from coterie.actors.service.actors.turns.waits import ORDER_WAIT
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import MAILBOX, Identity, Message, Output, decode_actor
@@ -107,15 +107,17 @@ class LocalRunner:
             self._task = None
             self._plan_wake()
 
-    def begin_wait(self, call: ActorCall, asked: Asked) -> None:
-        if not asked.step:
-            self._prepare_ask(asked)
+    def begin_wait(self, call: ActorCall, wait: Beginning) -> WaitControls:
+        if isinstance(wait, Asked):
+            self._prepare_ask(wait)
         turn = self.turn  # before the check, so that it is the turn of this call
-        call.check_open("a step" if asked.step else "an actor's ask")
+        call.check_open(wait.description)
         assert turn is not None
-        asked.give_up = partial(self._soon, self._change, turn.stop_waiting, asked)
-        asked.end_step = partial(self._soon, self._change, self._end_step, turn, call, asked)
-        self._soon(self._change, self._begin_wait, turn, call, asked)
+        self._soon(self._change, self._begin_wait, turn, call, wait)
+        return WaitControls(
+            give_up=partial(self._soon, self._change, turn.stop_waiting, wait),
+            end_step=partial(self._soon, self._change, self._end_step, turn, call),
+        )
 
     def _prepare_ask(self, asked: Asked) -> None:
         raise InvalidRequest(f"a LocalActor is alone, so it can't ask the actor {asked.ask.actor!r}; test both in one LocalActors")
@@ -170,26 +172,26 @@ class LocalRunner:
     def _is_calling(self) -> bool:
         return self.turn is not None and self.turn.call is not CallPhase.IDLE
 
-    def _begin_wait(self, turn: Turn, call: ActorCall, asked: Asked) -> None:
+    def _begin_wait(self, turn: Turn, call: ActorCall, wait: Beginning) -> None:
         try:
-            call.check_open("a step" if asked.step else "an actor's ask")
+            call.check_open(wait.description)
             assert self.instance is not None
             if self.must_repeat:
                 self._lose(turn)
             generated = self.instance.take_generated()
             self.stored = generated or self.stored
             self._node.entry += 1
-            turn.ask(asked, call.has_message, generated)
+            turn.ask(wait, call.has_message, generated)
         except CoterieError as error:
-            asked.resolve(error)
+            wait.resolve(error)
 
-    def _end_step(self, turn: Turn, call: ActorCall, begun: Asked, asked: Asked, result: Output | None) -> None:
-        turn.end_step(begun, asked, result)
-        if asked.answered is not None and result is not None:  # the turn has accepted it
-            self._completed(call, asked)
+    def _end_step(self, turn: Turn, call: ActorCall, wait: StepResult, result: Output | None) -> None:
+        turn.end_step(wait, result)
+        if wait.is_open:  # the turn has accepted it
+            self._completed(call, wait.start)
 
-    def _completed(self, call: ActorCall, asked: Asked) -> None:
-        if call.has_message and self._is_calling and self._node.repeats.is_point(asked):
+    def _completed(self, call: ActorCall, wait: Beginning) -> None:
+        if call.has_message and self._is_calling and self._node.repeats.is_point(wait):
             self.must_repeat = True
 
     def _lose(self, turn: Turn) -> None:

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.service.actors.turns.asks import Asked
+from coterie.actors.service.actors.turns.asks import Beginning, StepStart
 from coterie.actors.state.actors.commands import method_in
 
 Point = str | int | Callable[..., object]
@@ -53,10 +53,13 @@ class Repeats:
         if self.faults:
             raise AssertionError(f"{self.faults[0]}. The arguments of an ask must stay the same too")
 
-    def is_point(self, asked: Asked) -> bool:
+    def is_point(self, wait: Beginning) -> bool:
         """Note a completed ask or step. Returns whether its message must run again."""
         if self._point is None or self._is_reached:
             return False
-        self._seen.append(f"the step {asked.step!r}" if asked.step else f"an ask of {method_in(asked.ask.mail.headers) or 'on_receive'}")
+        if isinstance(wait, StepStart):
+            self._seen.append(f"the step {wait.name!r}")
+        else:
+            self._seen.append(f"an ask of {method_in(wait.ask.mail.headers) or 'on_receive'}")
         self._is_reached = self._point in (self._seen[-1], len(self._seen))
         return self._is_reached

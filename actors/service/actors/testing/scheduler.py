@@ -25,7 +25,7 @@ from coterie.actors.service.actors.running.instance import Instance, Work
 from coterie.actors.service.actors.testing.local_node import LocalNode, without_margin
 from coterie.actors.service.actors.testing.local_runner import LocalRunner, awaited
 from coterie.actors.service.actors.testing.waiting import note_actor
-from coterie.actors.service.actors.turns.asks import Asked
+from coterie.actors.service.actors.turns.asks import Asked, Beginning
 from coterie.actors.service.actors.turns.named_turn import NamedTurn
 from coterie.actors.service.actors.turns.turn import CallPhase, Effects, Turn
 from coterie.actors.state.actors.asks import Party
@@ -246,11 +246,11 @@ class _ScheduledRunner(LocalRunner):
     def _prepare_ask(self, asked: Asked) -> None:
         asked.ask = asked.ask._replace(mail=without_margin(asked.ask.mail))
 
-    def _begin_wait(self, turn: Turn, call: ActorCall, asked: Asked) -> None:
-        super()._begin_wait(turn, call, asked)
-        if not asked.step and not asked.reply.done:
-            asked.reply.on_done(partial(self._completed, call, asked))
-            self._unsent.append(asked)
+    def _begin_wait(self, turn: Turn, call: ActorCall, wait: Beginning) -> None:
+        super()._begin_wait(turn, call, wait)
+        if isinstance(wait, Asked) and not wait.reply.done:
+            wait.reply.on_done(partial(self._completed, call, wait))
+            self._unsent.append(wait)
 
     def flush(self) -> None:
         super().flush()

@@ -1,14 +1,13 @@
-"""An ask or a step of a call, and the reads that bring the answers. Pure code."""
+"""The asks and steps for which a call waits, and the reads that bring their outcomes. Pure code."""
 
 from __future__ import annotations
 
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable
+from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Final
-
-import attrs
+from typing import TYPE_CHECKING, Final, Protocol
 
 from coterie.actors.errors import AlreadyApplied, Deadlock, InvalidRequest
 from coterie.actors.runtime import LightFuture
@@ -22,10 +21,13 @@ from coterie.actors.state.actors.commands import (
     NO_OUTCOME,
     REFUSED,
     Ask,
+    Identity,
+    Mail,
     Output,
     Step,
     decode_outcomes,
     label_in,
+    size_of,
 )
 from coterie.actors.state.messages import StateRead
 from coterie.proto.packing import pack
@@ -36,6 +38,7 @@ if TYPE_CHECKING:
 READ_WAIT: Final = 5.0  # seconds that a read waits in the node
 RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster could not answer
 RUN: Final = Output("ask", "", b"")  # the outcome of a step's beginning, if the step has no result yet
+_STEP_BYTES: Final = size_of(Mail(b""))  # towards limits, a step counts like an empty message
 
 
 class Aborted(BaseException):
@@ -46,34 +49,67 @@ class Abandoned(Aborted):
     """Ends a call that waits, because its turn is over or its process is stopping."""
 
 
-@attrs.define(eq=False)
-class Asked:
-    """An ask for which a call waits, or the beginning or the result of a step.
+class WaitPhase(Enum):
+    """Where a wait stands. It may skip phases, and never returns to an earlier one."""
+
+    NEW = auto()  # no turn has accepted it. One that a turn refuses gets an error, and stays NEW
+    UNMATCHED = auto()  # an ask without an id, so nothing is sent. Other tasks may yet use the stored asks of its method
+    PENDING = auto()  # it has an id, and lacks its outcome
+    EARLY = auto()  # it has its outcome, but the call must first get other ones. Only coroutines have this phase
+    HELD = auto()  # its outcome is due, but the call may need a slot or an admission to continue. No timeout replaces that outcome
+    ENDED = auto()  # the call has its outcome, or an error
+
+
+_OPEN: Final = (WaitPhase.UNMATCHED, WaitPhase.PENDING, WaitPhase.EARLY)
+
+
+class WaitOwner(Protocol):
+    """The part of `Waits` to which its waits report."""
+
+    def answered(self, wait: Wait, outcome: Output) -> None: ...
+    def has_woken(self, wait: Wait) -> None: ...
+
+
+class Wait:
+    """One wait of a call: an `Asked`, a `StepStart` or a `StepResult`.
 
     Attributes:
-        step: The name of a step, whose `ask` has only an id and a place. "": it is an ask.
-        meaning: Recognizes the arguments of an ask after a deploy.
+        outcome: It has one from the phase EARLY on.
         blocks: False if the call is a coroutine.
-        reply: Gets the callee's `Output`, or the error to raise.
-        give_up: Ends the wait with this error, unless it has ended. Any thread may call it.
-        end_step: Calls `Waits.end_step`, likewise.
-        woken, seen: A coroutine awaits the first, and then calls the second.
-        answered: Takes the cluster's answer. None once the call needs none.
+        reply: Gives the call the `Output`, or the error to raise.
+        woken: A coroutine awaits this in place of `reply`.
     """
 
-    ask: Ask
-    step: str = ""
-    meaning: bytes = b""
-    blocks: bool = attrs.field(default=True, kw_only=True)
-    reply: LightFuture[Output] = attrs.field(factory=LightFuture)
-    give_up: Callable[[BaseException], object] = lambda error: None
-    end_step: Callable[[Asked, Output | None], object] = lambda asked, result: None
-    woken: asyncio.Future[None] | None = None
-    seen: Callable[[], object] = lambda: None
-    answered: Callable[[Output], object] | None = None
+    def __init__(self) -> None:
+        self.phase = WaitPhase.NEW
+        self.outcome: Output | BaseException | None = None
+        self.blocks = True
+        self.reply: LightFuture[Output] = LightFuture()
+        self.woken: asyncio.Future[None] | None = None
+        self._owner: WaitOwner | None = None
 
-    def as_step(self) -> Step:
-        return Step(self.ask.id, self.ask.topic, self.ask.seq, self.step)
+    @property
+    def id(self) -> bytes:
+        """The same in each attempt at its message. Empty until `Replay` identifies it."""
+        raise NotImplementedError
+
+    @property
+    def size(self) -> int:
+        """The bytes that it counts towards limits while it is open."""
+        return _STEP_BYTES
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it is UNMATCHED, PENDING or EARLY."""
+        return self.phase in _OPEN
+
+    def join(self, owner: WaitOwner) -> None:
+        self._owner = owner
+
+    def answer(self, outcome: Output) -> None:
+        """Take the cluster's answer, unless the call no longer needs one."""
+        if self._owner is not None and self.is_open:
+            self._owner.answered(self, outcome)
 
     def arrival(self) -> Callable[[], Awaitable[None]]:
         """Return how a coroutine waits. Call it first, so that tasks wake in order."""
@@ -86,52 +122,117 @@ class Asked:
 
     async def _wait(self, woken: Awaitable[None]) -> None:
         await woken
-        self.seen()
+        if self._owner is not None:
+            self._owner.has_woken(self)
+
+    def resolve(self, outcome: Output | BaseException) -> None:
+        """Let the call continue with an outcome, or raise an error in it."""
+        self.reply.fail(outcome) if isinstance(outcome, BaseException) else self.reply.set(outcome)
+
+
+class Asked(Wait):
+    """The wait for the reply of another actor.
+
+    Args:
+        meaning: Recognizes the arguments of the ask after a deploy.
+    """
+
+    description: Final = "an actor's ask"
+
+    def __init__(self, ask: Ask, meaning: bytes = b"") -> None:
+        super().__init__()
+        self.ask = ask
+        self.meaning = meaning
+
+    @property
+    def id(self) -> bytes:
+        return self.ask.id
+
+    @property
+    def size(self) -> int:
+        return size_of(self.ask.mail)
+
+    def belong_to(self, message: Identity) -> None:
+        self.ask = self.ask._replace(topic=message.topic, seq=message.seq)
 
     def resolve(self, outcome: Output | BaseException) -> None:
         if isinstance(outcome, Output) and outcome.kind == "error":
             outcome = _error_for(self.ask, outcome)
-        self.reply.fail(outcome) if isinstance(outcome, BaseException) else self.reply.set(outcome)
+        super().resolve(outcome)
+
+
+class StepStart(Wait):
+    """The first wait of a step. Its outcome is `RUN`, or an earlier attempt's result."""
+
+    description: Final = "a step"
+
+    def __init__(self, name: str) -> None:
+        super().__init__()
+        self.name = name
+        self.step = Step(b"", "", 0, name)  # its turn fills in the id and the message
+
+    @property
+    def id(self) -> bytes:
+        return self.step.id
+
+    def belong_to(self, message: Identity) -> None:
+        self.step = self.step._replace(topic=message.topic, seq=message.seq)
+
+
+class StepResult(Wait):
+    """The second wait of a step that has run. It lasts until the result is stored."""
+
+    def __init__(self, start: StepStart) -> None:
+        super().__init__()
+        self.start = start
+
+    @property
+    def id(self) -> bytes:
+        return self.start.id
+
+
+Beginning = Asked | StepStart  # the waits that add an entry to a journal
 
 
 class Answers:
-    """Reads the answers to the stored asks of one actor. Call `flush` at `wake_at`."""
+    """Reads the outcomes of one actor's stored asks and steps. Call `flush` at `wake_at`."""
 
     def __init__(self, actor: str, ports: HolderPorts) -> None:
         self._actor = actor
         self._ports = ports
-        self._new: list[tuple[str, Asked]] = []  # with the key of the caller
-        self._failed: deque[tuple[float, list[tuple[str, Asked]]]] = deque()  # to repeat at these times
+        self._new: list[tuple[str, Beginning]] = []  # with the key of the caller
+        self._failed: deque[tuple[float, list[tuple[str, Beginning]]]] = deque()  # to repeat at these times
 
     @property
     def wake_at(self) -> float:
         return -math.inf if self._new else self._failed[0][0] if self._failed else math.inf
 
-    def expect(self, key: str, asked: Asked) -> None:
-        self._new.append((key, asked))
+    def expect(self, key: str, wait: Beginning) -> None:
+        self._new.append((key, wait))
 
     def flush(self) -> None:
         while self._failed and self._failed[0][0] <= self._ports.now():
             self._new += self._failed.popleft()[1]
         if not self._new:
             return
-        new = [each for each in self._new if each[1].answered is not None]
+        new = [(key, wait) for key, wait in self._new if wait.is_open]
         self._new = []
         for start in range(0, len(new), MAX_MAIL):
             part = new[start : start + MAX_MAIL]
-            query = pack((self._actor, [(key, asked.ask.id, asked.ask.digest) for key, asked in part], READ_WAIT))
+            wanted = [(key, wait.id, wait.ask.digest if isinstance(wait, Asked) else b"") for key, wait in part]
+            query = pack((self._actor, wanted, READ_WAIT))
             self._ports.when_done(self._ports.ask(StateRead("answers", query, 2 * READ_WAIT, "local")), partial(self._read, part))
 
-    def _read(self, part: list[tuple[str, Asked]], read: LightFuture) -> None:
+    def _read(self, part: list[tuple[str, Beginning]], read: LightFuture) -> None:
         if read.error is not None:
             self._failed.append((self._ports.now() + RETRY_PAUSE, part))
             return
         answers = decode_outcomes(read.get())
-        for key, asked in part:
-            if (answer := answers.get(asked.ask.id)) is None:
-                self.expect(key, asked)
-            elif asked.answered is not None:
-                asked.answered(answer)
+        for key, wait in part:
+            if (answer := answers.get(wait.id)) is None:
+                self.expect(key, wait)
+            else:
+                wait.answer(answer)
 
 
 def _error_for(ask: Ask, answer: Output) -> BaseException:

@@ -14,7 +14,7 @@ import msgspec
 
 from coterie.actors.errors import DiskFull, describe
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Asked
+from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Asked, Beginning, StepStart
 from coterie.actors.service.actors.turns.changed_timers import Revision
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import Ask, Checkpoint, KeyCommits, Notes, Output, TimerChange
@@ -39,7 +39,7 @@ class Batch(msgspec.Struct, eq=False):
     replies: dict[int, Output] = {}  # by the number of their message
     outputs: list[Output] = []
     withdrawn: list[bytes] = []  # the ids of asks for which nobody waits any longer
-    asks: list[Asked] = []  # and the steps that begin
+    begun: list[Beginning] = []  # the asks and steps that it begins
     noted: Notes | None = None
     size: int = 0  # bytes of all but the state
     growth: int = 0  # bytes by which the state grows, less those of the messages that leave a mailbox
@@ -55,13 +55,16 @@ class Batch(msgspec.Struct, eq=False):
 
     def seal(self) -> tuple[Ask, ...]:
         """Complete the notes, and return the asks. Call it once, when the batch leaves."""
-        if not self.asks:
+        if not self.begun:
             return ()
-        # An ask that is stored after the end of its message would be sent a second time.
-        self.asks = [asked for asked in self.asks if asked.answered is not None]
-        self.notes().steps = [asked.as_step() for asked in self.asks if asked.step]
-        self.notes().meanings = {asked.ask.id: asked.meaning for asked in self.asks if not asked.step}
-        return tuple(asked.ask for asked in self.asks if not asked.step)
+        # A call can time out on an ask and end while the ask still waits in this batch. The end of a message frees its journal,
+        # by which the cluster recognizes the asks of earlier attempts. An ask that is stored after that would be sent a second
+        # time. So only the waits that are still open leave.
+        self.begun = [wait for wait in self.begun if wait.is_open]
+        asks = [wait for wait in self.begun if isinstance(wait, Asked)]
+        self.notes().steps = [wait.step for wait in self.begun if isinstance(wait, StepStart)]
+        self.notes().meanings = {asked.id: asked.meaning for asked in asks}
+        return tuple(asked.ask for asked in asks)
 
 
 class Committer:

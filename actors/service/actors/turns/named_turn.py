@@ -9,7 +9,7 @@ from typing import Final
 from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
 from coterie.actors.messages import Consistency, Request
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Answers, Asked
+from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Answers, Asked, Beginning
 from coterie.actors.service.actors.turns.commits import TIMEOUT, Batch, Committer
 from coterie.actors.service.actors.turns.turn import CallPhase, Surroundings, Turn, TurnPhase
 from coterie.actors.state.actors.commands import (
@@ -94,9 +94,10 @@ class NamedTurn(Turn):
         super().begin()
         self._running_since = self._ports.now()
 
-    def ask(self, asked: Asked, has_message: bool, state: bytes | None = None) -> None:
-        asked.ask = asked.ask._replace(starts=self._starting)
-        super().ask(asked, has_message, state)
+    def ask(self, wait: Beginning, has_message: bool, state: bytes | None = None) -> None:
+        if isinstance(wait, Asked):
+            wait.ask = wait.ask._replace(starts=self._starting)
+        super().ask(wait, has_message, state)
 
     def _waits_changed(self) -> None:
         self._running_since = self._ports.now()  # waiting for another actor is no hang
@@ -138,7 +139,7 @@ class NamedTurn(Turn):
 
     def _skip(self) -> None:
         while self._skips_before and self._messages:
-            if self._is_void(first := self._messages[0]):
+            if self._needs_no_call(first := self._messages[0]):
                 self._move_past()
                 continue
             if first.entry < self._skips_before:
@@ -146,9 +147,9 @@ class NamedTurn(Turn):
             self._skips_before = 0
         super()._skip()
 
-    def _is_void(self, message: Message) -> bool:
+    def _needs_no_call(self, message: Message) -> bool:
         if not message.topic:
-            return super()._is_void(message)
+            return super()._needs_no_call(message)
         headers = message.headers or {}
         is_for_another = REQUEUED in headers and headers.get(FOR_HANDLER) != self._name
         return message.data is None or is_for_another or self._predates_actor(message)
@@ -160,7 +161,7 @@ class NamedTurn(Turn):
         message = super()._move_past(reply)
         if not message.topic:
             self._last = message.seq
-        elif has_identity(message) and not self._is_void(message):  # the rules don't see the headers of records
+        elif has_identity(message) and not self._needs_no_call(message):  # the rules don't see the headers of records
             self.batch().notes().ended.append(Identity.of(message)[:2])
         if message.missed and not self._predates_actor(message):
             self.batch().missed += message.missed

@@ -5,12 +5,12 @@ A first attempt gives its asks the ids of version 0.7.0, so processes of both ve
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from itertools import count, takewhile
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.service.actors.turns.asks import Asked
+from coterie.actors.service.actors.turns.asks import Beginning, StepStart
 from coterie.actors.state.actors.commands import Recorded, id_is_used, key_in, label_in
 from coterie.actors.state.tables import text_key
 
@@ -26,14 +26,12 @@ class Replay:
     Attributes:
         stored: By id, as of the beginning of the attempt.
         unused: Those of them that the attempt has not asked for yet.
-        order: The ids of the stored outcomes that it has not got yet, in their first order.
     """
 
     def __init__(self, call: tuple[str, ...], journal: Sequence[Recorded] = ()) -> None:
         self._call = call
         self.stored = {each.id: each for each in journal}
         self.unused = dict(self.stored)
-        self.order = OrderedDict.fromkeys(each.id for each in sorted(journal, key=lambda each: each.order) if each.order)
         self._unanswered = [each.id for each in journal if each.callee and not each.size]
         self._by_kind: defaultdict[bytes, list[Recorded]] = defaultdict(list)
         for each in journal:
@@ -43,26 +41,34 @@ class Replay:
         self._counts: Counter[_Kind] = Counter()
         self._labels: dict[bytes, str] = {}  # the method of each id that comes from a `message_id`
 
-    def identify(self, asked: Asked) -> bool:
+    def identify(self, wait: Beginning) -> bool:
         """Give an ask or a step its id. Raises InvalidRequest.
 
         Returns:
             False if an ask has no match, while one for the same method of that callee is unused. Its arguments may have changed.
         """
-        ask = asked.ask
+        if isinstance(wait, StepStart):
+            # The id depends only on the message and the step's name, so each attempt finds the same entry of the journal. If the
+            # token, a counter or the arguments were a part of it, a takeover or a deploy would give a finished step a new id.
+            # The step would then miss its stored result, and run again.
+            wait.step = wait.step._replace(id=text_key(*self._call, "step", wait.name))
+            self.unused.pop(wait.id, None)
+            return True
+        ask = wait.ask
         kind = (ask.actor, key_in(ask.mail.headers), label_in(ask.mail.headers))
-        if asked.step:
-            asked.ask = ask._replace(id=text_key(*self._call, "step", asked.step))
-        elif ask.mail.ticket and ask.seq:
-            asked.ask = ask._replace(id=self._id_of_ticket(ask.mail.ticket, kind), digest=b"")
-        elif (match := self._match(kind, asked.meaning) or self._match(kind, ask.digest)) is not None:
-            asked.ask = ask._replace(id=match.id, digest=match.digest)
+        if ask.mail.ticket and ask.seq:
+            wait.ask = ask._replace(id=self._id_of_ticket(ask.mail.ticket, kind), digest=b"")
+        elif (match := self._match(kind, wait.meaning) or self._match(kind, ask.digest)) is not None:
+            wait.ask = ask._replace(id=match.id, digest=match.digest)
             self._expected[kind].discard(match.id)
         elif self._expected[kind]:
+            # An earlier attempt has sent this method other arguments, such as another random order id. A new id would send
+            # a second message, and the stored id would return the answer to another question. So the ask stays without an id.
+            # It gets one if other tasks use up the stored asks, and fails otherwise.
             return False
         else:
-            asked.ask = ask._replace(id=self._new_id(kind))
-        self.unused.pop(asked.ask.id, None)
+            wait.ask = ask._replace(id=self._new_id(kind))
+        self.unused.pop(wait.id, None)
         return True
 
     def _id_of_ticket(self, ticket: bytes, kind: _Kind) -> bytes:

@@ -13,15 +13,16 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final, NamedTuple
 
-from coterie.actors.errors import Deadlock, InvalidRequest, RejectRecord, VersionMismatch, describe, meaning
+from coterie.actors.errors import InvalidRequest, VersionMismatch, describe
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.encoding.failures import is_answer, is_over_limit, is_unfit, is_unstorable, reply_for
-from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, RUN, Abandoned, Answers, Asked
+from coterie.actors.service.actors.encoding.failures import is_answer, reply_for
+from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, RUN, Abandoned, Answers, Asked, Beginning, StepResult, StepStart
 from coterie.actors.service.actors.turns.calendar import next_plan
 from coterie.actors.service.actors.turns.changed_timers import ChangedTimers
 from coterie.actors.service.actors.turns.commits import BATCH_BYTES, BATCH_TIME, TIMEOUT, Batch
 from coterie.actors.service.actors.turns.replay import Replay
 from coterie.actors.service.actors.turns.suspects import Admission, Suspicion, at_once
+from coterie.actors.service.actors.turns.verdicts import FailedAttempt, Verdict, verdict_for
 from coterie.actors.service.actors.turns.waits import Waits
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import (
@@ -45,7 +46,6 @@ from coterie.actors.state.messages import DeliveryRules, StateRead
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import CRON_HEADER, UNPLANNED_HEADER
 
-DEATHS: Final = 5  # turns that must end at one message before it fails. Fewer could be bad luck
 LONGEST_RETRY: Final = 600.0  # seconds up to which the pause between attempts doubles
 LEAVING_WAIT: Final = 2.0  # seconds for which a call still waits for other actors once its turn is closing. They may be stopping too
 _CALL_HAS_ENDED: Final = "the call that made this ask or step has ended, and it may or may not take effect; await it in the call"
@@ -163,9 +163,9 @@ class Turn:
         return is_ready and (self._suspicion is None or self._suspicion.may_run)
 
     @property
-    def is_call_void(self) -> bool:
+    def must_drop_call(self) -> bool:
         """Whether the call is ABANDONED, or will be. Its turn is ending."""
-        return self.call is CallPhase.ABANDONED or (self._waits is not None and self._waits.is_void)
+        return self.call is CallPhase.ABANDONED or (self._waits is not None and self._waits.has_withheld_step)
 
     def begin(self) -> None:
         """Begin a call without a stored message."""
@@ -181,7 +181,10 @@ class Turn:
         """End a call. `stored` gets True after the commit, or False if that is unknown."""
         if stored is not None:
             self._when_stored(stored)
-        if self.is_call_void:
+        # A call may catch `Abandoned`, or time out on a step that a stop has withheld, and then return normally. Its work is only
+        # half done. If that counted, the message and its journal would be gone, and nobody would do the other half.
+        # So the call has no effect, and the next turn runs its message again. The same holds in `failed`.
+        if self.must_drop_call:
             self.drop_call()
             return
         self._add(effects)
@@ -193,7 +196,7 @@ class Turn:
 
     def failed(self, error: BaseException) -> None:
         """End a call that has had no effect."""
-        if self.is_call_void:
+        if self.must_drop_call:
             self.drop_call()
             return
         message = self.current
@@ -256,21 +259,24 @@ class Turn:
 
     def _skip(self) -> None:
         """Move past the messages that need no call, and prepare the next one."""
-        while self._messages and self._is_void(self._messages[0]):
+        while self._messages and self._needs_no_call(self._messages[0]):
             self._move_past()
         if self._messages and self._replay is None and not self._lacks_journal and self._has_begun(self._messages[0]):
             self._lacks_journal = True
+            # The message must not run before its journal is read, or it would take each finished step for a new one. The read must
+            # also wait for this turn's own batches. They may have notes of the attempt that has just failed, such as the order
+            # of its outcomes, or the result of a step that the call had cancelled.
             if self._batch is None and self._storing is None:
                 self._plan_read(True)
-            else:  # the journal must have the latest attempt
+            else:
                 self._when_stored(self._plan_read)
 
     def _has_begun(self, message: Message) -> bool:
         """Return whether an earlier attempt may have begun an ask or a step."""
         return (message.topic, message.seq) in self._begun or has_identity(message)
 
-    def _is_void(self, message: Message) -> bool:
-        """Return whether a message needs no call, since it is lost or its timer is gone."""
+    def _needs_no_call(self, message: Message) -> bool:
+        """Return whether a message is lost, or its timer is gone."""
         if message.headers and UNPLANNED_HEADER in message.headers:  # `_move_past` does its work
             return True
         is_replaced = bool(self._timers) and not message.topic and self._timers.has_replaced(message)
@@ -311,35 +317,31 @@ class Turn:
         self.attempt = 1
         self._retry = self._paused_until = None
 
+    def _verdict(self, message: Message, error: BaseException | None, number: int) -> Verdict:
+        failed = FailedAttempt(error, number, is_ask=message.asks, is_record=bool(message.topic), has_begun=self._has_begun(message))
+        return verdict_for(failed, self._around.rules.attempts, self._around.retries)
+
     def _fail(self, message: Message, error: BaseException) -> None:
-        rules = self._around.rules
         remark = _IS_FINAL if self._waits is not None and self._waits.has_final_error else ""
-        if message.asks:  # its caller decides whether to try again
-            if self._replay is not None:
-                self._report_unused(message, self._replay)
-            self._move_past(reply_for(error))
-        elif self._is_final(message, error):
-            self._fail_for_good(message, describe(error) + remark)
-        else:
-            if self._around.retries == math.inf and self._has_begun(message):
+        match self._verdict(message, error, self.attempt):
+            case Verdict.ANSWER:
+                if self._replay is not None:
+                    self._report_unused(message, self._replay)
+                self._move_past(reply_for(error))
+            case Verdict.SET_ASIDE:
+                self._fail_for_good(message, describe(error) + remark)
+            case Verdict.RETRY_WITH_CALLEES:
                 self.batch().notes().retried.append(Identity.of(message)[:2])
                 self.note(describe(error) + remark)
-            pause = min(rules.retry * 2 ** min(self.attempt - 1, 64), max(rules.retry, LONGEST_RETRY)) if rules.doubles else rules.retry
-            self._replay = None
-            self._pause(StoredRetry(message.topic, message.seq, self.attempt, round(pause * 1000)), pause)
+                self._plan_retry(message)
+            case Verdict.RETRY:
+                self._plan_retry(message)
 
-    def _is_final(self, message: Message, error: BaseException) -> bool:
-        """Return whether a told message steps aside after this error."""
-        attempts = self._around.rules.attempts
-        if self._around.retries == math.inf and is_unfit(error) and not message.topic:  # its sender had another version
-            return False
-        # A retry would get the same `Deadlock`, while the rest of the circle waits.
-        if isinstance(meaning(error), (RejectRecord, Deadlock)) or 0 < attempts <= self.attempt:
-            return True
-        if self._around.retries == math.inf:  # a later message may be the cure
-            return is_answer(error) or is_over_limit(error)
-        # A retry would repeat the outside calls, and end in the same way.
-        return is_unstorable(error) and attempts > 0 and self._around.retries is None
+    def _plan_retry(self, message: Message) -> None:
+        rules = self._around.rules
+        pause = min(rules.retry * 2 ** min(self.attempt - 1, 64), max(rules.retry, LONGEST_RETRY)) if rules.doubles else rules.retry
+        self._replay = None  # it lacks the steps of the attempt that has just failed, so the next one reads the journal again
+        self._pause(StoredRetry(message.topic, message.seq, self.attempt, round(pause * 1000)), pause)
 
     def _pause(self, retry: StoredRetry, seconds: float) -> None:
         self._retry = retry
@@ -352,7 +354,7 @@ class Turn:
         detail = f"{deaths} in a row" if deaths else "while it waited for another actor"
         reason = f"the process ended or lost its turn at {place} ({detail})"
         self.note(reason)
-        if self._around.rules.attempts and deaths >= DEATHS:
+        if self._verdict(message, None, deaths) in (Verdict.ANSWER, Verdict.SET_ASIDE):
             self.attempt = deaths
             self._fail_for_good(message, reason)
 
@@ -375,7 +377,9 @@ class Turn:
     def _read_journal(self) -> None:
         self._read_at = math.inf
         identity = Identity.of(self._messages[0])
-        # Not "local": a node that is behind would hide an outcome, and its effect would be repeated.
+        # This read needs a quorum's confirmation, so it must not be "local". A node that is behind would return a journal without
+        # the latest results of the previous turn, and those steps would run again. The previous turn can add none afterwards,
+        # because the cluster refuses its token. `Answers` may read locally, since it only waits longer for a missing outcome.
         read = StateRead("journal", pack((self._around.actor, self.key, identity.topic, identity.seq)), TIMEOUT)
         self._ports.when_done(self._ports.ask(read), partial(self._take_journal, identity))
 
@@ -410,7 +414,7 @@ class Turn:
 
     # -- asks and steps of the current call ---------------------------------------------------------------------------------------
 
-    def ask(self, asked: Asked, has_message: bool, state: bytes | None = None) -> None:
+    def ask(self, wait: Beginning, has_message: bool, state: bytes | None = None) -> None:
         """Store an ask or the beginning of a step soon, with all earlier effects.
 
         Args:
@@ -423,13 +427,13 @@ class Turn:
         if state is not None:
             self._add(Effects(state))
         if self.phase is TurnPhase.LOST or self.call is CallPhase.ABANDONED:
-            asked.resolve(self._abandon())
+            wait.resolve(self._abandon())
             return
-        if asked.step and not self._around.has_format_11():
-            raise VersionMismatch(f"the step {asked.step!r} has not run, because it needs version 0.8.0 on all nodes; upgrade them")
-        self._waits = self._waits or self._new_waits(self.current if has_message else None, asked.blocks)
-        self._waits.add(asked, is_closing=self.phase is TurnPhase.CLOSING, is_limited=self._around.limits_asks)
-        if self._suspicion is not None and not asked.step:  # a step runs in this process, so it can be blamed
+        if isinstance(wait, StepStart) and not self._around.has_format_11():
+            raise VersionMismatch(f"the step {wait.name!r} has not run, because it needs version 0.8.0 on all nodes; upgrade them")
+        self._waits = self._waits or self._new_waits(self.current if has_message else None, wait.blocks)
+        self._waits.add(wait, is_closing=self.phase is TurnPhase.CLOSING, is_limited=self._around.limits_asks)
+        if self._suspicion is not None and isinstance(wait, Asked):  # a step runs in this process, so it can be blamed
             self._suspicion.make_way(self._waits, self.current)
         self.follow_waits()
 
@@ -442,22 +446,22 @@ class Turn:
         identity = Identity.of(message)
         return Waits(self, self._ports.now, identity, self._replay or Replay(self._call_of(identity)), blocks)
 
-    def read_outcome(self, asked: Asked) -> None:
-        self._answers.expect(self.key, asked)
+    def read_outcome(self, wait: Beginning) -> None:
+        self._answers.expect(self.key, wait)
 
-    def stop_waiting(self, asked: Asked, error: BaseException) -> None:
+    def stop_waiting(self, wait: Beginning, error: BaseException) -> None:
         """End a wait, because the call has timed out or cancelled it."""
         if self._waits is not None:
-            self._waits.give_up(asked, error)
+            self._waits.give_up(wait, error)
             self.follow_waits()
 
-    def end_step(self, begun: Asked, asked: Asked, result: Output | None) -> None:
-        """End the step that `begun` has begun. See `Waits.end_step`."""
-        if self._waits is not None and self._waits.steps.get(begun.step) is begun:
-            self._waits.end_step(asked, result)
+    def end_step(self, wait: StepResult, result: Output | None) -> None:
+        """End a step, unless its call has ended. See `Waits.end_step`."""
+        if self._waits is not None and self._waits.has_step(wait.start):
+            self._waits.end_step(wait, result)
             self.follow_waits()
         elif result is not None:
-            asked.resolve(Abandoned(self.lost) if self.lost else InvalidRequest(_CALL_HAS_ENDED))
+            wait.resolve(Abandoned(self.lost) if self.lost else InvalidRequest(_CALL_HAS_ENDED))
 
     @property
     def may_resume(self) -> bool:
@@ -479,7 +483,7 @@ class Turn:
             lacks_slot = self.call is CallPhase.WAITING and not (waits.open or waits.has_given_up)  # only the last answer waits for one
             if self.may_resume and not lacks_slot:
                 waits.release()
-            is_waiting = not waits.running and bool(waits.asking or waits.held)
+            is_waiting = not waits.runs_step and (waits.is_asking or bool(waits.held))
         if self.call in (CallPhase.RUNNING, CallPhase.WAITING):
             self.call = CallPhase.WAITING if is_waiting else CallPhase.RUNNING
         self._waits_changed()
@@ -521,9 +525,9 @@ class Turn:
         waits = self._waits
         if waits is None or self.current is None:  # no turn could repeat a call without a stored message
             return math.inf
-        if waits.running:  # a step has the whole grace period, since it would otherwise run twice
+        if waits.runs_step:  # a step has the whole grace period, since it would otherwise run twice
             return math.inf
-        if waits.is_void:
+        if waits.has_withheld_step:
             return -math.inf
         delays_stop = self.phase is TurnPhase.CLOSING and self.call is CallPhase.WAITING
         return max(self._closed_at, waits.since) + LEAVING_WAIT if delays_stop else math.inf
@@ -604,10 +608,13 @@ class Turn:
         batch = self._storing
         assert batch is not None
         self._storing = None
-        for asked in batch.asks:
-            if not asked.step:
-                self.read_outcome(asked)
-            elif asked.answered is not None:
-                asked.answered(RUN)
+        # A step may run only now that its beginning is stored. That commit shows that this process still had the turn, and it has
+        # the effects of all earlier messages. If the function ran before it, a crash could undo the state from which its arguments
+        # came. The next attempt would then call the outside service with other arguments, such as another idempotency key.
+        for wait in batch.begun:
+            if isinstance(wait, StepStart):
+                wait.answer(RUN)
+            else:
+                self.read_outcome(wait)
         for waiter in batch.waiters:
             waiter(True)

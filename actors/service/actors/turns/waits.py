@@ -1,42 +1,165 @@
 """How one call waits for the outcomes of its asks and steps. Pure code.
 
-A wait is *open* until it has an outcome whose place in the order has come. That outcome is then *held* until the call may continue, which
-can need a slot or an admission. A step waits twice: until its beginning is stored, and until its result is.
+Each wait moves through the phases of `WaitPhase`. A step waits twice: until its beginning is stored, and until its result is.
+`Replay` finds the entries of earlier attempts, and `ReplayOrder` says when their outcomes are due.
 """
 
 from __future__ import annotations
 
-import heapq
 import math
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge
 from coterie.actors.service.actors.encoding.failures import unstorable
-from coterie.actors.service.actors.turns.asks import RUN, Abandoned, Asked
+from coterie.actors.service.actors.turns.asks import RUN, Abandoned, Asked, Beginning, StepResult, StepStart, Wait, WaitPhase
 from coterie.actors.service.actors.turns.commits import BATCH_BYTES, Batch
 from coterie.actors.service.actors.turns.replay import Replay
+from coterie.actors.service.actors.turns.replay_order import ReplayOrder
 from coterie.actors.state.actors.commands import CHANGED, MAX_ASKS, Got, Identity, Output, size_of
-
-if TYPE_CHECKING:
-    import asyncio
 
 MAX_WAITING_BYTES: Final = 12 << 20  # of the asks for which one call waits. They must fit into one request
 MAX_RESULT_BYTES: Final = 64 << 20  # of the steps of one message
-ORDER_WAIT: Final = 2.0  # seconds for which a coroutine that runs again may take to make its next stored ask
-# But an outcome waits no longer than it took the first time, or a timeout of the call could fire that didn't then.
-LEAST_ORDER_WAIT: Final = 0.25  # seconds that it may wait anyway
-SKIPPING_WAIT: Final = 0.01  # the same, once the call has skipped an outcome. It may skip a whole loop
+_AWAITED: Final = (WaitPhase.PENDING, WaitPhase.EARLY)  # open, and with an id
+_W = TypeVar("_W", bound=Wait)
 
 
 class Waiter(Protocol):
     """The part of a `Turn` that the waits of its call use."""
 
     def batch(self) -> Batch: ...
-    def read_outcome(self, asked: Asked) -> None: ...
+    def read_outcome(self, wait: Beginning) -> None: ...
     def follow_waits(self) -> None: ...
+
+
+class _WaitTable:
+    """Finds the waits of a call by their phase. Only `move` changes a phase."""
+
+    def __init__(self) -> None:
+        self.open: dict[Wait, None] = {}  # each of these three has the order of arrival
+        self.unmatched: dict[Asked, None] = {}
+        self.held: dict[Wait, None] = {}
+        self.open_asks = 0
+        self.open_bytes = 0
+        self._awaited: Counter[bytes] = Counter()  # by id. Asks with the same `message_id` share one
+
+    def is_awaited(self, wait_id: bytes) -> bool:
+        return self._awaited[wait_id] > 0
+
+    def move(self, wait: Wait, phase: WaitPhase) -> None:
+        before = wait.phase
+        was_open = wait.is_open
+        wait.phase = phase
+        if change := wait.is_open - was_open:
+            _include(self.open, wait, wait.is_open)
+            self.open_asks += change * isinstance(wait, Asked)
+            self.open_bytes += change * wait.size
+        self._awaited[wait.id] += (phase in _AWAITED) - (before in _AWAITED)
+        _include(self.held, wait, phase is WaitPhase.HELD)
+        if isinstance(wait, Asked):
+            _include(self.unmatched, wait, phase is WaitPhase.UNMATCHED)
+
+
+def _include(waits: dict[_W, None], wait: _W, belongs: bool) -> None:
+    if belongs:
+        waits[wait] = None
+    else:
+        waits.pop(wait, None)
+
+
+class _Steps:
+    """The steps of one call, and the storing of their results.
+
+    Attributes:
+        started: By name, those that run or have a result.
+        running: The ids of those that have begun, and have neither failed nor a stored result.
+        result_bytes: Of all attempts at the message.
+    """
+
+    def __init__(self, turn: Waiter, replay: Replay, stored: Callable[[StepResult, Output], object]) -> None:
+        self._turn = turn
+        self._stored = stored
+        self.started: dict[str, StepStart] = {}
+        self.running: set[bytes] = set()
+        self.result_bytes = sum(each.size for each in replay.stored.values() if not each.callee)
+        self._unsent: deque[tuple[StepResult, Output]] = deque()  # for which the batch has no room yet
+
+    def forget(self, start: StepStart) -> None:
+        """Free the name of a step that has failed, so that the call can try again."""
+        self.running.discard(start.id)
+        del self.started[start.name]
+
+    def store(self, wait: StepResult, result: Output) -> None:
+        self.result_bytes += size_of(result)
+        self._unsent.append((wait, result))
+        self._fill_batch()
+
+    def drop_unsent(self) -> None:
+        self._unsent.clear()
+
+    def _fill_batch(self) -> None:
+        while self._unsent:
+            batch = self._turn.batch()
+            results = batch.notes().results
+            if results and batch.size >= BATCH_BYTES:  # the rest follows once these are stored
+                return
+            wait, result = self._unsent.popleft()
+            results.append((wait.start.step, result))
+            batch.size += size_of(result)
+            batch.waiters.append(partial(self._committed, wait, result))
+
+    def _committed(self, wait: StepResult, result: Output, is_stored: bool) -> None:
+        # The call gets a result only after its commit. Otherwise it could pass the result to its next step, and die. The next
+        # attempt would run this step again, and could get another result than the one on which that next step has acted.
+        # So only a step whose result is not stored yet can repeat, and no later code has seen that result.
+        if is_stored:  # otherwise the turn is lost, and has ended this wait
+            self.running.discard(wait.id)
+            self._fill_batch()
+            self._stored(wait, result)
+
+
+class _Outcomes:
+    """Records which outcomes the call has got, for the journal of its message."""
+
+    def __init__(self, replay: Replay) -> None:
+        self._got: list[bytes] = []  # the ids of the outcomes since the latest new ask or step
+        self._errors: deque[bytes] = deque()  # likewise, of the errors that a task has seen. Any thread appends
+        self._final = {each.id for each in replay.stored.values() if each.is_final}
+        self._failed: set[bytes] = set()  # the ids of all errors that the call has got
+        self.freed = 0  # bytes that leave the disks with the message
+
+    @property
+    def has_final_error(self) -> bool:
+        return not self._failed.isdisjoint(self._final)
+
+    def note_got(self, wait: Wait, outcome: Output) -> None:
+        self._got.append(wait.id)
+        self.freed += wait.size
+        start = wait.start if isinstance(wait, StepResult) else wait
+        if isinstance(start, StepStart):
+            self.freed += size_of(outcome) + len(start.name)
+
+    def note_error(self, wait: Wait) -> None:
+        self._failed.add(wait.id)
+        self._errors.append(wait.id)
+
+    def note_timeout(self, wait: Wait) -> None:
+        self._errors.append(wait.id)  # the call may make up for it, as it does after the callee's error
+
+    def take_notes(self, message: Identity | None, is_final: bool) -> list[Got]:
+        # An ask or step that follows an error may make up for it, as a refund does for a failed deposit. If a requeue ran
+        # that deposit again, the customer would have both. So such an error becomes final, and each later attempt gets it again.
+        # The note commits in the same batch as the ask or step that follows, so a crash can't separate them.
+        errors = [self._errors.popleft() for _ in range(len(self._errors))] if is_final else []
+        self._final.update(errors)
+        got = self._got
+        self._got = []
+        if message is None:
+            return []
+        notes = [Got(message.topic, message.seq, got, False), Got(message.topic, message.seq, errors, True)]
+        return [each for each in notes if each.ids]
 
 
 class Waits:
@@ -47,10 +170,8 @@ class Waits:
         blocks: False if the call is a coroutine, whose other tasks run while one waits.
 
     Attributes:
-        asking: The number of the open waits that are asks.
-        running: The ids of the steps that have begun, and have neither failed nor a stored result.
-        is_void: Whether a stop has held a step back, which the call could take for a timeout. Then nothing further begins, and the
-            turn abandons the call once its running steps have ended.
+        has_withheld_step: Whether a stop has kept a step from beginning, which the call could take for a timeout. Then nothing
+            further begins, and the turn abandons the call once its running steps have ended.
         has_given_up: Whether a held outcome is the call's own timeout or cancellation.
         since: When the call last began to wait.
         held_since, released_at: When the oldest held outcome has arrived, and when the call last got some.
@@ -62,273 +183,239 @@ class Waits:
         self._message = message
         self._replay = replay
         self.blocks = blocks
-        self.open: dict[Asked, None] = {}
-        self.held: dict[Asked, Output | BaseException] = {}
-        self.asking = 0
+        self._table = _WaitTable()
+        self._order = ReplayOrder(replay, self._table.is_awaited)
+        self._steps = _Steps(turn, replay, self.answered)
+        self._outcomes = _Outcomes(replay)
+        self._number = len(replay.stored)  # of the message's asks and steps
+        self.has_withheld_step = False
         self.has_given_up = False
         self.since = self.held_since = self.released_at = math.inf
-        self._sharing: Counter[bytes] = Counter()  # the open waits with each id. Asks with the same `message_id` share one
-        self._number = len(replay.stored)  # of the message's asks and steps
-        self._size = 0  # of the open asks
-        self._freed = 0  # bytes that leave the disks with the message
 
-        self._unmatched: dict[Asked, None] = {}  # open asks without an id. The other tasks may yet use the stored asks of their method
-        self._early: dict[bytes, dict[Asked, Output]] = {}  # by id, the outcomes of open waits whose place has not come
-        self._limits: list[tuple[float, bytes]] = []  # a heap of the times until which they wait. It may have other ids too
-        self._began: dict[bytes, float] = {}  # by id, when the call has asked
-        self._least_wait = LEAST_ORDER_WAIT
-        self._moved_at = 0.0  # when the call last asked, or an outcome last came
-        self._got_at = 0.0  # when it last got an outcome. Its next stored ask may be about to follow
-        self._latest: asyncio.Future[None] | None = None  # wakes the task that has got the latest outcome
-        self._got: list[bytes] = []  # the ids of the outcomes since the latest new ask or step
-        self._errors: deque[bytes] = deque()  # likewise, of the errors that a task has seen. Any thread appends
-        self._final = {each.id for each in replay.stored.values() if each.is_final}
-        self._failed: set[bytes] = set()  # the ids of all errors that the call has got
+    @property
+    def open(self) -> Collection[Wait]:
+        return self._table.open
 
-        self.running: set[bytes] = set()
-        self.is_void = False
-        self.steps: dict[str, Asked] = {}  # by name, the beginnings of those that run or have a result
-        self._results: deque[tuple[Asked, Output]] = deque()  # for which the batch has no room yet
-        self._result_bytes = sum(each.size for each in replay.stored.values() if not each.callee)
+    @property
+    def held(self) -> Collection[Wait]:
+        return self._table.held
+
+    @property
+    def is_asking(self) -> bool:
+        return self._table.open_asks > 0
+
+    @property
+    def runs_step(self) -> bool:
+        return bool(self._steps.running)
+
+    @property
+    def has_final_error(self) -> bool:
+        """Whether the call has got an error that a requeue would get again."""
+        return self._outcomes.has_final_error
 
     # -- beginning --------------------------------------------------------------------------------------------------------------
 
-    def add(self, asked: Asked, is_closing: bool, is_limited: bool) -> None:
+    def add(self, wait: Beginning, is_closing: bool, is_limited: bool) -> None:
         """Begin an ask or a step, or read its stored outcome.
 
         Raises:
             InvalidRequest, PayloadTooLarge: The call has exceeded a limit, or has used a name or an id twice.
         """
         if self._message is not None:
-            asked.ask = asked.ask._replace(topic=self._message.topic, seq=self._message.seq)
-        if asked.step in self.steps:
-            raise InvalidRequest(f"this call already has a step {asked.step!r}; give each step its own name, as in f'charge {{customer}}'")
-        if is_limited and self._size + size_of(asked.ask.mail) > MAX_WAITING_BYTES:
+            wait.belong_to(self._message)
+        if isinstance(wait, StepStart) and wait.name in self._steps.started:
+            raise InvalidRequest(f"this call already has a step {wait.name!r}; give each step its own name, as in f'charge {{customer}}'")
+        if is_limited and self._table.open_bytes + wait.size > MAX_WAITING_BYTES:
             raise PayloadTooLarge(f"the asks for which one call waits exceed {MAX_WAITING_BYTES:,} bytes; make fewer at once")
-        is_identified = self._replay.identify(asked)
-        if (is_limited or asked.step) and asked.ask.id not in self._replay.stored:
-            self._count(asked)
-        self._open(asked)
+        is_identified = self._replay.identify(wait)
+        if (is_limited or isinstance(wait, StepStart)) and wait.id not in self._replay.stored:
+            self._count(wait)
+        self._open(wait, WaitPhase.PENDING if is_identified else WaitPhase.UNMATCHED)
         if is_identified:
-            self._begin(asked, is_closing)
-        else:
-            self._unmatched[asked] = None
+            self._begin(wait, is_closing)
         self._advance()
 
-    def _count(self, asked: Asked) -> None:
+    def _count(self, wait: Beginning) -> None:
         if self._number >= MAX_ASKS:
             raise InvalidRequest(
                 f"one call has {MAX_ASKS:,} asks and steps, which is the limit; divide the work among messages, or use tell"
             )
-        if asked.step and self._result_bytes >= MAX_RESULT_BYTES:
-            text = f"the steps of this call have returned {self._result_bytes:,} bytes, and the limit is {MAX_RESULT_BYTES:,}"
+        if isinstance(wait, StepStart) and self._steps.result_bytes >= MAX_RESULT_BYTES:
+            text = f"the steps of this call have returned {self._steps.result_bytes:,} bytes, and the limit is {MAX_RESULT_BYTES:,}"
             raise unstorable(PayloadTooLarge(f"{text}; return less, or divide the work among messages"))
         self._number += 1
 
-    def _open(self, asked: Asked) -> None:
-        self._moved_at = self._now()
+    def _open(self, wait: Wait, phase: WaitPhase) -> None:
+        now = self._now()
+        self._order.note_progress(now)
         if not self.open and not self.held:
-            self.since = self._moved_at
-        self.open[asked] = None
-        self.asking += not asked.step
-        self._size += size_of(asked.ask.mail)
-        self._sharing[asked.ask.id] += 1
-        asked.answered = partial(self._answered, asked)
+            self.since = now
+        wait.join(self)
+        self._table.move(wait, phase)
 
-    def _begin(self, asked: Asked, is_closing: bool = False) -> None:
-        self._began[asked.ask.id] = self._now()
-        if asked.step:
-            self.steps[asked.step] = asked
-        if (stored := self._replay.stored.get(asked.ask.id)) is not None and stored.size:
-            self._turn.read_outcome(asked)
+    def _begin(self, wait: Beginning, is_closing: bool = False) -> None:
+        self._order.note_begun(wait, self._now())
+        if isinstance(wait, StepStart):
+            self._steps.started[wait.name] = wait
+        # This is why a finished step doesn't repeat. The journal has an outcome under its id, so the wait reads that outcome, and
+        # joins no batch. Only the commit of a batch answers `RUN`, and `StepRun` calls the function only after `RUN`.
+        # An entry without an outcome begins again: a step may have been cut off anywhere, and the cluster knows an ask by its id.
+        if (stored := self._replay.stored.get(wait.id)) is not None and stored.size:
+            self._turn.read_outcome(wait)
             return
-        self.is_void |= bool(asked.step) and is_closing  # the end of the grace period could cut it off, and it would run twice
-        if self.is_void:
+        if isinstance(wait, StepStart) and is_closing:  # the end of the grace period could cut it off, and it would run twice
+            self.has_withheld_step = True
+        if self.has_withheld_step:
             return
-        if asked.step:
-            self.running.add(asked.ask.id)
         self.note_order(is_final=True)
         batch = self._turn.batch()
-        batch.asks.append(asked)
-        batch.size += size_of(asked.ask.mail) + len(asked.step)
+        batch.begun.append(wait)
+        batch.size += wait.size
+        if isinstance(wait, StepStart):
+            self._steps.running.add(wait.id)
+            batch.size += len(wait.name)
 
     def note_order(self, is_final: bool) -> None:
         """Store the order of the latest outcomes. `is_final`: an ask or a step follows."""
-        errors = [self._errors.popleft() for _ in range(len(self._errors))] if is_final else []
-        self._final.update(errors)
-        if (self._got or errors) and (message := self._message) is not None:
-            notes = [Got(message.topic, message.seq, self._got, False), Got(message.topic, message.seq, errors, True)]
-            self._turn.batch().notes().got += [each for each in notes if each.ids]
-        self._got = []
+        if notes := self._outcomes.take_notes(self._message, is_final):
+            self._turn.batch().notes().got += notes
 
     # -- the end of a step ------------------------------------------------------------------------------------------------------
 
-    def end_step(self, asked: Asked, result: Output | None) -> None:
-        """Store the result of a step, for which `asked` waits. None: it has failed."""
+    def has_step(self, start: StepStart) -> bool:
+        return self._steps.started.get(start.name) is start
+
+    def end_step(self, wait: StepResult, result: Output | None) -> None:
+        """Store the result of a step. None: it has failed, and `wait` stays unused."""
         if result is None:
-            self.running.discard(asked.ask.id)
-            del self.steps[asked.step]
-            return
-        self._open(asked)
-        self._result_bytes += size_of(result)
-        self._results.append((asked, result))
-        self._store_results()
-
-    def _store_results(self) -> None:
-        while self._results:
-            batch = self._turn.batch()
-            results = batch.notes().results
-            if results and batch.size >= BATCH_BYTES:  # the rest follows once these are stored
-                return
-            asked, result = self._results.popleft()
-            results.append((asked.as_step(), result))
-            batch.size += size_of(result)
-            batch.waiters.append(partial(self._result_stored, asked, result))
-
-    def _result_stored(self, asked: Asked, result: Output, stored: bool) -> None:
-        if stored:  # otherwise the turn is lost, and has ended this wait
-            self.running.discard(asked.ask.id)
-            self._store_results()
-            self._answered(asked, result)
+            self._steps.forget(wait.start)
+        else:
+            self._open(wait, WaitPhase.PENDING)
+            self._steps.store(wait, result)
 
     # -- outcomes ---------------------------------------------------------------------------------------------------------------
 
-    def _answered(self, asked: Asked, outcome: Output) -> None:
-        stored = self._replay.stored.get(asked.ask.id)
-        is_overdue = stored is not None and stored.size and asked.ask.id not in self._replay.order
-        self._moved_at = self._now()
-        if asked in self.open and (self.blocks or outcome is RUN or is_overdue):
-            self._hold(asked, outcome)
-        elif asked in self.open:
-            self._early.setdefault(asked.ask.id, {})[asked] = outcome
-            limit = self._began[asked.ask.id] + max(stored.took if stored else 0.0, self._least_wait)
-            heapq.heappush(self._limits, (limit, asked.ask.id))
+    def answered(self, wait: Wait, outcome: Output) -> None:
+        """Take the cluster's outcome of a wait."""
+        self._order.note_progress(self._now())
+        if wait.is_open:
+            wait.outcome = outcome
+            if self.blocks or outcome is RUN or self._order.is_overdue(wait):
+                self._hold(wait)
+            else:
+                self._table.move(wait, WaitPhase.EARLY)
+                self._order.keep(wait)
         self._advance()
         self._turn.follow_waits()
 
-    @property
-    def has_final_error(self) -> bool:
-        """Whether the call has got an error that a requeue would get again."""
-        return not self._failed.isdisjoint(self._final)
-
-    def give_up(self, asked: Asked, error: BaseException) -> None:
+    def give_up(self, wait: Beginning, error: BaseException) -> None:
         """End a wait with the caller's own error, unless its outcome has come."""
-        if asked.ask.id in self._early:
-            self._hold_early(asked.ask.id)
-        if asked in self.open:
-            self._hold(asked, error)
-            if asked.ask.id and not asked.step and not self._sharing[asked.ask.id]:
-                self._turn.batch().withdrawn.append(asked.ask.id)  # otherwise the cluster could see a circle where nobody waits
-                self._errors.append(asked.ask.id)  # the call may make up for it, as it does after the callee's error
-        self.has_given_up |= asked in self.held
+        for early in self._order.take(wait.id):
+            self._hold(early)
+        if wait.is_open:
+            wait.outcome = error
+            self._hold(wait)
+            if isinstance(wait, Asked) and wait.id and not self._table.is_awaited(wait.id):
+                self._turn.batch().withdrawn.append(wait.id)  # otherwise the cluster could see a circle where nobody waits
+                self._outcomes.note_timeout(wait)
+        self.has_given_up |= wait.phase is WaitPhase.HELD
         self._advance()
 
     def _advance(self) -> None:
-        """Hold the outcomes whose place has come. New ones follow all stored ones."""
-        order = self._replay.order
-        while self._early:
-            first = next(iter(order or self._early))
-            if first in self._early:
-                self._hold_early(first)
-            elif first in self._replay.unused or self._sharing[first]:
-                break
-            order.pop(first, None)
-        while self._unmatched and self._replay.identify(asked := next(iter(self._unmatched))):
+        """Hold the outcomes that are due, and begin the asks that now get an id."""
+        for wait in self._order.take_due():
+            self._hold(wait)
+        unmatched = self._table.unmatched
+        while unmatched and self._replay.identify(asked := next(iter(unmatched))):
             self._match(asked)
-        if self._unmatched and self.blocks:  # it has no other tasks
+        if unmatched and self.blocks:  # it has no other tasks
             self._refuse_unmatched()
 
     def _match(self, asked: Asked) -> None:
-        del self._unmatched[asked]
-        self._sharing[asked.ask.id] += 1
+        self._table.move(asked, WaitPhase.PENDING)
         self._begin(asked)
 
     def _refuse_unmatched(self) -> None:
-        for asked in tuple(self._unmatched):
+        for asked in tuple(self._table.unmatched):
             if self._replay.identify(asked):
                 self._match(asked)
             else:
-                self._hold(asked, Output("error", CHANGED, b""))
+                asked.outcome = Output("error", CHANGED, b"")
+                self._hold(asked)
 
-    def _hold_early(self, ask_id: bytes) -> None:
-        for asked, outcome in self._early.pop(ask_id).items():
-            self._hold(asked, outcome)
-
-    def _hold(self, asked: Asked, outcome: Output | BaseException) -> None:
-        self._close(asked)
+    def _hold(self, wait: Wait) -> None:
         if not self.held:
             self.held_since = self._now()
-        self.held[asked] = outcome
+        self._close(wait, WaitPhase.HELD)
+
+    def _close(self, wait: Wait, phase: WaitPhase) -> None:
+        if wait.phase is WaitPhase.UNMATCHED:  # the call goes on without the stored ask, which must close no circle
+            self._turn.batch().withdrawn += self._replay.take_unanswered()
+        self._table.move(wait, phase)
+        if self._message is None:  # the call never runs again, so the cluster can drop the answer
+            self._turn.batch().withdrawn.append(wait.id)
 
     @property
     def wake_at(self) -> float:
-        while self._limits and self._limits[0][1] not in self._early:
-            heapq.heappop(self._limits)
-        if self._limits:
-            return max(self._got_at + self._least_wait, min(self._limits[0][0], self._moved_at + ORDER_WAIT))
-        return self._moved_at + ORDER_WAIT if self._unmatched else math.inf
+        return self._order.wake_at(has_unmatched=bool(self._table.unmatched))
 
     def flush(self) -> None:
         """Stop waiting for stored asks that the call doesn't make."""
-        is_waking = self._latest is not None and not self._latest.done()
-        order = self._replay.order
-        if self.held or is_waking or (order and self._sharing[next(iter(order))]):
+        if self.held or self._order.is_next_under_way:
             pass  # the delay is ours: the call lacks an admission, or the event loop or the node is slow
-        elif self._early:
-            self._least_wait = SKIPPING_WAIT
-            while order and not self._sharing[next(iter(order))]:
-                order.popitem(last=False)
+        elif self._order.has_early:
+            self._order.skip_missing()
         else:
             self._refuse_unmatched()
-        self._moved_at = self._got_at = self._now()
+        self._order.note_outcome(self._now())
         self._advance()
         self._turn.follow_waits()
 
     def release(self) -> None:
         """Let the call continue with the held outcomes."""
-        held = self.held
-        self.held = {}
+        held = tuple(self.held)
+        for wait in held:
+            self._table.move(wait, WaitPhase.ENDED)
         self.has_given_up = False
-        self.released_at = self._moved_at = self._now()
-        for asked, outcome in held.items():
-            if isinstance(outcome, Output) and outcome is not RUN and asked.ask.id:
-                self._freed += size_of(asked.ask.mail) + (size_of(outcome) + len(asked.step) if asked.step else 0)
-                self._got.append(asked.ask.id)
-                self._got_at = self.released_at
+        self.released_at = self._now()
+        self._order.note_progress(self.released_at)
+        for wait in held:
+            if (outcome := _stored_outcome(wait)) is not None:
+                self._outcomes.note_got(wait, outcome)
+                self._order.note_outcome(self.released_at)
                 if self.blocks:
-                    self._seen(asked, outcome)
+                    self._note_seen(wait, outcome)
                 else:
-                    self._latest = asked.woken
-                    asked.seen = partial(self._seen, asked, outcome)
-            asked.resolve(outcome)
+                    self._order.note_waking(wait)
+            assert wait.outcome is not None
+            wait.resolve(wait.outcome)
 
-    def _seen(self, asked: Asked, outcome: Output) -> None:
+    def has_woken(self, wait: Wait) -> None:
         """Note that a task has woken. The ask of an earlier one doesn't follow its error."""
-        self._moved_at = self._got_at = self._now()
+        if not self.blocks and (outcome := _stored_outcome(wait)) is not None:
+            self._note_seen(wait, outcome)
+
+    def _note_seen(self, wait: Wait, outcome: Output) -> None:
+        self._order.note_outcome(self._now())
         if outcome.kind == "error":
-            self._failed.add(asked.ask.id)
-            self._errors.append(asked.ask.id)
+            self._outcomes.note_error(wait)
 
     def end(self, error: BaseException) -> None:
         """Fail the open waits. The cluster keeps the asks for the next attempt."""
-        self._early.clear()
-        self._results.clear()
-        for asked in tuple(self.open):
-            self._close(asked)
-            asked.resolve(error)
+        self._order.clear()
+        self._steps.drop_unsent()
+        for wait in tuple(self.open):
+            self._close(wait, WaitPhase.ENDED)
+            wait.outcome = error
+            wait.resolve(error)
         if isinstance(error, Abandoned):  # the call must not continue, not even with an answer
-            self.held = dict.fromkeys(self.held, error)
+            for wait in self.held:
+                wait.outcome = error
         self.release()
-        self._turn.batch().growth -= self._freed
+        self._turn.batch().growth -= self._outcomes.freed
 
-    def _close(self, asked: Asked) -> None:
-        del self.open[asked]
-        self.asking -= not asked.step
-        if asked in self._unmatched:  # the call goes on without the stored ask, which must close no circle
-            del self._unmatched[asked]
-            self._turn.batch().withdrawn += self._replay.take_unanswered()
-        self._sharing[asked.ask.id] -= 1
-        self._size -= size_of(asked.ask.mail)
-        asked.answered = None
-        if self._message is None:  # the call never runs again, so the cluster can drop the answer
-            self._turn.batch().withdrawn.append(asked.ask.id)
+
+def _stored_outcome(wait: Wait) -> Output | None:
+    """Return the outcome of a wait if the cluster has it, and None if it arose here."""
+    outcome = wait.outcome
+    return outcome if isinstance(outcome, Output) and outcome is not RUN and wait.id else None

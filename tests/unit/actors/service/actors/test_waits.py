@@ -4,11 +4,11 @@ import math
 
 import pytest
 
-from coterie.actors.service.actors.turns.asks import RUN, Asked
+from coterie.actors.service.actors.turns.asks import RUN, StepResult, StepStart
 from coterie.actors.service.actors.turns.commits import Batch
 from coterie.actors.service.actors.turns.replay import Replay
 from coterie.actors.service.actors.turns.waits import Waits
-from coterie.actors.state.actors.commands import Ask, Mail, Output, Recorded
+from coterie.actors.state.actors.commands import Output, Recorded
 from coterie.actors.state.tables import text_key
 
 RESULT = Output("reply", "", b"1")
@@ -28,18 +28,18 @@ class Repeat:
     def batch(self):
         return self._batch
 
-    def read_outcome(self, asked):
-        asked.answered(RESULT)
+    def read_outcome(self, wait):
+        wait.answer(RESULT)
 
     def follow_waits(self):
         if self.waits.held:
-            self.got |= {asked.step: self.now for asked in self.waits.held}
+            self.got |= {wait.name if isinstance(wait, StepStart) else wait.start.name: self.now for wait in self.waits.held}
             self.waits.release()
 
     def step(self, name):
-        asked = Asked(Ask(b"", "", 0, b"", "", Mail(b"", None)), name)
-        self.waits.add(asked, is_closing=False, is_limited=True)
-        return asked
+        wait = StepStart(name)
+        self.waits.add(wait, is_closing=False, is_limited=True)
+        return wait
 
     def wait(self, until=math.inf):
         while self.waits.wake_at < until:
@@ -68,10 +68,10 @@ def test_other_tasks_do_not_extend_the_wait():
 
 def test_the_time_that_a_new_step_runs_counts_as_waiting():
     repeat = Repeat(skipped=0)
-    asked = repeat.step("pay")
-    asked.answered(RUN)
+    wait = repeat.step("pay")
+    wait.answer(RUN)
     repeat.wait(0.8)
-    repeat.waits.end_step(Asked(asked.ask, "pay"), RESULT)
+    repeat.waits.end_step(StepResult(wait), RESULT)
     repeat.batch().waiters.pop()(True)
     repeat.wait()
     assert repeat.got == {"pay": 0.8}
