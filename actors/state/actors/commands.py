@@ -245,7 +245,7 @@ class Recorded(NamedTuple):
     label: str
     size: int = 0  # of its outcome. 0: it has none
     order: int = 0  # sorts the outcomes as the call has first got them. 0: unknown
-    is_void: bool = False  # it has left no effect in the cluster, so the attempt is free to do something else
+    had_no_effect: bool = False  # it has left no effect in the cluster, so the attempt is free to do something else
     took: float = 0.0  # seconds until the cluster had its outcome. Infinite if no attempt has got that, like the loser of a race
     is_final: bool = False  # an attempt has gone on after its error or its timeout
 

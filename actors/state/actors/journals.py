@@ -452,10 +452,12 @@ def _recorded(journal: Journal, entry: Entry) -> Recorded:
     kind = text_key(*callee, entry.label) if callee.actor else b""
     recorded = Recorded(entry.id, entry.digest, entry.meaning, kind, callee.actor, entry.label, is_final=entry.is_final)
     if entry.failure is not None and journal.may_retry(entry):
-        return recorded._replace(is_void=entry.failure.identity is None or not entry.failure.identity.is_kept)
+        return recorded._replace(had_no_effect=entry.failure.identity is None or not entry.failure.identity.is_kept)
     order = entry.got or (journal.count + entry.arrived if entry.arrived else 0)
-    is_void = not entry.size and entry.callee is None
-    return recorded._replace(size=entry.size, order=order, took=entry.took if entry.got or is_void else math.inf, is_void=is_void)
+    had_no_effect = not entry.size and entry.callee is None
+    return recorded._replace(
+        size=entry.size, order=order, took=entry.took if entry.got or had_no_effect else math.inf, had_no_effect=had_no_effect
+    )
 
 
 def _again(ask: Ask, failure: Failure) -> Ask:

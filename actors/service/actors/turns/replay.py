@@ -92,7 +92,7 @@ class Replay:
         numbered = takewhile(self.stored.__contains__, (self._id(kind, number) for number in count(1)))
         ids = dict.fromkeys([*numbered, *(each.id for each in self._by_kind.get(text_key(*kind), ()))])
         asks = [self.stored[each] for each in ids if self.stored[each].digest]  # the others have a `message_id`
-        self._expected[kind] = {each.id for each in asks if not each.is_void}
+        self._expected[kind] = {each.id for each in asks if not each.had_no_effect}
         for each in asks:
             for arguments in filter(None, (each.meaning, each.digest)):
                 self._equal[kind, arguments].append(each)
@@ -114,7 +114,7 @@ class Replay:
 
     def describe_unused(self) -> str:
         """Name the asks and steps that have had an effect, but not in this attempt."""
-        names = list(dict.fromkeys(_name_of(each) for each in self.unused.values() if not each.is_void))
+        names = list(dict.fromkeys(_name_of(each) for each in self.unused.values() if not each.had_no_effect))
         return ", ".join(names[:3]) + (f", and {len(names) - 3:,} more" if names[3:] else "")
 
 
