@@ -39,7 +39,8 @@ _CLASSES: Final[dict[str, type]] = {
     for module in (requests, status, events, handler, handler_messages, own, telemetry, shared_state, cache_messages, live_messages)
     for name, made in vars(module).items()
     if isinstance(made, type) and made.__module__ == module.__name__ and attrs.has(made)
-} | {made.__name__: made for made in (Traced, *shared_state.STATE_COMMANDS)}
+} | {"Traced": Traced}
+_CLASSES.update({made.__name__: made for made in shared_state.STATE_COMMANDS})  # some derive from the table of formats
 _FIELDS: Final[dict[type, tuple[str, ...]]] = {
     made: tuple(field.name for field in attrs.fields(made) if "local" not in field.metadata)
     for made in _CLASSES.values()
