@@ -391,7 +391,7 @@ def test_the_leader_begins_format_11_when_the_last_member_can_read_it():
         node.do(Replica().checkpoint(needs_state=True))
     node.run(2.0)
     assert node.state.format == 10
-    node.ask(Topology(1, "n1", True))
+    node.ask(Topology(1, "n1", True, reads={"n3": 11}))
     node.run(2.0)
     assert node.state.format == 11
 
