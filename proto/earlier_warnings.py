@@ -1,4 +1,4 @@
-"""Derives the facts of warnings from their texts, for nodes before 0.9.0, which send no records.
+"""Derives facts from the warning texts of nodes before 0.9.0.
 
 No other module reads the text of a warning. The patterns describe released versions, so they never change.
 """
@@ -37,7 +37,7 @@ _PRIVATE: Final = (
 
 
 def received(texts: Sequence[str], facts: Sequence[Facts]) -> list[StatusWarning]:
-    """Return the warnings that a node has sent. It sends facts for each text, or none."""
+    """Return the warnings of a node, which sends facts for all texts or none."""
     if len(facts) == len(texts):
         return list(map(StatusWarning, texts, facts))
     return list(map(with_facts, texts))

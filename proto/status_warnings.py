@@ -77,7 +77,7 @@ class Kind:
     remedy: str
 
     def __call__(self, text: str, *, detail: str | None = None, stands_for: int = 1) -> StatusWarning:
-        """Return a warning of this kind. An empty one is false, and means that nothing is wrong.
+        """Return a warning of this kind. An empty one means that nothing is wrong.
 
         Args:
             text: The role `read` sees it, so it must not quote the application's data or exceptions.

@@ -1,5 +1,6 @@
-"""Declares each kind of status warning. `make reference` lists them in docs/reference/warnings.md.
+"""Declares each kind of status warning.
 
+`make reference` lists them in docs/reference/warnings.md.
 A producer calls its kind with the text. Nodes and commands before 0.9.0 get only that text, and judge it as `earlier_warnings` does.
 So while they are supported, a warning about work, a notice or a private detail needs a text that those patterns match.
 """
@@ -217,7 +218,7 @@ LOGS_DROPPED: Final = Kind(
     "logs_dropped", CLUSTER, WARNING, "A log handler is too slow, so records were dropped.", "Use a faster handler, or log less."
 )
 SPANS_DROPPED: Final = Kind(
-    "spans_dropped", CLUSTER, WARNING, "A span processor blocks, so spans were dropped.", "Use a `BatchSpanProcessor`."
+    "spans_dropped", CLUSTER, WARNING, "A span processor blocks, so spans were dropped.", "Use a span processor that exports in batches."
 )
 TELLS_FAILED: Final = Kind(
     "tells_failed",

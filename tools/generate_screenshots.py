@@ -36,7 +36,6 @@ STATUS: dict[str, Any] = {
         for n in (1, 2, 3)
     ],
     "Warnings": ["voters that do not answer: n3; one more failure stops all writes"],
-    "WarningRecords": [{"Code": "voters_silent"}],
     "AnsweredBy": "n1",
     "Topics": [
         {"Topic": "orders.created", "Seq": 3120, "Delivered": 3120, "RetainedFrom": 1, "Acked": {"n1": 3120, "n2": 3120, "n3": 2988}},

@@ -464,7 +464,7 @@ def warnings_of(status: ClusterStatus) -> list[StatusWarning]:
 
 
 def with_warnings(status: ClusterStatus, warnings: Iterable[StatusWarning]) -> ClusterStatus:
-    """Return the status with these warnings and notices, as plain texts and records."""
+    """Return the status with these warnings, as plain texts and records."""
     given = [with_facts(warning) for warning in warnings if warning]
     present = [warning for warning in given if warning.facts.severity != NOTICE]
     notices = [warning for warning in given if warning.facts.severity == NOTICE]
