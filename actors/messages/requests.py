@@ -46,17 +46,17 @@ class Request(Generic[Reply_co]):
 
     Attributes:
         harmless: The request changes nothing, so the next node may get it again if the connection ends.
-        shown_as: What errors call it, if users don't know the name of its class.
+        _shown_as: What errors call it, if users don't know the name of its class.
     """
 
     __slots__ = ()
     harmless: ClassVar[bool] = False
-    shown_as: ClassVar[str] = ""
+    _shown_as: ClassVar[str] = ""
 
 
 def shown_name(message: object) -> str:
     """Return what an error calls a message."""
-    return getattr(type(message), "shown_as", "") or type(message).__name__
+    return getattr(type(message), "_shown_as", "") or type(message).__name__
 
 
 # -- requests ---------------------------------------------------------------------------------------------------------------------

@@ -48,7 +48,7 @@ class StateCommand(Apply):
         frees: It asks for a turn, or is a checkpoint that frees space. It may use all of the reserve. Nodes before 0.7.0 ignore this field.
     """
 
-    shown_as: ClassVar[str] = "change of the shared state"
+    _shown_as: ClassVar[str] = "change of the shared state"
 
     moves: bool = False
     continues: bool = False
@@ -197,7 +197,7 @@ class StateRead(Read):
     See `queries` for `op` and `data`, and `Read` for `consistency`.
     """
 
-    shown_as: ClassVar[str] = "read of the shared state"
+    _shown_as: ClassVar[str] = "read of the shared state"
 
     consistency: Consistency | None = "linearizable"
 
