@@ -20,7 +20,7 @@ _ABOUT_WORK: Final = re.compile(
 _MORE: Final = re.compile(r"(?:\S+ reports: |tasks: |jobs: |actors: )(\d[\d,]{0,11}) more warnings")
 # Only the kinds that some reader tells apart.
 _KINDS: Final = {
-    warning_kinds.NODE_RESTARTED: re.compile(r"(?:\S+ reports: )?the node .+ has restarted because its process "),
+    warning_kinds.NODE_RESTARTED: re.compile(r"(?:(?:\S+|[^:;]+) reports: )?the node .+ has restarted because its process "),
     warning_kinds.NO_QUORUM: re.compile("no quorum"),
     warning_kinds.NO_LEADER: re.compile("no leader is known"),
     warning_kinds.VOTERS_SILENT: re.compile("voters that do not answer"),

@@ -98,3 +98,9 @@ def test_the_status_has_plain_texts_and_a_record_for_each() -> None:
 def test_the_text_of_an_older_node_gets_a_record(text: str, expected: tuple[object, ...]) -> None:
     (warning,) = warnings_of(ClusterStatus(True, 1, "n1", "", (), (text,)))
     assert (warning, warning.facts) == (text, expected)
+
+
+def test_a_restart_that_an_older_leader_lists_as_a_warning_changes_no_exit_code() -> None:
+    text = "my node reports: the node my node has restarted because its process 7 was killed"  # an id with a space
+    document = status_document(ClusterStatus(True, 1, "n1", "", (), (text,)))
+    assert (status_code(document), status_code(document, work=False)) == (OK, OK)
