@@ -2,6 +2,7 @@
 
 A message gets a *journal* with its first ask or step, from format 11 on. The journal has an entry for each, and `asks` has their outcomes.
 These rules only record. The process that runs the message again reads the journal, and decides which entry an ask means.
+They check no token: `checkpoint` and `commit_keys` in `table` first refuse a process that has lost its turn, such as after a pause.
 """
 
 from __future__ import annotations
@@ -53,7 +54,10 @@ class Failure(NamedTuple):
 
 
 class Entry(msgspec.Struct, array_like=True):
-    """An ask or a step. The three orders are values of `Journal.count`, or else 0."""
+    """An ask or a step.
+
+    `begun`, `arrived` and `got` are values of `Journal.count`, or else 0.
+    """
 
     id: bytes
     digest: bytes = b""

@@ -1,4 +1,7 @@
-"""The asks and steps for which a call waits, and the reads that bring their outcomes. Pure code."""
+"""The asks and steps for which a call waits, and the reads of their outcomes.
+
+Pure code.
+"""
 
 from __future__ import annotations
 
