@@ -198,7 +198,10 @@ Beginning = Asked | StepStart  # the waits that add an entry to a journal
 
 
 class Answers:
-    """Reads the outcomes of one actor's stored asks and steps. Call `flush` at `wake_at`."""
+    """Reads the outcomes of one actor's stored asks and steps.
+
+    Call `flush` at `wake_at`.
+    """
 
     def __init__(self, actor: str, ports: HolderPorts) -> None:
         self._actor = actor
