@@ -154,7 +154,7 @@ def too_old(nodes: Sequence[str], form: int) -> InvalidRequest:
 
 
 def upgrade_first(nodes: Iterable[str], form: int) -> str:
-    """Return the text of an error for a request that needs a format which `nodes` lack."""
+    """Return the error text for a request in a format that `nodes` lack."""
     row = FORMATS[form]
     return (
         f"some nodes run a version of coterie without {row.features} ({', '.join(sorted(nodes))}); "

@@ -88,7 +88,7 @@ class BatchOfFormat8(StateBatch):
 
 
 def _batch_of(form: int) -> type[StateBatch]:
-    """Return the class for a format from 9 on. An earlier node refuses it by its name."""
+    """Return the class for a format from 9 on. Earlier nodes refuse its name."""
     return type(f"BatchOfFormat{form}", (BatchOfFormat7,), {"__slots__": (), "__module__": __name__})
 
 

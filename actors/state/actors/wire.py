@@ -1,4 +1,4 @@
-"""Encodes each command from format 9 on in the earliest format that can express it."""
+"""Encodes each command of format 9 or later in the earliest possible format."""
 
 from __future__ import annotations
 
