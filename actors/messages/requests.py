@@ -322,6 +322,8 @@ class RegisterHandler(Request[bool]):
         type: The type of these messages, such as a dataclass. None: bytes.
         args, kwargs: If `ref` is a class, the arguments of its constructor.
         grace: How long the next actor waits for one that stops, including its `on_stop`. None: 10 s.
+        finish: For a class, whether a message keeps its place and runs again until it returns, or raises a deliberate error.
+            Those are `RejectRecord` and the subclasses of `HandlerFailed`. An ask that has begun no step or ask fails at once.
         retries: For a class, how often a message runs again after it has raised. None: as `Config.repl_attempts` says.
             With `math.inf`, it waits until it succeeds, so its actor keeps the order.
         concurrency: With `each="key"`, how many calls run at a time in this process. None: 16 threads, or 1,000 coroutines.
@@ -342,6 +344,7 @@ class RegisterHandler(Request[bool]):
     args: Sequence[Any] = attrs.field(default=(), kw_only=True, repr=False, hash=False, metadata=_LOCAL)
     kwargs: Mapping[str, Any] = attrs.field(factory=dict, kw_only=True, repr=False, hash=False, metadata=_LOCAL)
     grace: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
+    finish: bool = attrs.field(default=False, kw_only=True, metadata=_LOCAL)
     retries: float | None = attrs.field(default=None, kw_only=True, metadata=_LOCAL)
     concurrency: int | None = attrs.field(default=None, kw_only=True, metadata=_LOCAL)
     backoff: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)

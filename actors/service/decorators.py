@@ -254,6 +254,7 @@ class Decorators:
         type: object = None,  # noqa: A002 - as in `RegisterHandler`
         args: Sequence[object] = (),
         kwargs: Mapping[str, object] | None = None,
+        finish: bool = False,
         retries: float | None = None,
         backoff: Duration | None = None,
         timeout: Duration | None = None,
@@ -289,6 +290,7 @@ class Decorators:
                 kwargs=kwargs or {},
                 grace=grace,
                 concurrency=concurrency,
+                finish=finish,
                 retries=retries,
                 backoff=backoff,
                 timeout=timeout,

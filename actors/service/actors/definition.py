@@ -40,9 +40,10 @@ class CallOptions(NamedTuple):
     retries: float | None = None
     backoff: float | None = None
     timeout: float | None = None
+    finish: bool = False
 
     def applied_to(self, rules: DeliveryRules) -> DeliveryRules:
-        if self.retries == math.inf:
+        if self.finish or self.retries == math.inf:
             first = rules.retry if self.backoff is None else self.backoff
             return attrs.evolve(rules, attempts=0, retry=max(first, SHORTEST_PAUSE), doubles=True)
         if self.retries is not None:
@@ -150,13 +151,17 @@ def _call_options(message: RegisterHandler) -> CallOptions:
     is_endless = isinstance(retries, float) and retries == math.inf
     if retries is not None and not is_endless and not (type(retries) is int and 0 <= retries <= MAX_RETRIES):
         raise InvalidRequest(f"retries={retries!r:.80}: give a whole number from 0 to {MAX_RETRIES}, or math.inf")
+    if type(message.finish) is not bool:
+        raise InvalidRequest(f"finish={message.finish!r:.80}: give True or False")
+    if message.finish and retries is not None and not is_endless:
+        raise InvalidRequest(f"retries={retries}: with finish=True, a message runs again without a limit; leave out one of the two")
     timeout = _seconds("timeout", message.timeout)
     if timeout == 0:
         raise InvalidRequest("timeout=0: give a time above zero, or None for no limit")
     if timeout is not None and not issubclass(message.ref, AsyncClusterActor):
         name = message.ref.__name__
         raise InvalidRequest(f"timeout={timeout:g}: nothing can interrupt a thread; derive {name} from AsyncClusterActor, or leave it out")
-    return CallOptions(message.retries, _seconds("backoff", message.backoff), timeout)
+    return CallOptions(message.retries, _seconds("backoff", message.backoff), timeout, message.finish)
 
 
 def _concurrency(message: RegisterHandler) -> int:

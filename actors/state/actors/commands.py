@@ -50,6 +50,9 @@ REFUSED: Final = "refused"
 CHANGED: Final = "changed"  # the arguments differ from those of the first time
 NO_OUTCOME: Final = "no outcome"
 
+# The pause of a message that waits for an operator's retry, because the result of its step can't be stored. A century in milliseconds.
+UNTIL_RETRY: Final = 36_500 * 86_400_000
+
 ID_TIME: Final = 600  # seconds for which a repeat with the same id is safe
 ID_MARGIN: Final = 60  # further seconds, for a repeat that is under way and for clocks that step
 

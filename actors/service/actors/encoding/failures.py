@@ -75,6 +75,20 @@ def is_answer(error: BaseException) -> bool:
     return all(isinstance(each, HandlerFailed) and type(each) not in (HandlerFailed, Deadlock) for each in _ungrouped(error))
 
 
+def is_deliberate(error: BaseException) -> bool:
+    """Return whether an error ends its message although the class has `finish`.
+
+    `Deadlock` counts, since its circle would otherwise never open. A group is deliberate if all its errors are.
+    """
+    return all(map(_is_deliberate, _ungrouped(error)))
+
+
+def _is_deliberate(error: BaseException) -> bool:
+    if isinstance(error, RejectRecord):
+        return not is_unfit(error)
+    return isinstance(error, HandlerFailed) and type(error) is not HandlerFailed
+
+
 def unstorable(error: CoterieError) -> CoterieError:
     """Mark the error of a state, a reply or a result that can't be stored."""
     vars(error)[_UNSTORABLE] = True  # a subclass would change the name in the error's text

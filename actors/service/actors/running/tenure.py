@@ -61,6 +61,7 @@ class Tenure(abc.ABC):
             alert=self._alert,
             retries=definition.options.retries,
             timeout=definition.options.timeout or 0.0,
+            finish=definition.options.finish,
         )
         self._repeats = Repeats(FAILURES_EVERY)
         self.mutex = threading.RLock()

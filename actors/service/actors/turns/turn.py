@@ -81,6 +81,7 @@ class Surroundings(NamedTuple):
     retries: float | None = None  # the option of the class, which `rules` already has
     timeout: float = 0.0  # of the class's calls, if it has one
     limits_asks: bool = True  # False in the test helpers
+    finish: bool = False  # the option of the class
 
 
 class CallPhase(Enum):
@@ -319,7 +320,7 @@ class Turn:
 
     def _verdict(self, message: Message, error: BaseException | None, number: int) -> Verdict:
         failed = FailedAttempt(error, number, is_ask=message.asks, is_record=bool(message.topic), has_begun=self._has_begun(message))
-        return verdict_for(failed, self._around.rules.attempts, self._around.retries)
+        return verdict_for(failed, self._around.rules.attempts, self._around.retries, self._around.finish)
 
     def _fail(self, message: Message, error: BaseException) -> None:
         remark = _IS_FINAL if self._waits is not None and self._waits.has_final_error else ""

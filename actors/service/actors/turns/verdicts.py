@@ -7,7 +7,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from coterie.actors.errors import Deadlock, RejectRecord, meaning
-from coterie.actors.service.actors.encoding.failures import is_answer, is_over_limit, is_unfit, is_unstorable
+from coterie.actors.service.actors.encoding.failures import is_answer, is_deliberate, is_over_limit, is_unfit, is_unstorable
 
 DEATHS: Final = 5  # turns that must end at one message before it fails. Fewer could be bad luck
 
@@ -31,13 +31,36 @@ class FailedAttempt(NamedTuple):
     has_begun: bool = False  # this attempt or an earlier one may have begun an ask or a step
 
 
-def verdict_for(failed: FailedAttempt, attempts: int, retries: float | None) -> Verdict:
+def verdict_for(failed: FailedAttempt, attempts: int, retries: float | None, finish: bool = False) -> Verdict:
     """Return the verdict of the first row whose condition holds.
 
     Args:
         attempts: The most that a message gets, by the class or else by the node. 0: no limit.
         retries: The option of the class. None: it has not chosen any.
+        finish: The option of the class.
     """
+    rows = _rows_with_finish(failed) if finish else _rows(failed, attempts, retries)
+    return next(verdict for holds, verdict in rows if holds)
+
+
+def _rows_with_finish(failed: FailedAttempt) -> list[tuple[bool, Verdict]]:
+    error = failed.error
+    end = Verdict.ANSWER if failed.is_ask else Verdict.SET_ASIDE
+    if error is None:
+        return [(failed.is_ask and not failed.has_begun and failed.number >= DEATHS, end), (True, Verdict.RETRY)]
+    return [
+        (is_deliberate(error), end),
+        # Half of its work may be done, so no other message may run in its place.
+        (failed.has_begun, Verdict.RETRY_WITH_CALLEES),
+        # The bad input of one caller must not block the others.
+        (failed.is_ask, end),
+        # A later message may be the cure, and endless retries would block that one.
+        (is_over_limit(error), end),
+        (True, Verdict.RETRY),
+    ]
+
+
+def _rows(failed: FailedAttempt, attempts: int, retries: float | None) -> list[tuple[bool, Verdict]]:
     error = failed.error
     is_limited = attempts > 0
     is_endless = retries == math.inf
@@ -67,4 +90,4 @@ def verdict_for(failed: FailedAttempt, attempts: int, retries: float | None) -> 
             (is_limited and retries is None and is_unstorable(error), Verdict.SET_ASIDE),
             (True, retry),
         ]
-    return next(verdict for holds, verdict in rows if holds)
+    return rows
