@@ -43,12 +43,12 @@ def next_number(history: list[Exchange]) -> int:
     return history[-1].number + 1 if history else 1
 
 
-@cluster.actor(name="conversation", each="key", timeout="10m", grace="30s")
+@cluster.actor(name="conversation", each="key", finish=True, timeout="10m", grace="30s")
 class Conversation(AsyncClusterActor[list[Exchange]]):
     async def answer(self, question: str) -> None:
         exchange = Exchange(next_number(self.state), question[:LONGEST])
         self._show(exchange)  # after a takeover, this empties the unfinished answer
-        # A retry or a takeover gets the results of the finished steps. Only the step that was running runs again.
+        # A retry or a takeover gets the results of the finished steps. A step without a stored result runs again.
         query = await self.node.step("plan", model.plan, exchange.question)
         found = await self.node.step("search", model.search, query)  # a plain function runs in a thread
         exchange.answer = await self.node.step("answer", self._stream, exchange, found)

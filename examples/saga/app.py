@@ -3,23 +3,16 @@
 `python -m examples.saga.app` places two orders. `coterie worker examples.saga.app:cluster` runs only the actors.
 """
 
-import math
 import queue
-import time
 import uuid
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from coterie import Cluster, ClusterActor, HandlerFailed, Publish
+from coterie import Cluster, ClusterActor, Publish
 
 from . import bank
 
 cluster = Cluster.from_env()
-
-
-class Declined(HandlerFailed):
-    pass
 
 
 @dataclass
@@ -35,34 +28,28 @@ class Parcel:
 
 @dataclass
 class Progress:
-    status: Literal["new", "paid", "shipped", "refunded"] = "new"
+    status: Literal["new", "declined", "paid", "shipped", "refunded"] = "new"
     cents: int = 0
 
 
 # All three actors have the order's id as their key.
-@cluster.actor(name="payment", each="key", retries=math.inf)
+@cluster.actor(name="payment", each="key", finish=True)
 class Payment(ClusterActor[Balance]):
-    def charge(self, cents: int) -> None:
-        if not self._call_bank("charge", bank.charge, cents):
-            raise Declined(f"the bank has declined {cents} cents")
-        self.state.charged += cents
+    """If the bank raises, the message runs again. Its idempotency key comes from the order, so the bank acts once."""
+
+    def charge(self, cents: int) -> bool:
+        """Return whether the bank has accepted the card."""
+        is_paid = self.node.step("charge", bank.charge, self.key, cents, idempotency_key=f"charge {self.key}")
+        if is_paid:
+            self.state.charged += cents
+        return is_paid
 
     def refund(self, cents: int) -> None:
-        self._call_bank("refund", bank.refund, cents)
+        self.node.step("refund", bank.refund, self.key, cents, idempotency_key=f"refund {self.key}")
         self.state.refunded += cents
 
-    def _call_bank(self, name: str, function: Callable[..., object], cents: int) -> object:
-        """Try until the bank answers. An error would end the order's ask, although money may have moved."""
-        pause = 0.1
-        while True:
-            try:
-                return self.node.step(name, function, self.key, cents, idempotency_key=str(self.node.uuid(name)))
-            except ConnectionError:
-                time.sleep(pause)
-                pause = min(2 * pause, 5)
 
-
-@cluster.actor(name="shipment", each="key", retries=math.inf)
+@cluster.actor(name="shipment", each="key", finish=True)
 class Shipment(ClusterActor[Parcel]):
     """It handles one message at a time, so it decides whether the warehouse or the timeout comes first."""
 
@@ -83,16 +70,22 @@ class Shipment(ClusterActor[Parcel]):
         return self.state.status == "cancelled"
 
 
-@cluster.actor(name="order", each="key", retries=math.inf)
+@cluster.actor(name="order", each="key", finish=True)
 class Order(ClusterActor[Progress]):
-    def place(self, cents: int, ship_within: float) -> None:
+    def place(self, cents: int, ship_within: float) -> bool:
+        """Return whether the order was accepted. A repeat gets the same answer."""
         if self.state.status != "new":
-            return
-        self.timers.set("deadline", Order.time_out, after=ship_within)  # first, since it may raise and the charge would stay
+            return self.state.status != "declined"
+        # This comes before the ask, so a wrong time fails at once, and blocks no order.
+        self.timers.set("deadline", Order.time_out, after=ship_within)
         # If this host dies after the charge, the next one runs the call again, and the ask charges nothing more.
-        self.node.actor_named("payment", Payment, key=self.key).ask(Payment.charge, cents)
+        if not self.node.actor_named("payment", Payment, key=self.key).ask(Payment.charge, cents):
+            self.timers.cancel("deadline")
+            self.state.status = "declined"
+            return False
         self.state = Progress("paid", cents)
         self.node.actor_named("shipment", Shipment, key=self.key).tell(Shipment.prepare)
+        return True
 
     def mark_shipped(self) -> None:
         self.timers.cancel("deadline")

@@ -3,7 +3,6 @@
 Run it with `uvicorn examples.shop.app:app`.
 """
 
-import math
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -37,7 +36,7 @@ class Order:
     articles: dict[str, int]
 
 
-@cluster.actor(name="stock", each="key", retries=math.inf)
+@cluster.actor(name="stock", each="key", finish=True)
 class Stock(ClusterActor[Shelf]):
     def restock(self, count: int) -> None:
         self.state.available += count
@@ -65,7 +64,7 @@ class Stock(ClusterActor[Shelf]):
         self.reserve(customer, count)
 
 
-@cluster.actor(name="cart", each="key", retries=math.inf)
+@cluster.actor(name="cart", each="key", finish=True)
 class Cart(ClusterActor[dict[str, int]]):
     def put(self, article: str, count: int) -> dict[str, int]:
         self.node.actor_named("stock", Stock, key=article).ask(Stock.reserve, self.key, count)
@@ -83,11 +82,12 @@ class Cart(ClusterActor[dict[str, int]]):
             raise Refused("the cart is empty")
         sold = {}
         try:
-            # After a takeover, this call runs again. Its asks then get their first outcomes, so nothing is sold twice.
+            # After a takeover or an unexpected error, this call runs again.
+            # Its asks then get their first answers, so nothing is sold twice.
             for article, count in self.state.items():
                 self.node.actor_named("stock", Stock, key=article).ask(Stock.sell, self.key, count)
                 sold[article] = count
-        except HandlerFailed:
+        except Refused:
             # An ask stays in effect although this call fails. A tell would be dropped, so only another ask can undo it.
             for article, count in sold.items():
                 self.node.actor_named("stock", Stock, key=article).ask(Stock.undo_sale, self.key, count)

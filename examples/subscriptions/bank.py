@@ -1,5 +1,6 @@
 """Stands for a payment provider. It keeps its charges in a file, which all processes share."""
 
+import hashlib
 import os
 import sqlite3
 from contextlib import closing
@@ -14,7 +15,7 @@ def _execute(statement: str, *values: object) -> list[tuple[str, int]]:
 def charge(customer: str, cents: int, *, idempotency_key: str) -> str:
     """Charge once for each key, and return the receipt."""
     _execute("insert or ignore into charges values (?, ?, ?)", idempotency_key, customer, cents)
-    return f"receipt-{idempotency_key}"
+    return f"receipt-{hashlib.sha256(idempotency_key.encode()).hexdigest()[:32]}"
 
 
 def charges() -> list[tuple[str, int]]:

@@ -8,6 +8,7 @@ INSTALLED_APPS = ["coterie.django", "examples.subscriptions"]
 ROOT_URLCONF = "examples.subscriptions.views"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 BILLING_CRON = os.environ.get("BILLING_CRON", "0 9 1 * *")
+BILLING_PERIOD = os.environ.get("BILLING_PERIOD", "%Y-%m")  # for strftime. A customer pays once for each value
 
 DATABASES: dict[str, dict[str, object]]
 if "PGDATABASE" in os.environ:  # the driver reads PGHOST, PGUSER and the others itself

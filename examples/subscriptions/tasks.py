@@ -1,7 +1,7 @@
 """An actor for each customer, which bills every month. coterie imports each app's `tasks`."""
 
-import math
 from dataclasses import dataclass
+from zoneinfo import ZoneInfo
 
 from django.conf import settings
 
@@ -15,12 +15,13 @@ from .models import Invoice
 @dataclass
 class Plan:
     cents: int = 0
+    zone: str = "UTC"
 
 
-@cluster.actor(name="subscription", each="key", retries=math.inf)  # a bill outlasts any outage of the database or the bank
+@cluster.actor(name="subscription", each="key", finish=True)  # a bill outlasts any outage of the database or the bank
 class Subscription(ClusterActor[Plan]):
     def activate(self, cents: int, zone: str) -> None:
-        self.state.cents = cents
+        self.state = Plan(cents, zone)
         self.timers.set("bill", Subscription.bill, cron=settings.BILLING_CRON, tz=zone)
 
     def cancel(self) -> None:
@@ -28,6 +29,9 @@ class Subscription(ClusterActor[Plan]):
 
     def bill(self) -> None:
         cents = self.state.cents
-        receipt = self.node.step("charge", bank.charge, self.key, cents, idempotency_key=str(self.node.uuid("charge")))
+        now = self.node.now()
+        period = now.astimezone(ZoneInfo(self.state.zone)).strftime(settings.BILLING_PERIOD)
+        # The bank charges once for each customer and period, even if a restored backup repeats this tick.
+        receipt = self.node.step("charge", bank.charge, self.key, cents, idempotency_key=f"{self.key} {period}")
         # The database doesn't roll back with the actor, so a repeat must find this row.
-        Invoice.objects.get_or_create(receipt=receipt, customer_id=self.key, cents=cents, billed_at=self.node.now())
+        Invoice.objects.get_or_create(receipt=receipt, defaults={"customer_id": self.key, "cents": cents, "billed_at": now})

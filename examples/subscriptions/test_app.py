@@ -13,6 +13,7 @@ from coterie.testing import fire_timers, wait_for_actors
 
 from . import bank
 from .models import Invoice
+from .tasks import Subscription
 
 pytestmark = pytest.mark.django_db(transaction=True)  # actors have their own connections, and see only committed rows
 
@@ -32,6 +33,14 @@ def test_a_customer_pays_each_month_until_she_cancels(client: Client) -> None:
     assert fire_timers(cluster) == 0
     assert bank.charges() == [("ada", 900), ("ada", 900)]
     assert len(client.get("/subscriptions/ada").json()["invoices"]) == 2
+
+
+def test_a_second_bill_for_the_same_month_charges_nothing(client: Client) -> None:
+    client.put("/subscriptions/ada")
+    for _ in range(2):
+        cluster.actor_named("subscription", Subscription, key="ada").ask(Subscription.bill)
+    assert bank.charges() == [("ada", 900)]
+    assert Invoice.objects.count() == 1
 
 
 def test_a_signup_that_fails_subscribes_nobody(client: Client) -> None:
