@@ -99,13 +99,20 @@ class ActorOperator(_Operator):
         """End the pauses of failed messages. The answer counts them in `retried`."""
         return self._run(actor_calls.retry(_key(key)))
 
-    def skip(self, *, key: Key | None = None) -> Document:
+    def skip(self, *, key: Key | None = None, message: str | None = None) -> Document:
         """Set the first message aside as a letter, even while it runs.
 
         The answer has its `method`, and `skipped`: "letter", "ask" (its caller fails), "planned" (for an actor with topics) or None.
-        After `Indeterminate`, look at `show` before you repeat this.
+        A half-done message adds the names of its steps and asks, as `finishedSteps` and `unfinishedSteps`. Their effects stay.
+
+        Args:
+            message: The `id` of a message from `show`. Without it, a repeat after `Indeterminate` may skip a second message.
+
+        Raises:
+            InvalidRequest: `message` is not the first one, or the actor has topics.
+            VersionMismatch: `message` needs version 0.9.0 on all nodes.
         """
-        return self._run(actor_calls.call("skip-message", key=_key(key)))
+        return self._run(actor_calls.skip(_key(key), message))
 
     def pause(self) -> Document:
         """Let no further call begin. Messages and due timers wait."""
@@ -173,9 +180,9 @@ class AsyncActorOperator(_Operator):
         """End the pauses of failed messages. The answer counts them in `retried`."""
         return await self._run(actor_calls.retry(_key(key)))
 
-    async def skip(self, *, key: Key | None = None) -> Document:
+    async def skip(self, *, key: Key | None = None, message: str | None = None) -> Document:
         """Set the first message aside as a letter, even while it runs."""
-        return await self._run(actor_calls.call("skip-message", key=_key(key)))
+        return await self._run(actor_calls.skip(_key(key), message))
 
     async def pause(self) -> Document:
         """Let no further call begin. Messages and due timers wait."""

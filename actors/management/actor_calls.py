@@ -119,6 +119,14 @@ def retry(key: str | None) -> Calls[Document]:
     return {"retried": count}
 
 
+def skip(key: str | None, message: str | None) -> Calls[Document]:
+    if message is None:
+        return (yield from call("skip-message", key=key))
+    if "skipsById" not in (yield from call("actor-key", key=key)):  # such a node lacks the route too, but its error would say less
+        raise VersionMismatch("this node is older than 0.9.0, and can't skip a named message; nothing was skipped: upgrade all nodes first")
+    return (yield from call("skip-named-message", key=key, message=message))
+
+
 def show(key: str | None) -> Calls[Document]:
     answer = yield from call("actor-key", key=key)
     after = answer.pop("nextTimer")

@@ -5,6 +5,7 @@ HTTP and `ActorOperator` both send an `Operate`, so they share the checks and th
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable
 from functools import partial
@@ -38,6 +39,7 @@ BATCHES_END: Final = 0.25  # five times `BATCH_TIME`, for which a process may ke
 ORDER_ARRIVES: Final = 0.5  # for the long polls of all processes to return
 SKIP_PATIENCE: Final = 3.0
 DISCARD_STEP: Final = 1024  # letters. Closing one takes less time than requeueing it
+MESSAGE_ID: Final = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")  # see `id_of_message`
 
 
 class Node:
@@ -228,8 +230,21 @@ def _retry(node: Node, document: Document) -> Procedure[Document]:
 
 
 def _skip(node: Node, document: Document) -> Procedure[Document]:
-    fields = _fields(document, "key")
-    command = SkipMessage(name_of(fields), key_of(fields))
+    fields = _fields(document, "key", "message")
+    if fields.get("message") is not None:
+        raise InvalidRequest("message: a node of 0.8.0 would ignore it on this route, and skip any message; use /skip-named-message")
+    return _skip_first(node, SkipMessage(name_of(fields), key_of(fields)))
+
+
+def _skip_named(node: Node, document: Document) -> Procedure[Document]:
+    fields = _fields(document, "key", "message")
+    message = fields.get("message")
+    if not (isinstance(message, str) and MESSAGE_ID.fullmatch(message)):
+        raise InvalidRequest(f"message={shown(message)}: give the id that `coterie actors show` prints, such as '7-120'")
+    return _skip_first(node, SkipMessage(name_of(fields), key_of(fields), message))
+
+
+def _skip_first(node: Node, command: SkipMessage) -> Procedure[Document]:
     yield BATCHES_END  # or the first message might be one that has succeeded before the one that hangs
     until = time.monotonic() + SKIP_PATIENCE
     # An error ends this loop, since a repeat after an unknown outcome could skip a second message.
@@ -237,7 +252,8 @@ def _skip(node: Node, document: Document) -> Procedure[Document]:
         if time.monotonic() > until:
             raise Overloaded("nothing was skipped: no message waits, but the actor keeps sending; pause it, skip again, and resume it")
         yield 0.01
-    return {"skipped": next(iter(step.counts), None), "method": step.text.removesuffix(METHOD) or None}
+    answer: Document = {"skipped": next(iter(step.counts), None), "method": step.text.removesuffix(METHOD) or None}
+    return answer | actors_api.progress_document(step.progress) if step.counts else answer
 
 
 def _pause(is_paused: bool, node: Node, document: Document) -> Procedure[Document]:
@@ -256,6 +272,7 @@ CHANGES: Final[dict[str, Route]] = {
     "dismiss-letters": _dismiss,
     "retry-actor": _retry,
     "skip-message": _skip,
+    "skip-named-message": _skip_named,
     "pause-actor": partial(_pause, True),
     "resume-actor": partial(_pause, False),
 }

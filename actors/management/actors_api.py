@@ -28,9 +28,9 @@ from coterie.actors.state.actors.commands import (
     unknown_actor,
 )
 from coterie.actors.state.actors.key_queries import MAX_PAGE, Activity, KeyReport, Outcome, decode_key_details, decode_key_page
-from coterie.actors.state.actors.repairs import CorrectState, revision_of_state
+from coterie.actors.state.actors.repairs import CorrectState, id_of_message, revision_of_state
 from coterie.actors.state.actors.timers import Timer
-from coterie.actors.state.commands import Conflict, Counted, decode_result
+from coterie.actors.state.commands import Conflict, Counted, Progress, decode_result
 from coterie.actors.state.messages import StateCommand, StateRead, request
 from coterie.actors.state.tasks.warnings import pid_of
 from coterie.proto.packing import pack
@@ -105,7 +105,10 @@ def key_document(answer: bytes) -> Document:
 
 
 def _activity(activity: Activity) -> Document:
-    messages = [{"time": each.time, "ask": each.asks} | _call(each.data or b"", each.headers) for each in activity.messages]
+    messages = [
+        {"id": id_of_message(each), "time": each.time, "ask": each.asks} | _call(each.data or b"", each.headers)
+        for each in activity.messages
+    ]
     return {
         "waiting": activity.waiting,
         "messages": messages,
@@ -113,7 +116,18 @@ def _activity(activity: Activity) -> Document:
         "node": activity.node or None,
         "pid": pid_of(activity.process),
         "paused": activity.is_paused,
+        "skipsById": activity.skips_by_id,
+        **progress_document(activity.progress),
     }
+
+
+def progress_document(progress: Progress | None) -> Document:
+    """Describe the steps and asks of a message. Without any, it has no fields."""
+    if progress is None:
+        return {"finishedSteps": None}
+    if progress == Progress():
+        return {}
+    return {"finishedSteps": list(progress.finished), "unfinishedSteps": list(progress.unfinished), "unlistedSteps": progress.unlisted}
 
 
 def _outcome(outcome: Outcome) -> Document:

@@ -39,7 +39,7 @@ def log_requeue(node: str, request: Requeue, answer: Mapping[str, object]) -> No
 
 
 def _masked(name: str, value: object) -> object:
-    if isinstance(value, list):
+    if isinstance(value, list) and name not in ("finishedSteps", "unfinishedSteps"):
         return len(value)
     return value.encode() if name in ("key", "after") and isinstance(value, str) else value
 

@@ -495,16 +495,26 @@ class Declined(_Result, frozen=True, tag=8):
     reused: dict[int, str] = {}
 
 
+class Progress(NamedTuple):
+    """The names of a message's steps and asks, in the order in which they began."""
+
+    finished: tuple[str, ...] = ()
+    unfinished: tuple[str, ...] = ()  # they run or have failed, and may have an effect
+    unlisted: int = 0  # further ones of both kinds
+
+
 class Stepped(_Result, frozen=True, tag=9):
     """One step of an operator's command for actors. See `actors.repairs`.
 
     Attributes:
         next: The `after` of the next step. None: this was the last one.
+        progress: That of a skipped message, from format 12 on. None: unknown.
     """
 
     counts: dict[str, int]
     next: int | str | None = None
     text: str = ""
+    progress: Progress | None = None
 
 
 Result = Stepped | Counted | Declined | Done | Conflict | Refused | Granted | Queued | Taken | Registered
@@ -595,6 +605,8 @@ def decode(op: str, data: bytes, form: int = NEWEST_FORMAT) -> Command:
 def encode_result(result: Result) -> bytes:
     if type(result) is Declined and not result.reused:  # sessions store results, so all versions must give the same bytes
         return msgspec.msgpack.encode((Declined.__struct_config__.tag, result.places))
+    if type(result) is Stepped and result.progress is None:  # likewise
+        return msgspec.msgpack.encode((Stepped.__struct_config__.tag, result.counts, result.next, result.text))
     return msgspec.msgpack.encode(result)
 
 

@@ -306,21 +306,30 @@ def retry(target: Target, name: str, key: str | None, output: str | None) -> Non
     print_result(answer, f"{name}: {answer['retried']:,} retried", output)
 
 
-@actors.command("skip", epilog=examples("actors skip", "billing", "cart --key ada"))
+@actors.command("skip", epilog=examples("actors skip", "billing", "cart --key ada", "cart --key ada --message 7-120"))
 @NAME
 @KEY
+@flag("message", "Only if the first message has this id, from `show`.", variable=False, metavar="ID")
+@flag("yes", "Don't ask before skipping a half-done message.", variable=False, is_flag=True)
 @target_options("15s")
 @OUTPUT
-def skip(target: Target, name: str, key: str | None, output: str | None) -> None:
+def skip(target: Target, name: str, key: str | None, message: str | None, yes: bool, output: str | None) -> None:
     """Set the first message aside as a dead letter, even while it runs.
 
-    An ask fails its caller instead. To end a loop between two keys, pause the class, skip, and resume it. Exit code 1: no message waits.
+    Its finished steps keep their effects, so prefer to correct the cause and `retry`. An ask fails its caller, and leaves no letter.
+    To end a loop between two keys, pause the class, skip, and resume it. Exit code 1: nothing was skipped.
     """
+    from coterie.actors.management import actor_calls
+
+    if not yes and sys.stdin is not None and sys.stdin.isatty():
+        message = _confirm_skip(name, _get(target, "actor-key", name, key=key), message)
     try:
-        answer = _post(target, "skip-message", name, key=key)
+        answer = _run(target, name, actor_calls.skip(key, message))
     except CommandError as error:
-        if error.code != REFUSED:
+        if error.code != REFUSED and message is None:
             print_note("look at `coterie actors show` before you repeat this, since each skip takes another message")
+        elif error.code != REFUSED:
+            print_note(f"you can repeat this with --message {message}, which skips no other message")
         raise
     if answer["skipped"] is None:
         raise CommandError(f"skip {name}: no message waits; for a loop between two keys, pause the class, skip, and resume it", REFUSED)
@@ -330,7 +339,43 @@ def skip(target: Target, name: str, key: str | None, output: str | None) -> None
         "ask": f"{method} is skipped, and its caller gets an error",
         "planned": "its next turn sets the first message aside; see `coterie actors letters`",
     }
-    print_result(answer, f"{name}: {outcomes[answer['skipped']]}", output)
+    steps = _steps_in(answer)
+    print_result(answer, f"{name}: {outcomes[answer['skipped']]}" + (f"; {steps}" if steps else ""), output)
+    if steps:
+        rest = "nothing will finish this call" if answer["skipped"] == "ask" else "a requeue uses their old results with a newer state"
+        print_note(f"the effects of its steps stay, and {rest}; check the state")
+    elif "finishedSteps" in answer:
+        print_note("its finished steps are unknown; `coterie actors show` lists those that letters keep")
+
+
+def _confirm_skip(name: str, shown: Document, message: str | None) -> str | None:
+    """Ask if the first message is half done. Returns the id that the skip must name."""
+    first = shown["messages"][0] if shown.get("messages") and shown.get("skipsById") else None
+    if message is not None and first is None:
+        return message  # the node refuses it, and says why
+    if first is not None and message not in (None, first["id"]):  # it could become the first one, and go without a question
+        raise CommandError(f"nothing was skipped: the first message is {first['id']}, not {message!r}; see `coterie actors show`", REFUSED)
+    if "skipsById" not in shown or shown.get("finishedSteps", ()) is None:  # any waiting message may be the first
+        stored = [each for each in shown.get("outcomes", ()) if each["keptBy"] == "message" and each["condition"] == "stored"]
+        shown = shown | {"finishedSteps": [each["name"] or "an ask" for each in stored]}
+    if shown.get("finishedSteps") or (shown.get("unfinishedSteps") and shown["running"]):
+        if first is None:
+            cause = "with topics, or with nodes before 0.9.0, a skip may take another message"
+            remedy = "correct the cause and run `coterie actors retry`, or give --yes"
+            raise CommandError(
+                f"nothing was skipped: {name!r} has a half-done message ({_steps_in(shown)}). But {cause}; {remedy}", REFUSED
+            )
+        print_note(f"the message {first['id']} ({first['method'] or 'on_receive'}) of {name!r} is half done; {_steps_in(shown)}")
+        if not click.confirm("The effects of its steps stay. Skip it?", err=True):
+            raise CommandError("nothing was skipped; to finish the message, correct the cause and run `coterie actors retry`", REFUSED)
+    return None if first is None else first["id"]
+
+
+def _steps_in(answer: Document) -> str:
+    """Describe the steps and asks that an answer of `show` or `skip` names."""
+    kinds = {"finishedSteps": "finished steps", "unfinishedSteps": "unfinished steps, which may still have an effect"}
+    parts = [f"{words}: {', '.join(map(repr, answer[field]))}" for field, words in kinds.items() if answer.get(field)]
+    return "; ".join(parts) + (f"; and {answer['unlistedSteps']:,} more" if answer.get("unlistedSteps") else "")
 
 
 @actors.command("pause", epilog=examples("actors pause", "cart"))

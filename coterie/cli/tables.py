@@ -214,6 +214,8 @@ def keys_view(document: Document) -> RenderableType:
 def _key_condition(key: Document) -> str:
     if key["node"]:
         condition = f"active on {key['node']} since {_moment(key['activeSince'])}"
+    elif key.get("needsRetry"):
+        condition = f"waits for `{program()} actors retry`"
     elif key["retryAt"]:
         condition = f"attempt {key['failures'] + 1} at {_moment(key['retryAt'])}"
     else:
@@ -264,9 +266,9 @@ def _activity_facts(document: Document) -> list[tuple[str, object]]:
 def _message_lines(document: Document) -> list[RenderableType]:
     if not document.get("messages"):
         return []
-    table = _table("arrived", "kind", "message")
+    table = _table("id", "arrived", "kind", "message")
     for each in document["messages"]:
-        table.add_row(*map(Text, (_moment(each["time"]), "ask" if each["ask"] else "tell", _call(each))))
+        table.add_row(*map(Text, (each.get("id", "-"), _moment(each["time"]), "ask" if each["ask"] else "tell", _call(each))))
     more = document["waiting"] - len(document["messages"])
     return [Text(), table, *([Text(f"and {more:,} more", "dim")] if more else [])]
 

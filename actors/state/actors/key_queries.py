@@ -11,16 +11,19 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 
 from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import OVERHEAD, Message, size_of, unknown_actor, wrong_address
+from coterie.actors.state.actors.commands import OVERHEAD, UNTIL_RETRY, Message, size_of, unknown_actor, wrong_address
 from coterie.actors.state.actors.grants import Grant
 from coterie.actors.state.actors.key_rows import Head, row_key
 from coterie.actors.state.actors.keys import Keys
 from coterie.actors.state.actors.letters import place_of
 from coterie.actors.state.actors.mailbox import PAGE_BYTES
+from coterie.actors.state.actors.operations import progress_of_first
 from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.actors.timers import Timer, Timers, timer_key
+from coterie.actors.state.commands import Progress
 from coterie.actors.state.tables import END, text_key
 from coterie.proto.dead_letter import LETTER_ID
+from coterie.proto.formats import FORMAT_12
 
 QUERIES: Final = ("key", "key_details", "key_page", "unnumbered")
 MAX_PAGE: Final = 1000  # keys that one read looks at
@@ -77,6 +80,8 @@ class Activity(NamedTuple):
     process: str = ""
     runs_first: bool = False
     is_paused: bool = False
+    progress: Progress | None = None  # of the first message
+    skips_by_id: bool = False
 
 
 class KeyDetails(NamedTuple):
@@ -120,6 +125,11 @@ def answer(table: ActorTable, op: str, data: bytes, wall: float = 0.0) -> KeyRep
     return _key(table, *_KEY.decode(data)) if op == "key" else _page(table, wall, *_PAGE.decode(data))
 
 
+def needs_retry(head: Head) -> bool:
+    """Return whether a key's pause lasts until an operator ends it."""
+    return head.retry_at - head.since * 1000 > UNTIL_RETRY / 2  # a half, since the clock may have stepped
+
+
 def patience_for(table: ActorTable, name: str) -> float:
     """Return the longest `timeout` among an actor and all that it waits for."""
     reached = {name}
@@ -142,7 +152,11 @@ def _details(table: ActorTable, query: _KeyQuery) -> KeyDetails:
         report = report._replace(state=table.state_of(query.name))
     found = list(islice(_outcomes(table, query.name, query.key), MAX_OUTCOMES + 1))
     activity = _key_activity(table.keyed[query.name], report.head) if query.key else _named_activity(table, query.name)
-    activity = activity._replace(is_paused=bool(table[query.name].paused_at))
+    activity = activity._replace(
+        is_paused=bool(table[query.name].paused_at),
+        progress=progress_of_first(table, Party(query.name, query.key)),
+        skips_by_id=table.format >= FORMAT_12 and not table[query.name].topics,
+    )
     return KeyDetails(report, sorted(found[:MAX_OUTCOMES], key=lambda each: each[:3]), len(found) > MAX_OUTCOMES, activity)
 
 

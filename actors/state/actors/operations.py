@@ -26,17 +26,19 @@ from coterie.actors.state.actors.commands import (
     unknown_actor,
     wrong_address,
 )
+from coterie.actors.state.actors.journals import journal_key
 from coterie.actors.state.actors.key_rows import Head
 from coterie.actors.state.actors.keys import Keys
 from coterie.actors.state.actors.letters import Failed, letter_for
 from coterie.actors.state.actors.receipts import owner_of
 from coterie.actors.state.actors.table import ActorTable, is_topic
-from coterie.actors.state.commands import NOTHING, Conflict, Declined, Done, Refused, Result, Stepped
+from coterie.actors.state.commands import NOTHING, Conflict, Declined, Done, Progress, Refused, Result, Stepped
 from coterie.proto.erasure import erasure_headers
-from coterie.proto.formats import FORMAT_10
+from coterie.proto.formats import FORMAT_10, FORMAT_12
 from coterie.proto.record_batch import UNPLANNED_HEADER
 
 AWAITS_OUTBOX: Final = 1 << 52  # `EraseTraces.after` is this plus a row of the outbox while that row is not published
+MAX_NAMES: Final = 50  # in each list of a `Progress`, since sessions store results
 ERASED: Final = "an operator has erased the key that this error was about"
 
 
@@ -215,10 +217,14 @@ def skip_message(table: ActorTable, command: repairs.SkipMessage, index: int) ->
     actor = table[command.actor]
     if _ignores_orders(table, actor) or (actor.topics and not actor.keeps_outcomes):
         return _needs_upgrade(actor)
-    if actor.topics:
-        return _plan_skip(table, actor)
     party = Party(actor.name, command.key)
-    if (first := table.first_mail(party)) is None:  # a loop's next message may still be in the outbox
+    first = table.first_mail(party)
+    if command.message and (refusal := _why_not_first(actor, first, command.message)):
+        return Refused(refusal)
+    progress = progress_of_first(table, party) if table.format >= FORMAT_12 else None  # the skip may free the journal
+    if actor.topics:
+        return _plan_skip(table, actor, progress)
+    if first is None:  # a loop's next message may still be in the outbox
         return Stepped({"sending": 1} if actor.last_output > table.sent else {})
     if UNPLANNED_HEADER in (first.headers or ()):  # it calls nothing
         first = first._replace(data=None)
@@ -233,7 +239,44 @@ def skip_message(table: ActorTable, command: repairs.SkipMessage, index: int) ->
         table.end_mail(actor, effects, 1, actor.letters, actor.keeps_outcomes)
     if first.data is None:  # its timer is gone, so the operator means the next one
         return Stepped({"sending": 1})
-    return Stepped({"ask" if first.asks else "letter": 1}, None, label_in(first.headers))
+    return Stepped({"ask" if first.asks else "letter": 1}, None, label_in(first.headers), progress)
+
+
+def _why_not_first(actor: ActorRecord, first: Message | None, wanted: str) -> str:
+    if actor.topics:
+        cause = f"the actor {actor.name!r} has topics, so only its next turn knows which message is the first"
+        return f"nothing was skipped: {cause}; correct the cause and retry, or skip without naming a message"
+    if first is not None and repairs.id_of_message(first) == wanted:
+        return ""
+    found = "no message waits" if first is None else f"the first message is {repairs.id_of_message(first)}"
+    return f"nothing was skipped: {found}, so {wanted!r} has ended or is not next; see `coterie actors show`"
+
+
+def progress_of_first(table: ActorTable, party: Party) -> Progress | None:
+    """Return what the message that a skip would take has done, or None if unknown."""
+    actor = table[party.actor]
+    if not actor.topics:
+        first = table.first_mail(party)
+        if first is None:
+            return Progress()
+        place = Identity.of(first)[:2]
+    elif len(actor.begun) == 1:  # the actor handles no other message before this one ends
+        place = actor.begun[0]
+    else:  # a requeued record may have a journal, but these rules don't see whether it is the first
+        return None if table.journals[actor.name].journals else Progress()
+    finished: list[str] = []
+    unfinished: list[str] = []
+    for entry in sorted(table.journals.entries(actor.name, journal_key(party.key, *place)), key=lambda entry: entry.begun):
+        # The callee's key stays out, since the audit line has these names.
+        name = (entry.label or "an ask") if entry.callee is None else f"{entry.callee.actor}.{entry.label or 'on_receive()'}"
+        if not entry.size:
+            unfinished.append(name)
+        elif entry.failure is None:
+            finished.append(name)
+        elif entry.failure.identity is not None and entry.failure.identity.is_kept:  # the callee has failed after its own ask or step
+            unfinished.append(name)
+    unlisted = len(finished[MAX_NAMES:]) + len(unfinished[MAX_NAMES:])
+    return Progress(tuple(finished[:MAX_NAMES]), tuple(unfinished[:MAX_NAMES]), unlisted)
 
 
 def _skipping(table: ActorTable, party: Party, message: Message) -> KeyCommit:
@@ -249,13 +292,13 @@ def _skipping(table: ActorTable, party: Party, message: Message) -> KeyCommit:
     return effects
 
 
-def _plan_skip(table: ActorTable, actor: ActorRecord) -> Result:
+def _plan_skip(table: ActorTable, actor: ActorRecord, progress: Progress | None) -> Result:
     """Leave it to the next turn, since these rules don't see the records of topics."""
     if actor.skips_before and actor.paused_at:
         return Refused(f"the actor {actor.name!r} has topics, so an earlier skip takes effect only when it runs; resume it first")
     _end_turn(table, actor)
     actor.skips_before = table.entry
-    return Stepped({"planned": 1})
+    return Stepped({"planned": 1}, progress=progress)
 
 
 def _end_turn(table: ActorTable, actor: ActorRecord) -> None:

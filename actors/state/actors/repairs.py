@@ -11,7 +11,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from coterie.actors.state.actors.commands import MAX_KEY, ActorRecord, Key, Name, Number, State, Text, TimerChange
+from coterie.actors.state.actors.commands import MAX_KEY, ActorRecord, Key, Message, Name, Number, State, Text, TimerChange
 from coterie.actors.state.declarations import Effect, declare
 from coterie.proto.formats import FORMAT_11
 from coterie.transport.tokens import Role
@@ -77,6 +77,7 @@ class SkipMessage(NamedTuple):
 
     actor: Name
     key: AnyKey = ""
+    message: Text = ""  # from format 12 on: refuse unless this is the `id_of_message` of the first one
 
 
 @declare("pause_actor", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
@@ -140,6 +141,11 @@ class Orders(msgspec.Struct, array_like=True):
 
 
 decode_orders: Final = msgspec.msgpack.Decoder(Orders).decode
+
+
+def id_of_message(message: Message) -> str:
+    """Return the id of a waiting message. A requeue gives it another one."""
+    return f"{message.seq}-{message.entry}"  # a restored cluster may use the number again
 
 
 def revision_of_state(state: bytes | None) -> int:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
+import pty
 import re
+import subprocess
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -16,7 +19,7 @@ from coterie import AsyncCluster, Cluster, ClusterActor, Config, HandlerFailed, 
 from coterie.testing import LocalCluster
 from tests.support.http import fetch
 from tests.support.ports import free_address
-from tests.support.processes.commands import ROOT, clusterctl
+from tests.support.processes.commands import CLUSTERCTL, ROOT, clusterctl
 from tests.support.waiting import TIMEOUT, eventually
 
 pytestmark = pytest.mark.ci
@@ -47,6 +50,10 @@ class Account(ClusterActor[int]):
     def hang(self, cents: int) -> None:
         self.mended.wait(4 * TIMEOUT)
         self.add(cents)
+
+    def bill(self, step: str = "charge") -> None:
+        self.node.step(step, int, self.state)
+        self.transfer(-self.state)
 
     def plan(self, after: float) -> None:
         self.timers.set("fee", Account.withdraw, args=[1], after=after)
@@ -85,11 +92,11 @@ class Bank:
         assert done.returncode == code, done.stderr
         return done.stdout + done.stderr
 
-    def follow(self, runbook: str) -> Iterator[str]:
+    def follow(self, runbook: str, message: str = "") -> Iterator[str]:
         """Run the commands of a runbook, one for each output that the caller takes."""
         section = (ROOT / "docs/operate/runbooks.md").read_text().split(f"## {runbook}\n")[1].split("\n## ")[0]
         for command in re.findall("`coterie (.*?)`", section):
-            yield self.run(*command.replace("account", self.name).split(), "--output", "table")
+            yield self.run(*command.replace("account", self.name).replace("ID", message).split(), "--output", "table")
 
 
 @pytest.fixture(scope="module")
@@ -132,10 +139,12 @@ def test_the_runbook_frees_a_key_that_hangs(node: Cluster) -> None:
     bank["ada"].tell(Account.add, 300)
     try:
         eventually(lambda: bank.operator.show(key="ada")["running"] == "hang")
-        steps = bank.follow("One key is stuck")
+        message = bank.operator.show(key="ada")["messages"][0]["id"]
+        steps = bank.follow("One key is stuck", message)
         next(steps)
         shown = next(steps)
-        assert f"n1, process {os.getpid()}" in shown and "add(cents=300)" in shown
+        assert f"n1, process {os.getpid()}" in shown and "add(cents=300)" in shown and message in shown
+        assert next(steps) == "stuck: 0 retried\n"
         assert next(steps) == "stuck: hang is set aside as a dead letter\n"
         assert bank.balance("ada") == 301
     finally:
@@ -155,6 +164,78 @@ def test_a_skipped_ask_of_a_named_actor_fails_its_caller(node: Cluster) -> None:
     finally:
         bank.mended.set()
     assert bank.balance(None) == 0
+
+
+def half_done(node: Cluster, name: str, key: str | None, step: str = "charge", **options: object) -> Bank:
+    """Return a bank whose first message has failed after a step. Another one waits."""
+    bank = Bank(node, name, each="key" if key else None, retries=math.inf, backoff=600, **options)
+    bank[key].tell(Account.bill, step)
+    bank[key].tell(Account.transfer, 50)
+    eventually(lambda: bank.operator.show(key=key).get("finishedSteps"))
+    return bank
+
+
+def skip_at_terminal(bank: Bank, *words: str, reply: bytes = b"", meanwhile: Callable[[], object] = lambda: None) -> tuple[int, str]:
+    """Run `skip` with a terminal as its input. Returns its exit code and its notes."""
+    keyboard, terminal = pty.openpty()
+    command = [CLUSTERCTL, "actors", "skip", bank.name, *words, "--addr", bank.node.ref.addresses()["http"]]
+    with subprocess.Popen(command, stdin=terminal, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as process:
+        said = b""
+        try:
+            while part := process.stderr.read1():
+                said += part
+                if b"[y/N]" in part:
+                    meanwhile()
+                    os.write(keyboard, reply + b"\n")
+        finally:
+            os.close(keyboard)
+            os.close(terminal)
+    return process.returncode, said.decode()
+
+
+@pytest.mark.parametrize("key", ["ada", None])
+def test_a_skip_names_the_finished_steps_and_takes_only_the_named_message(node: Cluster, key: str | None, caplog) -> None:
+    bank = half_done(node, f"billed-{key}", key)
+    first, second = (each["id"] for each in bank.operator.show(key=key)["messages"])
+    with pytest.raises(InvalidRequest, match=f"the first message is {first}"):
+        bank.operator.skip(key=key, message=second)
+    with pytest.raises(InvalidRequest, match="give the id"):
+        bank.operator.skip(key=key, message="")
+    steps = {"finishedSteps": ["charge"], "unfinishedSteps": [], "unlistedSteps": 0}
+    assert bank.operator.skip(key=key, message=first) == {"skipped": "letter", "method": "bill", **steps}
+    eventually(lambda: "finishedSteps=['charge']" in caplog.text)
+    with pytest.raises(InvalidRequest, match=f"the first message is {second}"):
+        bank.operator.skip(key=key, message=first)
+    assert bank.operator.skip(key=key) == {"skipped": "letter", "method": "transfer"}
+
+
+def test_a_script_is_not_asked_and_gets_the_names_escaped(node: Cluster) -> None:
+    bank = half_done(node, "scripted", "ada", step="pay\x1b[2J")
+    said = bank.run("actors", "skip", bank.name, "--key", "ada", "--output", "table")
+    assert "bill is set aside as a dead letter; finished steps: 'pay\\x1b[2J'" in said
+
+
+def test_a_terminal_is_asked_and_only_the_shown_message_is_skipped(node: Cluster) -> None:
+    bank = half_done(node, "asking", "ada")
+    code, said = skip_at_terminal(bank, "--key", "ada", reply=b"n")
+    assert (code, "finished steps: 'charge'" in said, bank.operator.show(key="ada")["waiting"]) == (1, True, 2)
+    code, said = skip_at_terminal(bank, "--key", "ada", reply=b"y", meanwhile=lambda: bank.operator.skip(key="ada"))
+    assert (code, "has ended" in said, bank.operator.show(key="ada")["waiting"]) == (1, True, 1)
+    assert skip_at_terminal(bank, "--key", "ada") == (0, "")
+    bank["ada"].tell(Account.bill)
+    eventually(lambda: bank.operator.show(key="ada").get("finishedSteps"))
+    assert skip_at_terminal(bank, "--key", "ada", reply=b"y")[0] == 0
+    assert [each["method"] for each in bank.operator.letters()["letters"]] == ["bill", "transfer", "bill"]
+
+
+def test_an_actor_with_topics_refuses_an_id_but_names_the_steps(node: Cluster) -> None:
+    bank = half_done(node, "subscribed", None, topics="invoices")
+    with pytest.raises(InvalidRequest, match="has topics"):
+        bank.operator.skip(message=bank.operator.show()["messages"][0]["id"])
+    code, said = skip_at_terminal(bank)
+    assert (code, "'charge'" in said, "--yes" in said) == (1, True, True)
+    assert bank.operator.skip()["finishedSteps"] == ["charge"]
+    assert [each["method"] for each in eventually(lambda: bank.operator.letters()["letters"])] == ["bill"]
 
 
 def test_the_list_shows_each_call_and_its_fate(node: Cluster) -> None:

@@ -1,9 +1,20 @@
 """The rules for open letters, and for the commands of operators."""
 
+import msgspec
 import pytest
 
 from coterie.actors.handler_messages import FOR_HANDLER
-from coterie.actors.state.actors.commands import MAILBOX, ChangeKey, DeleteActor, Identity, Output, RegisterActor, SentOutbox, TimerChange
+from coterie.actors.state.actors.commands import (
+    BEGIN_FORMAT,
+    MAILBOX,
+    ChangeKey,
+    DeleteActor,
+    Identity,
+    Output,
+    RegisterActor,
+    SentOutbox,
+    TimerChange,
+)
 from coterie.actors.state.actors.journals import DISMISSED_TIME
 from coterie.actors.state.actors.repairs import (
     ChangeLetters,
@@ -14,11 +25,13 @@ from coterie.actors.state.actors.repairs import (
     RequeueLetter,
     RetryActor,
     SkipMessage,
+    id_of_message,
     revision_of_state,
 )
-from coterie.actors.state.commands import Conflict, Counted, Declined, Refused
+from coterie.actors.state.commands import Conflict, Counted, Declined, Progress, Refused, encode, encode_result
 from coterie.proto.dead_letter import LETTER_ID, letter_headers
 from coterie.proto.erasure import erasure_headers, owners_of
+from coterie.proto.formats import FORMAT_12
 from coterie.proto.record_batch import ERASES_HEADER, KEY_HEADER
 from tests.support.cores.journals import ADA, BOB, TILL, Calls, left_in
 from tests.support.cores.keys import Replica, timer
@@ -208,6 +221,33 @@ def test_a_skipped_call_stores_nothing_and_fails_its_caller(calls):
     assert calls.carts.do(SkipMessage(*ADA)).counts == {"ask": 1}
     assert (calls.carts.work("w", late), calls.carts.state_of("ada")) == (Declined([0]), None)
     assert (calls.outcome(TILL, *ADA), calls.carts.letters()) == (b"an operator has skipped the message", [])
+
+
+@PARTIES
+def test_a_skip_names_the_steps_and_asks_that_may_have_had_an_effect(calls, party):
+    calls.carts.do(BEGIN_FORMAT[FORMAT_12]())
+    calls.send(party)
+    calls.step(party, "charge", b"receipt")
+    for key, kind, has_step in (("paid", "reply", False), ("refused", "error", False), ("half", "error", True)):
+        callee = BOB._replace(key=key)
+        calls.ask(party, callee)
+        if has_step:
+            calls.step(callee, "reserve", b"done")
+        calls.reply(callee, kind)
+    calls.step(party, "mail")
+    skip = SkipMessage(*party, id_of_message(calls.first(party)))
+    assert calls.carts.do(skip).progress == Progress(("charge", "cart.buy()"), ("cart.buy()", "mail"))
+    assert "no message waits" in calls.carts.do(skip).text
+    change(calls, party)
+    assert "the first message is" in calls.carts.do(skip).text
+
+
+def test_a_skip_in_format_11_keeps_the_bytes_of_its_command_and_its_result(calls):
+    calls.send(ADA)
+    calls.step(ADA, "charge", b"receipt")
+    assert msgspec.msgpack.decode(encode(SkipMessage(*ADA))[1]) == [7, msgspec.msgpack.encode(ADA)]
+    assert msgspec.msgpack.decode(encode(SkipMessage(*ADA, "1-1"))[1])[0] == 8
+    assert msgspec.msgpack.decode(encode_result(calls.carts.do(SkipMessage(*ADA)))) == [9, {"letter": 1}, None, "buy()"]
 
 
 def test_a_paused_class_gets_no_grant(calls):
