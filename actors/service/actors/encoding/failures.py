@@ -6,6 +6,7 @@ The caller gets a subclass of `HandlerFailed` only if it has imported that class
 from __future__ import annotations
 
 import contextlib
+import re
 import traceback
 from collections.abc import Callable, Iterator
 from datetime import date, datetime, time, timedelta
@@ -37,6 +38,9 @@ MAX_VALUE: Final = 64 << 10  # bytes of one attribute
 MAX_ATTRIBUTES: Final = 16
 _UNSTORABLE: Final = "_coterie_unstorable"
 _UNFIT: Final = "_coterie_unfit"
+_DELIBERATE: Final = "_coterie_deliberate"  # marks a plain `HandlerFailed` that stands for a callee's deliberate error
+# Replies of 0.8.0 say only in their text that the callee has raised `RejectRecord`, and whether that came from `unfit`.
+_REJECTED_BY_0_8: Final = re.compile(rb"RejectRecord: (?!the message doesn't fit |\S+ takes no messages; )")
 _AS_JSON: Final = (type(None), bool, int, str)
 _CONTAINERS: Final[dict[str, type]] = {each.__name__: each for each in (list, tuple, set, frozenset)}
 _AS_TEXT: Final[dict[type, tuple[Callable[[Any], str], Callable[[str], object]]]] = {
@@ -65,6 +69,7 @@ class _Details(msgspec.Struct, omit_defaults=True):
     attributes: dict[str, object] = {}
     # The attributes with times once more, with their zones. Callers of 0.7.0 ignore this field, and can't read its forms.
     zoned: dict[str, object] = {}
+    deliberate: bool | None = None  # None: the callee has version 0.8.0 or earlier, or has not raised the error
 
 
 def is_answer(error: BaseException) -> bool:
@@ -86,7 +91,7 @@ def is_deliberate(error: BaseException) -> bool:
 def _is_deliberate(error: BaseException) -> bool:
     if isinstance(error, RejectRecord):
         return not is_unfit(error)
-    return isinstance(error, HandlerFailed) and type(error) is not HandlerFailed
+    return isinstance(error, HandlerFailed) and (type(error) is not HandlerFailed or _DELIBERATE in vars(error))
 
 
 def unstorable(error: CoterieError) -> CoterieError:
@@ -124,7 +129,7 @@ def _ungrouped(error: BaseException) -> Iterator[BaseException]:
 
 def reply_for(error: BaseException) -> Output:
     """Return the reply to an `ask` that has raised."""
-    details = _Details()
+    details = _Details(deliberate=is_deliberate(error))
     with ignoring_errors():  # the application's class may misbehave
         details.traceback = _shortened("".join(traceback.format_exception(error)))
     if isinstance(meant := meaning(error), Deadlock):
@@ -149,6 +154,9 @@ def error_of(actor: str, reply: Output) -> HandlerFailed:
     with ignoring_errors():  # a class that can't be rebuilt leaves the plain error
         details = msgspec.json.decode((reply.headers or {}).get(DETAILS, "{}"), type=_Details)
         error = _rebuilt(details) or error
+    was_deliberate = details.classes or _REJECTED_BY_0_8.match(reply.data) if details.deliberate is None else details.deliberate
+    if was_deliberate and type(error) is HandlerFailed:
+        vars(error)[_DELIBERATE] = True
     if details.traceback:
         BaseException.__setattr__(error, "__cause__", ActorTraceback(f"in the actor {actor!r}:\n{details.traceback.rstrip()}"))
     return error

@@ -24,6 +24,7 @@ class Place(NamedTuple):
 class Failure(NamedTuple):
     error: BaseException
     began: float  # the call, by `perf_counter`
+    is_ask: bool = False  # its message runs again, so its caller may yet get a reply
 
 
 class FailureLog:

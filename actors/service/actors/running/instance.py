@@ -30,7 +30,7 @@ from coterie.actors.service.actors.inside.call import ActorCall, Keeper, current
 from coterie.actors.service.actors.inside.node import ActorNode, AsyncActorNode
 from coterie.actors.service.actors.inside.timers import Timers
 from coterie.actors.service.actors.running.hooks import NO_HOOKS, ActorRun, enter
-from coterie.actors.service.actors.turns.asks import Abandoned
+from coterie.actors.service.actors.turns.asks import Abandoned, AttemptEnded
 from coterie.actors.service.actors.turns.turn import Effects
 from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change, warn_of_lost_context
 from coterie.actors.service.link import Link
@@ -179,7 +179,12 @@ class Instance:
 
     # -- calls. Each returns its result and its effects. If it raises, it has none -----------------------------------------------
 
-    def call(self, work: Work) -> tuple[object, Effects]:
+    def call(self, work: Work, check: Callable[[], object] = lambda: None) -> tuple[object, Effects]:
+        """Run a call.
+
+        Args:
+            check: Raises if a call that has returned must not count, since it may have swallowed the end of its attempt.
+        """
         if self._codec is None:
             with self._enter_hooks(work) if self._definition.hooks else NO_HOOKS:
                 result = self._plain(work.function())
@@ -189,6 +194,7 @@ class Instance:
         try:
             with self._enter_hooks(work) if self._definition.hooks else NO_HOOKS:
                 result = self._plain(work.function())
+                check()
                 encoded = self._encode(call, work, result)
             if self._definition.hooks:
                 encoded = self._encode_after_hooks(call, work, result, encoded[0])
@@ -200,11 +206,7 @@ class Instance:
             CURRENT_CALL.reset(before)
 
     async def acall(self, work: Work, check: Callable[[], object] = lambda: None) -> tuple[object, Effects]:
-        """Like `call`, for an `AsyncClusterActor`.
-
-        Args:
-            check: Raises if a call that has returned must not count, since it may have swallowed its cancellation.
-        """
+        """Like `call`, for an `AsyncClusterActor`. That may also swallow its cancellation."""
         call = self._begin(work)
         before = CURRENT_CALL.set(call)
         timeout = self._definition.options.timeout
@@ -220,7 +222,8 @@ class Instance:
             return result, self._commit(call, work, *encoded)
         except BaseException as error:
             self._roll_back(call, error)
-            if call.steps and isinstance(error, (Exception, Abandoned)):  # `gather` leaves them running, and the retry would run them again
+            # `gather` leaves steps running, and the retry would run them again.
+            if call.steps and isinstance(error, (Exception, Abandoned, AttemptEnded)):
                 with contextlib.suppress(TimeoutError):
                     await _within(timeout, gather(call.steps))
             raise

@@ -27,8 +27,9 @@ from coterie.actors.service.actors.running.failure_log import FAILURE_LOGS, Fail
 from coterie.actors.service.actors.running.hooks import INTEGRATIONS, NO_HOOKS, ActorRun, django_hook
 from coterie.actors.service.actors.running.instance import Instance, Work
 from coterie.actors.service.actors.running.tenure import LOG, Tenure
-from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Abandoned, Aborted, Beginning
+from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Abandoned, Aborted, AttemptEnded, Beginning, StepStart
 from coterie.actors.service.actors.turns.turn import Effects, Turn
+from coterie.actors.service.calls.actor_call import warn_once
 from coterie.actors.state.actors.calls import FAILED, FAILED_AGAIN, REFUSED, SUCCEEDED
 from coterie.actors.state.actors.commands import MAILBOX, Identity, Message, Output, label_in, seq_of
 from coterie.actors.state.tables import text_key
@@ -82,6 +83,13 @@ class Performer:
 
     def begin_wait(self, call: ActorCall, wait: Beginning) -> WaitControls:
         """Begin an ask or a step."""
+        options = self._definition.options
+        if isinstance(wait, StepStart) and not options.finish and options.retries is None:
+            warn_once(
+                f"the actor {self._name!r} runs a step, but has chosen neither finish nor retries, so a message that fails can end half "
+                "done. For example, a timer can pay twice after the bank was down; "
+                f"register {self._definition.cls.__qualname__} with finish=True, or choose retries=…"
+            )
         tenure = self._tenure
         with tenure.mutex:
             call.check_open(wait.description)  # under the mutex, so the turn is still at this call
@@ -115,7 +123,7 @@ class Performer:
         self._calling = task
         try:
             self._check_turn()  # after the assignment, since `interrupt` reads it in another thread
-            return await instance.acall(work, self._check_turn)
+            return await instance.acall(work, self._check_result)
         except GeneratorExit:
             raise
         except BaseException:
@@ -138,6 +146,10 @@ class Performer:
         if self._turn.must_drop_call:
             raise Abandoned("its process is stopping")
 
+    def _check_result(self) -> None:
+        self._check_turn()
+        self._turn.check_attempt()
+
     def _handle_stored(self, instance: Instance, message: Message) -> None:
         told = TellCollector()  # what the call publishes through the supervisor itself. A quorum must have that before the message ends
         record = self._record_of(message)
@@ -145,7 +157,7 @@ class Performer:
         try:
             try:
                 with told, self._scope(record, message.headers):
-                    _, effects = instance.call(self._work(instance, message, record))
+                    _, effects = instance.call(self._work(instance, message, record), self._turn.check_attempt)
             finally:
                 while told.has_published and self._told_waits(told, RETRY_PAUSE):
                     pass
@@ -163,7 +175,7 @@ class Performer:
             try:
                 with told, self._scope(record, message.headers):
                     _, effects = await self._acall(instance, self._work(instance, message, record))
-            except Exception:  # not `finally`, since a coroutine that is being closed can't wait
+            except (Exception, AttemptEnded):  # not `finally`, since a coroutine that is being closed can't wait
                 await self._told_settled(told)
                 raise
             if told.has_published:
@@ -178,6 +190,7 @@ class Performer:
         """Report the failure of a message. Raises an error that is not the application's."""
         if self._is_interruption(error):
             raise error
+        error = self._turn.failure or error
         if message.asks and is_answer(error):
             self._tenure.meter.count(message, REFUSED, began)
         else:
@@ -187,14 +200,18 @@ class Performer:
             )
         if not message.asks:
             self._keep_for_test(error, message, began)
-        self._tenure.change(self._turn.failed, error)
+        turn = self._turn
+        attempt = turn.attempt
+        self._tenure.change(turn.failed, error)
+        if message.asks and turn.attempt > attempt:  # it keeps its place
+            self._keep_for_test(error, message, began)
 
     def _keep_for_test(self, error: BaseException, message: Message | None = None, began: float = 0.0) -> None:
         """Let `wait_for_actors` raise an error that no caller gets."""
         place = Place(self._name, self._turn.key)
         if message is not None:
             place = place._replace(topic=message.topic or MAILBOX + self._name, seq=seq_of(message))
-        FAILURE_LOGS.add(self._tenure.engine.link, place, Failure(error, began))
+        FAILURE_LOGS.add(self._tenure.engine.link, place, Failure(error, began, message is not None and message.asks))
 
     @contextlib.contextmanager
     def _stopping(self) -> Iterator[None]:

@@ -52,6 +52,13 @@ class Abandoned(Aborted):
     """Ends a call that waits, because its turn is over or its process is stopping."""
 
 
+class AttemptEnded(BaseException):
+    """Ends a call with `finish`, in place of a callee's unexpected error.
+
+    The attempt fails with that error, however the call ends.
+    """
+
+
 class WaitPhase(Enum):
     """Where a wait stands. It may skip phases, and never returns to an earlier one."""
 
@@ -81,6 +88,7 @@ class Wait:
         blocks: False if the call is a coroutine.
         reply: Gives the call the `Output`, or the error to raise.
         woken: A coroutine awaits this in place of `reply`.
+        task: The name of the task that waits, if the call is a coroutine.
     """
 
     def __init__(self) -> None:
@@ -89,6 +97,7 @@ class Wait:
         self.blocks = True
         self.reply: LightFuture[Output] = LightFuture()
         self.woken: asyncio.Future[None] | None = None
+        self.task = ""
         self._owner: WaitOwner | None = None
 
     @property
@@ -116,9 +125,12 @@ class Wait:
 
     def arrival(self) -> Callable[[], Awaitable[None]]:
         """Return how a coroutine waits. Call it first, so that tasks wake in order."""
+        import asyncio
+
         from coterie.actors.runtime.wakeups import waker
 
         self.blocks = False
+        self.task = task.get_name() if (task := asyncio.current_task()) else ""
         self.woken, wake = waker()
         self.reply.on_done(wake)
         return partial(self._wait, self.woken)
@@ -160,7 +172,7 @@ class Asked(Wait):
 
     def resolve(self, outcome: Output | BaseException) -> None:
         if isinstance(outcome, Output) and outcome.kind == "error":
-            outcome = _error_for(self.ask, outcome)
+            outcome = error_for(self.ask, outcome)
         super().resolve(outcome)
 
 
@@ -241,7 +253,8 @@ class Answers:
                 wait.answer(answer)
 
 
-def _error_for(ask: Ask, answer: Output) -> BaseException:
+def error_for(ask: Ask, answer: Output) -> BaseException:
+    """Return the error that an ask raises for an answer of the kind "error"."""
     text = answer.data.decode(errors="replace")
     if answer.target == DEADLOCK:
         return Deadlock(f"{text}. This deadlock is avoided, and nothing was sent; let one of them use tell")

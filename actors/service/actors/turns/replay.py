@@ -5,12 +5,13 @@ A first attempt gives its asks the ids of version 0.7.0, so processes of both ve
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import count, takewhile
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.service.actors.turns.asks import Beginning, StepStart
+from coterie.actors.service.actors.turns.asks import Asked, Beginning, StepResult, StepStart, Wait
 from coterie.actors.state.actors.commands import Recorded, id_is_used, key_in, label_in
 from coterie.actors.state.tables import text_key
 
@@ -26,12 +27,14 @@ class Replay:
     Attributes:
         stored: By id, as of the beginning of the attempt.
         unused: Those of them that the attempt has not asked for yet.
+        departure: Describes the first outcome that has overtaken an earlier one of another task.
     """
 
     def __init__(self, call: tuple[str, ...], journal: Sequence[Recorded] = ()) -> None:
         self._call = call
         self.stored = {each.id: each for each in journal}
         self.unused = dict(self.stored)
+        self.departure = ""
         self._unanswered = [each.id for each in journal if each.callee and not each.size]
         self._by_kind: defaultdict[bytes, list[Recorded]] = defaultdict(list)
         for each in journal:
@@ -114,11 +117,29 @@ class Replay:
 
     def describe_unused(self) -> str:
         """Name the asks and steps that have had an effect, but not in this attempt."""
-        names = list(dict.fromkeys(_name_of(each) for each in self.unused.values() if not each.had_no_effect))
-        return ", ".join(names[:3]) + (f", and {len(names) - 3:,} more" if names[3:] else "")
+        return listed(_name_of(each.callee, each.label) for each in self.unused.values() if not each.had_no_effect)
 
 
-def _name_of(recorded: Recorded) -> str:
-    if recorded.callee:
-        return f"the ask of {recorded.label or 'a value':.200} to the actor {recorded.callee!r:.200}"
-    return f"the step {recorded.label!r:.200}" if recorded.label else "an ask that version 0.7.0 has stored"
+def was_got(recorded: Recorded) -> bool:
+    """Return whether an earlier attempt has got the outcome of an entry."""
+    return bool(recorded.size) and recorded.took < math.inf
+
+
+def listed(names: Iterable[str]) -> str:
+    """Join the first few names, and count the others."""
+    unique = list(dict.fromkeys(names))
+    return ", ".join(unique[:3]) + (f", and {len(unique) - 3:,} more" if unique[3:] else "")
+
+
+def describe_wait(wait: Wait) -> str:
+    if isinstance(wait, Asked):
+        return _name_of(wait.ask.actor, label_in(wait.ask.mail.headers))
+    start = wait.start if isinstance(wait, StepResult) else wait
+    assert isinstance(start, StepStart)
+    return _name_of("", start.name)
+
+
+def _name_of(callee: str, label: str) -> str:
+    if callee:
+        return f"the ask of {label or 'a value':.200} to the actor {callee!r:.200}"
+    return f"the step {label!r:.200}" if label else "an ask that version 0.7.0 has stored"

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from coterie.actors.service.actors.turns.asks import Wait
-from coterie.actors.service.actors.turns.replay import Replay
+from coterie.actors.service.actors.turns.replay import Replay, describe_wait, was_got
 
 if TYPE_CHECKING:
     import asyncio
@@ -51,6 +51,8 @@ class ReplayOrder:
         self._moved_at = 0.0  # when the call last asked, or an outcome last came
         self._got_at = 0.0  # when it last got an outcome. Its next stored ask may be about to follow
         self._waking: asyncio.Future[None] | None = None  # wakes the task that has got the latest outcome
+        self._got: set[bytes] = set()  # the ids of the outcomes that this attempt has got
+        self._furthest: tuple[float, Wait] | None = None  # the one of them that is the last in the first order, with its place
 
     # -- what the call does -----------------------------------------------------------------------------------------------------
 
@@ -63,6 +65,21 @@ class ReplayOrder:
     def note_outcome(self, now: float) -> None:
         """Give the call time to react to an outcome."""
         self._moved_at = self._got_at = now
+
+    def note_got(self, wait: Wait) -> None:
+        """Record a departure if the outcome of another task has overtaken this one.
+
+        Within one task there is no race, so a deploy may reorder its steps, and a step that has failed may now succeed.
+        """
+        if wait.id in self._got:  # asks with the same `message_id` share an outcome
+            return
+        self._got.add(wait.id)
+        stored = self._replay.stored.get(wait.id)
+        place = stored.order if stored is not None and was_got(stored) else math.inf
+        if self._furthest is None or place >= self._furthest[0]:
+            self._furthest = place, wait
+        elif (earlier := self._furthest[1]).task != wait.task and not self._replay.departure:
+            self._replay.departure = f"{describe_wait(earlier)} before that of {describe_wait(wait)}"
 
     def note_waking(self, wait: Wait) -> None:
         self._waking = wait.woken

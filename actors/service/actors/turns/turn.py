@@ -13,10 +13,20 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final, NamedTuple
 
-from coterie.actors.errors import InvalidRequest, VersionMismatch, describe
+from coterie.actors.errors import Deadlock, InvalidRequest, VersionMismatch, describe, meaning
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.encoding.failures import is_answer, reply_for
-from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, RUN, Abandoned, Answers, Asked, Beginning, StepResult, StepStart
+from coterie.actors.service.actors.turns.asks import (
+    RETRY_PAUSE,
+    RUN,
+    Abandoned,
+    Answers,
+    Asked,
+    AttemptEnded,
+    Beginning,
+    StepResult,
+    StepStart,
+)
 from coterie.actors.service.actors.turns.calendar import next_plan
 from coterie.actors.service.actors.turns.changed_timers import ChangedTimers
 from coterie.actors.service.actors.turns.commits import BATCH_BYTES, BATCH_TIME, TIMEOUT, Batch
@@ -27,8 +37,8 @@ from coterie.actors.service.actors.turns.waits import Waits
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import (
     MAILBOX,
-    SAME_NAMES,
     SUSPICIOUS,
+    UNTIL_RETRY,
     ActorRecord,
     GrantedKey,
     Identity,
@@ -38,9 +48,11 @@ from coterie.actors.state.actors.commands import (
     TimerChange,
     decode_journal,
     has_identity,
+    is_new_tick,
     label_in,
     size_of,
 )
+from coterie.actors.state.actors.findings import DEADLOCKED, REORDERED, UNUSED, explain
 from coterie.actors.state.actors.letters import Failed, letter_for
 from coterie.actors.state.messages import DeliveryRules, StateRead
 from coterie.proto.packing import pack
@@ -168,6 +180,17 @@ class Turn:
         """Whether the call is ABANDONED, or will be. Its turn is ending."""
         return self.call is CallPhase.ABANDONED or (self._waits is not None and self._waits.has_withheld_step)
 
+    @property
+    def failure(self) -> BaseException | None:
+        """The callee's error with which the current attempt fails, however its call ends."""
+        waits = self._waits  # the call's thread reads this without the lock
+        return None if waits is None else waits.failure
+
+    def check_attempt(self) -> None:
+        """Raise `AttemptEnded` if a call that has returned must roll back and fail."""
+        if (failure := self.failure) is not None:
+            raise AttemptEnded(str(failure))
+
     def begin(self) -> None:
         """Begin a call without a stored message."""
         self.call = CallPhase.RUNNING
@@ -201,6 +224,7 @@ class Turn:
             self.drop_call()
             return
         message = self.current
+        error = self.failure or error
         if not (message is not None and message.asks and is_answer(error)):
             self.note(describe(error))
         if self._waits is not None:
@@ -274,7 +298,18 @@ class Turn:
 
     def _has_begun(self, message: Message) -> bool:
         """Return whether an earlier attempt may have begun an ask or a step."""
-        return (message.topic, message.seq) in self._begun or has_identity(message)
+        if (message.topic, message.seq) in self._begun:
+            return True
+        return Identity.of(message)[:2] in self._begun if is_new_tick(message) else has_identity(message)
+
+    def _has_journal(self, message: Message) -> bool:
+        """Like `_has_begun`, but exact once the journal is read.
+
+        A message that its caller runs again has an identity, even if it has begun nothing.
+        """
+        if self._replay is None:
+            return self._has_begun(message)
+        return bool(self._replay.stored) or (message.topic, message.seq) in self._begun
 
     def _needs_no_call(self, message: Message) -> bool:
         """Return whether a message is lost, or its timer is gone."""
@@ -319,7 +354,7 @@ class Turn:
         self._retry = self._paused_until = None
 
     def _verdict(self, message: Message, error: BaseException | None, number: int) -> Verdict:
-        failed = FailedAttempt(error, number, is_ask=message.asks, is_record=bool(message.topic), has_begun=self._has_begun(message))
+        failed = FailedAttempt(error, number, is_ask=message.asks, is_record=bool(message.topic), has_begun=self._has_journal(message))
         return verdict_for(failed, self._around.rules.attempts, self._around.retries, self._around.finish)
 
     def _fail(self, message: Message, error: BaseException) -> None:
@@ -328,8 +363,10 @@ class Turn:
             case Verdict.ANSWER:
                 if self._replay is not None:
                     self._report_unused(message, self._replay)
+                self._report_deadlock(message, error)
                 self._move_past(reply_for(error))
             case Verdict.SET_ASIDE:
+                self._report_deadlock(message, error)
                 self._fail_for_good(message, describe(error) + remark)
             case Verdict.RETRY_WITH_CALLEES:
                 self.batch().notes().retried.append(Identity.of(message)[:2])
@@ -341,6 +378,9 @@ class Turn:
     def _plan_retry(self, message: Message) -> None:
         rules = self._around.rules
         pause = min(rules.retry * 2 ** min(self.attempt - 1, 64), max(rules.retry, LONGEST_RETRY)) if rules.doubles else rules.retry
+        if not rules.attempts and self._waits is not None and self._waits.unstorable is not None:
+            pause = UNTIL_RETRY / 1000  # each retry would repeat the effect of that step, and end in the same way
+            self.note(describe(self._waits.unstorable))  # the call may have raised another error
         self._replay = None  # it lacks the steps of the attempt that has just failed, so the next one reads the journal again
         self._pause(StoredRetry(message.topic, message.seq, self.attempt, round(pause * 1000)), pause)
 
@@ -395,6 +435,9 @@ class Turn:
             if journal is None and not self._messages[0].topic and self._timers.has_replaced(self._messages[0]):  # a requeued tick
                 self._move_past()
                 self._skip()
+            elif journal is None and self._around.finish and self._suspicion is not None and self._suspicion.deaths:
+                self._blame(self._messages[0], self._suspicion.deaths)  # only now is it known that it has begun nothing
+                self._skip()
         else:
             text = "has not run a requeued message, because it has already ended, or its outcomes have expired; send a new one if needed"
             self._when_stored(lambda stored: stored and self._around.alert(text))  # after a pause, its successor may have run it
@@ -409,9 +452,18 @@ class Turn:
 
     def _report_unused(self, message: Message, replay: Replay) -> None:
         if unused := replay.describe_unused():
-            text = f"{label_in(message.headers) or 'on_receive':.200} has ended without the outcome of {unused}"
-            self.batch().notes().unused = text
-            self._around.alert(f"may have repeated an effect: {text}, which an earlier attempt had; {SAME_NAMES}")
+            self._report(message, UNUSED + unused)
+        elif replay.departure:
+            self._report(message, REORDERED + replay.departure)
+
+    def _report_deadlock(self, message: Message, error: BaseException) -> None:
+        if isinstance(meaning(error), Deadlock) and self._waits is not None and (effects := self._waits.describe_effects()):
+            self._report(message, DEADLOCKED + effects)
+
+    def _report(self, message: Message, finding: str) -> None:
+        text = f"{label_in(message.headers) or 'on_receive':.200}{finding}"
+        self.batch().notes().unused = text
+        self._around.alert(explain(text))
 
     # -- asks and steps of the current call ---------------------------------------------------------------------------------------
 
@@ -445,7 +497,7 @@ class Turn:
         if self._around.has_format_11():
             self._begun.add((message.topic, message.seq))
         identity = Identity.of(message)
-        return Waits(self, self._ports.now, identity, self._replay or Replay(self._call_of(identity)), blocks)
+        return Waits(self, self._ports.now, identity, self._replay or Replay(self._call_of(identity)), blocks, self._around.finish)
 
     def read_outcome(self, wait: Beginning) -> None:
         self._answers.expect(self.key, wait)

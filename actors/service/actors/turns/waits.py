@@ -12,11 +12,22 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
-from coterie.actors.errors import InvalidRequest, PayloadTooLarge
-from coterie.actors.service.actors.encoding.failures import unstorable
-from coterie.actors.service.actors.turns.asks import RUN, Abandoned, Asked, Beginning, StepResult, StepStart, Wait, WaitPhase
+from coterie.actors.errors import AlreadyApplied, DeadlineExceeded, InvalidRequest, PayloadTooLarge
+from coterie.actors.service.actors.encoding.failures import is_deliberate, is_unstorable, unstorable
+from coterie.actors.service.actors.turns.asks import (
+    RUN,
+    Abandoned,
+    Asked,
+    AttemptEnded,
+    Beginning,
+    StepResult,
+    StepStart,
+    Wait,
+    WaitPhase,
+    error_for,
+)
 from coterie.actors.service.actors.turns.commits import BATCH_BYTES, Batch
-from coterie.actors.service.actors.turns.replay import Replay
+from coterie.actors.service.actors.turns.replay import Replay, describe_wait, listed, was_got
 from coterie.actors.service.actors.turns.replay_order import ReplayOrder
 from coterie.actors.state.actors.commands import CHANGED, MAX_ASKS, Got, Identity, Output, size_of
 
@@ -134,6 +145,12 @@ class _Outcomes:
     def has_final_error(self) -> bool:
         return not self._failed.isdisjoint(self._final)
 
+    def is_final(self, wait: Wait) -> bool:
+        return wait.id in self._final
+
+    def has_failed(self, wait: Wait) -> bool:
+        return wait.id in self._failed
+
     def note_got(self, wait: Wait, outcome: Output) -> None:
         self._got.append(wait.id)
         self.freed += wait.size
@@ -168,16 +185,22 @@ class Waits:
     Args:
         message: None if the call has no stored one.
         blocks: False if the call is a coroutine, whose other tasks run while one waits.
+        finish: Whether a callee's unexpected error ends the attempt.
 
     Attributes:
         has_withheld_step: Whether a stop has kept a step from beginning, which the call could take for a timeout. Then nothing
             further begins, and the turn abandons the call once its running steps have ended.
+        failure: The callee's error that ends the attempt. Then nothing further begins, and each wait raises `AttemptEnded`
+            once the running steps have ended.
+        unstorable: The error of a step that has run, but whose result can't be stored.
         has_given_up: Whether a held outcome is the call's own timeout or cancellation.
         since: When the call last began to wait.
         held_since, released_at: When the oldest held outcome has arrived, and when the call last got some.
     """
 
-    def __init__(self, turn: Waiter, now: Callable[[], float], message: Identity | None, replay: Replay, blocks: bool) -> None:
+    def __init__(
+        self, turn: Waiter, now: Callable[[], float], message: Identity | None, replay: Replay, blocks: bool, finish: bool = False
+    ) -> None:
         self._turn = turn
         self._now = now
         self._message = message
@@ -188,6 +211,10 @@ class Waits:
         self._steps = _Steps(turn, replay, self.answered)
         self._outcomes = _Outcomes(replay)
         self._number = len(replay.stored)  # of the message's asks and steps
+        self._finish = finish
+        self._effects: dict[bytes, str] = {}  # with `finish`, describes the steps and the asks that may have had an effect, by id
+        self.failure: BaseException | None = None
+        self.unstorable: BaseException | None = None
         self.has_withheld_step = False
         self.has_given_up = False
         self.since = self.held_since = self.released_at = math.inf
@@ -212,6 +239,10 @@ class Waits:
     def has_final_error(self) -> bool:
         """Whether the call has got an error that a requeue would get again."""
         return self._outcomes.has_final_error
+
+    def describe_effects(self) -> str:
+        """Name the asks and steps that may have had an effect. It needs `finish`."""
+        return listed(self._effects.values())
 
     # -- beginning --------------------------------------------------------------------------------------------------------------
 
@@ -257,6 +288,10 @@ class Waits:
         self._order.note_begun(wait, self._now())
         if isinstance(wait, StepStart):
             self._steps.started[wait.name] = wait
+        if self.failure is not None:
+            return
+        if self._finish:
+            self._effects[wait.id] = describe_wait(wait)
         # This is why a finished step doesn't repeat. The journal has an outcome under its id, so the wait reads that outcome, and
         # joins no batch. Only the commit of a batch answers `RUN`, and `StepRun` calls the function only after `RUN`.
         # An entry without an outcome begins again: a step may have been cut off anywhere, and the cluster knows an ask by its id.
@@ -289,6 +324,7 @@ class Waits:
         """Store the result of a step. None: it has failed, and `wait` stays unused."""
         if result is None:
             self._steps.forget(wait.start)
+            self._end_attempt()
         else:
             self._open(wait, WaitPhase.PENDING)
             self._steps.store(wait, result)
@@ -298,8 +334,8 @@ class Waits:
     def answered(self, wait: Wait, outcome: Output) -> None:
         """Take the cluster's outcome of a wait."""
         self._order.note_progress(self._now())
-        if wait.is_open:
-            wait.outcome = outcome
+        if wait.is_open and (seen := self._screened(wait, outcome)) is not None:
+            wait.outcome = seen
             if self.blocks or outcome is RUN or self._order.is_overdue(wait):
                 self._hold(wait)
             else:
@@ -308,8 +344,38 @@ class Waits:
         self._advance()
         self._turn.follow_waits()
 
+    def _screened(self, wait: Wait, outcome: Output) -> Output | BaseException | None:
+        """Return what the call gets for an outcome. None: it ends the attempt."""
+        if not (self._finish and isinstance(wait, Asked) and outcome.kind == "error"):
+            return outcome
+        self._effects.pop(wait.id, None)
+        error = error_for(wait.ask, outcome)
+        if is_deliberate(error) or isinstance(error, AlreadyApplied):  # the latter says that the callee has handled the message
+            return outcome
+        if outcome.target == CHANGED or not self._outcomes.is_final(wait):
+            self.failure = self.failure or error
+            return None
+        # The call has acted on its own timeout, or on this error before its class had `finish`. It may have made up for the ask,
+        # so the callee never runs again. The call gets what it got then, and can take the same path.
+        stored = self._replay.stored.get(wait.id)
+        if stored is None or not stored.is_final or was_got(stored) or self._outcomes.has_failed(wait):
+            return outcome
+        self._outcomes.note_error(wait)  # a call that then asks again gets the error itself, or it could ask for ever
+        return DeadlineExceeded(f"an earlier attempt has stopped waiting for this ask, and then {error}")
+
+    def _end_attempt(self) -> None:
+        """After a `failure`, end all waits unless a step runs."""
+        if self.failure is None or self.runs_step:  # a task group would cancel that step, and it would run twice
+            return
+        self._order.clear()
+        for wait in tuple(self.open):
+            wait.outcome = AttemptEnded(str(self.failure))
+            self._hold(wait)
+
     def give_up(self, wait: Beginning, error: BaseException) -> None:
         """End a wait with the caller's own error, unless its outcome has come."""
+        if isinstance(wait, StepStart) and is_unstorable(error):
+            self.unstorable = error
         for early in self._order.take(wait.id):
             self._hold(early)
         if wait.is_open:
@@ -330,6 +396,7 @@ class Waits:
             self._match(asked)
         if unmatched and self.blocks:  # it has no other tasks
             self._refuse_unmatched()
+        self._end_attempt()
 
     def _match(self, asked: Asked) -> None:
         self._table.move(asked, WaitPhase.PENDING)
@@ -339,8 +406,8 @@ class Waits:
         for asked in tuple(self._table.unmatched):
             if self._replay.identify(asked):
                 self._match(asked)
-            else:
-                asked.outcome = Output("error", CHANGED, b"")
+            elif (seen := self._screened(asked, Output("error", CHANGED, b""))) is not None:
+                asked.outcome = seen
                 self._hold(asked)
 
     def _hold(self, wait: Wait) -> None:
@@ -386,6 +453,7 @@ class Waits:
                 if self.blocks:
                     self._note_seen(wait, outcome)
                 else:
+                    self._order.note_got(wait)
                     self._order.note_waking(wait)
             assert wait.outcome is not None
             wait.resolve(wait.outcome)

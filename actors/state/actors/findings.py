@@ -1,0 +1,24 @@
+"""The findings in `Notes.unused`, and their explanations for the log and the status.
+
+A note is the label of a message, one of these markers, and the asks and steps that it concerns. Notes are stored, so no marker may change.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coterie.actors.state.actors.commands import SAME_NAMES
+
+UNUSED: Final = " has ended without the outcome of "
+REORDERED: Final = " has run again, and has got the outcome of "
+DEADLOCKED: Final = " has ended with Deadlock after "
+
+
+def explain(note: str) -> str:
+    """Return the risk and the remedy, as the rest of a sentence about the actor."""
+    marker = min((UNUSED, REORDERED, DEADLOCKED), key=lambda each: (note + each).index(each))  # a step's name may quote another one
+    if marker == REORDERED:
+        return f"may have decided a race anew: {note}, unlike the first time; check its state, and move the waits of its tasks into steps"
+    if marker == DEADLOCKED:
+        return f"has left a message half done: {note}; check its state, and catch Deadlock, or let one actor of the circle use tell"
+    return f"may have repeated an effect: {note}, which an earlier attempt had; {SAME_NAMES}"
