@@ -168,6 +168,25 @@ def close_old_connections(everything: bool = False) -> None:
                 connection.close_if_unusable_or_obsolete()
 
 
+def in_atomic_block() -> bool:
+    """Return whether this thread is inside `atomic`, apart from that of a `TestCase`."""
+    blocks = (block for connection in _connections() for block in getattr(connection, "atomic_blocks", ()))
+    return not all(getattr(block, "_from_testcase", False) for block in blocks)
+
+
+async def queries_are_in_transaction() -> bool:
+    """Return whether a coroutine's queries would join an open transaction."""
+    sync: Any = sys.modules.get("asgiref.sync")
+    if "django.db" not in sys.modules or not hasattr(sync, "ThreadSensitiveContext"):
+        return False
+    if getattr(sync.AsyncToSync.executors, "current", None) is not None:  # a thread waits for this coroutine, and runs its queries
+        return bool(await sync.sync_to_async(in_atomic_block)())
+    # Any other thread may be busy, and the caller must not wait for it.
+    context = sync.SyncToAsync.thread_sensitive_context.get(None)
+    executor = None if context is None else sync.SyncToAsync.context_to_thread_executor.get(context)
+    return isinstance(executor, CallExecutor) and executor.in_transaction
+
+
 def query_threads() -> int:
     """Return the setting QUERY_THREADS. Raises ImproperlyConfigured."""
     count = _given_threads(_default_threads())

@@ -90,6 +90,7 @@ class CallExecutor(Executor):
         self.earlier: set[_Thread] = set()  # those that it had to leave. They keep its cursors open
         self.cursors = OpenCursors()
         self.notify: Notify | None = None  # while one of its functions runs
+        self.in_transaction = False  # its latest function has left one open
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         job = _Job(self, partial(function, *args, **kwargs), Future())
@@ -231,7 +232,8 @@ class _Thread:
             self._upkeep.release(self._with_cursors())
             if had_cursors - call.cursors.connections():
                 self._release_earlier(call)
-            if self._upkeep.in_transaction():  # its rollback would undo the writes of other calls
+            call.in_transaction = self._upkeep.in_transaction()
+            if call.in_transaction:  # its rollback would undo the writes of other calls
                 self._reserve(call)
 
     def _release_earlier(self, call: CallExecutor) -> None:

@@ -263,7 +263,7 @@ def test_tasks_wait_for_the_commit(project: Project) -> None:
 
 
 def test_tells_wait_for_the_commit(project: Project) -> None:
-    assert "Ran 8 tests" in project.manage("test", "shop.tells")
+    assert "Ran 10 tests" in project.manage("test", "shop.tells")
 
 
 @pytest.mark.skipif(not (find_spec("django.tasks") and find_spec("django_tasks")), reason="needs Django 6 and django-tasks")

@@ -6,9 +6,10 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.db import transaction
 from django.test import TestCase, TransactionTestCase
 
-from coterie import AsyncActorAddress, ClusterActor, Indeterminate, InvalidRequest
+from coterie import AsyncActorAddress, AsyncClusterActor, ClusterActor, Indeterminate, InvalidRequest
 from coterie.actors.service.calls import actor_call
 from coterie.django import cluster
+from coterie.testing import LocalActor
 
 from .commits import Failure, fail, rolled_back
 
@@ -19,6 +20,39 @@ class Notes(ClusterActor[list[str]]):
 
     def read(self) -> list[str]:
         return self.state
+
+
+def write_atomically() -> None:
+    with transaction.atomic():
+        pass
+
+
+class Invoices(ClusterActor[None]):
+    def outside(self) -> None:
+        self.node.step("write", write_atomically)
+
+    def inside(self) -> None:
+        with transaction.atomic():
+            self.node.step("first", int)
+            self.node.step("second", int)
+
+
+class AsyncInvoices(AsyncClusterActor[None]):
+    async def outside(self) -> None:
+        await sync_to_async(write_atomically)()
+        await self.node.step("write", sync_to_async(write_atomically))
+
+    async def entered(self) -> None:
+        block = transaction.atomic()
+        await sync_to_async(block.__enter__)()
+        await self.node.step("write", int)
+        await sync_to_async(block.__exit__)(None, None, None)
+
+    async def nested(self) -> None:
+        async def write() -> None:
+            await self.node.step("write", int)
+
+        await sync_to_async(transaction.atomic(async_to_sync(write)))()
 
 
 class WithNotes:
@@ -101,8 +135,29 @@ class Tells(WithNotes, TransactionTestCase):
             assert self.plain.ask(Notes.read) == ["at once"]
         self.warning.assert_called_once()
 
+    def test_a_step_inside_atomic_warns_once(self):
+        for cls, method in (Invoices, Invoices.inside), (AsyncInvoices, AsyncInvoices.entered), (AsyncInvoices, AsyncInvoices.nested):
+            actor_call.warn_once.cache_clear()
+            self.warning.reset_mock()
+            cluster.register(cls, name=method.__name__, each="key", finish=True)
+            address = cluster.actor_named(method.__name__, cls, key=1).using(timeout=60)
+            address.ask(cls.outside)
+            self.warning.assert_not_called()
+            address.ask(method)
+            address.ask(method)
+            self.warning.assert_called_once()
+            assert f"{cls.__name__} runs a step inside an atomic block" in self.warning.call_args.args[1]
+
 
 class InTestCase(WithNotes, TestCase):
+    def test_its_transaction_is_no_risk_for_a_step(self):
+        actor_call.warn_once.cache_clear()
+        with LocalActor(Invoices) as invoices:
+            invoices.ask(Invoices.outside)
+            self.warning.assert_not_called()
+            invoices.ask(Invoices.inside)
+        self.warning.assert_called_once()
+
     def test_its_transaction_causes_no_warning(self):
         with self.captureOnCommitCallbacks(execute=True):
             self.waiting.tell(Notes.add, ["later"])

@@ -19,7 +19,7 @@ from opentelemetry.trace import SpanKind
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
 from coterie.actors.host_process import forks
-from coterie.actors.orm.databases import FreshConnections
+from coterie.actors.orm.databases import FreshConnections, in_atomic_block, queries_are_in_transaction
 from coterie.actors.replication.publish_checks import check_name
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.encoding.failures import unstorable
@@ -27,7 +27,7 @@ from coterie.actors.service.actors.encoding.methods import never_awaited
 from coterie.actors.service.actors.encoding.replies import results_of, warn_of_unknown_fields
 from coterie.actors.service.actors.inside.call import ActorCall, InsideStep, Keeper, WaitControls
 from coterie.actors.service.actors.turns.asks import RUN, StepResult, StepStart
-from coterie.actors.service.calls.actor_call import CURRENT_CALL
+from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_once
 from coterie.actors.service.calls.wrappers import layers
 from coterie.actors.state.actors.commands import Output
 from coterie.actors.tracing import TRACING, current_context
@@ -79,6 +79,8 @@ class StepRun:
         try:
             if (outcome := self._begun.reply.get()) is not RUN:
                 return self._decode(outcome)
+            if in_atomic_block():
+                self._warn_of_transaction()
             with self._inside():
                 result = self._function()
             if inspect.iscoroutine(result):
@@ -104,6 +106,8 @@ class StepRun:
             if (outcome := self._begun.reply.get()) is not RUN:
                 self._ended.set(None)
                 return self._decode(outcome)
+            if await queries_are_in_transaction():
+                self._warn_of_transaction()
             with self._inside():
                 if any(map(inspect.iscoroutinefunction, layers(self._function))):
                     result = self._function()
@@ -122,6 +126,12 @@ class StepRun:
             raise
         await stored()
         return self._decode(self._stored.reply.get())
+
+    def _warn_of_transaction(self) -> None:
+        warn_once(
+            f"{self._call.actor_class.__qualname__} runs a step inside an atomic block, so a rollback can remove the step's rows, "
+            "and the retry then skips that step; move transaction.atomic into the step's function"
+        )
 
     def _call_in_thread(self) -> object:
         with FreshConnections(last=True):
@@ -153,7 +163,8 @@ class StepRun:
         try:
             output = Output("reply", "", *self._results.encode_reply(result))
         except (InvalidRequest, PayloadTooLarge) as error:
-            remedy = "" if isinstance(error, PayloadTooLarge) else "; self.node.step_as can give the type too"
+            advice = "; in place of another library's object, return plain data such as a dict; self.node.step_as can give the type too"
+            remedy = "" if isinstance(error, PayloadTooLarge) else advice
             raise unstorable(type(error)(f"the step {self._name!r} has run, but its result can't be stored: {error}{remedy}")) from None
         self._stored.reply.on_done(lambda: self._ended.set(None))
         controls.end_step(self._stored, output)

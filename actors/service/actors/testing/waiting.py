@@ -8,7 +8,7 @@ from typing import Final, Protocol
 
 from coterie.actors.errors import HandlerFailed, InvalidRequest, describe
 from coterie.actors.messages import Status
-from coterie.actors.service.actors.running.failure_log import FailureLog, Place
+from coterie.actors.service.actors.running.failure_log import Failure, FailureLog, Place
 from coterie.actors.service.link import Link
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import unknown_actor
@@ -49,7 +49,7 @@ class ActorWaiter:
         self._seen = logs[0]
         self._timeout = timeout
         self._began = time.perf_counter()
-        self._errors: dict[Place, BaseException] = {}
+        self._errors: dict[Place, Failure] = {}
 
     def wait(self) -> None:
         """Wait until all work has ended or is held up, and raise its errors."""
@@ -60,6 +60,8 @@ class ActorWaiter:
             work, left = self._find_work()
             self._take_failures()  # after the read, since a call reports its error before its commit
             self._take_letters(work)
+            # An ask that has ended has given its caller an outcome.
+            self._errors = {place: each for place, each in self._errors.items() if not each.is_ask or place.actor in left}
             # A failed message may be retried for ever, so the test waits only for the others.
             is_held_up = bool(self._errors) and all(name in work.actors and work.actors[name].is_held_up for name in left)
             if not left or is_held_up or time.monotonic() >= until:
@@ -124,10 +126,10 @@ class ActorWaiter:
     def _take_failures(self) -> None:
         for log in self._logs:
             for place in list(log.failures):
-                error, began = log.failures.pop(place)
-                is_outdated = place in self._seen.raised and began < self._began  # a retry between two waits
+                failure = log.failures.pop(place)
+                is_outdated = place in self._seen.raised and failure.began < self._began  # a retry between two waits
                 if not is_outdated:
-                    self._errors.setdefault(place, error)
+                    self._errors.setdefault(place, failure)
 
     def _take_letters(self, work: PendingWork) -> None:
         if work.last_letter <= self._seen.last_letter:
@@ -147,15 +149,16 @@ class ActorWaiter:
         seq = int(letter.headers.get(PREFIX + "seq", 0))  # 0: it has never reached a mailbox
         place = Place(letter.actor, letter.key if seq else "", letter.topic, seq or -letter.id)
         if place not in self._seen.raised:
-            self._errors.setdefault(place, HandlerFailed(f"a message has become a dead letter: {letter.headers.get(PREFIX + 'reason')}"))
+            error = HandlerFailed(f"a message has become a dead letter: {letter.headers.get(PREFIX + 'reason')}")
+            self._errors.setdefault(place, Failure(error, self._began))
 
     def _raise_errors(self) -> None:
-        for place, error in self._errors.items():
+        for place, failure in self._errors.items():
             if place.topic:
                 self._seen.raised.add(place)
             self._seen.to_retry.add((place.actor, place.key))
-            note_actor(error, Party(place.actor, place.key))
-        raise_all(list(self._errors.values()))
+            note_actor(failure.error, Party(place.actor, place.key))
+        raise_all([each.error for each in self._errors.values()])
 
 
 def note_actor(error: BaseException, party: Party) -> None:
