@@ -163,8 +163,8 @@ class ActorNode(_Node):
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function, store its result, and return that.
 
-        If the current message runs again, it gets the stored result without a call. But a step that was running at a crash runs again,
-        so give outside services an idempotency key from `uuid`. An error isn't stored.
+        If the current message runs again, it gets the stored result without a call. But a step runs at least once: a crash or
+        a slow host can repeat it. So give outside services an idempotency key. An error isn't stored.
 
         Args:
             name: Alone identifies the step in its message. The arguments are neither stored nor compared.
