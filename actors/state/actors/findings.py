@@ -10,7 +10,7 @@ from typing import Final
 from coterie.actors.state.actors.commands import SAME_NAMES
 
 UNUSED: Final = " has ended without the outcome of "
-REORDERED: Final = " has run again, and has got the outcome of "
+REORDERED: Final = " has run again, and has got its outcomes in another order, beginning with "
 DEADLOCKED: Final = " has ended with Deadlock after "
 
 
@@ -18,7 +18,7 @@ def explain(note: str) -> str:
     """Return the risk and the remedy, as the rest of a sentence about the actor."""
     marker = min((UNUSED, REORDERED, DEADLOCKED), key=lambda each: (note + each).index(each))  # a step's name may quote another one
     if marker == REORDERED:
-        return f"may have decided a race anew: {note}, unlike the first time; check its state, and move the waits of its tasks into steps"
+        return f"may have decided a race anew: {note}; check its state, and move the waits of its tasks into steps"
     if marker == DEADLOCKED:
         return f"has left a message half done: {note}; check its state, and catch Deadlock, or let one actor of the circle use tell"
     return f"may have repeated an effect: {note}, which an earlier attempt had; {SAME_NAMES}"

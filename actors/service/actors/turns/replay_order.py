@@ -79,7 +79,7 @@ class ReplayOrder:
         if self._furthest is None or place >= self._furthest[0]:
             self._furthest = place, wait
         elif (earlier := self._furthest[1]).task != wait.task and not self._replay.departure:
-            self._replay.departure = f"{describe_wait(earlier)} before that of {describe_wait(wait)}"
+            self._replay.departure = describe_wait(earlier)
 
     def note_waking(self, wait: Wait) -> None:
         self._waking = wait.woken

@@ -23,7 +23,8 @@ class Repeat:
         self._batch = Batch(0.0)
         steps = enumerate(took.items(), 1)
         journal = [Recorded(text_key("step", name), b"", b"", b"", "", name, 1, order, took=seconds) for order, (name, seconds) in steps]
-        self.waits = Waits(self, lambda: self.now, None, Replay((), journal), blocks=False)
+        self.replay = Replay((), journal)
+        self.waits = Waits(self, lambda: self.now, None, self.replay, blocks=False)
 
     def batch(self):
         return self._batch
@@ -36,8 +37,9 @@ class Repeat:
             self.got |= {wait.name if isinstance(wait, StepStart) else wait.start.name: self.now for wait in self.waits.held}
             self.waits.release()
 
-    def step(self, name):
+    def step(self, name, task=""):
         wait = StepStart(name)
+        wait.task = task
         self.waits.add(wait, is_closing=False, is_limited=True)
         return wait
 
@@ -83,3 +85,17 @@ def test_the_waits_for_a_skipped_loop_do_not_add_up():
         repeat.step(f"pay {number}")
         repeat.wait()
     assert repeat.got["pay 9"] == pytest.approx(0.25 + 9 * 0.02)
+
+
+@pytest.mark.parametrize(
+    ("delay", "task", "departure"),
+    [(1, "other", ""), (3, "same", ""), (3, "other", "the step 'b'")],
+    ids=["in time", "no race", "overtaken"],
+)
+def test_a_repeat_departs_if_an_outcome_overtakes_that_of_another_task(delay, task, departure):
+    repeat = Repeat(a=0.1, b=5)
+    repeat.step("b", "same")
+    repeat.wait(delay)
+    repeat.step("a", task)
+    repeat.wait()
+    assert (set(repeat.got), repeat.replay.departure) == ({"a", "b"}, departure)
