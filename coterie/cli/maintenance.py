@@ -479,6 +479,9 @@ def _pending_lines(pending: Pending, skipped: bool) -> Iterator[str]:
         yield f"to review them, start the node with {program()} run before any worker, and see {program()} tasks"
     if (actors := pending.actors) is not None:
         yield f"actors: {actors.actors:,}, with {actors.keys:,} keys and {actors.timers:,} timers, of which {actors.due_timers:,} are due"
+        if actors.timers:
+            yield "a tick that comes again keeps the ids of self.node.uuid, unless it first came before the upgrade to 0.9.0"
+            yield "a timer that you set or import again gets new ids, so it may charge twice; bill with a key of customer and period"
         if actors.due_timers:
             yield "the due timers will fire, although the old cluster may have handled them"
             yield f"to review them, start the node with {program()} run before the application, and see {program()} actors"

@@ -15,7 +15,7 @@ from coterie.actors.maintenance.salvage.letters import OldLetters
 from coterie.actors.maintenance.salvage.losses import Loss
 from coterie.actors.maintenance.salvage.part import Remains
 from coterie.actors.state.actors.asks import KEPT, Answer, Origin, Party
-from coterie.actors.state.actors.commands import Ask, Identity, Output, size_of
+from coterie.actors.state.actors.commands import TICKS, Ask, Identity, Output, size_of
 from coterie.actors.state.actors.journals import ENTRIES, JOURNALS, LETTERS, ORPHANS, Entry, Journal, journal_key
 from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.tables import END, Kind, Table, number_key, text_key
@@ -192,12 +192,12 @@ class OldJournals:
             yield Loss("outcomes", name, "", f"asks or steps are lost with their names, so a message may repeat their effects: {count}")
 
     def _lacks_message(self, name: str, row: bytes, journal: Journal) -> bool:
-        if not journal.waits or journal.topic:
+        if not journal.waits or (journal.topic and not journal.topic.startswith(TICKS)):
             return False
         messages = self._actors.waiting_mail(name)
         if (keys := self._actors.keyed.get(name)) is not None:
             messages = (waiting.message for _, waiting in keys.rows.mail.items(row[:_DIGEST], row[:_DIGEST] + END))
-        return not any(each.data is not None and Identity.of(each).seq == journal.seq for each in messages)
+        return not any(each.data is not None and Identity.of(each)[:2] == (journal.topic, journal.seq) for each in messages)
 
 
 def _held_by(entry: Entry) -> _Row:

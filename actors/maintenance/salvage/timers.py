@@ -89,5 +89,5 @@ class OldTimers:
 
 def message_of(timer: Timer, time: float) -> Message:
     """Return the waiting message of a timer once more."""
-    mail = timer.mail()
+    mail = timer.mail(time)
     return Message(0, 0, "", timer.seq, time, mail.data, mail.headers)

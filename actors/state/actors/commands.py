@@ -22,6 +22,7 @@ from coterie.transport.tokens import Role
 
 METHOD: Final = "()"  # follows the name of a called method, in place of a message's class
 MAILBOX: Final = dead_letter.MAILBOX
+TICKS: Final = "coterie.tick/"  # begins the topic in the `Identity` of a tick, from format 12 on
 KEYS: Final = "coterie.keys/"  # begins the lock with which a process offers slots for keys
 
 # These limits are part of the protocol, since nodes with other limits would give other results.
@@ -113,7 +114,10 @@ _IDENTITY: Final = re.compile(r"([01]) ([0-9]{1,18}) ([0-9]{1,18}\.[0-9]{1,20}) 
 
 
 class Identity(NamedTuple):
-    """Where and when a message has first arrived. It keeps that through a requeue."""
+    """Where and when a message has first arrived. It keeps that through a requeue.
+
+    A tick has one from its timer's seed and its due time instead, which a restore doesn't change.
+    """
 
     topic: str
     seq: int
@@ -575,9 +579,18 @@ def method_in(headers: dict[str, str] | None) -> str:
 
 
 def has_identity(message: Message) -> bool:
-    """Return whether a message has run before. A dead letter only quotes that header."""
+    """Return whether a message brings its identity. A dead letter only quotes one."""
     headers = message.headers
     return headers is not None and IDENTITY_HEADER in headers and (not message.topic or REQUEUED in headers)
+
+
+def is_new_tick(message: Message) -> bool:
+    """Return whether a message has an identity only because its timer has a seed."""
+    headers = message.headers or {}
+    if TIMER_HEADER not in headers or REQUEUED in headers:
+        return False
+    identity = Identity.of(message)
+    return identity.topic.startswith(TICKS) and not identity.is_kept
 
 
 def is_of_format_11(message: Message) -> bool:

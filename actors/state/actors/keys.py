@@ -27,6 +27,7 @@ from coterie.actors.state.actors.commands import (
     Waiting,
     fields_in,
     has_identity,
+    is_new_tick,
     is_of_format_11,
     size_of,
 )
@@ -119,7 +120,10 @@ class Keys:
         if not journals[self.record.name].journals or journals.find(Party(self.record.name, head.key), *Identity.of(message)[:2]) is None:
             return self._checked(head, message)
         # It has arrived, even if its timer is gone. The header lets the worker read the journal.
-        return message._replace(headers=(message.headers or {}) | {IDENTITY_HEADER: str(Identity.of(message))}) if is_new else message
+        identity = Identity.of(message)
+        if is_new_tick(message):  # it has had the header from the start
+            identity = identity._replace(is_kept=True)
+        return message._replace(headers=(message.headers or {}) | {IDENTITY_HEADER: str(identity)}) if is_new else message
 
     def _needs_format_11(self, head: Head) -> bool:
         return self._post.journals.needs_format_11(Party(self.record.name, head.key), next(self.rows.messages(head)).message)

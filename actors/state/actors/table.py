@@ -57,7 +57,7 @@ from coterie.actors.state.actors.mailbox import PAGE_MESSAGES, Mailbox
 from coterie.actors.state.actors.receipts import Counters, Receipts, Settled, owner_of
 from coterie.actors.state.actors.repairs import RingTimers
 from coterie.actors.state.actors.schedule import Schedule
-from coterie.actors.state.actors.timers import Due, TimerCounts, Timers, due_row, timer_key
+from coterie.actors.state.actors.timers import Due, Timer, TimerCounts, Timers, due_row, timer_key, timer_row
 from coterie.actors.state.commands import NOTHING, Counted, Declined, Delete, Done, MovePositions, PutKey, Refused, Result, Taken
 from coterie.actors.state.locks import LockRequest, LockTable
 from coterie.actors.state.maps import MapTable
@@ -66,7 +66,7 @@ from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, t
 from coterie.proto.command import UnknownCommand
 from coterie.proto.dead_letter import LETTER_TICKET, PARTIAL, letter_headers
 from coterie.proto.dead_letter import PREFIX as LETTER
-from coterie.proto.formats import FORMAT_10, FORMAT_11, NEWEST_FORMAT
+from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, NEWEST_FORMAT
 from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER, RESERVED_TOPICS, TIMER_HEADER, is_name
 
 ACTOR_ROWS: Final = frozenset(
@@ -524,9 +524,15 @@ class ActorTable(dict[str, ActorRecord]):
             if not due.name:
                 self.keyed[name].resume(due.key)
                 self.stirred[name] = None
-            elif (mail := self.timers[name].fire(due, self.clock.milliseconds, self._next_seq(self[name]))) is not None:
-                self.append(self[name], due.key, mail)
+                continue
+            actor = self[name]
+            if (mail := self.timers[name].fire(due, self.clock.milliseconds, self._next_seq(actor), self._is_seeded(actor))) is not None:
+                self.append(actor, due.key, mail)
         return Done(index)
+
+    def _is_seeded(self, actor: ActorRecord) -> bool:
+        """Return whether its ticks get an identity. A process of 0.7.0 can't take those."""
+        return self.clock.format >= FORMAT_12 and actor.keeps_outcomes
 
     def ring_timers(self, command: RingTimers, index: int) -> Result:
         if (actor := self.get(command.actor)) is None:
@@ -535,7 +541,7 @@ class ActorTable(dict[str, ActorRecord]):
         count = 0
         for key, name in command.timers:
             if (timer := timers.rows.get(timer_key(key, name))) is not None and not timer.seq:
-                count += self.append(actor, key, timers.ring(timer, self._next_seq(actor)))
+                count += self.append(actor, key, timers.ring(timer, self._next_seq(actor), self._is_seeded(actor)))
         return Counted(count)
 
     def review(self, command: ReviewActors, index: int) -> Result:
@@ -845,6 +851,8 @@ def _plain(value: object) -> object:
     """Return a row in a form that msgpack takes, and that its table encodes alike."""
     if isinstance(value, Due):
         return due_row(value)
+    if isinstance(value, Timer):
+        return timer_row(value)
     return msgspec.structs.astuple(value) if isinstance(value, msgspec.Struct) else value
 
 

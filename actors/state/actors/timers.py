@@ -1,7 +1,7 @@
 """The rules for the timers of one actor, or of all keys of one class. Pure code.
 
 A timer is either filed under a time, or its message waits in the mailbox. So it has at most one message there. That message counts only
-while the timer names it, which makes replacing and cancelling cheap.
+while the timer names it, which makes replacing and cancelling cheap. Its ids come from the timer's seed and its due time.
 """
 
 from __future__ import annotations
@@ -14,13 +14,22 @@ import msgspec
 
 from coterie.actors.handler_messages import REQUEUED
 from coterie.actors.state.actors.calls import MAX_LISTED, MAX_METHOD
-from coterie.actors.state.actors.commands import Mail, Message, Notes, Plan, Tick, TimerChange, cron_in, method_in, seq_of
+from coterie.actors.state.actors.commands import TICKS, Identity, Mail, Message, Notes, Plan, Tick, TimerChange, cron_in, method_in, seq_of
 from coterie.actors.state.actors.grants import Clock
 from coterie.actors.state.tables import END, Kind, Tables, pack, text_key, time_key
-from coterie.proto.formats import FORMAT_11
-from coterie.proto.record_batch import PLAN_HEADER, REACHED_HEADER, RUNG_HEADER, SHIFT_HEADER, TIMER_HEADER, UNPLANNED_HEADER
+from coterie.proto.formats import FORMAT_11, FORMAT_12
+from coterie.proto.record_batch import (
+    IDENTITY_HEADER,
+    PLAN_HEADER,
+    REACHED_HEADER,
+    RUNG_HEADER,
+    SHIFT_HEADER,
+    TIMER_HEADER,
+    UNPLANNED_HEADER,
+)
 
 NEVER: Final = 1 << 62
+SEED_BYTES: Final = 8
 REPLAN_PAUSE: Final = 60_000  # milliseconds before a further request for a plan, if a process could make none
 WRONG_CLOCK: Final = 3_600_000  # milliseconds. A smaller step of the clock must not repeat a tick of `cron`
 
@@ -38,13 +47,37 @@ class Timer(msgspec.Struct, array_like=True):
     generation: int  # the revision that has last set it
     filed: int = 0  # the time of its `Due`, at most `due`. It is moved only then, so a heartbeat changes one row
     seq: int = 0  # of its waiting message. Then it is not filed
+    # From format 12 on. It stays only while `due` grows, so no two ticks have both in common. Empty: its waiting message has no
+    # identity from it, and its next tick takes `_first_seed`.
+    seed: bytes = b""
 
     @property
     def period(self) -> int | str:
         return self.every or cron_in(self.headers)
 
-    def mail(self) -> Mail:
-        return Mail(self.data, (self.headers or {}) | {TIMER_HEADER: str(Tick(self.generation, self.digest, self.name))})
+    def mail(self, arrival: float) -> Mail:
+        """Return its message, which arrives at these Unix seconds."""
+        headers = (self.headers or {}) | {TIMER_HEADER: str(Tick(self.generation, self.digest, self.name))}
+        if self.seed and UNPLANNED_HEADER not in headers:
+            # Processes of 0.8.0 know both headers from requeues and tests, so they compute the same ids and the same `now`.
+            topic = TICKS + text_key(self.seed.hex(), self.name, str(self.due)).hex()
+            headers[IDENTITY_HEADER] = str(Identity(topic, 1, self.due / 1000))
+            headers[RUNG_HEADER] = str(max(self.due, round(arrival * 1000)))
+        return Mail(self.data, headers)
+
+
+def timer_row(timer: Timer | Sequence[object]) -> Sequence[object]:
+    """Return the values to store. Without a seed, they are those of format 10."""
+    if not isinstance(timer, Timer):  # a row of a snapshot
+        return timer
+    return msgspec.structs.astuple(timer)[: None if timer.seed else -1]
+
+
+def _first_seed(timer: Timer) -> bytes:
+    """Return a seed for a timer without one, which is the same after each restore."""
+    # Setting a periodic timer again renews its generation. The milliseconds of its plan or its `due` differ between clusters instead.
+    origin = _time_in(timer, PLAN_HEADER) if timer.period else timer.generation
+    return text_key(str(origin))[:SEED_BYTES]
 
 
 class Due(NamedTuple):
@@ -61,7 +94,9 @@ def due_row(due: Sequence[object]) -> Sequence[object]:
     return due if any(due[3:]) else due[:3]
 
 
-TIMERS: Final = Kind[Timer](b"N", pack, msgspec.msgpack.Decoder(Timer).decode)  # by key and name, for each actor
+TIMERS: Final = Kind[Timer](
+    b"N", lambda timer: pack(timer_row(timer)), msgspec.msgpack.Decoder(Timer).decode
+)  # by key and name, for each actor
 DUE: Final = Kind[Due](b"D", lambda due: pack(due_row(due)), msgspec.msgpack.Decoder(Due).decode)  # by time, key and name, for each actor
 # {key and name: the generation of its first dead letter}, likewise. It stays until the timer is replaced, cancelled or deleted.
 FAILED: Final = Kind[int](b"F")
@@ -108,6 +143,8 @@ class Timers:
         self.due = tables.open(DUE, text_key(actor))
         self.failed = tables.open(FAILED, text_key(actor))
         self.counts = TimerCounts(None if clock.format >= FORMAT_11 else b"")
+        self._ended: dict[bytes, Timer] = {}  # by row, the timers without a period whose tick the command `_ended_by` has ended
+        self._ended_by = 0
 
     def count_some(self, most: int) -> int:
         """Add some of the uncounted timers to `counts`. Returns how many."""
@@ -167,6 +204,7 @@ class Timers:
             return None
         due = change.at or min(now + (change.after or change.every), NEVER - 1)
         timer = Timer(key, change.name, change.data, change.headers, due, change.every, change.digest, revision)
+        timer.seed = before.seed if before is not None and continues else self._seed_for(row, due)
         if before is None:
             self.rows.add(row, self._filed(timer))
             self.counts.add(row, timer, 1)
@@ -193,6 +231,15 @@ class Timers:
             self._filed(timer)
         self.rows.replace(row, timer)
         return 0
+
+    def _seed_for(self, row: bytes, due: int) -> bytes:
+        """Return the seed of a new timer. One that follows its own tick inherits it."""
+        ended = self._ended.pop(row, None) if self._ended_by == self._clock.revision else None
+        return ended.seed if ended is not None and ended.seed and due > ended.due else self._new_seed()
+
+    def _new_seed(self) -> bytes:
+        clock = self._clock
+        return text_key(str(clock.revision), str(clock.milliseconds))[:SEED_BYTES] if clock.format >= FORMAT_12 else b""
 
     def _filed(self, timer: Timer) -> Timer:
         timer.filed = timer.due
@@ -226,7 +273,7 @@ class Timers:
         self.unfile(first)
         return first
 
-    def fire(self, due: Due, now: int, seq: int) -> Mail | None:
+    def fire(self, due: Due, now: int, seq: int, is_seeded: bool) -> Mail | None:
         """Return the message for the number `seq`, unless the timer is postponed."""
         row = timer_key(due.key, due.name)
         timer = self.rows[row]
@@ -236,17 +283,20 @@ class Timers:
         if timer.headers and REACHED_HEADER in timer.headers and timer.due <= _time_in(timer, REACHED_HEADER) <= now:
             # The clock has returned, so it was only behind. This tick has come before.
             timer.headers = _without_plan(timer) | {UNPLANNED_HEADER: timer.headers[REACHED_HEADER]}
-        timer.seq = seq
-        self.rows.replace(row, timer)
-        return timer.mail()
+        return self._send(row, timer, seq, is_seeded)
 
-    def ring(self, timer: Timer, seq: int) -> Mail:
+    def _send(self, row: bytes, timer: Timer, seq: int, is_seeded: bool) -> Mail:
+        timer.seq = seq
+        timer.seed = (timer.seed or _first_seed(timer)) if is_seeded else b""
+        self.rows.replace(row, timer)
+        return timer.mail(self._clock.time)
+
+    def ring(self, timer: Timer, seq: int, is_seeded: bool) -> Mail:
         """Like `fire`, for a timer that is filed, and may not be due."""
         self.unfile(Due(timer.filed, timer.key, timer.name))
-        timer.seq = seq
-        self.rows.replace(timer_key(timer.key, timer.name), timer)
-        mail = timer.mail()
-        return mail._replace(headers=(mail.headers or {}) | {RUNG_HEADER: str(timer.due)})
+        mail = self._send(timer_key(timer.key, timer.name), timer, seq, is_seeded)
+        headers = mail.headers or {}
+        return mail._replace(headers=headers | {RUNG_HEADER: headers.get(RUNG_HEADER, str(timer.due))})
 
     def handled(self, key: str, message: Message, failed: Container[int] = (), notes: Notes | None = None) -> int:
         """Note that a message has left the mailbox. See `failed_mail` for `failed`."""
@@ -261,6 +311,10 @@ class Timers:
         if has_failed and self.failed.get(row) is None:
             self.failed.add(row, tick.generation)
         if not timer.period:
+            if self._ended_by != self._clock.revision:
+                self._ended = {}
+                self._ended_by = self._clock.revision
+            self._ended[row] = timer
             return self._remove(timer)
         if timer.every:
             timer.due = self._next_tick(timer)
@@ -301,4 +355,5 @@ class Timers:
         if is_misplanned or (timer.every and timer.due > latest):
             self.unfile(due)
             timer.due = latest
+            timer.seed = self._new_seed()  # it may reach an earlier due time again
             self.rows.replace(row, self._filed(timer))
