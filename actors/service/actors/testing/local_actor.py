@@ -14,7 +14,7 @@ import pykka
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.actors.actor import S, StatefulActor
-from coterie.actors.service.actors.definition import ActorClass
+from coterie.actors.service.actors.definition import ActorClass, CallOptions
 from coterie.actors.service.actors.encoding.methods import encode_content, read_call
 from coterie.actors.service.actors.encoding.names import check_key
 from coterie.actors.service.actors.encoding.outputs import mail_of
@@ -66,6 +66,7 @@ class LocalActor(Generic[S]):
         state: The stored state, as a value or as the plain JSON of an earlier version. None: there is none.
         key: The key of a class that is registered with `each="key"`.
         args, kwargs, type: As in `RegisterHandler`.
+        finish: Likewise, but retries follow at once. After ten attempts, the test gets the error, and the message keeps its place.
 
     Attributes:
         published: (topic, value) of each record that the actor has published.
@@ -85,19 +86,23 @@ class LocalActor(Generic[S]):
         args: Sequence[object] = (),
         kwargs: Mapping[str, object] | None = None,
         type: object = None,  # noqa: A002 - as in `RegisterHandler`
+        finish: bool = False,
     ) -> None:
+        if builtins.type(finish) is not bool:
+            raise InvalidRequest(f"finish={finish!r:.80}: give True or False")
         self.published: list[tuple[str, Any]] = []
         self.told: list[tuple[str | tuple[str, str], Any]] = []
         self.enqueued: list[tuple[Callable[..., object], tuple[object, ...], dict[str, object]]] = []
         self.deleted = False
         self._loop = EventLoop()
-        self._definition = ActorClass(cast("builtins.type[pykka.Actor]", cls), args, kwargs, type)
+        self._definition = ActorClass(cast("builtins.type[pykka.Actor]", cls), args, kwargs, type, CallOptions(finish=finish))
         stored = None if state is None else encode_given(self._definition.state, state)
         self._party = Party(cls.__name__, check_key(key))
         self._node = LocalNode()
         self._node.register(cls.__name__, bool(self._party.key), "*")
         self.broadcasts = self._node.broadcasts
         self._runner = LocalRunner(self._node, self._party, self._definition, self._show)
+        self._unhandled = 0  # messages. Between the test's calls, a stuck one and those behind it
         self._outer = Context()  # the test's context variables at the latest call
         self._inherited: dict[ContextVar[Any], Token[Any]] = {}  # each token removes one of them from the actor's context
         self._start(stored)
@@ -157,6 +162,7 @@ class LocalActor(Generic[S]):
 
     def advance(self, duration: Duration) -> None:
         """Let time pass for the timers, and handle the messages of those that become due."""
+        self._catch_up()
         for _ in self._node.advance(seconds(duration)):
             self._handle()
 
@@ -205,6 +211,20 @@ class LocalActor(Generic[S]):
             self._node.publish(Output("publish", topic, data, headers))
 
     def _handle(self) -> object:
+        self._unhandled += 1
+        return self._catch_up()
+
+    def _catch_up(self) -> object:
+        """Handle all messages, and return the result of the last one."""
+        result = None
+        while self._unhandled:
+            if self._runner.needs_operator and self._runner.stuck is not None:
+                raise self._runner.stuck
+            self._unhandled -= 1
+            result = self._handle_first()
+        return result
+
+    def _handle_first(self) -> object:
         message = self._runner.take(self._node.entry)
         assert message is not None
         return self._run(partial(self._runner.work_for, message))
@@ -216,12 +236,15 @@ class LocalActor(Generic[S]):
             result, effects = self._where_it_runs(partial(self._runner.call, work))
         except BaseException as error:
             if not self._runner.must_repeat or isinstance(error, KeyboardInterrupt):
-                self._runner.fail(error)
+                if self._runner.fail(error):
+                    self._unhandled += 1
+                    if self._runner.stuck is None:
+                        return None  # `_catch_up` runs it again
                 raise
         if self._runner.must_repeat:
             self._runner.hand_over()
             self._restart(self._runner.stored)
-            return self._handle()
+            return self._handle_first()
         self._runner.commit(effects)
         if effects.deletes:
             self._restart(None)

@@ -25,7 +25,7 @@ from coterie.actors.service.actors.encoding.outputs import mail_of, outputs_of
 from coterie.actors.service.actors.hints import Awaited, Keeps, Key, M, M_contra, R_co, Receives, S, S_co, T
 from coterie.actors.service.actors.testing.local_node import RULES
 from coterie.actors.service.actors.testing.local_runner import no_node
-from coterie.actors.service.actors.testing.scheduler import Scheduler
+from coterie.actors.service.actors.testing.scheduler import Scheduler, too_late
 from coterie.actors.service.actors.testing.waiting import raise_all
 from coterie.actors.service.calls.actor_call import CURRENT_CALL
 from coterie.actors.service.calls.loop import EventLoop
@@ -59,8 +59,10 @@ class LocalActors:
     """Several actors that tell and ask each other, without a cluster.
 
     Each method, and each message to an address, returns once all messages that follow from it are handled. An `ask` raises as in a
-    cluster. The error of a tell, a timer or a hook reaches the test unchanged, and nothing is retried. The end of a `with` block
-    calls `on_stop`.
+    cluster. The error of a tell, a timer or a hook reaches the test unchanged. The end of a `with` block calls `on_stop`.
+
+    Only a class with `finish=True` retries, at once. After ten attempts, its message keeps its place, and the test gets the error.
+    An `ask` then raises `DeadlineExceeded`. The actor's next message, or `advance`, begins further attempts.
 
     Args:
         cluster: Registers the classes that have its `@cluster.actor`, with their options. The cluster doesn't start.
@@ -220,6 +222,7 @@ class LocalActors:
         """Run a step on the event loop, and then all that follows from it."""
 
         async def settled() -> object:
+            self._scheduler.stuck.clear()
             result = step()
             if inspect.iscoroutine(result):
                 result = await result
@@ -245,17 +248,26 @@ class _LocalAddress(ActorAddress[M_contra, R_co, S_co]):
     def _begin(self, content: object, asks: bool, timeout: Any = None, message_id: object = None) -> LightFuture[Output]:
         mail = mail_of(self.name, content, self._message_id if message_id is None else message_id, self._cls, self.key)
         outcomes = self._actors._do(partial(self._post, mail._replace(asks=asks)))
+        if outcomes.error is not None:
+            return refused(outcomes.error)
         (outcome,) = decode_outcomes(outcomes.get(timeout=0)).values()
         if asks and outcome is None:
             return refused(AlreadyApplied(f"the actor {self.name!r} has handled a tell with this message_id, so there is no reply"))
         return refused(error_of(self.name, outcome)) if asks and outcome and outcome.kind == "error" else succeeded(outcome)
 
-    def _post(self, mail: Mail) -> LightFuture[bytes]:
-        node = self._actors._node
+    async def _post(self, mail: Mail) -> LightFuture[bytes]:
+        scheduler = self._actors._scheduler
+        node = scheduler.node
         ticket = mail.ticket or number_key(next(node.numbers))
         node.send(self.name, mail._replace(ticket=ticket))
-        self._actors._scheduler.expect(self.name, self.key)
-        return node.read("outcomes", pack(([ticket], 1)))
+        scheduler.expect(self.name, self.key)
+        outcomes = node.read("outcomes", pack(([ticket], 1)))
+        await scheduler.settle()
+        if mail.asks and not outcomes.done:
+            party = Party(self.name, self.key)
+            node.errors.remove(cause := scheduler.stuck[party])
+            return refused(too_late(party, cause))
+        return outcomes
 
     def state(self) -> S_co:
         return cast(S_co, read_state(self._cls, self._actors._do(partial(self._actors._node.state_of, Party(self.name, self.key)))))

@@ -37,10 +37,14 @@ from coterie.actors.service.actors.turns.replay_order import ORDER_WAIT
 from coterie.actors.service.actors.turns.turn import CallPhase, Effects, Surroundings, Turn
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import MAILBOX, Identity, Message, Output, decode_actor
+from coterie.actors.state.actors.commands import MAILBOX, UNTIL_RETRY, Identity, Message, Output, decode_actor
+from coterie.actors.state.actors.key_queries import needs_retry
+from coterie.actors.state.actors.repairs import RetryActor
 from coterie.actors.state.messages import FetchMessages, StateRead
 from coterie.proto.record_batch import visible
+from coterie.transport.interruptions import ignoring_errors
 
+MAX_ATTEMPTS: Final = 10  # at one message with `finish`, after which the test gets its error
 REPEAT_SLACK: Final = 0.1  # seconds that a repeat may pause, beyond twice the time of its first attempt
 
 
@@ -65,7 +69,9 @@ class LocalRunner:
         self._values: dict[int, object] = {}  # for `route`, by the id of each output of the current call
         self._now = 0.0  # the clock of its turns
         ports = HolderPorts(lambda: self._now, self._request, self._when_done)
-        self._around = Surroundings(party.actor, NAME, RULES, ports, alert=self._alert, limits_asks=False)
+        finish = definition.options.finish
+        rules = definition.options.applied_to(RULES) if finish else RULES
+        self._around = Surroundings(party.actor, NAME, rules, ports, alert=self._alert, limits_asks=False, finish=finish)
         self._answers = Answers(party.actor, self._around.ports)  # of a key
         self._has_batch = False  # likewise
         self._fetch: LightFuture[bytes] = LightFuture()  # of a named actor
@@ -76,7 +82,9 @@ class LocalRunner:
         self._began = 0.0  # the latest call, in real time
         self._patience = 0.0  # the real seconds that stand for ORDER_WAIT
         self._takeovers = 0
-        self.must_repeat = False  # the call has passed the point of `repeat_after`, so `hand_over` must end it
+        self.must_repeat = False  # `hand_over` must end the call, since it has passed the point of `repeat_after`, or its callee is stuck
+        self.stuck: BaseException | None = None  # the error of the latest attempt, if no further one follows at once
+        self.needs_operator = False  # its first message must never run again
         self.stored: bytes | None = None  # the state. The node lacks the one with which a `LocalActor` starts
 
     # -- where the actor runs ---------------------------------------------------------------------------------------------------
@@ -97,12 +105,16 @@ class LocalRunner:
         assert self.instance is not None
         self._values.clear()
         self._began = time.monotonic()
-        return self._acall(self.instance, work) if self.definition.is_async else self.instance.call(work)
+        return self._acall(self.instance, work) if self.definition.is_async else self.instance.call(work, self._check_attempt)
+
+    def _check_attempt(self) -> None:
+        if self.turn is not None:
+            self.turn.check_attempt()
 
     async def _acall(self, instance: Instance, work: Work) -> object:
         self._task = asyncio.current_task()
         try:
-            return await instance.acall(work)
+            return await instance.acall(work, self._check_attempt)
         finally:
             self._task = None
             self._plan_wake()
@@ -250,7 +262,8 @@ class LocalRunner:
     def work_for(self, message: Message) -> Work:
         assert self.instance is not None
         topic = message.topic or MAILBOX + self.party.actor
-        record = Record(topic, message.seq, message.entry, time.time() + self._node.passed / 1e9, headers=visible(message.headers))
+        attempt = 1 if self.turn is None else self.turn.attempt
+        record = Record(topic, message.seq, message.entry, time.time() + self._node.passed / 1e9, attempt, visible(message.headers))
         return self.instance.work_for(message.data or b"", message.headers, bool(message.topic), record, message.asks)
 
     def commit(self, effects: Effects, starts: bool = False) -> None:
@@ -284,10 +297,53 @@ class LocalRunner:
         self._takeovers += 1
         self._patience = min(ORDER_WAIT, REPEAT_SLACK + 2 * (time.monotonic() - self._began))
 
-    def fail(self, error: BaseException) -> None:
-        """End a call that has had no effect. Nothing is retried."""
-        asks = self.turn is not None and self.turn.current is not None and self.turn.current.asks
-        self.commit(Effects(reply=reply_for(error) if asks else None))
+    def failure_for(self, error: BaseException) -> BaseException:
+        """Return the error with which a call fails that has raised this one."""
+        return error if self.turn is None else self.turn.failure or error
+
+    def fail(self, error: BaseException) -> bool:
+        """End a call that has had no effect. Returns whether its message keeps its place.
+
+        That needs `finish`. The message may then run again at once, unless it is `stuck`.
+        """
+        turn = self.turn
+        message = None if turn is None else turn.current
+        if turn is None or message is None or not self._around.finish or not isinstance(error, Exception):  # such as `pytest.fail`
+            self.commit(Effects(reply=reply_for(error) if message is not None and message.asks else None))
+            return False
+        with self._lock:
+            attempt = turn.attempt
+            known = len(self._node.errors)
+            self._node.entry += 1
+            turn.failed(error)
+            keeps_place = turn.attempt > attempt
+            if message.topic and not keeps_place:
+                self._node.records[self.party.actor].popleft()
+            self.flush()
+            del self._node.errors[known:]  # its dead letter, since the test gets the error itself
+            if keeps_place:
+                self._end_pause()
+                self.stuck = self._explained(error, attempt) if self.needs_operator or attempt % MAX_ATTEMPTS == 0 else None
+        return keeps_place
+
+    def _end_pause(self) -> None:
+        name, key = self.party
+        table = self._node.table
+        retry = table[name].retry
+        self.needs_operator = needs_retry(table.keyed[name].rows.head(key)) if key else retry is not None and retry.pause >= UNTIL_RETRY
+        self._node.do(RetryActor(name, key))
+        if isinstance(self.turn, NamedTurn):
+            self.turn.obey(table[name])
+            self.flush()
+
+    def _explained(self, error: Exception, attempts: int) -> Exception:
+        if self.needs_operator:
+            text = "in a cluster, its message would wait for `coterie actors retry`, since the result of a step can't be stored"
+        else:
+            text = f"its message has failed {attempts} times, and keeps its place; remove the cause, and call advance(0)"
+        with ignoring_errors():  # its class may be frozen
+            error.add_note(f"the actor {self.party} has finish=True, and is stuck: {text}")
+        return error
 
     def flush(self) -> None:
         """Store all that the turn has, and give it the answers of the node."""

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.service.actors.turns.asks import Beginning, StepStart
 from coterie.actors.state.actors.commands import method_in
+from coterie.actors.state.actors.findings import UNUSED
 
 Point = str | int | Callable[..., object]
 
@@ -51,7 +52,7 @@ class Repeats:
             point = f"ask or step number {self._point}" if isinstance(self._point, int) else self._point
             raise AssertionError(f"no message has completed {point}, so none ran again; completed: {', '.join(self._seen) or 'none':.1000}")
         if self.faults:
-            raise AssertionError(f"{self.faults[0]}. The arguments of an ask must stay the same too")
+            raise AssertionError(self.faults[0] + (". The arguments of an ask must stay the same too" if UNUSED in self.faults[0] else ""))
 
     def is_point(self, wait: Beginning) -> bool:
         """Note a completed ask or step. Returns whether its message must run again."""

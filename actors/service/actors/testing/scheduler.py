@@ -16,7 +16,7 @@ from typing import Any
 
 from pykka.messages import _ActorStop
 
-from coterie.actors.errors import InvalidRequest
+from coterie.actors.errors import DeadlineExceeded, InvalidRequest, describe
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.definition import ActorClass, Offer
 from coterie.actors.service.actors.inside.call import ActorCall, Envelope, fail
@@ -34,6 +34,13 @@ from coterie.actors.state.actors.commands import Output, key_in
 Job = Callable[[], Coroutine[Any, Any, None]]
 
 
+def too_late(party: Party, cause: BaseException) -> DeadlineExceeded:
+    """Return the error of an ask that would wait for ever."""
+    error = DeadlineExceeded(f"the actor {party} has not answered, since a message with finish=True keeps failing: {describe(cause)}")
+    error.__cause__ = cause
+    return error
+
+
 class Scheduler:
     """Runs one tell at a time, together with the asks that it causes."""
 
@@ -44,6 +51,7 @@ class Scheduler:
         self._classes: dict[str, ActorClass] = {}
         self._runners: dict[Party, _ScheduledRunner] = {}
         self._record_ids: set[tuple[str, str | None]] = set()
+        self.stuck: dict[Party, BaseException] = {}  # with the cause. They run nothing further until the test's next call
         self.jobs: deque[Job] = deque()  # in the order of the commits that have caused them
         self._tasks: set[asyncio.Task[None]] = set()  # they end before the next job begins
         self.key_threads = ThreadPoolExecutor(sys.maxsize, "coterie/local-keys")  # each link of a chain of asks needs one
@@ -55,16 +63,16 @@ class Scheduler:
         self._classes[offer.name] = definition
         self.node.register(offer.name, bool(offer.concurrency), offer.topics)
         if not offer.concurrency:
-            self._runner(Party(offer.name, "")).post(None)
+            self.runner(Party(offer.name, "")).post(None)
 
-    def _runner(self, party: Party) -> _ScheduledRunner:
+    def runner(self, party: Party) -> _ScheduledRunner:
         if party not in self._runners:
             self._runners[party] = _ScheduledRunner(self, party, self._classes[party.actor])
         return self._runners[party]
 
-    def expect(self, name: str, key: str = "") -> Job:
+    def expect(self, name: str, key: str = "") -> None:
         """Plan a call for the message that the current entry may give an actor."""
-        return self._runner(Party(name, key)).post(self.node.entry)
+        self.runner(Party(name, key)).post(self.node.entry)
 
     def route(self, output: Output, value: Any) -> bool:
         if output.kind == "enqueue":
@@ -91,12 +99,14 @@ class Scheduler:
 
     async def advance(self, seconds: float) -> None:
         """Fire the due timers. After an error, the clock stays at the time of its timer."""
+        self.jobs.extend(runner.catch_up for runner in self._runners.values() if runner.is_behind)
         await self.settle()
-        for party, name in () if self.node.errors else self.node.advance(seconds):
+        known = len(self.node.errors)  # an actor that is still stuck doesn't stop the clock
+        for party, name in self.node.advance(seconds):
             self.node.ranks[*party, name] = next(self.node.numbers)  # its next tick follows the timers that are set by now
             self.expect(*party)
             await self.settle()
-            if self.node.errors:
+            if len(self.node.errors) > known:
                 return
 
     async def close(self) -> None:
@@ -112,7 +122,8 @@ class _ScheduledRunner(LocalRunner):
         self._scheduler = scheduler
         self._loop = asyncio.get_running_loop()
         self.threads = scheduler.key_threads if party.key else ThreadPoolExecutor(1, "coterie/local-actor")
-        self._planned: deque[int | None] = deque()  # see `post`
+        self._planned: deque[int | None] = deque()  # see `post`. The current call is the first
+        self._callers: list[_ScheduledRunner] = []  # that have lost their turn while this one was stuck
         self._done = 0  # the calls that have left `_planned`
         self._busy = asyncio.Lock()
         self._has_slot = False
@@ -123,39 +134,59 @@ class _ScheduledRunner(LocalRunner):
 
     # -- calls ------------------------------------------------------------------------------------------------------------------
 
-    def post(self, entry: int | None) -> Job:
-        """Plan a call for a message of an entry. None: for the start or `actor_ref`."""
+    def post(self, entry: int | None) -> int:
+        """Plan a call for a message of an entry, and return its number.
+
+        Args:
+            entry: None for the start or `actor_ref`.
+        """
         self._planned.append(entry)
-        self._scheduler.jobs.append(job := partial(self._handle_up_to, self._done + len(self._planned)))
-        return job
+        number = self._done + len(self._planned)
+        self._scheduler.jobs.append(partial(self._handle_up_to, number))
+        return number
+
+    @property
+    def is_behind(self) -> bool:
+        return bool(self._planned)
+
+    async def catch_up(self) -> None:
+        await self._handle_up_to(self._done + len(self._planned))
 
     async def _handle_up_to(self, number: int) -> None:
         async with self._busy:
-            while self._done < number:
-                self._done += 1
-                entry = self._planned.popleft()
-                await asyncio.create_task(self._handle(entry))  # a call may cancel its own task
+            while self._done < number and self.party not in self._scheduler.stuck:
+                keeps_place = self.needs_operator or await asyncio.create_task(self._handle(self._planned[0]))  # it may cancel its own task
                 if self.must_repeat:
                     self.hand_over()
                     await self.stop()
-                    await asyncio.create_task(self._handle(entry))
+                elif not keeps_place:
+                    self._done += 1
+                    self._planned.popleft()
+                    self._scheduler.jobs.extend(caller.catch_up for caller in self._callers)
+                    self._callers.clear()
+                elif self.stuck is not None:
+                    self._scheduler.stuck[self.party] = self.stuck
+                    self._node.errors.append(self.stuck)
 
-    async def _handle(self, entry: int | None) -> None:
+    async def _handle(self, entry: int | None) -> bool:
+        """Make one attempt. Returns whether it has failed, and its message keeps its place."""
         message = None if entry is None else self.take(entry)
         if entry is not None and message is None:  # the node has recognized a repeat
-            return
+            return False
         try:
             instance = self.instance or await self._start(entry)
             if message is not None:
                 await self._perform(self.work_for(message))
             elif not instance.actor.actor_inbox.empty():
                 await self._handle_envelope(instance.actor, instance.actor.actor_inbox.get())
-        except BaseException as error:  # noqa: BLE001 - also the `pytest.fail` of an actor must reach the test
+        except BaseException as raised:  # noqa: BLE001 - also the `pytest.fail` of an actor must reach the test
             if self.must_repeat:
-                return
+                return False
+            if self.fail(error := self.failure_for(raised)):
+                return True
             if not (message is not None and message.asks and isinstance(error, Exception)):
                 self._note(error)
-            self.fail(error)
+        return False
 
     def _note(self, error: BaseException) -> None:
         note_actor(error, self.party)
@@ -256,10 +287,26 @@ class _ScheduledRunner(LocalRunner):
         super().flush()
         waiting = [asked for asked in self._unsent if not asked.reply.done]
         self._unsent = [asked for asked in waiting if not asked.ask.id]  # a repeat holds back an ask that matches no stored one
-        for ask in (asked.ask for asked in waiting if asked.ask.id):
-            if not self._node.table.refusal_for(ask.actor, ask.mail.headers):
+        for asked in waiting:
+            ask = asked.ask
+            if ask.id and not self._node.table.refusal_for(ask.actor, ask.mail.headers):
                 self._free_slot()
-                self._scheduler.spawn(self._scheduler.expect(ask.actor, key_in(ask.mail.headers)))
+                callee = self._scheduler.runner(Party(ask.actor, key_in(ask.mail.headers)))
+                self._scheduler.spawn(partial(self._run_callee, asked, callee, callee.post(self._node.entry)))
+
+    async def _run_callee(self, asked: Asked, callee: _ScheduledRunner, number: int) -> None:
+        """Let a callee handle an ask. If it is stuck, the caller must not wait for ever."""
+        await callee._handle_up_to(number)
+        if callee._done >= number or asked.outcome is not None or self.turn is None:
+            return
+        cause = self._scheduler.stuck[callee.party]
+        if not asked.ask.seq:  # nothing could repeat a call without a stored message
+            self._change(self.turn.stop_waiting, asked, too_late(callee.party, cause))
+            return
+        self._scheduler.stuck[self.party] = cause
+        callee._callers.append(self)
+        self.must_repeat = True
+        self._change(self._lose, self.turn)
 
     @property
     def _is_waiting(self) -> bool:
