@@ -378,7 +378,7 @@ ACTOR_RETRYING: Final = Kind(
     WORK,
     WARNING,
     "An actor keeps failing on a message.",
-    "Correct the cause and run `coterie actors retry`, or run `coterie actors skip`.",
+    "Correct the cause, and run `coterie actors retry`. Skip only a message that can never finish.",
 )
 ACTOR_HUNG: Final = Kind("actor_hung", WORK, WARNING, "An actor makes no progress.", "End its process, or follow the warning.")
 ACTOR_ABSENT: Final = Kind(
@@ -431,8 +431,8 @@ ACTOR_UNUSED: Final = Kind(
     "actor_unused",
     WORK,
     WARNING,
-    "An actor may have repeated an effect.",
-    "Check that effect, and keep the names of steps the same in each attempt.",
+    "An actor may have repeated an effect, decided a race anew, or left a message half done.",
+    "Check its state and the effects that the warning names, and follow the warning.",
 )
 ACTOR_PAUSED: Final = Kind("actor_paused", WORK, WARNING, "An actor is paused.", "Run `coterie actors resume`.")
 ACTOR_MISSING_METHOD: Final = Kind(

@@ -27,7 +27,7 @@ from coterie.actors.state.actors.commands import (
     method_in,
     unknown_actor,
 )
-from coterie.actors.state.actors.key_queries import MAX_PAGE, Activity, KeyReport, Outcome, decode_key_details, decode_key_page
+from coterie.actors.state.actors.key_queries import MAX_PAGE, Activity, KeyReport, Outcome, decode_key_details, decode_key_page, needs_retry
 from coterie.actors.state.actors.repairs import CorrectState, id_of_message, revision_of_state
 from coterie.actors.state.actors.timers import Timer
 from coterie.actors.state.commands import Conflict, Counted, Progress, decode_result
@@ -175,7 +175,8 @@ def _summary(report: KeyReport) -> Document:
         "node": report.node or None,
         "activeSince": report.granted_at or None,
         "failures": head.failures,
-        "retryAt": head.retry_at / 1000 or None,
+        "retryAt": None if needs_retry(head) else head.retry_at / 1000 or None,
+        "needsRetry": needs_retry(head),
         "reason": head.error or None,  # `error` marks a refusal
         "waitsFor": _callees(report),
     }

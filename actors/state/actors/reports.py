@@ -18,8 +18,9 @@ from coterie.actors.messages import ActorStatus
 from coterie.actors.runtime.durations import brief_duration
 from coterie.actors.state.actors.asks import Waiters
 from coterie.actors.state.actors.calls import FAILED, FAILED_AGAIN, Tally
-from coterie.actors.state.actors.commands import KEYS, LARGE_STATE, MAX_DATA, SAME_NAMES, ActorRecord, SendMail, lost_to_damage
-from coterie.actors.state.actors.key_queries import HUNG, MAX_CALLEES, patience_for
+from coterie.actors.state.actors.commands import KEYS, LARGE_STATE, MAX_DATA, UNTIL_RETRY, ActorRecord, SendMail, lost_to_damage
+from coterie.actors.state.actors.findings import explain
+from coterie.actors.state.actors.key_queries import HUNG, MAX_CALLEES, needs_retry, patience_for
 from coterie.actors.state.actors.keys import Keys
 from coterie.actors.state.actors.table import DELETED, ActorTable
 from coterie.actors.state.actors.timers import NEVER
@@ -46,6 +47,7 @@ MOST_HUNG: Final = 16  # keys of each worker that can count as hung
 MOST_WARNINGS: Final = 20
 MAX_ERROR: Final = 500  # characters, so that the status of many actors stays small
 ACTOR_ERROR: Final = "; its error: "  # in a warning, before its private detail
+_NEEDS_RETRY: Final = "waits for an operator, because the result of a step can't be stored, and each retry would run that step again"
 _LIMITS: Final = SendMail("", [])
 
 
@@ -70,6 +72,7 @@ class KeyFacts(NamedTuple):
     grants: tuple[OldestGrant, ...] = ()
     large: int = 0  # states
     at_limit: int = 0  # workers in which as many calls wait as may
+    needs_retry: bool = False  # the key with `error` waits for an operator
 
 
 class AskFacts(NamedTuple):
@@ -198,7 +201,7 @@ def _ask_facts(waiters: Waiters) -> AskFacts:
 
 def _key_facts(keys: Keys, asking: Container[str]) -> KeyFacts:
     rows = keys.rows
-    stuck = rows.stuck.first()
+    stuck = max(map(rows.head, islice(rows.stuck, SAMPLE)), key=needs_retry, default=None)
     oldest = (held[key] for held in keys.grants.held.values() for key in islice(filterfalse(asking.__contains__, held), MOST_HUNG))
     has_no_mail_room = len(rows.mail) >= _LIMITS.class_most or rows.counters.mail_bytes >= _LIMITS.class_bytes
     return KeyFacts(
@@ -208,10 +211,11 @@ def _key_facts(keys: Keys, asking: Container[str]) -> KeyFacts:
         waiting=len(rows.mail),
         state_bytes=rows.counters.state_bytes,
         is_full=has_no_mail_room or len(rows.heads) >= _LIMITS.most_keys or len(keys.timers.rows) >= _LIMITS.most_timers,
-        error="" if stuck is None else rows.head(stuck).error,
+        error="" if stuck is None else stuck.error,
         grants=tuple(OldestGrant(keys.grants.workers[each.lock].node, each.lock, each.number) for each in oldest),
         large=rows.counters.large,
         at_limit=sum(worker.only_awaited for worker in keys.grants.workers.values()),
+        needs_retry=stuck is not None and needs_retry(stuck),
     )
 
 
@@ -416,8 +420,10 @@ def _problems(
         kind = warning_kinds.ACTOR_FAILED if ended.condition == "failed" else warning_kinds.ACTOR_STOPPED
         yield kind(text + ACTOR_ERROR, detail=_short(ended.error))
     if actor.condition == "retrying":
-        remedy = f"correct the cause and run `coterie actors retry {name}`, or set it aside with `coterie actors skip {name}`"
+        remedy = f"correct the cause and run `coterie actors retry {name}`; use `coterie actors skip {name}` only if it can never finish"
         text = f"keeps failing on a message on {actor.host}, and later ones wait; {remedy}"
+        if record.retry is not None and record.retry.pause >= UNTIL_RETRY:
+            text = f"has a message that {_NEEDS_RETRY}; later ones wait too, so {remedy}"
         yield warning_kinds.ACTOR_RETRYING(text + ACTOR_ERROR, detail=actor.last_error)
     elif actor.condition == "hung":
         yield warning_kinds.ACTOR_HUNG(_why_hung(actor, record, hosts, facts.is_outdated))
@@ -453,11 +459,14 @@ def _key_problems(
         yield warning_kinds.ACTOR_ABSENT(f"has waiting messages ({keys.waiting:,}), but {_why_absent(hosts)}")
     if keys.stuck:
         text = f"has stuck keys ({keys.stuck:,}), whose message keeps failing or whose state no process can read; {see}"
-        text += f", then correct the cause and run `coterie actors retry {name}`, or set a message aside with {skip}"
+        if keys.needs_retry:
+            text = f"has stuck keys ({keys.stuck:,}), and at least one {_NEEDS_RETRY}; {see}"
+        text += f", then correct the cause and run `coterie actors retry {name}`; use {skip} only if a message can never finish"
         yield warning_kinds.ACTOR_STUCK_KEYS(text + ACTOR_ERROR, detail=_short(keys.error))
     if hung:
         remedy = (
-            f"{see}, then set its message aside with {skip}, end that process, or run `coterie locks break {as_argument(hung[0].lock)}`"
+            f"{see}, then end that process, or run `coterie locks break {as_argument(hung[0].lock)}`; "
+            f"use {skip} only if its message can never finish"
         )
         if hosts.short_of_room:
             remedy = "the disks are nearly full, so only work that frees space is stored; free space on them"
@@ -524,10 +533,8 @@ def _why_unused(unused: str) -> StatusWarning:
     """The name of a step may quote the application's data, so it counts as an error."""
     public, has_step, _ = unused.partition("the step ")
     if has_step:
-        return warning_kinds.ACTOR_UNUSED(
-            f"may have repeated an effect: {_short(public)}a step; {SAME_NAMES}{ACTOR_ERROR}", detail=_short(unused)
-        )
-    return warning_kinds.ACTOR_UNUSED(f"may have repeated an effect: {_short(unused)}; {SAME_NAMES}")
+        return warning_kinds.ACTOR_UNUSED(explain(f"{_short(public)}a step") + ACTOR_ERROR, detail=_short(unused))
+    return warning_kinds.ACTOR_UNUSED(explain(_short(unused)))
 
 
 def _why_at_limit(keys: KeyFacts, asks: AskFacts) -> str:
@@ -549,8 +556,8 @@ def _why_asking(actor: ActorStatus) -> str:
 def _why_hung(actor: ActorStatus, record: ActorRecord, hosts: Hosts, is_outdated: bool) -> str:
     remedy = f"end that process, or run `coterie locks break {as_argument(PREFIX + actor.name)}`"
     if record.condition == "hung":
-        skip = f"set its message aside with `coterie actors skip {as_argument(actor.name)}`"
-        return f"hangs on {actor.host}: a call does not return; {skip}, {remedy}"
+        skip = f"use `coterie actors skip {as_argument(actor.name)}` only if its message can never finish"
+        return f"hangs on {actor.host}: a call does not return; {remedy}; {skip}"
     if actor.host in hosts.unfit:
         return f"makes no progress, because its host {actor.host} can't serve; mend that host, or register the class on another one"
     if hosts.short_of_room:

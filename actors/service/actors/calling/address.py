@@ -205,9 +205,10 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         """Send a message or call a method, and return the reply once all is stored.
 
         It has the arguments and the errors of `tell`. A repeat with the same `message_id` gets the first outcome. For a value,
-        `block=False` returns a future.
+        `block=False` returns a future. If the class has `finish=True`, the call waits through the retries of its message.
 
         Raises:
+            DeadlineExceeded: The actor may still handle the message. A repeat with the same `message_id` waits for that message.
             HandlerFailed: The actor raised an error, or doesn't know the message. A subclass that it raises arrives as itself.
             AlreadyApplied: The actor has handled the message, but the cluster has no reply.
         """

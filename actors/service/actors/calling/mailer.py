@@ -35,6 +35,7 @@ from coterie.actors.state.actors.commands import (
     ID_TIME,
     MAX_DATA,
     MAX_MAIL,
+    UNTIL_RETRY,
     Mail,
     Output,
     RegisterActor,
@@ -47,7 +48,7 @@ from coterie.actors.state.actors.commands import (
     size_of,
     unknown_actor,
 )
-from coterie.actors.state.actors.key_queries import decode_key
+from coterie.actors.state.actors.key_queries import decode_key, needs_retry
 from coterie.actors.state.commands import Declined, Refused, decode_result
 from coterie.actors.state.messages import StateRead, outcomes_of, request
 from coterie.proto.packing import pack
@@ -56,8 +57,8 @@ from coterie.transport.logs import Log
 _log: Final = Log("coterie.actors")
 ATTEMPT: Final = 5.0  # seconds for one request
 LAST_ATTEMPT: Final = 0.5  # seconds before its deadline at which a refused call gives up, so that its caller learns the cause
-INQUIRY: Final = 0.3  # seconds before the deadline of a stored call at which the mailer looks for the cause
-CAUSE_TIME: Final = 1.0  # seconds for which it relies on the answer
+INQUIRY: Final = 0.3  # seconds before the deadline of a stored call at which the mailer looks for the cause, or half of a short timeout
+CAUSE_TIME: Final = 1.0  # seconds for which it relies on the answer, for the calls that were sent by then
 MAX_CAUSES: Final = 256  # that it looks for at a time
 RETRY_PAUSE: Final = 0.1  # seconds
 TICK: Final = 0.02  # least seconds between two searches for late calls
@@ -67,6 +68,7 @@ MIN_GROUP: Final = 3  # callers that get their outcomes together, from which the
 MAX_GROUP: Final = 16  # with so many messages, a request waits for no others
 RETURN_TIME: Final = 0.0003  # seconds that it waits for each caller
 PASSING: Final = (NoQuorum, Indeterminate, Overloaded, SessionExpired)
+_NEEDS_RETRY: Final = "waits for `coterie actors retry`"
 
 
 @attrs.define(eq=False)
@@ -80,6 +82,7 @@ class Call:
     waits: bool = True  # False: its caller has a future, so resolving `reply` runs code of the application
     size: int = 0
     sent_at: float = math.inf  # when the earliest attempt began that may have stored it
+    inquire_at: float = math.inf  # see `INQUIRY`
     stored: bool = False
     refusal: BaseException | None = None  # of the latest attempt
 
@@ -116,6 +119,9 @@ class _Cause:
 
     asked_at: float
     text: str = ""
+
+    def is_stale(self, call: Call, now: float) -> bool:
+        return now >= self.asked_at + CAUSE_TIME or self.asked_at < call.sent_at  # the call's own error is later
 
 
 class Mailer:
@@ -154,7 +160,8 @@ class Mailer:
         lane.queue.append(call)
         is_urgent = call.deadline - LAST_ATTEMPT < lane.awaited_until
         lane.awaited = 0 if is_urgent else max(0, lane.awaited - 1)
-        self._expire_at = min(self._expire_at, call.deadline - INQUIRY)
+        call.inquire_at = call.deadline - min(INQUIRY, max(0.0, call.deadline - self._ports.now()) / 2)
+        self._expire_at = min(self._expire_at, call.inquire_at)
 
     def _lane_of(self, call: Call) -> _Lane:
         place = call.actor, bool(key_in(call.mail.headers))
@@ -179,15 +186,15 @@ class Mailer:
 
     def _expire(self, now: float) -> None:
         self._causes = {place: cause for place, cause in self._causes.items() if now < cause.asked_at + CAUSE_TIME + INQUIRY}
-        for call in [call for call in self._calls if call.deadline - INQUIRY <= now]:
+        for call in [call for call in self._calls if call.inquire_at <= now]:
             cause = self._causes.get((call.actor, call.key))
             if call.deadline <= now:
                 self._end(call, _late(call, cause.text if cause is not None else ""))
-            elif call.stored and (len(self._causes) < MAX_CAUSES if cause is None else now >= cause.asked_at + CAUSE_TIME):
+            elif call.stored and (len(self._causes) < MAX_CAUSES if cause is None else cause.is_stale(call, now)):
                 cause = self._causes[call.actor, call.key] = _Cause(now, cause.text if cause is not None else "")
                 op, query, explain = ("key", [call.actor, call.key, False], _explain_key) if call.key else ("actor", [call.actor], _explain)
                 self._ports.when_done(self._ports.ask(StateRead(op, pack(query), ATTEMPT, "local")), partial(explain, cause))
-        self._expire_at = max(now + TICK, min((call.deadline - INQUIRY for call in self._calls), default=math.inf))
+        self._expire_at = max(now + TICK, min((call.inquire_at for call in self._calls), default=math.inf))
 
     def stop(self) -> None:
         for call in tuple(self._calls):
@@ -329,8 +336,10 @@ def _explain(cause: _Cause, answer: LightFuture) -> None:
         cause.text = f": it {lost_to_damage(record)}"
     elif record is not None and record.condition == "failed":
         cause.text = f": it can't start on {record.node}: {record.error}"
-    elif record is not None and record.condition == "retrying":
-        cause.text = f": it keeps failing on an earlier message: {record.error}"
+    elif record is not None and record.retry is not None and record.retry.pause >= UNTIL_RETRY:
+        cause.text = f": it {_NEEDS_RETRY}: {record.error}"
+    elif record is not None and (record.condition == "retrying" or record.retry is not None):  # a slow attempt counts as hung
+        cause.text = f": it keeps failing on this or an earlier message: {record.error}"
     else:
         cause.text = ""
 
@@ -338,7 +347,7 @@ def _explain(cause: _Cause, answer: LightFuture) -> None:
 def _explain_key(cause: _Cause, answer: LightFuture) -> None:
     report = decode_key(answer.get()) if answer.error is None else None
     if report is not None and report.head is not None and report.head.error:
-        cause.text = f": this key is stuck: {report.head.error}"
+        cause.text = f": this key {_NEEDS_RETRY if needs_retry(report.head) else 'is stuck'}: {report.head.error}"
     elif report is not None and report.callees:
         cause.text = f": this key waits for the actor {report.callees[0].actor!r}"
     else:

@@ -56,6 +56,22 @@ def test_an_unused_outcome_warns_for_a_while_and_only_operators_see_its_step():
     assert warnings(calls, 900) == ()
 
 
+@pytest.mark.parametrize(
+    ("note", "risk"),
+    [
+        ("buy() has run again, and has got the outcome of the step 'mail ada' before that of the step 'mail bob'", "decided a race anew"),
+        ("buy() has ended with Deadlock after the step 'mail ada'", "left a message half done"),
+    ],
+)
+def test_a_changed_order_and_a_deadlock_warn_with_their_own_risk(note, risk):
+    calls = Calls(Replica())
+    calls.commit(TILL, notes=Notes(unused=note))
+    status = ClusterStatus(True, 1, "n1", "", (), warnings(calls, 1))
+    (hidden,) = shown_status(status, Role.READ).warnings
+    assert risk in hidden and SAME_NAMES not in hidden and "mail" not in hidden
+    assert note in shown_status(status, Role.OPERATE).warnings[0]
+
+
 @pytest.mark.parametrize("is_requeued", [False, True])
 def test_a_named_actor_says_that_it_waits_for_a_newer_process(is_requeued):
     calls = Calls(Replica())

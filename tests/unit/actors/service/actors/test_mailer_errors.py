@@ -2,11 +2,18 @@
 
 import pytest
 
-from coterie import NoQuorum, NotLeader
+from coterie import DeadlineExceeded, NoQuorum, NotLeader
+from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime.futures import succeeded
 from coterie.actors.service.actors.calling.mailer import Call, Mailer
 from coterie.actors.service.actors.encoding.outputs import mail_of
 from coterie.actors.service.holder import HolderPorts
+from coterie.actors.state.actors.key_queries import KeyReport
+from coterie.actors.state.actors.key_rows import Head
+from coterie.actors.state.commands import Done, encode_result
+from coterie.actors.state.messages import StateRead
+from coterie.actors.state.tables import pack
 
 
 @pytest.mark.parametrize("deadline", [0.1, 2.0], ids=["in its last attempt", "between two attempts"])
@@ -22,3 +29,24 @@ def test_a_call_that_ends_during_an_election_raises_no_quorum(deadline):
     mailer.flush()
     with pytest.raises(NoQuorum, match="not sent"):
         call.reply.get(timeout=0)
+
+
+def test_each_short_timeout_has_the_latest_error_of_its_key():
+    def ask(request):
+        if not isinstance(request, StateRead):
+            return succeeded(Applied(0, encode_result(Done(1))))
+        return succeeded(pack(KeyReport(Head("ada", error=error)))) if request.op == "key" else LightFuture()
+
+    now = 0.0
+    mailer = Mailer(HolderPorts(lambda: now, ask, lambda future, callback: future.on_done(lambda: callback(future))))
+    for cause in "the bank is down", "the mail is down":
+        error = ""
+        fails_at = now + 0.05
+        call = Call("cart", mail_of("cart", 1, "id", key="ada", asks=True), now + 0.2, LightFuture())
+        mailer.add(call)
+        while not call.reply.done:
+            mailer.flush()
+            now += 0.01
+            error = cause if now >= fails_at else ""
+        with pytest.raises(DeadlineExceeded, match=f"this key is stuck: {cause}"):
+            call.reply.get(timeout=0)
