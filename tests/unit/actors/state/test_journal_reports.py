@@ -59,7 +59,7 @@ def test_an_unused_outcome_warns_for_a_while_and_only_operators_see_its_step():
 @pytest.mark.parametrize(
     ("note", "risk"),
     [
-        ("buy() has run again, and has got the outcome of the step 'mail ada' before that of the step 'mail bob'", "decided a race anew"),
+        ("buy() has run again, and has got its outcomes in another order, beginning with the step 'mail ada'", "decided a race anew"),
         ("buy() has ended with Deadlock after the step 'mail ada'", "left a message half done"),
     ],
 )
