@@ -169,7 +169,7 @@ class _ScheduledRunner(LocalRunner):
                     self._node.errors.append(self.stuck)
 
     async def _handle(self, entry: int | None) -> bool:
-        """Make one attempt. Returns whether it has failed, and its message keeps its place."""
+        """Make one attempt. Returns whether its message must run again."""
         message = None if entry is None else self.take(entry)
         if entry is not None and message is None:  # the node has recognized a repeat
             return False
