@@ -265,8 +265,9 @@ class _LocalAddress(ActorAddress[M_contra, R_co, S_co]):
         await scheduler.settle()
         if mail.asks and not outcomes.done:
             party = Party(self.name, self.key)
-            node.errors.remove(cause := scheduler.stuck[party])
-            return refused(too_late(party, cause))
+            causes = set(map(id, scheduler.stuck.values()))  # it may wait for several stuck callees
+            node.errors = [error for error in node.errors if id(error) not in causes]
+            return refused(too_late(party, scheduler.stuck[party]))
         return outcomes
 
     def state(self) -> S_co:

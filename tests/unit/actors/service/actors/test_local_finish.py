@@ -1,5 +1,6 @@
 """`finish=True` in the test helpers, which retry at once and never wait for ever."""
 
+import asyncio
 from collections import Counter
 from collections.abc import Iterator
 
@@ -76,6 +77,10 @@ class AsyncCart(AsyncClusterActor[int]):
             calls["seen"] += 1
         self.state += 1
         return self.state
+
+    async def order_all(self) -> None:
+        await asyncio.gather(*(self.node.actor_named("stock", Stock, key=key).ask(Stock.take) for key in "abc"))
+        self.state += 1
 
 
 each_class = pytest.mark.parametrize("cls", [Cart, AsyncCart])
@@ -183,6 +188,17 @@ def test_a_call_never_sees_the_unexpected_error_of_its_callee(actors, cls, key, 
     assert cart.using(message_id="second").ask(cls.order) == 2
     assert actors.actor_named("stock", Stock, key="book").state() == 2
     assert calls == {"store": 14}
+
+
+def test_an_ask_that_waits_for_several_stuck_callees_raises_one_error(actors):
+    actors.register(Stock, name="stock", each="key", finish=True)
+    cart = cart_of(actors, AsyncCart, "ada")
+    failures["store"] = ALWAYS
+    with pytest.raises(DeadlineExceeded, match="the store is down"):
+        cart.ask(AsyncCart.order_all)
+    failures.clear()
+    actors.advance(0)
+    assert [cart.state(), *(actors.actor_named("stock", Stock, key=key).state() for key in "abc")] == [1, 1, 1, 1]
 
 
 def test_a_caller_continues_once_its_stuck_callee_does(actors):
