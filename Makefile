@@ -20,7 +20,7 @@ INTEGRATION := tests/features/upgrades/test_upgrade.py tests/features/upgrades/t
 # Of those, `make long` runs these instead. CI has the releases before and after them.
 UPGRADE := tests/features/upgrades/test_upgrade_tasks.py::test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs
 EXAMPLE := tests/features/upgrades/test_earlier_examples.py::test_an_earlier_example_runs
-MIDDLE_RELEASES := '$(UPGRADE)[0.3.0]' '$(UPGRADE)[0.4.0]' '$(UPGRADE)[0.6.0]' '$(EXAMPLE)[demo.py-3150772]' '$(EXAMPLE)[demo.py-14081bf0]'
+MIDDLE_RELEASES := '$(UPGRADE)[0.3.0]' '$(UPGRADE)[0.4.0]' '$(UPGRADE)[0.6.0]' '$(UPGRADE)[0.7.0]' '$(EXAMPLE)[demo.py-3150772]' '$(EXAMPLE)[demo.py-14081bf0]'
 # The quick tests that `make lowest` leaves out: simulators, pages, and rules that use dependencies only as other tests do.
 OWN_RULES := sim histories scenarios guides features/broadcasts/test_channels.py features/django/test_django.py \
 	features/node/test_isolation.py unit/actors/delivery/test_command_delivery.py unit/actors/delivery/test_dead_letters.py \
@@ -49,7 +49,7 @@ help:
 	@echo "make sim        deterministic simulation of clusters with faults (SEEDS=2000)"
 	@echo "make chaos      faults of processes, disks and the network on real nodes under load (ROUNDS=100)"
 	@echo "make chaos-actors  three actors, and then 10,000 keys, pass money while their hosts fail; then a bad deploy is undone (needs root and Prometheus)"
-	@echo "make chaos-examples  the examples run from a wheel, through the loss of a host, a deploy and an outage of PostgreSQL"
+	@echo "make chaos-examples  the examples run from a wheel, through the loss of a host, a deploy, an outage of PostgreSQL and a restore"
 	@echo "make chaos-tasks  20,000 tasks while workers, nodes and hosts are killed and paused"
 	@echo "make chaos-celery  10,000 tasks of Celery while workers and nodes are killed; then full disks, no quorum and one sick host (needs root)"
 	@echo "make chaos-full  three nodes with a million messages lose their leader and a disk; full nodes of 0.4.0 to 0.6.0 are upgraded"
@@ -177,6 +177,7 @@ chaos-actors: install
 chaos-examples: install
 	$(BIN)/python -m tests.chaos.examples
 	$(BIN)/python -m tests.chaos.examples.subscriptions
+	$(BIN)/python -m tests.chaos.examples.restore
 
 chaos-tasks: install
 	$(BIN)/python -m tests.chaos.tasks

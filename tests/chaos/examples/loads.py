@@ -314,7 +314,7 @@ class Saga(Load):
         warehouse = ("punctual", "racing", "forgetful")[number % 3]
         self.placed[key] = rng.randint(1, 10_000)
         order = self.client.actor_named("order", Order, key=key)
-        insist(order.ask, Order.place, self.placed[key], DAY if warehouse == "punctual" else 1.0)
+        assert insist(order.ask, Order.place, self.placed[key], DAY if warehouse == "punctual" else 1.0)
         time.sleep(rng.uniform(0.7, 1.3))
         if warehouse != "forgetful" and insist(self.client.actor_named("shipment", Shipment, key=key).ask, Shipment.dispatch):
             self.dispatched.add(key)
