@@ -1,0 +1,175 @@
+"""With `finish=True`, only a deliberate error ends a message that has begun."""
+
+import asyncio
+import math
+import threading
+
+import pytest
+
+from coterie import DeadlineExceeded, Deadlock, HandlerFailed, RejectRecord
+from tests.features.actors.test_steps import KEYS, Account, Awaiting, Plain, Scene
+from tests.support.actors import letters
+from tests.support.waiting import TIMEOUT, eventually
+
+FINISH = {"finish": True, "backoff": 0.01}
+
+
+@pytest.fixture
+def scene(cluster, run, request):
+    return Scene(cluster, run, request.node.name.replace("[", "-").rstrip("]"))
+
+
+def failing_once(calls):
+    def call(*args):
+        calls.append(args)
+        if len(calls) == 1:
+            raise ConnectionError("the answer was lost")
+
+    return call
+
+
+def warning(scene, text):
+    return eventually(lambda: [each for each in scene.cluster.status().warnings if scene.name in each and text in each])[0]
+
+
+@KEYS
+def test_an_ask_that_has_begun_runs_again_while_its_caller_waits(scene, key):
+    def script(actor):
+        scene.account(actor, "stock").ask(Account.add, 1)
+        actor.node.step("charge", failing_once(charges), actor.node.uuid("payment"))
+        return actor.record.attempt
+
+    charges = []
+    scene.open_bank()
+    scene.start(script, key, **FINISH)
+    assert scene.address.ask(Plain.play) == "2"
+    assert (len(charges), len(set(charges)), scene.books(["stock"])) == (2, 1, [1])
+
+
+def test_a_callee_that_has_begun_nothing_fails_at_once_in_each_attempt_of_its_caller(scene):
+    def check(account):
+        attempts.append(account.record.attempt)
+        assert len(attempts) > 3
+
+    attempts = []
+    scene.run(Account, f"bank of {scene.name}", each="key", args=(check,), **FINISH)
+    scene.start(lambda actor: scene.account(actor, "a").ask(Account.add, 5), **FINISH)
+    assert scene.address.ask(Plain.play) == "5"
+    assert attempts == [1, 1, 1, 1]
+
+
+@KEYS
+def test_a_call_cannot_act_on_the_unexpected_error_of_its_callee(scene, key):
+    def script(actor):
+        actor.state.results.append("begun")
+        try:
+            try:
+                return scene.account(actor, "a").ask(Account.add, 5)
+            finally:
+                actor.node.step("release", releases.append, actor.record.attempt)
+        except BaseException:  # noqa: BLE001 - not even this keeps the attempt alive
+            return "swallowed"
+
+    releases = []
+    scene.open_bank(failing_once([]))
+    scene.start(script, key, **FINISH)
+    scene.tell()
+    assert (scene.results(), releases, scene.books("a")) == (["begun", "5"], [2], [5])
+
+
+def test_a_running_step_ends_before_the_error_of_a_callee_ends_its_task_group(scene):
+    def refuse_once(account):
+        if not refused.is_set():
+            assert began.wait(TIMEOUT)
+            refused.set()
+            raise ConnectionError
+
+    async def mail():
+        mails.append("begun")
+        began.set()
+        await asyncio.to_thread(refused.wait, TIMEOUT)
+        await callee_has_moved_on()
+        mails.append("sent")
+
+    async def callee_has_moved_on():
+        await asyncio.to_thread(scene.cluster.actor_named(f"bank of {scene.name}", Account, key="a").ask, Account.add, 0)
+
+    async def script(actor):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(actor.node.step("mail", mail))
+            group.create_task(scene.account(actor, "a").ask(Account.add, 5))
+        return actor.record.attempt
+
+    mails, began, refused = [], threading.Event(), threading.Event()
+    scene.open_bank(refuse_once)
+    scene.start(script, **FINISH)
+    assert scene.address.ask(Awaiting.play) == "2"
+    assert (mails, scene.books("a")) == (["begun", "sent"], [5])
+
+
+def test_the_rejection_of_a_callee_stays_deliberate(scene):
+    def reject(account):
+        raise RejectRecord("closed")
+
+    scene.open_bank(reject)
+    scene.start(lambda actor: scene.account(actor, "a").ask(Account.add, 5), **FINISH)
+    with pytest.raises(HandlerFailed, match="closed"):
+        scene.address.ask(Plain.play)
+    scene.tell()
+    assert letters(scene.cluster, scene.name)[0].attempts == 1
+
+
+def test_a_refunded_ask_does_not_run_again_when_its_callee_fails_later(scene):
+    def fail_late(account):
+        deposits.append(account.key)
+        assert refunded.wait(TIMEOUT)
+        raise ConnectionError
+
+    def script(actor):
+        try:
+            return scene.account(actor, "a").using(timeout=0.05 if actor.record.attempt == 1 else TIMEOUT).ask(Account.add, 5)
+        except DeadlineExceeded:
+            actor.node.step("refund", refunded.set)
+        assert actor.record.attempt > 2
+        return "refunded"
+
+    deposits, refunded = [], threading.Event()
+    scene.open_bank(fail_late)
+    scene.start(script, **FINISH)
+    assert (scene.address.ask(Plain.play), deposits) == ("refunded", ["a"])
+
+
+def test_a_deadlock_after_a_step_is_reported(scene):
+    def script(actor):
+        actor.node.step("charge", int)
+        actor.node.actor_named(scene.name, Plain, key="k").ask(Plain.play)
+
+    scene.start(script, **FINISH)
+    with pytest.raises(Deadlock):
+        scene.address.ask(Plain.play)
+    assert "has ended with Deadlock after" in warning(scene, "half done")
+
+
+@KEYS
+@pytest.mark.parametrize("options", [{"finish": True}, {"retries": math.inf}], ids=["finish", "endless"])
+def test_a_step_whose_result_cannot_be_stored_waits_for_an_operator(scene, key, options):
+    def mail() -> str:
+        mails.append("sent")
+        return "id" if len(mails) > 1 else None
+
+    def script(actor):
+        try:
+            return actor.node.step("mail", mail)
+        except Exception:  # noqa: BLE001
+            raise ValueError("wrapped") from None
+
+    mails = []
+    first = scene.start(script, key, backoff=0.001, **options)
+    scene.tell()
+    warning(scene, "can't be stored")
+    first.stop()
+    scene.start(script, key, backoff=0.001, **options)
+    warning(scene, "can't be stored")
+    assert mails == ["sent"]
+    scene.cluster.actor_operator(scene.name).retry(key=key)
+    assert (scene.results(), mails) == (["id"], ["sent", "sent"])
