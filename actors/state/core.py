@@ -224,6 +224,8 @@ class StateCore:
         self._reads.flush(now)
         self._proposals.flush()
         if own_thread and now >= self._actors.wake_at:
+            if now >= self._format.wake_at:  # first, so that the due timers of an earlier version's backup get their seeds
+                self._format.check(now)
             self._actors.check(now)
         self._watches.flush(now, own_thread)
 

@@ -371,7 +371,7 @@ class ActorTable(dict[str, ActorRecord]):
             return False
         label = label_in(mail.headers)
         self.receipts.add(mail.ticket, label if self.clock.format >= FORMAT_11 else None)
-        if mail.headers and IDENTITY_HEADER in mail.headers:
+        if mail.headers and IDENTITY_HEADER in mail.headers and self.journals[actor.name].journals:
             self.journals.requeued(Party(actor.name, key), mail.headers[IDENTITY_HEADER])
         self.asks.arrived(mail.ticket, label)
         return True

@@ -11,7 +11,8 @@ from coterie.actors.service.actors.turns.named_turn import NamedTurn
 from coterie.actors.service.actors.turns.suspects import at_once
 from coterie.actors.service.actors.turns.turn import Effects, Surroundings
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import SUSPICIOUS, ActorRecord, Ask, Mail, Message, Output, Page, Tick, TimerChange
+from coterie.actors.state.actors.commands import SUSPICIOUS, ActorRecord, Ask, Identity, Mail, Message, Output, Page, Tick, TimerChange
+from coterie.actors.state.actors.timers import Timer
 from coterie.actors.state.commands import Done, encode_result
 from coterie.actors.state.messages import DeliveryRules, StateRead
 from coterie.actors.state.tables import pack
@@ -39,6 +40,32 @@ def test_a_timer_may_arrive_before_the_answer_to_the_checkpoint_that_has_set_it(
     answers["mail"].set(pack(Page([tick])))
     assert not answers["checkpoint"].done
     assert turn.has_message == arrives
+
+
+@pytest.mark.parametrize("has_journal", [False, True])
+def test_a_tick_with_a_seed_waits_for_a_journal_only_if_it_has_one(has_journal):
+    mail = Timer("", "bill", b"1", None, 1000, 0, "", 1, seed=b"seed").mail(1.0)
+    tick = Message(9, 0, "", 1, 1.0, mail.data, mail.headers)
+    reads = []
+
+    def answer(message):
+        future = LightFuture()
+        if not isinstance(message, StateRead):
+            future.set(Applied(7, encode_result(Done(7))))
+        elif message.op == "mail":
+            future.set(pack(Page([tick])))
+        else:
+            reads.append(message.op)
+        return future
+
+    ports = HolderPorts(lambda: 0.0, answer, lambda future, then: future.on_done(lambda: then(future)))
+    record = ActorRecord("a", 5, begun=(Identity.of(tick)[:2],) if has_journal else ())
+    turn = NamedTurn(Surroundings("a", "n1", DeliveryRules(), ports), record, 6)
+    turn.begin()
+    turn.succeeded(Effects())
+    for _ in range(5):
+        turn.flush()
+    assert (reads, turn.has_message) == ((["journal"], False) if has_journal else ([], True))
 
 
 def test_no_message_is_a_suspect_while_on_start_goes_on_after_an_ask():
