@@ -1,4 +1,4 @@
-"""The findings in `Notes.unused`, and their explanations for the log and the status.
+"""Explains the findings in `Notes.unused`, for the log and the status.
 
 A note is the label of a message, one of these markers, and the asks and steps that it concerns. Notes are stored, so no marker may change.
 """

@@ -206,7 +206,7 @@ class Instance:
             CURRENT_CALL.reset(before)
 
     async def acall(self, work: Work, check: Callable[[], object] = lambda: None) -> tuple[object, Effects]:
-        """Like `call`, for an `AsyncClusterActor`. That may also swallow its cancellation."""
+        """Like `call`, for an `AsyncClusterActor`, which may swallow a cancellation."""
         call = self._begin(work)
         before = CURRENT_CALL.set(call)
         timeout = self._definition.options.timeout
@@ -214,7 +214,9 @@ class Instance:
             with self._enter_hooks(work) if self._definition.hooks else NO_HOOKS:
                 result = work.function()
                 if inspect.isawaitable(result):
-                    result = await (result if timeout is None else _within(timeout, result))
+                    result = await (
+                        result if timeout is None else _within(timeout, result, call if self._definition.options.finish else None)
+                    )
                 check()
                 encoded = self._encode(call, work, result)
             if self._definition.hooks:
@@ -355,11 +357,14 @@ def _reply(work: Work, result: object) -> Output | None:
     return None if work.replies is None else Output("reply", "", *work.replies.encode_reply(result))
 
 
-async def _within(seconds: float | None, awaitable: Any) -> object:
+async def _within(seconds: float | None, awaitable: Any, call: ActorCall | None = None) -> object:
+    """Await with a timeout, after which `call` begins no ask or step."""
     with IMPORTING:
         import asyncio
 
     limit = asyncio.timeout(seconds)
+    if call is not None:
+        call.has_timed_out = limit.expired
     try:
         async with limit:
             result = await awaitable
