@@ -90,6 +90,7 @@ class ActorCall:
         self.timers: list[TimerChange] = []
         self.steps: list[LightFuture[None]] = []  # of a coroutine. Each is resolved when its step has failed, or has a stored result
         self._lead: LightFuture[None] | None = None  # see `give_lead`
+        self.has_timed_out: Callable[[], bool] | None = None  # only with `finish`, and a `timeout` of the class
         self.deletes = False
         self.actor_class = actor_class
         self.inbox = inbox
@@ -173,9 +174,15 @@ class ActorCall:
         else:
             lead.set(None)
 
-    async def after_lead(self) -> None:
+    async def before_wait(self) -> None:
+        """Wait until a coroutine may begin an ask or a step, or cancel it."""
+        import asyncio
+
         while self._lead is not None and not self._lead.done:
             await self._lead
+        # A step in `finally` would make the cancelled ask final, so no retry could run its callee again.
+        if self.is_open and self.has_timed_out is not None and self.has_timed_out():
+            raise asyncio.CancelledError
 
     def check_open(self, what: str) -> None:
         if not self.is_open:

@@ -334,7 +334,7 @@ class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
 
         asked, seconds, decode = self._encode(args, kwargs)
         call = self._node._asking_call()
-        await call.after_lead()
+        await call.before_wait()
         arrival = asked.arrival()
         controls = self._node._keeper.begin_wait(call, asked)
         timer = None if seconds is None else asyncio.get_running_loop().call_later(seconds, controls.give_up, self._late())

@@ -95,7 +95,7 @@ class StepRun:
     async def arun(self) -> Any:
         import asyncio
 
-        await self._call.after_lead()
+        await self._call.before_wait()
         begun = self._begun.arrival()
         stored = self._stored.arrival()
         controls = self._keeper.begin_wait(self._call, self._begun)
