@@ -182,7 +182,8 @@ class KeyHost:
         run()
 
     def at(self, when: float, run: Callable[[], object]) -> None:
-        self._thread.after(max(0.0, self._process.clock.when(when) - self._kernel.now) + 1e-6, partial(self._ring, when, run))
+        machine = self._process.clock
+        self._thread.after(max(0.0, machine.when(when - machine.slept) - self._kernel.now) + 1e-6, partial(self._ring, when, run))
 
     def _ring(self, when: float, run: Callable[[], object]) -> None:
         run() if clock.now() >= when else self.at(when, run)  # the machine may have been suspended
@@ -276,6 +277,9 @@ class KeyProcess(Process):
         self._mailer.flush()
         return clock.for_timer(self._mailer.wake_at)
 
+    def _content(self, message: int | str) -> object:
+        return message
+
     def call(self, place: Place, message: int | str, asks: bool) -> None:
         def answered(answer: LightFuture) -> None:
             self.unanswered -= 1
@@ -283,7 +287,7 @@ class KeyProcess(Process):
 
         reply = LightFuture()
         name, key = place
-        mail = mail_of(name, message, str(message), key=key)._replace(asks=asks)
+        mail = mail_of(name, self._content(message), str(message), key=key)._replace(asks=asks)
         timeout = self.kernel.random.choice((0.5, 3.0, 300.0))  # the longest one outlasts the run, so it needs an answer
         self.unanswered += 1
         self._calling.when_done(reply, answered)
