@@ -291,6 +291,25 @@ STEPS = {
     "faults": ("stops", "processes killed", "processes paused", "locks broken", "leaderships lost", "upgrades with open asks"),
     "storage": ("commits", "tables loaded", "snapshots with journals or letters"),
 }
+FINISH = {
+    "orders": tuple(f"orders from {source}" for source in ("tells", "asks", "ticks")),
+    "actors": ("calls of keys", "calls of named actors", "calls in threads", "calls in coroutines", "callees without finish"),
+    "ends": tuple(f"orders {fate}" for fate in ("paid", "declined", "sold out", "regretted", "circular", "invalid", "broken", "bloated")),
+    "failures": (
+        "steps failed before their effect",
+        "steps failed after their effect",
+        "steps in finally after a failure",
+        "callees failed at once",
+        "callees failed after their effect",
+        "calls timed out",
+        "processes killed by a call",
+        "begun messages without their method",
+    ),
+    "deliberate errors": ("dead letters", "callees' errors caught", "callees' errors passed on", "errors without their class"),
+    "unstorable": ("states refused", "replies refused", "results refused", "messages parked", "parked messages retried"),
+    "callers": ("ids repeated after a timeout", "replies after a retry", "payments that the bank has recognized"),
+    "faults": ("stops", "processes killed", "processes paused", "locks broken", "leaderships lost"),
+}
 ACTORS = {
     "turns": ("turns begun", "turns lost", "turns handed over", "failed starts", "checkpoints stored", "checkpoints without the turn"),
     "calls": ("messages handled", "records handled", "timers fired", "calls failed", "calls discarded"),
@@ -308,6 +327,7 @@ def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
         "clients": MOVING,
         "tasks": TASKS,
         "steps": STEPS,
+        "finish": FINISH,
         "actors": ACTORS,
         "keys": KEYS,
         "asks": ASKS,

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from random import Random
-from typing import Any
+from typing import Any, TypeVar
 
 from coterie.actors.errors import HandlerFailed
 from coterie.actors.messages import Publish
@@ -18,6 +18,8 @@ from coterie.actors.service.actors.turns.turn import CallPhase
 from tests.sim.state import blocking
 from tests.sim.state.actor_hosts import PlannedError
 from tests.sim.state.step_rules import Attempt, Leg, Payment
+
+T = TypeVar("T")
 
 ACCOUNTS = Random()  # each run seeds it
 
@@ -192,10 +194,10 @@ class AsyncPayer(_Payer, AsyncClusterActor[Ledger]):
 
 class BlockingPayer(_Payer, ClusterActor[Ledger]):
     def on_receive(self, message: int) -> int:
-        return _result_of(self._handle(message))
+        return result_of(self._handle(message))
 
     def pay(self, order: Old.Order, key: str) -> int:
-        return _result_of(self._handle(order.value, key))
+        return result_of(self._handle(order.value, key))
 
     async def _run_legs(self, attempt: Attempt, legs: list[Leg]) -> None:
         payees = [each.payee for leg in legs for payment in leg for each in (payment, payment.refund) if each and each.payee]
@@ -223,10 +225,10 @@ class NewBlockingPayer(BlockingPayer):
     _is_new = True
 
     def pay(self, order: New.Order, key: str, urgent: bool = False) -> int:
-        return _result_of(self._handle(order.value, key))
+        return result_of(self._handle(order.value, key))
 
 
-def _result_of(coroutine: Coroutine[Any, Any, int]) -> int:
+def result_of(coroutine: Coroutine[Any, Any, T]) -> T:
     try:
         coroutine.send(None)
     except StopIteration as end:
