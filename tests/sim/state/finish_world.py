@@ -17,10 +17,12 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from functools import partial
+from unittest import mock
 
 from coterie.actors.handler import Record
 from coterie.actors.service.actors.definition import ActorClass, CallOptions
 from coterie.actors.service.actors.encoding.methods import read_call
+from coterie.actors.service.actors.turns import turn
 from coterie.actors.service.actors.turns.verdicts import DEATHS
 from coterie.actors.state.actors.repairs import RetryActor
 from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS
@@ -37,6 +39,7 @@ from tests.sim.state.node import StateNode
 ASYNC = (OldAsyncTrader, AsyncTrader)
 BLOCKING = (OldBlockingTrader, BlockingTrader)
 BACKOFF = 0.05  # seconds
+LONGEST_PAUSE = 1.0  # otherwise the pauses after a dozen failures would outlast the run
 FATES = (*[Fate.PAID] * 6, Fate.SOLD_OUT, *Fate)
 OF_CALLS = ("start", "end", "hang", "state", "reply")
 OF_STOCKS = (*OF_CALLS, "start", "before move", "after move")
@@ -132,7 +135,7 @@ class FinishWorld(AskWorld):
         return self.options[place[0]].finish
 
     def run(self) -> None:
-        with blocking():
+        with blocking(), mock.patch.object(turn, "LONGEST_RETRY", LONGEST_PAUSE):
             super().run()
 
     def _heal(self) -> None:
