@@ -27,6 +27,7 @@ from coterie.actors.state.actors.commands import (
     Output,
     key_in,
 )
+from coterie.actors.state.actors.findings import REORDERED, UNUSED
 from coterie.actors.state.commands import decode
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import text_key
@@ -149,7 +150,9 @@ class AskTruth(Truth):
         if step.notes is not None and step.notes.unused:
             kernel.seen["unused outcomes"] += 1
             ended = [_value_of(message) for message in islice(self._mailboxes[place], handled)]
-            kernel.require(any(self._may_deviate(place, value) for value in ended), f"alert: {ended} have used all their outcomes")
+            may_race = REORDERED in step.notes.unused and self._world.impatient > 0  # each attempt has other timeouts
+            may_deviate = may_race or any(self._may_deviate(place, value) for value in ended)
+            kernel.require(may_deviate, f"alert: {ended} have used all their outcomes, in their first order")
         for _ in range(handled):
             message = self._mailboxes[place].popleft()
             kernel.seen["messages handled"] += 1
@@ -170,8 +173,8 @@ class AskTruth(Truth):
         return value not in self._effects or any(each.changes for asks in self._world.plan_of(place, value) for each in asks)
 
     def alerted(self, text: str) -> None:
-        """Check an error that a turn logs. `_step` checks those about unused outcomes."""
-        if "has ended without the outcome" not in text:
+        """Check an error that a turn logs. `_step` checks those about outcomes."""
+        if UNUSED not in text and REORDERED not in text:
             self._kernel.after(0.0, partial(self._kernel.fail, f"alert: an actor {text}"))
 
     def _end_starts(self, place: Place, token: int) -> None:

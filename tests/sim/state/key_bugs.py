@@ -26,11 +26,11 @@ def ticks_pile_up() -> Patch:
     """A periodic timer is filed again when it fires, and not when its tick is handled."""
     original = Timers.fire
 
-    def fire(self: Timers, due: Due, now: int, seq: int) -> Any:
+    def fire(self: Timers, due: Due, now: int, seq: int, is_seeded: bool) -> Any:
         timer = self.rows.get(timer_key(due.key, due.name))
         if timer is None or not (timer.seq or timer.filed == due.time):  # its tick was handled in time, so the bug has no effect
             return None
-        mail = original(self, due, now, seq)
+        mail = original(self, due, now, seq, is_seeded)
         if mail is not None and timer.every:
             self.file(due._replace(time=now + 1))
         return mail
