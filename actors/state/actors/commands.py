@@ -50,6 +50,7 @@ DEADLOCK_AFTER_SENDING: Final = "deadlock after sending"
 REFUSED: Final = "refused"
 CHANGED: Final = "changed"  # the arguments differ from those of the first time
 NO_OUTCOME: Final = "no outcome"
+ENDED: Final = "ended"  # the callee has raised it, but its message must never run again
 
 # The pause of a message that waits for an operator's retry, because the result of its step can't be stored. A century in milliseconds.
 UNTIL_RETRY: Final = 36_500 * 86_400_000

@@ -88,6 +88,11 @@ def is_deliberate(error: BaseException) -> bool:
     return all(map(_is_deliberate, _ungrouped(error)))
 
 
+def is_refusal(error: BaseException) -> bool:
+    """Return whether an error is deliberate, and no `Deadlock`, which may pass."""
+    return is_deliberate(error) and not isinstance(meaning(error), Deadlock)
+
+
 def _is_deliberate(error: BaseException) -> bool:
     if isinstance(error, RejectRecord):
         return not is_unfit(error)

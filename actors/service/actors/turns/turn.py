@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from coterie.actors.errors import Deadlock, InvalidRequest, VersionMismatch, describe, meaning
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.encoding.failures import is_answer, reply_for
+from coterie.actors.service.actors.encoding.failures import is_answer, is_refusal, reply_for
 from coterie.actors.service.actors.turns.asks import (
     RETRY_PAUSE,
     RUN,
@@ -36,6 +36,7 @@ from coterie.actors.service.actors.turns.verdicts import FailedAttempt, Verdict,
 from coterie.actors.service.actors.turns.waits import Waits
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import (
+    ENDED,
     MAILBOX,
     SUSPICIOUS,
     UNTIL_RETRY,
@@ -357,23 +358,34 @@ class Turn:
         failed = FailedAttempt(error, number, is_ask=message.asks, is_record=bool(message.topic), has_begun=self._has_journal(message))
         return verdict_for(failed, self._around.rules.attempts, self._around.retries, self._around.finish)
 
+    @property
+    def _remark(self) -> str:
+        return _IS_FINAL if self._waits is not None and self._waits.has_final_error else ""
+
     def _fail(self, message: Message, error: BaseException) -> None:
-        remark = _IS_FINAL if self._waits is not None and self._waits.has_final_error else ""
         match self._verdict(message, error, self.attempt):
             case Verdict.ANSWER:
                 if self._replay is not None:
                     self._report_unused(message, self._replay)
                 self._report_deadlock(message, error)
-                self._move_past(reply_for(error))
+                self._move_past(self._reply_for(error))
             case Verdict.SET_ASIDE:
                 self._report_deadlock(message, error)
-                self._fail_for_good(message, describe(error) + remark)
+                self._fail_for_good(message, describe(error) + self._remark)
             case Verdict.RETRY_WITH_CALLEES:
                 self.batch().notes().retried.append(Identity.of(message)[:2])
-                self.note(describe(error) + remark)
+                if self._waits is not None:
+                    self._waits.keep_refusals()
+                self.note(describe(error) + self._remark)
                 self._plan_retry(message)
             case Verdict.RETRY:
                 self._plan_retry(message)
+
+    def _reply_for(self, error: BaseException) -> Output:
+        # With `finish`, the call may have undone its work before it refused, as by releasing the goods. If its caller's retry ran
+        # it again, a failed step could succeed, and that undo would stay. The caller can't prevent that if it has already failed.
+        has_ended = self._waits is not None and self._waits.describe_effects() and is_refusal(error)
+        return reply_for(error)._replace(target=ENDED if has_ended else "")
 
     def _plan_retry(self, message: Message) -> None:
         rules = self._around.rules

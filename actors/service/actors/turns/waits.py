@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from coterie.actors.errors import AlreadyApplied, DeadlineExceeded, InvalidRequest, PayloadTooLarge
-from coterie.actors.service.actors.encoding.failures import is_deliberate, is_unstorable, unstorable
+from coterie.actors.service.actors.encoding.failures import is_deliberate, is_refusal, is_unstorable, unstorable
 from coterie.actors.service.actors.turns.asks import (
     RUN,
     Abandoned,
@@ -165,6 +165,9 @@ class _Outcomes:
     def note_timeout(self, wait: Wait) -> None:
         self._errors.append(wait.id)  # the call may make up for it, as it does after the callee's error
 
+    def forget_errors(self, ids: Collection[bytes]) -> None:
+        self._failed.difference_update(ids)
+
     def take_notes(self, message: Identity | None, is_final: bool) -> list[Got]:
         # An ask or step that follows an error may make up for it, as a refund does for a failed deposit. If a requeue ran
         # that deposit again, the customer would have both. So such an error becomes final, and each later attempt gets it again.
@@ -213,6 +216,7 @@ class Waits:
         self._number = len(replay.stored)  # of the message's asks and steps
         self._finish = finish
         self._effects: dict[bytes, str] = {}  # with `finish`, describes the steps and the asks that may have had an effect, by id
+        self._refused: list[bytes] = []  # with `finish`, the ids of the asks whose callees have refused
         self.failure: BaseException | None = None
         self.unstorable: BaseException | None = None
         self.has_withheld_step = False
@@ -315,6 +319,12 @@ class Waits:
         if notes := self._outcomes.take_notes(self._message, is_final):
             self._turn.batch().notes().got += notes
 
+    def keep_refusals(self) -> None:
+        """Make the callees' refusals final, so that a retry gets them again."""
+        if self._refused and self._message is not None:
+            self._turn.batch().notes().got.append(Got(self._message.topic, self._message.seq, self._refused, True))
+            self._outcomes.forget_errors(self._refused)  # they are not why the message fails
+
     # -- the end of a step ------------------------------------------------------------------------------------------------------
 
     def has_step(self, start: StepStart) -> bool:
@@ -350,6 +360,8 @@ class Waits:
             return outcome
         self._effects.pop(wait.id, None)
         error = error_for(wait.ask, outcome)
+        if is_refusal(error):
+            self._refused.append(wait.id)
         if is_deliberate(error) or isinstance(error, AlreadyApplied):  # the latter says that the callee has handled the message
             return outcome
         if outcome.target == CHANGED or not self._outcomes.is_final(wait):

@@ -242,3 +242,48 @@ def test_a_repeat_and_retries_work_together(actors, cls, key):
     with actors.repeat_after("mail"):
         assert cart.ask(cls.buy) == 1
     assert calls == {"mail": 3, "bank": 3}
+
+
+class Payment(ClusterActor[int]):
+    def pay(self) -> None:
+        try:
+            self.node.step("card", service, "card")
+        except ConnectionError:
+            self.node.step("release", service, "release")
+            raise Declined("no") from None
+
+    def wait(self) -> None:
+        pass
+
+
+class Checkout(AsyncClusterActor[int]):
+    async def _pay(self) -> str:
+        try:
+            await self.node.actor_named("payment", Payment).ask(Payment.pay)
+        except Declined:
+            return "declined"
+        return "paid"
+
+    async def in_turn(self) -> str:
+        result = await self._pay()
+        service("mail")
+        return result
+
+    async def unseen(self) -> str:
+        if self.record.attempt > 1:  # as after a pause, the payment has ended
+            await self.node.actor_named("payment", Payment).ask(Payment.wait)
+            return await self.in_turn()
+        paying = asyncio.create_task(self._pay())
+        await asyncio.sleep(0)  # it asks
+        paying.cancel()
+        await asyncio.wait([paying])
+        raise ConnectionError
+
+
+@pytest.mark.parametrize(("method", "finish"), [(Checkout.in_turn, True), (Checkout.in_turn, False), (Checkout.unseen, True)])
+def test_a_retry_does_not_run_a_callee_again_that_has_refused(actors, method, finish):
+    actors.register(Payment, name="payment", finish=finish)
+    failures["card"] = 1
+    failures["mail"] = 3
+    assert cart_of(actors, Checkout, "ada").ask(method) == "declined"
+    assert calls == {"card": 1, "release": 1, "mail": 4}
