@@ -240,7 +240,7 @@ def test_nothing_is_changed_until_all_members_run_this_version() -> None:
         leader = cluster["n1"]
         seed = leader.ref.addresses()["gossip"]
         config = Config(node_id="n2", raft_addr=FREE_PORT, mem_bind=FREE_PORT, mgmt_addr=FREE_PORT, seeds_csv=seed)
-        with mock.patch.object(client, "FORMAT", 3):
+        with mock.patch.object(client, "NEWEST_FORMAT", 3):
             other = LocalNode(config, None)
             cluster.publish("t", b"x")
             cluster.wait_until(lambda: "n2" in leader.status().topics[0].acked, what="the first acknowledgements of n2")

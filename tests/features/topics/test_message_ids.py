@@ -36,7 +36,7 @@ def test_join_refuses_a_server_that_cannot_read_the_log_format() -> None:
         leader.publish("orders", b"pay", message_id="pay-1")
         seed = leader.ref.addresses()["gossip"]
         with (
-            mock.patch.object(client, "FORMAT", 0),
+            mock.patch.object(client, "NEWEST_FORMAT", 0),
             Cluster(Config(node_id="n2", raft_addr=anywhere, mem_bind=anywhere, mgmt_addr=anywhere, seeds_csv=seed)) as other,
         ):
             raft = other.ref.addresses()["raft"]
