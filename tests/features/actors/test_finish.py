@@ -173,3 +173,26 @@ def test_a_step_whose_result_cannot_be_stored_waits_for_an_operator(scene, key, 
     assert mails == ["sent"]
     scene.cluster.actor_operator(scene.name).retry(key=key)
     assert (scene.results(), mails) == (["id"], ["sent", "sent"])
+
+
+def test_a_step_in_finally_does_not_follow_the_timeout_of_the_class(scene):
+    def fail_late(account):
+        deposits.append(account.key)
+        assert cancelled.wait(TIMEOUT)
+        if len(deposits) == 1:
+            raise ConnectionError
+
+    async def script(actor):
+        try:
+            return await scene.account(actor, "a").ask(Account.add, 5)
+        finally:
+            try:
+                await actor.node.step("log", logs.append, actor.record.attempt)
+            finally:
+                cancelled.set()
+
+    deposits, logs, cancelled = [], [], threading.Event()
+    scene.open_bank(fail_late)
+    scene.start(script, timeout=0.5, **FINISH)
+    assert scene.address.ask(Awaiting.play) == "5"
+    assert (1 in logs, scene.books("a")) == (False, [5])
