@@ -532,7 +532,10 @@ class ActorTable(dict[str, ActorRecord]):
 
     def _is_seeded(self, actor: ActorRecord) -> bool:
         """Return whether its ticks get an identity. A process of 0.7.0 can't take those."""
-        return self.clock.format >= FORMAT_12 and actor.keeps_outcomes
+        if self.clock.format < FORMAT_12 or (actor.stored_at and not actor.keeps_outcomes):
+            return False
+        keys = self.keyed.get(actor.name)
+        return keys is None or all(worker.keeps_outcomes for worker in keys.grants.workers.values())
 
     def ring_timers(self, command: RingTimers, index: int) -> Result:
         if (actor := self.get(command.actor)) is None:

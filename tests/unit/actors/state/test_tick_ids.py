@@ -15,7 +15,7 @@ from coterie.actors.state.actors.commands import (
     has_identity,
     is_new_tick,
 )
-from coterie.actors.state.actors.repairs import ChangeLetters, RingTimers
+from coterie.actors.state.actors.repairs import ChangeLetters, ImportedKey, ImportKeys, RingTimers
 from coterie.actors.state.state import SharedState
 from coterie.proto.formats import FORMAT_12
 from coterie.proto.record_batch import CRON_HEADER, PLAN_HEADER
@@ -175,3 +175,32 @@ def test_earlier_versions_get_ticks_as_before(party, options):
     billing.replica.fire(24 * HOUR)
     assert billing.first.data == b"ring"
     assert not has_identity(billing.first)
+
+
+def test_a_worker_of_0_7_0_gets_the_ticks_after_a_canary_has_gone():
+    billing = Billing(ADA)
+    replica = billing.replica
+    billing.set(TIMERS["every"])
+    replica.join("old")
+    replica.work("w", keeps_outcomes=True)
+    replica.leave("w")
+    replica.fire(24 * HOUR)
+    assert {key: [each.data for each in held.messages] for key, held in replica.held("old").items()} == {"ada": [b"ring"]}
+
+
+def test_an_import_has_ids_of_its_own_although_it_ticks_before_any_worker_runs():
+    def ticks_of(replica):
+        replica.do(BEGIN_FORMAT[FORMAT_12]())
+        replica.do(ImportKeys("cart", [ImportedKey("ada", b"1", (timer("bill", at=START + HOUR, every=HOUR),))]))
+        replica.fire(HOUR)
+        calls = Calls(replica)
+        first = calls.actors.first_mail(ADA)
+        calls.commit(ADA, 1)
+        replica.fire(HOUR)
+        return [first, calls.actors.first_mail(ADA)]
+
+    later = Replica()
+    later.now += 1
+    ticks = ticks_of(Replica()) + ticks_of(later)
+    assert len({Identity.of(each)[:2] for each in ticks}) == 4
+    assert all(map(is_new_tick, ticks))
