@@ -240,6 +240,7 @@ class Notes(msgspec.Struct, array_like=True):
     retried: list[tuple[Text, Number]] = []  # the identities of the failed messages whose next attempt is like a requeue
     plans: dict[Number, Plan] = {}  # by the number of the tick that the commit ends
     rests: float = 0.0  # the `paused_at` of a named actor, once its last call has ended
+    given_up: list[Got] = []  # from format 12 on, the waits whose timeout or cancellation has ended an attempt with `finish`
 
 
 class Recorded(NamedTuple):

@@ -38,7 +38,7 @@ from coterie.actors.state.actors.commands import (
 from coterie.actors.state.actors.grants import Clock
 from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
 from coterie.proto.dead_letter import PREFIX
-from coterie.proto.formats import FORMAT_11
+from coterie.proto.formats import FORMAT_11, FORMAT_12
 from coterie.proto.record_batch import IDENTITY_HEADER
 
 SWEEP_STEP: Final = 256  # rows after which a command frees no further journal that has lost its owner
@@ -245,6 +245,14 @@ class Journals(dict[str, JournalRows]):
                 if not got.is_final:
                     entry.got = entry.got or self._next_count(name, row)
                 entry.is_final |= got.is_final
+                entries.replace(row + entry.id, entry)
+        for got in notes.given_up if self._clock.format >= FORMAT_12 else ():
+            row = journal_key(party.key, got.topic, got.seq)
+            for entry in filter(None, (entries.get(row + each) for each in got.ids)):
+                entry.is_final = False
+                if entry.size:  # the next attempt gets it without delay
+                    entry.got = entry.got or self._next_count(name, row)
+                    entry.took = 0.0
                 entries.replace(row + entry.id, entry)
         for topic, seq in notes.retried:
             if (journal := self.find(party, topic, seq)) is not None:

@@ -7,8 +7,8 @@ import threading
 import pytest
 
 from coterie import DeadlineExceeded, Deadlock, HandlerFailed, RejectRecord
-from tests.features.actors.test_steps import KEYS, Account, Awaiting, Plain, Scene
 from tests.support.actors import letters
+from tests.support.scenes import KEYS, Account, Awaiting, Plain, Scene
 from tests.support.waiting import TIMEOUT, eventually
 
 FINISH = {"finish": True, "backoff": 0.01}
@@ -196,3 +196,53 @@ def test_a_step_in_finally_does_not_follow_the_timeout_of_the_class(scene):
     scene.start(script, timeout=0.5, **FINISH)
     assert scene.address.ask(Awaiting.play) == "5"
     assert (1 in logs, scene.books("a")) == (False, [5])
+
+
+@pytest.mark.parametrize("how", ["using", "timeout", "group"])
+def test_a_step_in_finally_does_not_make_the_end_of_a_wait_permanent(scene, how):
+    def fail_late(account):
+        deposits.append(account.key)
+        began.set()
+        assert logged.wait(TIMEOUT)
+        if len(deposits) == 1:
+            raise ConnectionError
+
+    async def fail_once():
+        await asyncio.to_thread(began.wait, TIMEOUT)
+        if not logged.is_set():
+            raise ConnectionError
+
+    async def script(actor):
+        account = scene.account(actor, "a")
+        limit = TIMEOUT if logged.is_set() else 0.05
+        try:
+            if how == "using":
+                await account.using(timeout=limit).ask(Account.add, 5)
+            elif how == "timeout":
+                await asyncio.wait_for(account.ask(Account.add, 5), limit)
+            else:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(account.ask(Account.add, 5))
+                    group.create_task(fail_once())
+        finally:
+            await actor.node.step("log", logged.set)
+        return "done"
+
+    deposits, began, logged = [], threading.Event(), threading.Event()
+    scene.open_bank(fail_late)
+    scene.start(script, **FINISH)
+    assert (scene.address.ask(Awaiting.play), scene.books("a")) == ("done", [5])
+
+
+def test_the_order_of_a_replay_does_not_repeat_a_timeout_for_ever(scene):
+    async def script(actor):
+        try:
+            async with asyncio.timeout(1):
+                return await scene.account(actor, "a").ask(Account.add, 5)
+        finally:
+            await actor.node.step("log", logged.set)
+
+    logged = threading.Event()
+    scene.open_bank(lambda account: logged.wait(TIMEOUT))
+    scene.start(script, **FINISH)
+    assert (scene.address.using(timeout=TIMEOUT).ask(Awaiting.play), scene.books("a")) == ("5", [5])

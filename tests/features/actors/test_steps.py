@@ -1,103 +1,21 @@
 """A message that runs again keeps the outcomes of its asks and steps."""
 
 import asyncio
-import inspect
 import logging
 import queue
 import threading
 from collections import Counter
-from dataclasses import dataclass, field, make_dataclass
+from dataclasses import field, make_dataclass
 from decimal import Decimal
 from uuid import UUID, uuid4
 
 import pydantic
 import pytest
 
-from coterie import AsyncClusterActor, ClusterActor, DeadlineExceeded, HandlerFailed, RejectRecord
+from coterie import ClusterActor, DeadlineExceeded, HandlerFailed, RejectRecord
 from tests.support.actors import letters
+from tests.support.scenes import KEYS, Account, Awaiting, Money, Plain, Scene
 from tests.support.waiting import TIMEOUT, eventually
-
-KEYS = pytest.mark.parametrize("key", [None, "k"], ids=["named", "key"])
-
-
-@dataclass
-class Facts:
-    payment: UUID = field(default_factory=uuid4)
-    results: list[str] = field(default_factory=list)
-
-
-class Plain(ClusterActor[Facts]):
-    def __init__(self, script):
-        super().__init__()
-        self.script = script
-
-    def play(self) -> str:
-        self.state.results.append(str(self.script(self)))
-        return self.state.results[-1]
-
-    def on_receive(self, message: int) -> None:
-        self.play()
-
-
-class Awaiting(AsyncClusterActor[Facts]):
-    def __init__(self, script):
-        super().__init__()
-        self.script = script
-
-    async def play(self) -> str:
-        self.state.results.append(str(await self.script(self)))
-        return self.state.results[-1]
-
-
-@dataclass
-class Money:
-    cents: int
-
-
-class Account(ClusterActor[int]):
-    def __init__(self, before=lambda actor: None):
-        super().__init__()
-        self.before = before
-
-    def add(self, cents: int, memo: str = "") -> int:
-        self.before(self)
-        self.state += cents
-        return self.state
-
-    def on_receive(self, message: Money) -> int:
-        return self.add(message.cents)
-
-
-class Scene:
-    """An actor that runs a script, and the accounts that it may ask."""
-
-    def __init__(self, cluster, run, name):
-        self.cluster = cluster
-        self.run = run
-        self.name = name
-
-    def start(self, script, key="k", **options):
-        self.cls = Awaiting if inspect.iscoroutinefunction(script) else Plain
-        self.address = self.cluster.actor_named(self.name, self.cls, key=key)
-        return self.run(self.cls, self.name, args=(script,), each=key and "key", **options)
-
-    def tell(self):
-        self.address.tell(self.cls.play)
-
-    def results(self):
-        return eventually(lambda: self.address.state().results)
-
-    def open_bank(self, *before):
-        self.run(Account, f"bank of {self.name}", each="key", args=before)
-
-    def account(self, actor, key):
-        return actor.node.actor_named(f"bank of {self.name}", Account, key=key)
-
-    def books(self, keys):
-        return [self.cluster.actor_named(f"bank of {self.name}", Account, key=key).state() for key in keys]
-
-    def requeue(self):
-        self.cluster.requeue(letters(self.cluster, self.name)[0].letter)
 
 
 @pytest.fixture

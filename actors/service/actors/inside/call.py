@@ -180,7 +180,7 @@ class ActorCall:
 
         while self._lead is not None and not self._lead.done:
             await self._lead
-        # A step in `finally` would make the cancelled ask final, so no retry could run its callee again.
+        # The class's timeout ends the attempt, as a callee's error does. A step in `finally` would act on work that the retry continues.
         if self.is_open and self.has_timed_out is not None and self.has_timed_out():
             raise asyncio.CancelledError
 

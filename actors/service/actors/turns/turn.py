@@ -376,6 +376,7 @@ class Turn:
                 self.batch().notes().retried.append(Identity.of(message)[:2])
                 if self._waits is not None:
                     self._waits.keep_refusals()
+                    self._waits.forget_timeouts(error)
                 self.note(describe(error) + self._remark)
                 self._plan_retry(message)
             case Verdict.RETRY:

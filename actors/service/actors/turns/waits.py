@@ -217,6 +217,7 @@ class Waits:
         self._finish = finish
         self._effects: dict[bytes, str] = {}  # with `finish`, describes the steps and the asks that may have had an effect, by id
         self._refused: list[bytes] = []  # with `finish`, the ids of the asks whose callees have refused
+        self._given_up: list[bytes] = []  # the ids of the waits that the call has timed out or cancelled
         self.failure: BaseException | None = None
         self.unstorable: BaseException | None = None
         self.has_withheld_step = False
@@ -325,6 +326,16 @@ class Waits:
             self._turn.batch().notes().got.append(Got(self._message.topic, self._message.seq, self._refused, True))
             self._outcomes.forget_errors(self._refused)  # they are not why the message fails
 
+    def forget_timeouts(self, error: BaseException) -> None:
+        """Keep a timeout or cancellation from coming again, if it has ended the attempt."""
+        # A replay repeats a timeout, since the call may have made up for it: its ask is final, and its outcome comes last.
+        # If the timeout has only passed through a `finally` with a step, each retry would then fail in the same way.
+        # These are the errors in which a wait's own timeout, `asyncio.timeout` and `asyncio.TaskGroup` end.
+        if self._finish and self._message is not None and isinstance(error, DeadlineExceeded | TimeoutError | BaseExceptionGroup):
+            seen = {each.id for each in self._replay.stored.values() if each.is_final and was_got(each)}.union(self._refused)
+            if ids := [each for each in dict.fromkeys(self._given_up) if each not in seen]:
+                self._turn.batch().notes().given_up.append(Got(self._message.topic, self._message.seq, ids, False))
+
     # -- the end of a step ------------------------------------------------------------------------------------------------------
 
     def has_step(self, start: StepStart) -> bool:
@@ -373,6 +384,7 @@ class Waits:
         if stored is None or not stored.is_final or was_got(stored) or self._outcomes.has_failed(wait):
             return outcome
         self._outcomes.note_error(wait)  # a call that then asks again gets the error itself, or it could ask for ever
+        self._given_up.append(wait.id)
         return DeadlineExceeded(f"an earlier attempt has stopped waiting for this ask, and then {error}")
 
     def _end_attempt(self) -> None:
@@ -388,6 +400,8 @@ class Waits:
         """End a wait with the caller's own error, unless its outcome has come."""
         if isinstance(wait, StepStart) and is_unstorable(error):
             self.unstorable = error
+        if wait.is_open and wait.id:
+            self._given_up.append(wait.id)
         for early in self._order.take(wait.id):
             self._hold(early)
         if wait.is_open:
