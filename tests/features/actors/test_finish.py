@@ -246,3 +246,39 @@ def test_the_order_of_a_replay_does_not_repeat_a_timeout_for_ever(scene):
     scene.open_bank(lambda account: logged.wait(TIMEOUT))
     scene.start(script, **FINISH)
     assert (scene.address.using(timeout=TIMEOUT).ask(Awaiting.play), scene.books("a")) == ("5", [5])
+
+
+@pytest.mark.parametrize("later", ["step", "group"])
+@pytest.mark.parametrize("how", ["using", "timeout"])
+def test_a_refunded_ask_stays_failed_after_an_unrelated_timeout(scene, how, later):
+    def fail_late(account):
+        deposits.append(account.key)
+        assert refunded.wait(TIMEOUT)
+        if len(deposits) == 1:
+            raise ConnectionError
+
+    def mail():
+        mails.append("tried")
+        if len(mails) < 3:
+            raise TimeoutError
+
+    async def script(actor):
+        account = scene.account(actor, "a")
+        limit = TIMEOUT if refunded.is_set() else 0.05
+        try:
+            if how == "using":
+                return await account.using(timeout=limit).ask(Account.add, 5)
+            return await asyncio.wait_for(account.ask(Account.add, 5), limit)
+        except (DeadlineExceeded, TimeoutError):
+            await actor.node.step("refund", refunded.set)
+        if later == "step":
+            await actor.node.step("mail", mail)
+        else:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(actor.node.step("mail", mail))
+        return "refunded"
+
+    deposits, mails, refunded = [], [], threading.Event()
+    scene.open_bank(fail_late)
+    scene.start(script, **FINISH)
+    assert (scene.address.ask(Awaiting.play), deposits) == ("refunded", ["a"])

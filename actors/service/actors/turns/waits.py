@@ -217,7 +217,8 @@ class Waits:
         self._finish = finish
         self._effects: dict[bytes, str] = {}  # with `finish`, describes the steps and the asks that may have had an effect, by id
         self._refused: list[bytes] = []  # with `finish`, the ids of the asks whose callees have refused
-        self._given_up: list[bytes] = []  # the ids of the waits that the call has timed out or cancelled
+        self._given_up: list[bytes] = []  # the ids of the waits that the call has last timed out or cancelled
+        self._has_gone_on = False  # whether an ask or a step has followed those
         self.failure: BaseException | None = None
         self.unstorable: BaseException | None = None
         self.has_withheld_step = False
@@ -263,6 +264,7 @@ class Waits:
             raise InvalidRequest(f"this call already has a step {wait.name!r}; give each step its own name, as in f'charge {{customer}}'")
         if is_limited and self._table.open_bytes + wait.size > MAX_WAITING_BYTES:
             raise PayloadTooLarge(f"the asks for which one call waits exceed {MAX_WAITING_BYTES:,} bytes; make fewer at once")
+        self._has_gone_on = True
         is_identified = self._replay.identify(wait)
         if (is_limited or isinstance(wait, StepStart)) and wait.id not in self._replay.stored:
             self._count(wait)
@@ -384,8 +386,17 @@ class Waits:
         if stored is None or not stored.is_final or was_got(stored) or self._outcomes.has_failed(wait):
             return outcome
         self._outcomes.note_error(wait)  # a call that then asks again gets the error itself, or it could ask for ever
-        self._given_up.append(wait.id)
+        self._note_given_up(wait)
         return DeadlineExceeded(f"an earlier attempt has stopped waiting for this ask, and then {error}")
+
+    def _note_given_up(self, wait: Wait) -> None:
+        """Note a timeout, a cancellation, or the error of a step."""
+        # If the call has gone on after earlier timeouts, only this newer error can end it. It may have made up for those.
+        if self._has_gone_on:
+            self._given_up.clear()
+            self._has_gone_on = False
+        if wait.is_open and wait.id:
+            self._given_up.append(wait.id)
 
     def _end_attempt(self) -> None:
         """After a `failure`, end all waits unless a step runs."""
@@ -400,8 +411,8 @@ class Waits:
         """End a wait with the caller's own error, unless its outcome has come."""
         if isinstance(wait, StepStart) and is_unstorable(error):
             self.unstorable = error
-        if wait.is_open and wait.id:
-            self._given_up.append(wait.id)
+        if wait.is_open or isinstance(wait, StepStart):
+            self._note_given_up(wait)
         for early in self._order.take(wait.id):
             self._hold(early)
         if wait.is_open:
