@@ -32,6 +32,7 @@ from coterie.actors.state.positions import PREFIX
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import pack, time_key
 from coterie.proto import dead_letter
+from coterie.proto.formats import NEWEST_FORMAT
 
 NAME: Final = "local"  # of the node, and of its one process
 RULES: Final = DeliveryRules(letters="coterie.local/refused")  # no application publishes there
@@ -124,7 +125,7 @@ class LocalNode:
     def register(self, name: str, keyed: bool, topics: str) -> None:
         self.lock(name, actors.KEYS if keyed else PREFIX)
         self.do(SetLimits())  # after the lock, so that the first token is 1
-        self.do(actors.BeginFormat11())
+        self.do(actors.BEGIN_FORMAT[NEWEST_FORMAT]())
         self.do(actors.RegisterActor(name, most=UNLIMITED, keyed=keyed))
         self.records[name] = deque()
         if keyed:

@@ -287,3 +287,23 @@ def test_a_retry_does_not_run_a_callee_again_that_has_refused(actors, method, fi
     failures["mail"] = 3
     assert cart_of(actors, Checkout, "ada").ask(method) == "declined"
     assert calls == {"card": 1, "release": 1, "mail": 4}
+
+
+def test_a_step_in_finally_does_not_make_a_timeout_permanent(actors):
+    class Slow(AsyncClusterActor[int]):
+        async def take(self) -> None:
+            while not calls["log"]:
+                await asyncio.sleep(0.001)
+            service("store")
+
+    class Hasty(AsyncClusterActor[int]):
+        async def order(self) -> str:
+            try:
+                await self.node.actor_named("slow", Slow).using(timeout=None if calls["log"] else 0.01).ask(Slow.take)
+            finally:
+                await self.node.step("log", service, "log")
+            return "done"
+
+    actors.register(Slow, name="slow")
+    failures["store"] = 1
+    assert (cart_of(actors, Hasty, "ada").ask(Hasty.order), calls) == ("done", {"log": 1, "store": 2})
