@@ -269,7 +269,7 @@ class Topology:
         reads: The newest format that a member reads, if it lacks one of ours, according to gossip. Use `lacking`.
             It covers the other live members and the servers of the quorum, except those that run go-cluster.
         without_cache: Those of the same members whose version has neither the cache nor broadcasts.
-            No format tells that, because neither needs the log.
+            No format shows that, because neither needs the log.
         voters: The rows of the quorum's servers in the roster. If gossip does not know a server, its `meta` is None and its `addr` is the
             Raft address.
         makes: For each member in gossip that has not left: True if it runs coterie, False if it runs go-cluster.

@@ -177,7 +177,7 @@ def test_the_command_in_the_warning_frees_a_hung_actor(cluster: LocalCluster, mo
     try:
         node.ref.ask(RegisterHandler(Slow, name="slow"))
         node.actor_named("slow").tell(1)
-        command = warning(node, "the actor 'slow' hangs on n3: a call does not return").split("`")[-2]
+        command = warning(node, "the actor 'slow' hangs on n3: a call does not return").split("`")[-4]
         cluster["n1"].ref.ask(RegisterHandler(Billing, name="slow"))
         run(node, *command.split()[1:])
         assert node.actor_named("slow").ask(2) == 3

@@ -219,7 +219,7 @@ def test_the_commands_in_the_warning_find_and_free_a_key_that_hangs(node: LocalN
         node.actor_named("slow", Cart, key="ada").tell(Cart.wait)
         (warning,) = eventually(lambda: node.status().warnings)
         assert (row(node, "slow").problems, row(node, "slow").active_keys) == (("hung_keys",), 1)
-        find, *_, free = (command.split()[1:] for command in warning.split("`")[1::2])
+        find, *_, free, _skip = (command.split()[1:] for command in warning.split("`")[1::2])
         assert [(each["key"], each["node"]) for each in json.loads(run(node, *find))["keys"]] == [("ada", "n1")]
         assert json.loads(run(node, *free))["broken"]
     finally:

@@ -24,9 +24,9 @@ from coterie.actors.service.actors.turns.suspects import Admission, Suspects
 from coterie.actors.service.calls.loop import EventLoop
 from coterie.actors.service.link import Link
 from coterie.actors.service.shared.keeper import Locks
-from coterie.actors.state.actors.commands import BeginFormat, BeginFormat10, BeginFormat11
+from coterie.actors.state.actors.commands import BEGIN_FORMAT
 from coterie.actors.state.messages import StateRead, request
-from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11
+from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, NEWEST_FORMAT
 from coterie.proto.packing import pack
 
 if TYPE_CHECKING:
@@ -114,18 +114,19 @@ class Engine(Actor[Alarm]):
             if read.error is not None and not isinstance(read.error, InvalidRequest) and not self.has_format_10:
                 known.fail(read.error)
             elif FORMAT_9 <= self._note_format(read) < FORMAT_11:  # in a new cluster, the leader may be slower than the first call
-                begin(BeginFormat11())
+                begin(NEWEST_FORMAT)
             else:
                 known.set(None)
 
-        def begin(command: BeginFormat) -> None:
-            self.ask_node(request(command, FORMAT_TIMEOUT), partial(on_begun, isinstance(command, BeginFormat11)))
+        def begin(form: int) -> None:
+            self.ask_node(request(BEGIN_FORMAT[form](), FORMAT_TIMEOUT), partial(on_begun, form))
 
-        def on_begun(is_11: bool, begun: LightFuture[Applied]) -> None:
+        def on_begun(form: int, begun: LightFuture[Applied]) -> None:
             self.has_format_10 |= begun.error is None
-            self.has_format_11 |= begun.error is None and is_11
-            if is_11 and not self.has_format_10:
-                begin(BeginFormat10())
+            self.has_format_11 |= begun.error is None and form >= FORMAT_11
+            begun_before = FORMAT_10 if self.has_format_10 else FORMAT_9
+            if not self.has_format_11 and form - 1 > begun_before:  # an older node remains, which may know the previous format
+                begin(form - 1)
             else:
                 known.set(None)
 
