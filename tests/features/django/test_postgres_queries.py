@@ -266,7 +266,7 @@ def test_the_example_subscriptions_passes(port, pool):
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "examples/subscriptions"]
     done = subprocess.run(command, cwd=ROOT, env=os.environ | variables, capture_output=True, text=True, timeout=PATIENCE, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "3 passed in" in done.stdout  # a database that stays in use would add a warning
+    assert "4 passed in" in done.stdout  # a database that stays in use would add a warning
 
 
 RAW_TRANSACTION = """
