@@ -32,7 +32,7 @@ from coterie.actors.node.start import Components
 from coterie.actors.node.warnings import REPEAT, Problems, RecentWarnings, WarningSender
 from coterie.actors.quorum.identities import known_cluster
 from coterie.actors.quorum.manager import TWO_CLUSTERS, wanted_voters
-from coterie.actors.quorum.topology import LIVE, META_RAFT, META_UNFIT, META_WANTS, Observed
+from coterie.actors.quorum.topology import LIVE, META_CLUSTER, META_RAFT, META_STOPPING, META_UNFIT, META_WANTS, NO_CLUSTER, Observed
 from coterie.actors.raft.messages import GetRaftView, RaftView, ServerView
 from coterie.actors.replication.messages import GetReplicationView, ReplicationView
 from coterie.actors.replication.publish_checks import check_timeout
@@ -337,7 +337,7 @@ class StatusReporter:
             self._check_at = now + REPEAT
             if not self._failed:
                 self._check_leader(now)
-                self.probe.check(self._observed.topology)
+                self._probe_leader()
                 self._clocks.check(self._observed.topology, self._observed.membership.members, now)
                 self._actors.ask()  # for the metrics, and to notice an actor that stands still
             self._collect({_HANDLERS: self._ask_publisher(0)}, self._report)
@@ -348,7 +348,9 @@ class StatusReporter:
         members = observed.membership.members
         if observed.topology.leader_id:
             self._led_at = now
-        is_planned = now < self._led_at + STOPPED_PATIENCE and stopped_quorum(members, observed.raft)  # the journal says so
+        has_empty_member = any(member.state in LIVE and member.meta.get(META_CLUSTER) == NO_CLUSTER for member in members)
+        # The journal names the stopped voters. But they won't return if empty nodes have taken their places.
+        is_planned = now < self._led_at + STOPPED_PATIENCE and not has_empty_member and stopped_quorum(members, observed.raft)
         if observed.topology.leader_id or is_planned or not any(known_cluster(member.meta) for member in members):
             self._log_leaderless_at = None
         elif self._log_leaderless_at is None:
@@ -356,6 +358,12 @@ class StatusReporter:
         elif now >= self._log_leaderless_at:
             self._log_leaderless_at = math.inf
             self._log.warning("this node has known no leader for %.0f s. %s", now - self._led_at, NO_LEADER_REMEDY)
+
+    def _probe_leader(self) -> None:
+        """Check the leader's port, unless that leader has announced its stop."""
+        topology = self._observed.topology
+        is_stopping = any(each.id == topology.leader_id and META_STOPPING in each.meta for each in self._observed.membership.members)
+        self.probe.check(attrs.evolve(topology, leader_id="") if is_stopping else topology)
 
     def _probed(self) -> None:
         self.problems.set("leader_unreachable", warning_kinds.LEADER_UNREACHABLE(self.probe.warning()))
