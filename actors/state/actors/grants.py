@@ -2,6 +2,7 @@
 
 A process offers slots, and is then a *worker*. It holds a lock with a random name, and its offer ends with that lock. A key is
 granted while it has mail, so memory holds only the current grants, and a new worker gets its share at once.
+Keys with an ask alternate with those that have only ticks and tells, so neither kind can starve the other.
 """
 
 from __future__ import annotations
@@ -12,9 +13,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from coterie.actors.state.actors.commands import ActorRecord, label_in
-from coterie.actors.state.actors.key_rows import AWAITED, COMMON, Head, KeyRows, SideLine
+from coterie.actors.state.actors.key_rows import ASKED, AWAITED, COMMON, Head, KeyRows, SideLine
 from coterie.actors.state.tables import text_key
-from coterie.proto.formats import FORMAT_9, FORMAT_11
+from coterie.proto.formats import FORMAT_9, FORMAT_11, FORMAT_12
 
 MAX_PASSED: Final = 256  # keys that one command moves from one line to those of workers, and likewise to side lines
 
@@ -146,7 +147,13 @@ class Grants(dict[str, Grant]):
             self.line_up(head)
 
     def line_up(self, head: Head) -> None:
-        self._rows.join(head, AWAITED if self._is_awaited(head.key) else COMMON)
+        self._rows.join(head, AWAITED if self._is_awaited(head.key) else ASKED if head.asks else COMMON)
+
+    def note_ask(self, head: Head) -> None:
+        """Move a key that is in a line to `ASKED`, if its new ask is its only one."""
+        if head.asks == 1 and head.place and head.line not in (AWAITED, self._rows.counters.parked):
+            self._rows.leave(head)
+            self.line_up(head)
 
     def _others_wait(self) -> bool:
         return len(self._rows.lines) > (self._rows.counters.parked in self._rows.lines)
@@ -166,34 +173,55 @@ class Grants(dict[str, Grant]):
         counters.is_sorting = False
         if not self._rows.lines:
             return
+        asked, common = ((AWAITED, ASKED), (COMMON,)) if self._clock.format >= FORMAT_12 else ((), (AWAITED, COMMON))
         origins = (self._rows.lines.keys() - counters.side_lines.keys()) | {each.origin for each in counters.side_lines.values()}
-        for line in sorted(origins - {counters.parked, AWAITED, COMMON}):
-            self._serve((line,))
-        self._serve((AWAITED, COMMON))
+        for line in sorted(origins - {counters.parked, AWAITED, ASKED, COMMON}):
+            self._serve((line,), asked)
+        self._serve(common, asked)
 
-    def _serve(self, origins: tuple[int, ...]) -> None:
-        """Grant the keys of some lines and their side lines, oldest first."""
+    def _serve(self, origins: tuple[int, ...], asked: tuple[int, ...]) -> None:
+        """Grant the keys of two groups of lines alternately, each group oldest first."""
         rows = self._rows
         workers = list(self.workers.values())
         takers = [worker for worker in workers if worker.line in origins] or workers
-        # {line: the label of all its keys, or None}. No free worker wants a side line that this call opens.
-        labels: dict[int, str | None] = dict.fromkeys(origins)
-        labels |= {line: each.label for line, each in rows.counters.side_lines.items() if each.origin in origins}
+        # No free worker wants a side line that this call opens.
+        labels = self._with_side_lines(origins)
+        asked_labels = self._with_side_lines(asked)
         newest = rows.counters.numbered  # a key with a later place has had its chance in this call
         passed = set_aside = 0
-        while passed < MAX_PASSED and (free := self._free(takers)) and (head := self._first_for(free, labels, newest)) is not None:
+        while passed < MAX_PASSED and (free := self._free(takers)):
+            other = self._first_for(free, labels, newest)
+            if other is None and COMMON not in origins:  # the remaining asks must alternate with the next line
+                break
+            if (head := self._alternate(self._first_for(free, asked_labels, newest), other)) is None:
+                break
+            origin = origins[-1] if head is other else ASKED
             is_awaited = head.line == AWAITED
             place = head.place
             rows.leave(head)
             if willing := free if is_awaited else self._willing(free, head, in_line=True):
                 passed += not self._grant_or_pass_on(head, willing)
             else:  # it keeps its place, and nobody looks at it again until a worker takes its label
-                rows.join(head, rows.side_line(SideLine(origins[-1], self._label(head))), place)
+                rows.join(head, rows.side_line(SideLine(origin, self._label(head))), place)
                 set_aside += 1
             rows.save(head)
             if set_aside == MAX_PASSED:
                 rows.counters.is_sorting = True
                 labels = {AWAITED: None} if AWAITED in origins else {}  # chains don't wait for the next command
+                asked_labels = {AWAITED: None} if asked else {}
+
+    def _with_side_lines(self, origins: tuple[int, ...]) -> dict[int, str | None]:
+        """Return {line: the label of all its keys, or None}."""
+        labels: dict[int, str | None] = dict.fromkeys(origins)
+        return labels | {line: each.label for line, each in self._rows.counters.side_lines.items() if each.origin in origins}
+
+    def _alternate(self, asked: Head | None, other: Head | None) -> Head | None:
+        # Only a real choice counts. Otherwise a worker that takes just one kind could use up all the turns of that kind.
+        if asked is None or other is None:
+            return asked or other
+        counters = self._rows.counters
+        counters.asks_yield = not counters.asks_yield
+        return asked if counters.asks_yield else other
 
     def _first_for(self, free: list[Worker], labels: dict[int, str | None], newest: int) -> Head | None:
         """Return the earliest key of the lines from which these workers may take one."""

@@ -5,7 +5,7 @@ The state of a key lies apart from its head, so that only the node of its holder
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from itertools import islice
 from typing import Any, Final, NamedTuple
@@ -19,6 +19,7 @@ LONGEST_ROW_KEY: Final = 400  # bytes of a key that stand in the key of its rows
 RECENT_KEYS: Final = 1024  # whose rows' keys are cached, since one message needs them ten times
 COMMON: Final = 0  # the line in which keys wait for any worker
 AWAITED: Final = 1  # the same, for keys that another actor waits for
+ASKED: Final = 1 << 62  # the same, for other keys with an ask. From format 12 on. `Counters.numbered` never gets here
 
 
 class Head(msgspec.Struct, array_like=True):
@@ -44,10 +45,18 @@ class Head(msgspec.Struct, array_like=True):
     attempt: Attempt | None = None
     declined: list[int] = []  # the lines of the workers that can't handle it
     error: str = ""  # why it is stuck. It may quote the application's data
+    asks: int = 0  # in its whole mailbox. It is too low while one from before format 12 waits, and until the later ones have left
 
     @property
     def waiting(self) -> int:
         return self.received - self.handled
+
+
+def head_row(head: Head | Sequence[object]) -> Sequence[object]:
+    """Return the values to store. Without asks, they are those of format 10."""
+    if not isinstance(head, Head):  # a row of a snapshot
+        return head
+    return msgspec.structs.astuple(head)[: None if head.asks else -1]
 
 
 class InLine(NamedTuple):
@@ -72,9 +81,11 @@ class Counters(msgspec.Struct, array_like=True):
     uncounted: bytes | None = b""  # None: all are counted
     side_lines: dict[int, SideLine] = {}  # by number
     is_sorting: bool = False  # the latest command has moved as many keys to side lines as it may
+    # From format 12 on:
+    asks_yield: bool = False  # a key with an ask went first when both kinds last waited, so one without goes next
 
 
-HEADS: Final = Kind[Head](b"H", pack, msgspec.msgpack.Decoder(Head).decode)  # by `row_key`, like the next two
+HEADS: Final = Kind[Head](b"H", lambda head: pack(head_row(head)), msgspec.msgpack.Decoder(Head).decode)  # by `row_key`, like the next two
 STATES: Final = Kind[bytes](b"I")
 STUCK: Final = Kind[str](b"J")  # the keys whose head has an error
 MAIL: Final = Kind[Waiting](b"K", pack, msgspec.msgpack.Decoder(Waiting).decode)  # by `mail_key`
@@ -200,6 +211,8 @@ class KeyRows:
         first = self.mail[row]
         self.mail.remove(row)
         self._count(head, -size_of(first.message))
+        if head.asks and first.message.asks:
+            head.asks -= 1
         return first
 
     def _count(self, head: Head, size: int) -> None:
@@ -234,6 +247,11 @@ class KeyRows:
                 self.counters.side_lines.pop(head.line, None)
             head.line = COMMON
             head.place = 0
+
+    def asks_in_line(self, label: str) -> int:
+        """Return how many keys with asks go before a further one with this label."""
+        sides = [line for line, each in self.counters.side_lines.items() if each == (ASKED, label)]
+        return sum(len(self.lines[line]) for line in (AWAITED, ASKED, *sides) if line in self.lines)
 
     def first_in(self, line: int) -> Head:
         first = self.lines[line].first()

@@ -39,7 +39,7 @@ from coterie.actors.state.actors.schedule import Schedule
 from coterie.actors.state.actors.timers import Due, Timers
 from coterie.actors.state.locks import LockRequest
 from coterie.actors.state.tables import Tables, pack
-from coterie.proto.formats import FORMAT_11
+from coterie.proto.formats import FORMAT_11, FORMAT_12
 from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER
 
 GRANT_MESSAGES: Final = 128  # that a worker gets with one grant
@@ -140,6 +140,9 @@ class Keys:
         headers.pop(KEY_HEADER, None)
         message = Message(self._clock.entry, order, "", seq, self._clock.time, mail.data, headers or None, mail.asks)
         self.rows.append(head, Waiting(message, mail.ticket, mail.keep))
+        if mail.asks and self._clock.format >= FORMAT_12:
+            head.asks += 1
+            self.grants.note_ask(head)
         if head.waiting == 1 and key not in self.grants:
             self.grants.place(head)
         self.rows.save(head)
@@ -370,7 +373,10 @@ class Keys:
         """Return all that is not in tables."""
         grants = [grant for held in self.grants.held.values() for grant in held.values()]
         workers = [fields_in(self._clock.format, worker, "waiting_methods") for worker in self.grants.workers.values()]
-        return pack((fields_in(self._clock.format, self.rows.counters, "large"), sorted(self.rows.lines), workers, grants))
+        counters = fields_in(self._clock.format, self.rows.counters, "large")
+        if self._clock.format == FORMAT_11:
+            counters = counters[: Counters.__struct_fields__.index("asks_yield")]
+        return pack((counters, sorted(self.rows.lines), workers, grants))
 
     def load(self, lines: list[int], workers: list[Worker], grants: list[Grant]) -> None:
         for line in lines:

@@ -856,6 +856,8 @@ def _plain(value: object) -> object:
         return due_row(value)
     if isinstance(value, Timer):
         return timer_row(value)
+    if isinstance(value, key_rows.Head):
+        return key_rows.head_row(value)
     return msgspec.structs.astuple(value) if isinstance(value, msgspec.Struct) else value
 
 
