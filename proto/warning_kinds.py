@@ -434,6 +434,13 @@ ACTOR_UNUSED: Final = Kind(
     "An actor may have repeated an effect, decided a race anew, or left a message half done.",
     "Check its state and the effects that the warning names, and follow the warning.",
 )
+ACTOR_REPLIES_EVICTED: Final = Kind(
+    "actor_replies_evicted",
+    WORK,
+    WARNING,
+    "A reply to an ask with a `message_id` was dropped within its ten minutes, so a repeat raises `AlreadyApplied`.",
+    "Return smaller replies, or omit the `message_id` of asks that only read.",
+)
 ACTOR_PAUSED: Final = Kind("actor_paused", WORK, WARNING, "An actor is paused.", "Run `coterie actors resume`.")
 ACTOR_MISSING_METHOD: Final = Kind(
     "actor_missing_method",

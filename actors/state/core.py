@@ -61,7 +61,7 @@ from coterie.actors.state.declarations import Effect, ops_with
 from coterie.actors.state.formats import TaskFormat
 from coterie.actors.state.jobs import reports as job_reports
 from coterie.actors.state.leading import DELAY, Leading
-from coterie.actors.state.limit_warnings import reached_limits
+from coterie.actors.state.limit_warnings import evicted_replies, reached_limits
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.messages import (
@@ -181,6 +181,7 @@ class StateCore:
         elif isinstance(message, GetTasks):
             report = task_reports.report(self.state, int(self._ports.wall() * 1000))
             warnings = (*report.warnings, *self._stores.warnings(self._ports.now()), *reached_limits(self.state))
+            warnings += tuple(evicted_replies(self.state, self._ports.wall()))
             reply.set(report._replace(warnings=warnings, stores=store_reports.report(self.state.stores)))
         else:
             self._note(message)

@@ -1,4 +1,4 @@
-"""Words a warning for each limit on a number of things that is reached.
+"""Words the warnings for limits on a number of things, and for evicted replies.
 
 The backlog, maps and stores count bytes, and have their own warnings, which begin before they are full.
 """
@@ -6,10 +6,13 @@ The backlog, maps and stores count bytes, and have their own warnings, which beg
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from coterie.actors.state.state import SharedState
 from coterie.proto import warning_kinds
 from coterie.proto.status_warnings import StatusWarning
+
+EVICTED_FOR: Final = 600.0  # seconds of the warning. After them, no caller may expect the evicted reply
 
 
 def reached_limits(state: SharedState) -> Iterator[StatusWarning]:
@@ -24,6 +27,16 @@ def reached_limits(state: SharedState) -> Iterator[StatusWarning]:
         yield _warning(limits.locks, "held locks", "release some, or use fewer names")
     if sum(map(len, state.locks.values())) >= limits.places:
         yield _warning(limits.places, "holders and waiters of locks", "look for a holder that hangs, with coterie locks")
+
+
+def evicted_replies(state: SharedState, wall: float) -> Iterator[StatusWarning]:
+    counters = state.actors.receipts.counters
+    if counters.evicted_at and abs(wall - counters.evicted_at) < EVICTED_FOR:
+        yield warning_kinds.ACTOR_REPLIES_EVICTED(
+            f"actors: replies to asks with a message_id have exceeded {counters.budget / (1 << 20):,.0f} MiB, so some were dropped "
+            "within their ten minutes; a repeat of those asks has no effect, but raises AlreadyApplied; "
+            "return smaller replies, or omit the message_id of asks that only read"
+        )
 
 
 def _warning(limit: int, what: str, remedy: str) -> StatusWarning:

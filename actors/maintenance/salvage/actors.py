@@ -134,14 +134,15 @@ class Actors(Part):
         old = self._old
         receipts = self._receipts
         receipts.counters.size = 0
+        receipts.counters.plain_size = 0
         unlisted = {}  # {ticket whose row is lost: the number of its reply}
-        for key, body in old.rows(b"R"):
-            number, reply = msgspec.msgpack.decode(body, type=tuple[int, Output])
-            receipts.replies.add(key, (number, reply))
-            receipts.counters.size += size_of(reply)
-            if old.get(b"T" + reply.ticket) is None:
-                unlisted[reply.ticket] = number
-            yield
+        for table in (receipts.replies, receipts.plain):
+            for _, body in old.rows(table.prefix):
+                number, reply = msgspec.msgpack.decode(body, type=tuple[int, Output])
+                receipts.store(table, number, reply)
+                if old.get(b"T" + reply.ticket) is None:
+                    unlisted[reply.ticket] = number
+                yield
         for key, body in old.rows(b"X"):
             end, ticket = unpack(body)
             row = old.get(b"T" + ticket)
@@ -246,7 +247,7 @@ class Actors(Part):
         for number, name in self._outputs.items():
             text = "a record, message, task or reply is lost" if number > self._actors.sent else "a message, task or reply may be lost"
             yield Loss("outbox", name, str(number), text)
-        if count := self._old.missing(b"R"):
+        if count := self._old.missing(b"R") + self._old.missing(b"P"):
             yield Loss("replies", "", "", f"stored replies of actors are lost: {count}")
         if self._old.missing(b"T") and self._old.missing(b"X"):
             yield Loss("tickets", "", "", "some may be lost, so an actor may handle a repeat of a recent message again")

@@ -43,7 +43,7 @@ class LaterRepairs:
             case SkipMessage():
                 return self._has_lost(command.actor, "FHKMNU") or self._missing(b"O") > 0
             case EraseTraces():  # these rows decide which of its steps adds a record to the outbox
-                return self._missing(b"R") > 0 or self._has_lost(command.actor, "U")
+                return self._missing(b"R") + self._missing(b"P") > 0 or self._has_lost(command.actor, "U")
             case RetryActor():
                 return self._has_lost(command.actor, "H")
             case ImportKeys():

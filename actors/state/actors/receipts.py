@@ -1,30 +1,38 @@
 """Remembers the tickets of messages, with their replies.
 
 A ticket makes a repeated message harmless, and lets its caller find the reply on any node.
+From format 12 on, replies with and without a `message_id` have a table and a budget each, so neither kind evicts the other.
 """
 
 from __future__ import annotations
 
+import heapq
 from functools import lru_cache
 from typing import Final, NamedTuple
 
 import msgspec
 
-from coterie.actors.state.actors.commands import Output, size_of
+from coterie.actors.state.actors.commands import ID_TIME, Output, size_of
+from coterie.actors.state.actors.grants import Clock
 from coterie.actors.state.actors.mailbox import PAGE_BYTES
-from coterie.actors.state.tables import Kind, Tables, number_key, pack, text_key
+from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
+from coterie.proto.formats import FORMAT_12
 
 WAITS: Final = -1
 NO_REPLY: Final = 0
 # The clock follows the times in the log, by at most this many milliseconds for each command.
 # So a wall clock that steps can't expire tickets early, and neither can the cluster's downtime.
 MAX_STEP: Final = 5000
+# Only a message with a `message_id` has so long a `keep`. This value is part of the protocol.
+ID_KEEP: Final = 660
+MINUTE: Final = 60_000  # milliseconds
 
 # {ticket: `WAITS`, `NO_REPLY`, or the number of its reply}. From format 11 on, a new one also has the label of its message.
 TicketRow = int | tuple[int, str]
 TICKETS: Final = Kind[TicketRow](b"T", pack, msgspec.msgpack.Decoder(TicketRow).decode)
 _EXPIRING: Final = Kind[tuple[int, bytes]](b"X")  # {time and ticket: both}
 _REPLIES: Final = Kind[tuple[int, Output]](b"R", pack, msgspec.msgpack.Decoder(tuple[int, Output]).decode)  # by number
+_PLAIN: Final = _REPLIES._replace(letter=b"P")  # likewise. From format 12 on, it has the new replies without a `message_id`
 
 
 class Settled(NamedTuple):
@@ -37,8 +45,14 @@ class Counters(msgspec.Struct, array_like=True):
     clock: int = 0  # milliseconds
     time: int = 0  # of the log, when `clock` last moved
     replies: int = 0
-    size: int = 0  # of the replies
-    budget: int = 256 << 20  # for `size`. Each checkpoint sets it, but a deletion may answer callers before the first one
+    size: int = 0  # of `Receipts.replies`
+    budget: int = 256 << 20  # for each size. Each checkpoint sets it, but a deletion may answer callers before the first one
+    # From format 12 on:
+    plain_size: int = 0  # of `Receipts.plain`
+    # `clock` lags on a quiet cluster, so a stored reply may be far older than ten minutes. Evicting that one breaks no promise.
+    recent: dict[int, int] = {}  # {minute of the log: the number of its last reply with an id}
+    aged: int = 0  # the replies up to this number have had their ten minutes
+    evicted_at: float = 0.0  # Unix seconds at which the budget last took a younger reply with an id
 
 
 def number_in(row: TicketRow | None) -> int:
@@ -54,12 +68,19 @@ def owner_of(actor: str, key: str) -> str:
 class Receipts:
     """The tickets of all actors."""
 
-    def __init__(self, tables: Tables) -> None:
+    def __init__(self, tables: Tables, clock: Clock) -> None:
+        self._clock = clock
         self.tickets = tables.open(TICKETS)
         self.expiring = tables.open(_EXPIRING)
         self.replies = tables.open(_REPLIES)
+        self.plain = tables.open(_PLAIN)
         self.counters = Counters()
         self._first_end = 0  # no ticket expires before it. It saves sorting the table, and changes no result
+
+    def row(self) -> bytes:
+        """Return the counters for a snapshot, on nodes of all versions alike."""
+        fields = msgspec.structs.astuple(self.counters)
+        return pack(fields if self._clock.format >= FORMAT_12 else fields[: Counters.__struct_fields__.index("plain_size")])
 
     def knows(self, ticket: bytes) -> bool:
         return bool(ticket) and self.tickets.get(ticket) is not None
@@ -75,7 +96,7 @@ class Receipts:
     def outcome(self, ticket: bytes) -> tuple[bool, Output | None]:
         """Return whether a ticket waits, and its reply if there still is one."""
         number = number_in(self.tickets.get(ticket))
-        row = self.replies.get(number_key(number)) if number > NO_REPLY else None
+        row = self.plain.get(number_key(number)) or self.replies.get(number_key(number)) if number > NO_REPLY else None
         return number == WAITS, None if row is None else row[1]
 
     def reply(self, ticket: bytes) -> Output | None:
@@ -91,18 +112,45 @@ class Receipts:
         end = counters.clock + keep * 1000
         self.expiring.add(number_key(end) + ticket, (end, ticket))
         self._first_end = min(self._first_end, end)
-        number = NO_REPLY if reply is None else self._add_reply(reply)
+        number = NO_REPLY if reply is None else self._add_reply(reply, has_id=keep >= ID_KEEP)
         row = self.tickets.get(ticket)
         self.tickets.replace(ticket, (number, row[1]) if isinstance(row, tuple) else number)
 
-    def _add_reply(self, reply: Output) -> int:
+    def _add_reply(self, reply: Output, has_id: bool) -> int:
         counters = self.counters
-        while counters.size > counters.budget and (oldest := self.replies.first()) is not None:
-            self._drop_reply(oldest[0])
         counters.replies += 1
-        counters.size += size_of(reply)
-        self.replies.add(number_key(counters.replies), (counters.replies, reply))
+        is_separate = self._clock.format >= FORMAT_12
+        if is_separate and has_id:
+            self._note_minute()
+        table = self.plain if is_separate and not has_id else self.replies
+        while self._size_of(table) > counters.budget and (oldest := table.first()) is not None:
+            number, evicted = oldest
+            if is_separate and evicted.keep >= ID_KEEP and number > counters.aged:
+                counters.evicted_at = self._clock.time
+            self._drop_reply(number)
+        self.store(table, counters.replies, reply)
         return counters.replies
+
+    def _note_minute(self) -> None:
+        counters = self.counters
+        now = self._clock.milliseconds // MINUTE
+        for minute in [minute for minute in counters.recent if abs(now - minute) * MINUTE > ID_TIME * 1000]:
+            counters.aged = max(counters.aged, counters.recent.pop(minute))
+        counters.recent[now] = counters.replies
+
+    def store(self, table: Table[tuple[int, Output]], number: int, reply: Output) -> None:
+        """Add a row to `replies` or `plain`, and count its size."""
+        table.add(number_key(number), (number, reply))
+        self._resize(table, size_of(reply))
+
+    def _size_of(self, table: Table[tuple[int, Output]]) -> int:
+        return self.counters.plain_size if table is self.plain else self.counters.size
+
+    def _resize(self, table: Table[tuple[int, Output]], change: int) -> None:
+        if table is self.plain:
+            self.counters.plain_size += change
+        else:
+            self.counters.size += change
 
     def advance(self, time: float, most: int) -> None:
         """Follow the log's time, and forget up to `most` tickets."""
@@ -131,7 +179,8 @@ class Receipts:
         own = []
         size = 0
         following = None
-        for seen, (_, (number, reply)) in enumerate(self.replies.items(number_key(after + 1)), 1):
+        rows = heapq.merge(self.replies.items(number_key(after + 1)), self.plain.items(number_key(after + 1)))
+        for seen, (_, (number, reply)) in enumerate(rows, 1):
             own += [number] if reply.message_id == owner else []
             size += size_of(reply)
             if seen == most or size >= PAGE_BYTES:
@@ -142,6 +191,8 @@ class Receipts:
         return len(own), following
 
     def _drop_reply(self, number: int) -> None:
-        if (row := self.replies.get(number_key(number))) is not None:
-            self.counters.size -= size_of(row[1])
-            self.replies.remove(number_key(number))
+        for table in (self.plain, self.replies):
+            if (row := table.get(number_key(number))) is not None:
+                self._resize(table, -size_of(row[1]))
+                table.remove(number_key(number))
+                return

@@ -141,11 +141,11 @@ class ActorTable(dict[str, ActorRecord]):
         self._mark = tables.open(_MARK)
         self._states = tables.open(_STATES)
         self._mailboxes: dict[str, Mailbox] = {}
-        self.receipts = Receipts(tables)
         self.asks = Asks(tables, self, changed)
         self.outbox = tables.open(_OUTBOX)
         self.sent = 0  # the outbox has the rows after this one, without holes
         self.clock = Clock()  # the caller sets it
+        self.receipts = Receipts(tables, self.clock)
         self.journals = Journals(tables, self, self.asks, self.clock)
         self.open_letters = OpenLetters(tables, self, self.clock)
         self.keyed: dict[str, Keys] = {}  # the classes with keys. Their own mailbox and state stay empty
@@ -785,7 +785,7 @@ class ActorTable(dict[str, ActorRecord]):
 
     def rows_beside_tables(self) -> list[tuple[Any, ...]]:
         return [
-            ("actors", self.sent, pack(self.receipts.counters)),
+            ("actors", self.sent, self.receipts.row()),
             # Earlier versions refuse these two.
             *([("actors_10", self.numbered, pack(sorted(self.unkept.items())))] if self.format >= FORMAT_10 else []),
             *([("actors_11", self.schedule.row(), self.open_letters.last_id)] if self.format >= FORMAT_11 else []),
@@ -806,7 +806,7 @@ class ActorTable(dict[str, ActorRecord]):
     def _all_tables(self) -> list[Table[Any]]:
         receipts = self.receipts
         return [
-            *(self._mark, self._states, self.outbox, receipts.tickets, receipts.expiring, receipts.replies),
+            *(self._mark, self._states, self.outbox, receipts.tickets, receipts.expiring, receipts.replies, receipts.plain),
             *(mailbox.rows for mailbox in self._mailboxes.values()),
             *self.asks.answers.values(),
             *self.asks.kept.values(),

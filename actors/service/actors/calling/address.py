@@ -100,7 +100,7 @@ class _Address(Generic[M_contra, R_co, S_co]):
             TRACING.refresh()
         verb = "ask" if asks else "tell"
         warn_of_bypass(f"the cluster's own actor_named(…).{verb}", f"self.node.actor_named(…).{verb}")
-        keep = min(math.ceil(seconds), ID_TIME) + ID_MARGIN
+        keep = min(math.ceil(seconds), ID_TIME - 1) + ID_MARGIN  # a second more would count as a `message_id`
         message_id = self._message_id if message_id is None else message_id
         mail = mail_of(self.name, content, message_id, self._cls, self.key, keep, asks)
         if self._on_commit and not asks:
