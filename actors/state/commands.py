@@ -487,12 +487,14 @@ class Declined(_Result, frozen=True, tag=8):
     """The mailbox has not taken the messages at these places. It has the others.
 
     Attributes:
-        places: It was full, unless `reused` has the place too.
+        places: It was full, unless `reused` or `limited` has the place too.
         reused: {place: why}, if another method has used the `message_id`. Version 0.7.0 reads only `places`, so that has the asks too.
+        limited: {place: the field of its `AskLimit` that has refused it}.
     """
 
     places: list[int]
     reused: dict[int, str] = {}
+    limited: dict[int, str] = {}
 
 
 class Progress(NamedTuple):
@@ -603,8 +605,8 @@ def decode(op: str, data: bytes, form: int = NEWEST_FORMAT) -> Command:
 
 
 def encode_result(result: Result) -> bytes:
-    if type(result) is Declined and not result.reused:  # sessions store results, so all versions must give the same bytes
-        return msgspec.msgpack.encode((Declined.__struct_config__.tag, result.places))
+    if type(result) is Declined and not result.limited:  # sessions store results, so all versions must give the same bytes
+        return msgspec.msgpack.encode((Declined.__struct_config__.tag, result.places, result.reused)[: 3 if result.reused else 2])
     if type(result) is Stepped and result.progress is None:  # likewise
         return msgspec.msgpack.encode((Stepped.__struct_config__.tag, result.counts, result.next, result.text))
     return msgspec.msgpack.encode(result)

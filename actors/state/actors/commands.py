@@ -15,7 +15,7 @@ from msgspec import Meta
 from coterie.actors.handler_messages import REQUEUED
 from coterie.actors.state.declarations import Effect, declare
 from coterie.proto import dead_letter
-from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMATS
+from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMATS
 from coterie.proto.record_batch import CLASS_HEADER, CRON_HEADER, IDENTITY_HEADER, KEY_HEADER, MAX_NAME, NUMBER_HEADER, TIMER_HEADER
 from coterie.transport.escaping import as_argument
 from coterie.transport.tokens import Role
@@ -357,6 +357,14 @@ class ActorRecord(msgspec.Struct, array_like=True):
     ordered: int = 0  # the revision of the latest command of an operator that its processes must know of
     fenced: int = 0  # that of the latest one that has ended a named actor's turn
     skips_before: int = 0  # the next turn sets its first message aside if that has an earlier log entry
+    # From format 12 on. They include the asks of other actors, and those to all keys of a class.
+    asks_accepted: int = 0
+    asks_answered: int = 0
+    asks_waiting: int = 0  # it lacks those that have arrived in an earlier format, until the mailboxes have been empty
+    asked_grants: int = 0  # grants of keys that have ended with an answer. They measure how fast the line of keys moves
+    asks_refused: int = 0  # for `AskLimit.mailbox`
+    asks_refused_in_line: int = 0  # for `AskLimit.line`
+    asks_timed_out: int = 0  # the sum of `SendMail.timed_out`
 
 
 @declare("register_actor", since=FORMAT_9, role=Role.OPERATE, effect=Effect.MAINTAINS)
@@ -367,6 +375,13 @@ class RegisterActor(NamedTuple):
     oldest: bool = False  # `start_at`. It matters here only if an actor of this name was deleted
     most: Number = 1000  # actors
     keyed: bool = False  # it has an actor for each key
+
+
+class AskLimit(NamedTuple):
+    """An ask is refused if so many asks are ahead of it. 0: there is no limit."""
+
+    mailbox: Number = 0  # of its named actor or its key
+    line: Number = 0  # of the keys that wait for a worker
 
 
 @declare("send_mail", since=FORMAT_9, role=Role.OPERATE, effect=Effect.ADDS)
@@ -382,6 +397,9 @@ class SendMail(NamedTuple):
     class_bytes: Number = 1 << 40
     most_keys: Number = 10_000_000_000
     most_timers: Number = 10_000_000_000
+    # From format 12 on:
+    ask_limits: Annotated[dict[Number, AskLimit], Meta(max_length=MAX_MAIL)] | None = None  # by the place in `mail`
+    timed_out: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  # asks of this sender, since it last said so
 
 
 @declare("checkpoint", since=FORMAT_9, role=Role.OPERATE, effect=Effect.COMMITS)
@@ -626,9 +644,10 @@ def is_of_format_10(item: Mail | Output) -> bool:
     return bool(key_in(item.headers) or method_in(item.headers))
 
 
-def fields_in(form: int, row: msgspec.Struct, first_of_11: str) -> tuple[object, ...]:
+def fields_in(form: int, row: msgspec.Struct, first_of_11: str, first_of_12: str = "") -> tuple[object, ...]:
     """Return the fields that a snapshot has, on nodes of all versions alike."""
-    return msgspec.structs.astuple(row)[: None if form >= FORMAT_11 else row.__struct_fields__.index(first_of_11)]
+    unknown = first_of_11 if form < FORMAT_11 else first_of_12 if form < FORMAT_12 else ""
+    return msgspec.structs.astuple(row)[: row.__struct_fields__.index(unknown) if unknown else None]
 
 
 def ticket_of(actor: str, message_id: str, key: str = "") -> bytes:

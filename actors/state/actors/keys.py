@@ -231,6 +231,8 @@ class Keys:
             head.timers += self._post.change_timer(self.record, head.key, change, head.timers < command.most_timers, command.letters)
         if commit.ending or not head.waiting:  # a grant must not outlast its key's head
             self._end(worker, head, commit)
+            if self._clock.format >= FORMAT_12 and any(waiting.message.asks for waiting in handled):
+                self.record.asked_grants += 1
         else:
             rows.save(head)
         caller = Party(self.record.name, commit.key)
@@ -373,9 +375,7 @@ class Keys:
         """Return all that is not in tables."""
         grants = [grant for held in self.grants.held.values() for grant in held.values()]
         workers = [fields_in(self._clock.format, worker, "waiting_methods") for worker in self.grants.workers.values()]
-        counters = fields_in(self._clock.format, self.rows.counters, "large")
-        if self._clock.format == FORMAT_11:
-            counters = counters[: Counters.__struct_fields__.index("asks_yield")]
+        counters = fields_in(self._clock.format, self.rows.counters, "large", "asks_yield")
         return pack((counters, sorted(self.rows.lines), workers, grants))
 
     def load(self, lines: list[int], workers: list[Worker], grants: list[Grant]) -> None:

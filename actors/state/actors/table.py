@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import takewhile
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
@@ -23,6 +23,7 @@ from coterie.actors.state.actors.commands import (
     MAILBOX,
     REFUSED,
     ActorRecord,
+    AskLimit,
     Checkpoint,
     DeleteActor,
     FireTimers,
@@ -328,18 +329,38 @@ class ActorTable(dict[str, ActorRecord]):
         for key in dict.fromkeys(keys):
             if refusal := self._misaddressed(actor.name, key):
                 return Refused(refusal)
+        actor.asks_timed_out += command.timed_out
         declined = []
         reused = {}
+        limited = {}
+        limits = command.ask_limits or {}
         for place, mail in enumerate(command.mail):
             if self.receipts.knows(mail.ticket):
                 if why := self.check_repeat(actor, mail):
                     reused[place] = why
                     declined += [place] if mail.asks else []
+            elif mail.asks and place in limits and (queue := self._refuse_ask(actor, keys[place], mail, limits[place])):
+                declined.append(place)
+                limited[place] = queue
             elif not self.append(actor, keys[place], mail, limits=command):
                 declined.append(place)
             elif mail.headers and REQUEUED in mail.headers:
                 self.count_unkept(actor.name, -1)
-        return Declined(declined, reused) if declined or reused else Done(index)
+        return Declined(declined, reused, limited) if declined or reused else Done(index)
+
+    def _refuse_ask(self, actor: ActorRecord, key: str, mail: Mail, limit: AskLimit) -> Literal["mailbox", "line"] | None:
+        """Count a refusal if too many asks are ahead, and return where they wait."""
+        keys = self.keyed.get(actor.name)
+        if limit.line and keys is not None and keys.rows.asks_in_line(label_in(mail.headers)) >= limit.line:
+            actor.asks_refused_in_line += 1
+            return "line"
+        if not limit.mailbox:
+            return None
+        ahead = actor.asks_waiting if keys is None else (keys.rows.find(key) or key_rows.Head(key)).asks
+        if ahead < limit.mailbox:
+            return None
+        actor.asks_refused += 1
+        return "mailbox"
 
     def check_repeat(self, actor: ActorRecord, mail: Mail) -> str:
         """Return why a message with a known ticket is no repeat, or ""."""
@@ -374,6 +395,9 @@ class ActorTable(dict[str, ActorRecord]):
         if mail.headers and IDENTITY_HEADER in mail.headers and self.journals[actor.name].journals:
             self.journals.requeued(Party(actor.name, key), mail.headers[IDENTITY_HEADER])
         self.asks.arrived(mail.ticket, label)
+        if mail.asks and self.clock.format >= FORMAT_12:
+            actor.asks_accepted += 1
+            actor.asks_waiting += 1
         return True
 
     def checkpoint(self, command: Checkpoint, index: int) -> Result:
@@ -614,6 +638,9 @@ class ActorTable(dict[str, ActorRecord]):
 
     def _answer(self, actor: ActorRecord, waiting: Waiting, reply: Output | None, letters: str, owner: str | None) -> None:
         """Settle a message that an actor has handled."""
+        if waiting.message.asks and self.clock.format >= FORMAT_12:
+            actor.asks_answered += 1
+            actor.asks_waiting = max(0, actor.asks_waiting - 1)
         if waiting.message.headers and TIMER_HEADER in waiting.message.headers:  # a periodic one is filed again
             self.schedule.expect(self.clock.milliseconds, fired_at=waiting.message.time)
         if waiting.ticket and reply is not None:
@@ -790,7 +817,7 @@ class ActorTable(dict[str, ActorRecord]):
             *([("actors_10", self.numbered, pack(sorted(self.unkept.items())))] if self.format >= FORMAT_10 else []),
             *([("actors_11", self.schedule.row(), self.open_letters.last_id)] if self.format >= FORMAT_11 else []),
             *([("format", self.format)] if self.format > FORMAT_11 else []),
-            *(("actor", pack(fields_in(self.format, actor, "retry"))) for actor in self.values()),
+            *(("actor", pack(fields_in(self.format, actor, "retry", "asks_accepted"))) for actor in self.values()),
             *(("actor_calls", name, pack((self.calls[name], self.timers[name].counts))) for name in self if self.format >= FORMAT_11),
             *(("actor_keys", name, keys.row()) for name, keys in self.keyed.items()),
             *([("actor_asks", self.asks.row())] if self.asks.open else []),

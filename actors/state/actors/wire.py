@@ -28,7 +28,7 @@ from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, NEW
 # To add a field to a command or to `KeyCommit`, append it with a default, and name it here. Any other value then needs that format.
 _APPENDED: Final[dict[int, dict[type[Any], str]]] = {
     FORMAT_11: {Checkpoint: "retry", KeyCommit: "notes", KeyCommits: "waiting_methods"},
-    FORMAT_12: {SkipMessage: "message"},
+    FORMAT_12: {SendMail: "ask_limits", SkipMessage: "message"},
 }
 _FIELDS_IN_9: Final[dict[type[Any], int]] = {RegisterActor: 3, SendMail: 4, Checkpoint: 16}
 _FORMAT_OF: Final = {version: form for form, version in VERSIONS.items() if form >= FORMAT_9}
