@@ -427,11 +427,15 @@ class Journals(dict[str, JournalRows]):
 
     def expire(self, name: str) -> None:
         """Free some journals of old letters that an operator has dismissed."""
-        rows = self[name]
         most = SWEEP_STEP
-        before = self._clock.milliseconds - DISMISSED_TIME
-        while most > 0 and before > 0 and (row := rows.letters.first()) is not None and rows.journals[row].letter_at <= before:
+        while most > 0 and (row := self.first_expired(name, self._clock.milliseconds)) is not None:
             most -= 1 + self._free(name, row)
+
+    def first_expired(self, name: str, now: float) -> bytes | None:
+        """Return the row that `expire` would free at a time in milliseconds."""
+        rows = self[name]
+        row = rows.letters.first()
+        return row if row is not None and rows.journals[row].letter_at <= now - DISMISSED_TIME else None
 
     def drop_some(self, name: str) -> int:
         """Free some journals of a deleted actor. Returns how many are left."""

@@ -23,6 +23,9 @@ NO_REPLY: Final = 0
 # The clock follows the times in the log, by at most this many milliseconds for each command.
 # So a wall clock that steps can't expire tickets early, and neither can the cluster's downtime.
 MAX_STEP: Final = 5000
+# A command has the time of its own node. If the clock followed those times back and forth, it would gain their difference with each turn.
+# So from format 12 on, it ignores a time that is up to this many milliseconds behind.
+MAX_SKEW: Final = 60_000
 # Only a message with a `message_id` has so long a `keep`. This value is part of the protocol.
 ID_KEEP: Final = 660
 MINUTE: Final = 60_000  # milliseconds
@@ -49,7 +52,7 @@ class Counters(msgspec.Struct, array_like=True):
     budget: int = 256 << 20  # for each size. Each checkpoint sets it, but a deletion may answer callers before the first one
     # From format 12 on:
     plain_size: int = 0  # of `Receipts.plain`
-    # `clock` lags on a quiet cluster, so a stored reply may be far older than ten minutes. Evicting that one breaks no promise.
+    # `clock` lags while the cluster is down, so a stored reply may be far older than ten minutes. Evicting that one breaks no promise.
     recent: dict[int, int] = {}  # {minute of the log: the number of its last reply with an id}
     aged: int = 0  # the replies up to this number have had their ten minutes
     evicted_at: float = 0.0  # Unix seconds at which the budget last took a younger reply with an id
@@ -75,6 +78,7 @@ class Receipts:
         self.replies = tables.open(_REPLIES)
         self.plain = tables.open(_PLAIN)
         self.counters = Counters()
+        self.is_behind = False  # `advance` may have left expired tickets. Only a hint for the leader, which no rule reads
         self._first_end = 0  # no ticket expires before it. It saves sorting the table, and changes no result
 
     def row(self) -> bytes:
@@ -157,7 +161,9 @@ class Receipts:
         counters = self.counters
         now = round(min(time, 1 << 40) * 1000)
         counters.clock += min(max(now - counters.time, 0), MAX_STEP)
-        counters.time = now
+        if self._clock.format < FORMAT_12 or not 0 < counters.time - now <= MAX_SKEW:
+            counters.time = now
+        self.is_behind = False
         if counters.clock < self._first_end:
             return
         for _ in range(most):
@@ -170,6 +176,7 @@ class Receipts:
                 self._drop_reply(number)
             self.tickets.remove(ticket)
             self.expiring.remove(number_key(end) + ticket)
+        self.is_behind = True
 
     def erase(self, owner: str, after: int, most: int) -> tuple[int, int | None]:
         """Drop some replies of a key. Returns their count, and the next `after`.

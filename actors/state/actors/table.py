@@ -176,6 +176,8 @@ class ActorTable(dict[str, ActorRecord]):
 
     @property
     def needs_review(self) -> bool:
+        if self.receipts.is_behind and self.format >= FORMAT_12:
+            return True
         return bool(self.unreviewed or self._uncounted or self.schedule.unreviewed or self.journals.orphans)
 
     def holder(self, name: str) -> LockRequest | None:
@@ -576,6 +578,10 @@ class ActorTable(dict[str, ActorRecord]):
             (self.timers if due.name else self.keyed)[name].bring_forward(due)
         self.schedule.expect(self.clock.milliseconds)
         self.journals.sweep(command.most)
+        if self.format >= FORMAT_12:
+            self.receipts.advance(self.time, command.most)
+            for name in sorted(self.journals):
+                self.journals.expire(name)
         left = command.most
         for name in sorted(self.unreviewed):
             left -= self.keyed[name].rows.count_large(left)
