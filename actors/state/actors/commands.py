@@ -361,7 +361,6 @@ class ActorRecord(msgspec.Struct, array_like=True):
     asks_accepted: int = 0
     asks_answered: int = 0
     asks_waiting: int = 0  # it lacks those that have arrived in an earlier format, until the mailboxes have been empty
-    asked_grants: int = 0  # grants of keys that have ended with an answer. They measure how fast the line of keys moves
     asks_refused: int = 0  # for `AskLimit.mailbox`
     asks_refused_in_line: int = 0  # for `AskLimit.line`
     asks_timed_out: int = 0  # the sum of `SendMail.timed_out`

@@ -231,8 +231,6 @@ class Keys:
             head.timers += self._post.change_timer(self.record, head.key, change, head.timers < command.most_timers, command.letters)
         if commit.ending or not head.waiting:  # a grant must not outlast its key's head
             self._end(worker, head, commit)
-            if self._clock.format >= FORMAT_12 and any(waiting.message.asks for waiting in handled):
-                self.record.asked_grants += 1
         else:
             rows.save(head)
         caller = Party(self.record.name, commit.key)
