@@ -52,6 +52,11 @@ class KeyTurn(Turn):
         if not self._messages:
             self.give_back()
 
+    @property
+    def has_ask(self) -> bool:
+        """Whether a caller waits for one of its messages."""
+        return any(message.asks for message in self._messages)
+
     def begin(self) -> None:
         super().begin()
         self._yield_at = min(self._yield_at, self._ports.now() + BATCH_TIME)

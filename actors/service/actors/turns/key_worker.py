@@ -6,7 +6,7 @@ One read for further grants is always under way, and at most one command. So und
 from __future__ import annotations
 
 import math
-from collections import Counter, OrderedDict, deque
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from enum import IntEnum, auto
 from functools import partial
@@ -18,6 +18,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Answers
 from coterie.actors.service.actors.turns.commits import BATCH_BYTES, TIMEOUT, Committer
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
+from coterie.actors.service.actors.turns.reserve import Reserve
 from coterie.actors.service.actors.turns.turn import CallPhase, Surroundings
 from coterie.actors.state.actors.commands import (
     MAX_COMMITS,
@@ -36,9 +37,6 @@ from coterie.actors.state.messages import StateRead
 from coterie.proto.packing import pack
 
 GRANT_WAIT: Final = 2.0  # seconds that a read waits in the node
-AHEAD_TIME: Final = 0.1  # seconds. Beyond its concurrency, a worker takes as many keys as it has finished in this time
-MAX_AHEAD: Final = 512
-RETURN_AFTER: Final = 0.25  # seconds after which a key that waits for a slot goes back to the cluster
 MAX_RETURNS: Final = 3  # times that keys go back while no call ends, after which the worker takes none
 MAX_DELAYED: Final = 1024  # keys that wait for neither a slot nor an actor, and in whose place the worker takes others
 MIN_ASKING: Final = 256  # calls that may wait for other actors before the worker avoids further ones
@@ -123,6 +121,8 @@ class KeyWorker:
         self._phases: dict[KeyTurn, KeyPhase] = {}
         # The turns in each phase, oldest first. A READY or ANSWERED one has the time at which it stops waiting for a slot.
         self._in: dict[KeyPhase, OrderedDict[KeyTurn, float]] = {phase: OrderedDict() for phase in KeyPhase}
+        self._asked: OrderedDict[KeyTurn, None] = OrderedDict()  # the READY turns for which a caller waits
+        self._prefers_ask = False  # at every other `take`, so that neither asks nor other messages starve
         self._waiting_methods: Counter[str] = Counter()  # of the WAITING turns. None has the count 0
         self._scan_at = math.inf  # no turn needs a `flush` earlier
 
@@ -137,13 +137,17 @@ class KeyWorker:
         self._offered: _Capacity | None = _Capacity(0)  # as the cluster knows it. None: unknown
         self._rests = False  # its node is slow
         self._returns = 0  # since a call has ended or begun to wait
-        self._ahead = 0
-        self._finished: deque[float] = deque(maxlen=MAX_AHEAD)  # when the latest turns did
+        self._reserve = Reserve(around.ports.now)
+        self._ahead = 0  # its size at the latest command
 
     def _move(self, turn: KeyTurn, phase: KeyPhase | None, until: float = math.inf) -> None:
         """Let a turn enter a phase. None: it is gone."""
         if (before := self._phases.pop(turn, None)) is not None:
             del self._in[before][turn]
+        if before is KeyPhase.READY:
+            self._asked.pop(turn, None)
+        if phase is KeyPhase.READY and turn.has_ask:
+            self._asked[turn] = None
         if before is KeyPhase.WAITING:
             self._waiting_methods -= Counter([turn.waits_in])
         if phase is KeyPhase.WAITING and turn.current is not None:
@@ -152,6 +156,8 @@ class KeyWorker:
         if phase is not None:
             self._phases[turn] = phase
             self._in[phase][turn] = until
+        if KeyPhase.RUNNING in (before, phase):
+            self._reserve.set_busy(self.is_running)
 
     # -- for the runner ---------------------------------------------------------------------------------------------------------
 
@@ -171,13 +177,16 @@ class KeyWorker:
     def take(self) -> KeyTurn:
         """Return a turn to run and to pass to `done`. It needs `has_work`."""
         turn = next(iter(self._in[KeyPhase.READY]))
+        self._prefers_ask = not self._prefers_ask
+        if self._prefers_ask and self._asked and not turn.is_suspect:
+            turn = next(iter(self._asked))
         self._move(turn, KeyPhase.RUNNING)
         return turn
 
     def done(self, turn: KeyTurn) -> None:
         """Note that the thread or the task of a turn has ended."""
         self._returns = 0
-        self._finished.append(self._ports.now())
+        self._reserve.turn_ended()
         self._give_back(turn)
         self._retire(turn)
 
@@ -345,7 +354,7 @@ class KeyWorker:
         if ready and now >= next(iter(ready.values())):  # calls have become slow here, so other workers should have these keys
             for turn in [turn for turn in ready if not turn.is_suspect]:
                 self._give_back(turn)
-            self._finished.clear()
+            self._reserve.forget_turns()
             self._returns += len(running) >= self._terms.concurrency
 
     # -- grants -----------------------------------------------------------------------------------------------------------------
@@ -394,7 +403,7 @@ class KeyWorker:
             self._move(turn, KeyPhase.PREPARING)
             self.follow(turn)
         else:
-            self._move(turn, KeyPhase.READY, self._ports.now() + RETURN_AFTER)
+            self._move(turn, KeyPhase.READY, self._ports.now() + self._reserve.patience)
 
     # -- commands ---------------------------------------------------------------------------------------------------------------
 
@@ -439,9 +448,7 @@ class KeyWorker:
         if not (self._unsent or self._must_offer):
             return
         chosen, growth = self._choose()
-        while self._finished and self._finished[0] < now - AHEAD_TIME:
-            self._finished.popleft()
-        self._ahead = len(self._finished)
+        self._ahead = self._reserve.size()
         capacity = self._capacity
         command = KeyCommits(
             actor=self._around.actor,
@@ -455,7 +462,7 @@ class KeyWorker:
         )
         if self._around.has_format_11():
             command = command._replace(needs_state=self.needs_state, keeps_outcomes=True, timeout=self._around.timeout)
-        self.committer.send(command, growth, partial(self._sent, chosen, capacity))
+        self.committer.send(command, growth, partial(self._sent, chosen, capacity, now))
 
     def _choose(self) -> tuple[list[_Unsent], int]:
         """Take the batches for one command. Returns them and their growth."""
@@ -473,7 +480,7 @@ class KeyWorker:
         self._unsent = unsent[count:]
         return unsent[:count], growth
 
-    def _sent(self, sent: list[_Unsent], capacity: _Capacity, result: Result | None) -> None:
+    def _sent(self, sent: list[_Unsent], capacity: _Capacity, sent_at: float, result: Result | None) -> None:
         if result is None:
             self._unsent[:0] = sent
             self._offered = None  # the command may have taken effect
@@ -482,6 +489,7 @@ class KeyWorker:
             self.lose(result.text if isinstance(result, Refused) else "its lease has ended, or the actor was deleted")
             return
         self._offered = capacity
+        self._reserve.committed(self._ports.now() - sent_at, len(sent))
         if self._unsent and not sent:  # the disks have room for none of them
             self.committer.back_off()
         refused = set(result.places) if isinstance(result, Declined) else ()

@@ -1,0 +1,80 @@
+"""Decides how many keys a worker takes beyond its concurrency. Pure code.
+
+A slot is free again only after a commit. The reserve keeps the worker busy meanwhile, but other workers can't have those keys.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+AHEAD_COMMITS: Final = 3  # the reserve lasts for so many commits, within the next two limits
+MIN_AHEAD_TIME: Final = 0.1  # seconds
+MAX_AHEAD_TIME: Final = 2.0
+MAX_AHEAD: Final = 2048  # keys
+MAX_RATE: Final = 5120  # keys for each second of that time. An ask waits for the commits of those before it
+GROWTH: Final = 8  # the reserve has at most so many keys for each turn that has just ended
+RETURN_AFTER: Final = 0.25  # least seconds after which a key that waits for a slot goes back to the cluster
+SAMPLES: Final = 3  # commits, of which the fastest counts. So one stall changes nothing
+SMALL_COMMAND: Final = 32  # keys. A larger command may be slow because of its size, which a larger reserve would only increase
+
+
+class Reserve:
+    """Measures the commits and the calls of one worker."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._commits = deque([0.0], maxlen=SAMPLES)  # seconds
+        self._commit_time = 0.0  # seconds that `AHEAD_COMMITS` take
+        self._fixed_share = 1.0  # of the time of the latest command. Larger commands save only this part
+        self._ended: deque[tuple[float, float]] = deque(maxlen=MAX_AHEAD)  # (when a turn ended, `_busy` at the end of the one before)
+        self._busy = 0.0  # seconds in which any call ran, up to `_busy_since`
+        self._busy_since: float | None = None
+        self._busy_at_end = 0.0
+
+    @property
+    def patience(self) -> float:
+        """The seconds for which a key may wait for a slot."""
+        return max(RETURN_AFTER, 1.5 * self._commit_time)
+
+    def committed(self, seconds: float, keys: int) -> None:
+        """Note how long a command with so many keys has taken."""
+        if keys <= SMALL_COMMAND or seconds < min(self._commits):
+            self._commits.append(seconds)
+            self._commit_time = min(MAX_AHEAD_TIME, AHEAD_COMMITS * min(self._commits))
+        self._fixed_share = min(self._commits) / seconds if seconds > 0 else 1.0
+
+    def set_busy(self, is_busy: bool) -> None:
+        """Note whether any call runs from now on."""
+        now = self._now()
+        if self._busy_since is not None:
+            self._busy += now - self._busy_since
+        self._busy_since = now if is_busy else None
+
+    def turn_ended(self) -> None:
+        self.set_busy(self._busy_since is not None)
+        self._ended.append((self._now(), self._busy_at_end))
+        self._busy_at_end = self._busy
+
+    def forget_turns(self) -> None:
+        """Begin again without a reserve, because the calls have become slower."""
+        self._ended.clear()
+
+    def size(self) -> int:
+        """Return the keys that the worker would finish in `AHEAD_COMMITS`.
+
+        If commits are fast, these are the keys that it has finished in the last `MIN_AHEAD_TIME`.
+        """
+        ended = self._ended
+        ahead_time = max(MIN_AHEAD_TIME, self._commit_time)
+        since = self._now() - ahead_time
+        while ended and ended[0][0] < since:
+            ended.popleft()
+        if not ended:
+            return 0
+        # Idle time doesn't count. Otherwise a worker that lacks keys would look slow, and take few.
+        busy = max(self._busy_at_end - ended[0][1], 1e-6)
+        seconds = max(min(busy, MIN_AHEAD_TIME), self._commit_time)
+        growth = max(1.0, GROWTH * self._fixed_share)
+        return int(min(MAX_AHEAD, MAX_RATE * ahead_time, len(ended) * min(growth, seconds / busy)))
