@@ -110,6 +110,7 @@ class Overloaded(CoterieError):
     """
 
 
+IF_BUSY = "the cluster is busy or its disks are slow, so send less or allow more time"  # ends the text of such an `Overloaded`
 UNFIT = "unfit"  # the reason of an error from a node that can't apply the log
 RESERVE_SPENT = "reserve_spent"  # the reason of a `DiskFull` once less than half of the reserve is left
 

@@ -63,6 +63,10 @@ class _Unanswered(NoQuorum, TimeoutError):
     """A wait has ended while the cluster did not answer."""
 
 
+class _Busy(Overloaded, TimeoutError):
+    """A wait has ended while the cluster was too busy to answer."""
+
+
 class OpenGroup(NamedTuple):
     """A group that is not closed, as `Store.open_groups` lists it.
 
@@ -143,6 +147,8 @@ class _Requests(Generic[T]):
             yield
         except (NoQuorum, Indeterminate) as error:
             raise _Unanswered(f"{self._timed_out(key, timeout)}. The cluster did not answer: {error}") from error
+        except Overloaded as error:
+            raise _Busy(f"{self._timed_out(key, timeout)}. The cluster did not answer: {error}") from error
 
     def _timed_out(self, key: str, timeout: Duration | None) -> TimeoutError:
         return TimeoutError(f"store {self.name!r}: the key {key!r} had no value within {timeout}; wait longer")

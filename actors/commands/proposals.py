@@ -157,6 +157,7 @@ class Proposals:
     ) -> None:
         self._origin, self._timeout, self._propose, self._sessions = origin, timeout, propose, sessions
         self._channel, self._ports, self._progress, self._catch_up = reads.channel, reads.ports, reads.progress, reads.catch_up
+        self._reads = reads
         self._ticket = 0
         self._pending: dict[int, Request] = {}  # by ticket
         self._waiting: deque[Request] = deque()  # for the window
@@ -383,6 +384,8 @@ class Proposals:
             return
         for request in [each for each in self._pending.values() if each.deadline + EXPIRY_DELAY <= now]:
             self._progress.exists(request.last, now)
+            if isinstance(request.refusal, NoQuorum) and request.refusal.reason == "no_leader" and self._reads.has_quorum:
+                request.refusal = _behind_others()  # it has waited for this node to catch up
             self._end(request, _late(self._channel, request, has_leader))
         self._waiting = deque(each for each in self._waiting if each.ticket in self._pending)
         for request in [each for each in self._pending.values() if each.ask_at <= now]:
@@ -435,6 +438,10 @@ def _patience(request: Request, now: float) -> float:
     return min(request.deadline - now, MOVING_ATTEMPT if request.moves else math.inf)
 
 
+def _behind_others() -> Overloaded:
+    return Overloaded("earlier changes took until the deadline; nothing was changed. Send fewer at once", reason="queue_full")
+
+
 def _late(channel: Channel, request: Request, has_leader: bool) -> CoterieError:
     if request.last:
         return Indeterminate(
@@ -445,5 +452,5 @@ def _late(channel: Channel, request: Request, has_leader: bool) -> CoterieError:
     if request.unknown is not None or request.proposed or not request.windowed:
         return request.unknown or Indeterminate(f"no outcome within the deadline: the {channel.noun} may or may not take effect")
     if has_leader:
-        return Overloaded("earlier changes took until the deadline; nothing was changed. Send fewer at once", reason="queue_full")
+        return _behind_others()
     return NoQuorum("no leader was found within the deadline; nothing was changed", reason="no_leader")

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from coterie.actors.commands.channel import Channel, ChannelPorts
 from coterie.actors.commands.progress import CommandProgress
-from coterie.actors.errors import UNFIT, CoterieError, NoQuorum, NotLeader, Overloaded
+from coterie.actors.errors import IF_BUSY, UNFIT, CoterieError, NoQuorum, NotLeader, Overloaded
 from coterie.actors.raft.messages import ReadIndex, ReadPoint
 from coterie.actors.replication.messages import CommandsUpTo, ReadFrom, Topology
 from coterie.actors.runtime import LightFuture, Ref
@@ -64,11 +64,17 @@ class CurrentReads:
         self._asked_at = self._retry_at = -math.inf
         self._expire_at = math.inf
         self._trouble: BaseException | None = None  # why the latest question failed
+        self._is_rejected = False  # whether it failed for another cause than a slow leader
         self.watched = False
 
     @property
     def wake_at(self) -> float:
         return min(self._expire_at, self._ask_at)
+
+    @property
+    def has_quorum(self) -> bool:
+        """Whether this node knows a leader, which is slow at worst."""
+        return self._topology.has_quorum and not self._is_rejected
 
     @property
     def _ask_at(self) -> float:
@@ -101,6 +107,7 @@ class CurrentReads:
         if (before.leader_id, before.term, before.leads) != (topology.leader_id, topology.term, topology.leads):
             self._ask_again()  # the old leader may never answer
             self._asked_at = self._retry_at = -math.inf
+            self._is_rejected = False
 
     def flush(self, now: float) -> None:
         progress = self.progress
@@ -131,6 +138,8 @@ class CurrentReads:
         if question is not self._question:
             return
         self._trouble = question.error
+        is_slow = isinstance(question.error, Overloaded) or self.ports.now() - asked_at > LEADER_TIMEOUT / 2
+        self._is_rejected = question.error is not None and not is_slow
         if question.error is not None:
             self._retry_at = self.ports.now() + RETRY_PAUSE
             self._ask_again()
@@ -166,9 +175,14 @@ class CurrentReads:
             self._refuse_hopeless(refusal, now)
         behind = f"within the deadline (last applied: {self.progress.applied}); {self.channel.if_behind}"
         trouble = f": {self._trouble}" if self._trouble is not None else ""
+        unconfirmed: type[CoterieError] = NoQuorum
+        why = f"no leader could be asked within the deadline{trouble}{self._topology.full_disks}"
+        if self.has_quorum:
+            unconfirmed = Overloaded
+            why = f"the leader {self._topology.leader_id} did not confirm it within the deadline; {IF_BUSY}"
         places: list[tuple[list[WaitingRead], type[CoterieError], str]] = [
-            (self._unasked, NoQuorum, f"no leader could be asked within the deadline{trouble}{self._topology.full_disks}"),
-            (self._asked, NoQuorum, f"no quorum confirmed the leader within the deadline{self._topology.full_disks}"),
+            (self._unasked, unconfirmed, why),
+            (self._asked, unconfirmed, why),
             *((each.reads, Overloaded, f"{self.channel.applier} did not apply command {each.command} {behind}") for each in self._rounds),
         ]
         for reads, kind, text in places:

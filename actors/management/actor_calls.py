@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Generator
 from typing import Any, Final, NamedTuple, TypeVar
 
-from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, NotLeader, Unreachable, VersionMismatch
+from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded, Unreachable, VersionMismatch
 
 T = TypeVar("T")
 Document = dict[str, Any]
@@ -60,7 +60,7 @@ def repeated(route: str, **fields: object) -> Calls[Document]:
     while True:
         try:
             return (yield Call(route, _given(fields), pause, is_repeatable=True))
-        except (NoQuorum, NotLeader, Unreachable, Indeterminate):
+        except (NoQuorum, NotLeader, Overloaded, Unreachable, Indeterminate):
             if time.monotonic() > until:
                 raise
             pause = RETRY_PAUSE

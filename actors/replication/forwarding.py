@@ -133,6 +133,7 @@ class Forwarding:
         self.committed = 0  # the last log entry that the leader has reported as committed on this connection
         self._linked_to = ""
         self._leader_id = ""
+        self._unreachable = ""  # the leader whose connection has failed, until it answers again
         self.older: frozenset[str] = frozenset()  # live members without format 5; a leader among them can't name the others
         self.outdated = False  # whether to replace the connection once it is idle, since a voter gets a faster one
         self.drained_by: float | None = None  # the end of the wait for a former leader's answers; until then, this node proposes nothing
@@ -146,6 +147,10 @@ class Forwarding:
     @property
     def busy(self) -> bool:
         return bool(self._sent) or self.drained_by is not None
+
+    @property
+    def reaches_leader(self) -> bool:
+        return self._leader_id != self._unreachable
 
     def follow(self, leader_id: str, now: float) -> None:
         """Set the leader on another node, "" if there is none or it is unknown."""
@@ -193,6 +198,7 @@ class Forwarding:
         if sent.span is not None:
             TRACING.finish(sent.span, error)
         self._heard = now
+        self._unreachable = ""
         topic = self._topics[sent.topic]
         topic.out -= 1
         self._out_bytes -= sent.size
@@ -224,6 +230,8 @@ class Forwarding:
         """
         if link_id != self.link_id or self._link is None:
             return
+        if self.drained_by is None:
+            self._unreachable = self._linked_to
         link, self._link, self.drained_by = self._link, None, None
         link.close()
         self.committed = 0  # after a restore, the next leader has another log
@@ -333,6 +341,7 @@ class Forwarding:
                 lambda error: self._tell(LinkClosed(link_id, error)),
             )
             if self._link is None:
+                self._unreachable = self._leader_id
                 self._open_after = now + PAUSE
         return self._link is not None
 

@@ -317,6 +317,16 @@ class Topology:
         return self.mgmt_addr.get(self.leader_id, "") if self.leader_id in self.foreign else ""
 
     @property
+    def has_quorum(self) -> bool:
+        """Whether this node knows a leader that can serve it.
+
+        A leader without a quorum steps down, and its followers forget it. Until then, a late request means `Overloaded`, not `NoQuorum`.
+        """
+        silent = [voter for voter in self.voters if voter.id in self.silent]
+        is_alone = bool(silent) and 2 * len(silent) >= len(self.voters)  # this leader is about to step down
+        return bool(self.leader_id) and not (self.foreign_leader or is_alone)
+
+    @property
     def in_no_quorum(self) -> str:
         """The end of an error message if this node knows no quorum, otherwise ""."""
         if self.servers:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final
 
-from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded
+from coterie.actors.errors import IF_BUSY, CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded
 from coterie.actors.raft.actor import SMALL
 from coterie.actors.raft.log import FORCED_TERMS
 from coterie.actors.raft.messages import (
@@ -67,6 +67,11 @@ class Proposal:
     def awaited_on_followers(self) -> bool:
         """Whether a caller gets its answer only when a follower has applied the entry."""
         return any(chunk.acks == "all" or (chunk.ticket is not None and chunk.topic in CHANNELS) for chunk in self.all_chunks())
+
+
+def behind_others() -> Overloaded:
+    """Return the error for a publish that has waited for earlier ones."""
+    return Overloaded(f"earlier writes took until the deadline, and this one was not carried out; {IF_BUSY}", reason="no_commit")
 
 
 class Proposer:
@@ -307,9 +312,7 @@ class Proposer:
         if topic == STATE_TOPIC and (unknown := self._formats.refusal_to_share() or self._refusal_of_tasks()) is not None:
             return unknown
         if topic == STATE_TOPIC or self._window.room(topic, self._in_flight.get(topic, 0)) > 0:
-            return NoQuorum(
-                "no quorum confirmed this leader's entries within the deadline; the publish was not carried out", reason="no_commit"
-            )
+            return behind_others()
         return self._window_full(topic)
 
     def _window_full(self, topic: str) -> Overloaded:

@@ -16,7 +16,7 @@ from typing import Any, ClassVar, Final, get_args
 
 from coterie.actors.buffer.messages import Stored
 from coterie.actors.buffer.snapshots import StateTransfer
-from coterie.actors.errors import CoterieError, Indeterminate, NoQuorum, NotLeader, Overloaded
+from coterie.actors.errors import CoterieError, Indeterminate, NoQuorum, NotLeader
 from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.raft.messages import (
     AnnounceCommit,
@@ -52,7 +52,7 @@ from coterie.actors.replication.messages import (
     Topology,
 )
 from coterie.actors.replication.metrics import ReplicationMetrics
-from coterie.actors.replication.proposer import Proposal, Proposer
+from coterie.actors.replication.proposer import Proposal, Proposer, behind_others
 from coterie.actors.replication.publish_queue import Limits, PublishQueue
 from coterie.actors.replication.publish_run import PublishRun, RunReply
 from coterie.actors.replication.publish_statistics import PublishStatistics
@@ -416,11 +416,13 @@ class Publisher(Actor[PublisherMessage]):
 
     def _why_waiting(self, topic: str) -> CoterieError:
         """Return the error for a publish that was still queued at its deadline."""
-        if self._topology.leads:
+        if self._topology.leads and self._topology.has_quorum:
             return self._proposer.why_waiting(topic)
+        if self._topology.leads:
+            return NoQuorum("no quorum answers this leader; the publish was not carried out", reason="no_leader")
         refusal = self._forwarding.refusal(topic)
-        if isinstance(refusal, Overloaded):
-            return refusal
+        if self._topology.has_quorum and self._forwarding.reaches_leader and not isinstance(refusal, NotLeader | NoQuorum):
+            return refusal or behind_others()
         leader = self._topology.leader_id
         if self._topology.foreign_leader:
             return NoQuorum(

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, VersionMismatch
+from coterie.actors.errors import IF_BUSY, CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded, VersionMismatch
 from coterie.actors.replication.formats import upgrade_first
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
@@ -150,7 +150,9 @@ class TaskFormat:
         begun = self.state.format >= max(FORMAT_6, held.needs)
         if held.needs >= FORMAT_9 and not begun and self.state.format >= FORMAT_8:
             begun = bool(topology.leader_id) and not (behind or self._unknown)
-        if now >= held.deadline:
+        if now >= held.deadline and topology.has_quorum and not self._unknown:
+            self._fail(held, Overloaded(f"nothing was changed within the deadline; {IF_BUSY}", reason="no_commit"))
+        elif now >= held.deadline:
             names = ", ".join(sorted(self._unknown))
             why = f"the version of {names} is unknown; start that node, or remove it from the quorum" if names else "no leader answered"
             self._fail(held, NoQuorum(f"nothing was changed within the deadline: {why}", reason="no_leader"))

@@ -16,7 +16,7 @@ import pykka
 
 from coterie.actors.cache.calls import NODE_DOWN
 from coterie.actors.config import Config
-from coterie.actors.errors import Indeterminate, NoQuorum, Unreachable, describe
+from coterie.actors.errors import Indeterminate, NoQuorum, Overloaded, Unreachable, describe
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime import LightFuture, clock, run_in_thread
@@ -30,7 +30,7 @@ from coterie.transport.interruptions import ignoring_errors
 
 T = TypeVar("T")
 
-NO_NODE: Final = NoQuorum, Unreachable
+NO_NODE: Final = NoQuorum, Unreachable, Overloaded
 NO_ANSWER: Final = NoQuorum, Unreachable, Indeterminate
 PAUSE: Final = 0.1  # seconds between two attempts
 OVERTIME: Final = 0.5  # seconds beyond its timeout in which an attempt can still give its own, more exact error
@@ -60,7 +60,7 @@ class _Threads:
     def __init__(self) -> None:
         self.attempt: LightFuture[None] | None = None
         self.probe: LightFuture[None] | None = None
-        self.failure: NoQuorum | Unreachable | None = None  # of the latest attempt
+        self.failure: NoQuorum | Unreachable | Overloaded | None = None  # of the latest attempt
         self.outage = Outage()  # until there is a link
         self.serves_cache = False
         self.is_stopped = False

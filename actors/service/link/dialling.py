@@ -16,7 +16,7 @@ import pykka
 
 from coterie import __version__
 from coterie.actors.config.hosts import Host, parse_hosts
-from coterie.actors.errors import AccessDenied, CoterieError, NoQuorum, Unreachable, VersionMismatch
+from coterie.actors.errors import AccessDenied, CoterieError, NoQuorum, Overloaded, Unreachable, VersionMismatch
 from coterie.actors.host_process import green
 from coterie.actors.process.connection import Connection, Unanswered
 from coterie.actors.process.messages import ClientHello, ClientWelcome
@@ -80,7 +80,7 @@ class Dialler:
         """Try each address once, in random order. Blocks.
 
         Raises:
-            Unreachable, NoQuorum: No node is of use now. The message has the cause for each address.
+            Unreachable, NoQuorum, Overloaded: No node is of use now. The message has the cause for each address.
             AccessDenied, VersionMismatch: A node has refused this client, and no node has accepted it.
         """
         tls, token, problems = self._open_tls(), self._token(), dict[str, BaseException]()
@@ -157,7 +157,9 @@ class Dialler:
     def _error(self, problems: dict[str, BaseException]) -> CoterieError:
         errors = problems.values()
         kind: type[CoterieError] = Unreachable
-        if any(isinstance(error, NoQuorum) for error in errors):
+        if any(isinstance(error, Overloaded) for error in errors):
+            kind = Overloaded
+        elif any(isinstance(error, NoQuorum) for error in errors):
             kind = NoQuorum
         elif any(isinstance(error, VersionMismatch) for error in errors):
             kind = VersionMismatch

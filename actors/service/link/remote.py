@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 import pykka
 
 from coterie.actors.config import client_token, open_client_tls
-from coterie.actors.errors import CoterieError, NoQuorum, Unreachable
+from coterie.actors.errors import CoterieError, NoQuorum, Overloaded, Unreachable
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.process.connection import Connection
 from coterie.actors.process.messages import Attach, Heartbeat, Leaving
@@ -84,7 +84,7 @@ class RemoteRoute:
         while True:
             try:
                 return self._dialler.find(first, last)
-            except (Unreachable, NoQuorum):
+            except (Unreachable, NoQuorum, Overloaded):
                 if time.monotonic() + PAUSE >= until or self._session.actor_stopped.happened:
                     raise
             with contextlib.suppress(pykka.Timeout):

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgpack
 
-from coterie.actors.errors import UNFIT, InvalidRequest, LockTimeout, NoQuorum, VersionMismatch
+from coterie.actors.errors import UNFIT, InvalidRequest, LockTimeout, NoQuorum, Overloaded, VersionMismatch
 from coterie.actors.host_process import forks
 from coterie.actors.runtime import clock
 from coterie.actors.runtime.durations import LONGEST
@@ -44,7 +44,7 @@ class TimedLocks:
         """Take a lock, or return None if it stays taken. See `LockItem` for the times.
 
         Raises:
-            NoQuorum: The cluster has not said whether the lock is free.
+            NoQuorum, Overloaded: The cluster has not said whether the lock is free.
             DiskFull: The disk of this host is full.
         """
         ttl = TIMED_TTL if timeout else UNTIMED_TTL
@@ -96,7 +96,8 @@ class TimedLocks:
                 return None
             if not queues and (item.asking or item.sent):
                 _warn_client(item)
-            raise NoQuorum(f"lock {name!r} was not taken: {item.why or 'the cluster has not answered; see `coterie status`'}") from None
+            kind = Overloaded if item.is_overloaded else NoQuorum
+            raise kind(f"lock {name!r} was not taken: {item.why or 'the cluster has not answered; see `coterie status`'}") from None
         except BaseException:
             _abandon(item)
             raise

@@ -39,7 +39,11 @@ class _Unanswered(TaskTimeout, NoQuorum):
     """The time for a result has passed while the cluster did not answer."""
 
 
-_Unanswered.__name__ = "TaskTimeout"  # for logs, which should show a name that the manual has
+class _Busy(TaskTimeout, Overloaded):
+    """The time for a result has passed while the cluster was too busy to answer."""
+
+
+_Unanswered.__name__ = _Busy.__name__ = "TaskTimeout"  # for logs, which should show a name that the manual has
 
 
 @contextlib.contextmanager
@@ -180,7 +184,8 @@ class TaskResult(Generic[R]):
         if isinstance(error, pykka.ActorDeadError) and not self._node().is_alive():  # this process has stopped its cluster object
             raise error
         if (left := until - time.monotonic()) <= 0:
-            raise _Unanswered(f"the state of task {self.id!r} is unknown: {describe(error)}; wait longer") from error
+            kind = _Busy if isinstance(error, Overloaded) else _Unanswered
+            raise kind(f"the state of task {self.id!r} is unknown: {describe(error)}; wait longer") from error
         return min(left, PAUSE)
 
     def _ask(self, message: StateCommand | StateRead) -> Any:

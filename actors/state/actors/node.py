@@ -238,7 +238,8 @@ class ActorReads:
         if waiter.needs > self._progress.applied:
             if now > waiter.deadline + 1:
                 self._remove(waiter)
-                waiter.reply.fail(NoQuorum("this node is behind the log; nothing was read"))
+                kind = Overloaded if self._topology.has_quorum else NoQuorum
+                waiter.reply.fail(kind("this node is behind the log; nothing was read"))
             return
         del self._due[waiter]
         answer, found = waiter.query()

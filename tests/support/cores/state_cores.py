@@ -52,7 +52,7 @@ class Driven:
         dead: The processes whose death is proven.
     """
 
-    def __init__(self, leader="n2", clock=None, directory=None, limits=None, peer=None):
+    def __init__(self, leader="n2", clock=None, directory=None, limits=None, peer=None, read_index=None):
         self.time, self.commits, self.ahead, self.can_store, self.all_read = 100.0, True, 0, True, True
         self.held, self.proposed, self.renewals, self.dead, self.bulk = [], [], [], set(), []
         self._later, self._lock, self.now = [], threading.RLock(), clock or (lambda: self.time)
@@ -64,7 +64,7 @@ class Driven:
             when_done=lambda future, then: future.on_done(lambda: self._later.append(lambda: then(future))),
             in_background=lambda work: self.bulk.append(work) or resolved(work()),
             propose=self._propose,
-            read_index=lambda leader, timeout: resolved(ReadFrom(self.core.progress.applied + self.ahead, False)),
+            read_index=read_index or (lambda leader, timeout: resolved(ReadFrom(self.core.progress.applied + self.ahead, False))),
             confirm=lambda: resolved(ReadPoint(0, False, Leadership(1))),
             renew=self._renew,
             ask_outcomes=lambda question, timeout: peer.ask(StateRead("session", question)) if peer else LightFuture(),

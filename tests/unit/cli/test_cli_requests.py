@@ -22,6 +22,7 @@ from coterie.actors.errors import (
     NoQuorum,
     NotDelivered,
     NotLeader,
+    Overloaded,
     PayloadTooLarge,
     UnknownMember,
     Unreachable,
@@ -349,7 +350,8 @@ def test_binary_response_is_written_unchanged(servers: Servers, output: str, exp
 
 
 @pytest.mark.parametrize(
-    ("error", "code"), [(HandlerFailed("no handler is registered"), 1), (NoQuorum("no leader"), 2), (Indeterminate("unknown"), 2)]
+    ("error", "code"),
+    [(HandlerFailed("no handler is registered"), 1), (NoQuorum("no leader"), 2), (Overloaded("busy"), 2), (Indeterminate("unknown"), 2)],
 )
 def test_exit_code_of_a_refused_write_tells_handler_errors_from_cluster_errors(
     servers: Servers, clusterctl: Any, error: Exception, code: int

@@ -246,8 +246,8 @@ def test_every_read_ends_at_its_deadline_with_a_definite_error(setup):
     setup.question(1)
     unasked = setup.read("linearizable", timeout=0.1)
     for read, kind, text in (
-        (unasked, NoQuorum, "no leader could be asked"),
-        (of_leader, NoQuorum, "no quorum confirmed"),
+        (unasked, Overloaded, "did not confirm"),
+        (of_leader, Overloaded, "did not confirm"),
         (behind, Overloaded, "handler did not apply command 3"),
         (ready, Overloaded, "did not answer"),
         (at_handler, Overloaded, "did not answer"),

@@ -11,7 +11,7 @@ import pytest
 from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded
 from coterie.actors.messages import Publish, Published
 from coterie.actors.replication.ack_window import AllAcks
-from coterie.actors.replication.forwarding import Forwarding
+from coterie.actors.replication.forwarding import MOST_BATCHES, Forwarding
 from coterie.actors.replication.messages import ForwardedBatch
 from coterie.actors.replication.publish_queue import Limits, PublishQueue
 from coterie.proto.forwarding import encode_forward
@@ -145,6 +145,20 @@ def test_unreachable_leader_causes_no_quorum():
         with pytest.raises(NoQuorum) as caught:
             ask(n2, "t", b"x", timeout=0.2).get(timeout=WAIT)
         assert "n1" in str(caught.value)
+
+
+def test_a_publish_behind_unanswered_ones_is_overloaded_while_a_leader_is_known():
+    with cluster("n1", "n2") as (_, n2, __):
+        n2.links.swallow = True
+        for _ in range(MOST_BATCHES):
+            ask(n2, "t", b"x", timeout=WAIT)
+            n2.view()
+            n2.view()  # the publisher has sent the batch after the first answer
+        with pytest.raises(Overloaded, match="earlier writes"):
+            ask(n2, "t", b"x", timeout=0.1).get(timeout=WAIT)
+        n2.topology("")
+        with pytest.raises(NoQuorum, match="no leader"):
+            ask(n2, "t", b"x", timeout=0.1).get(timeout=WAIT)
 
 
 def test_publish_without_a_response_is_indeterminate_at_its_deadline():

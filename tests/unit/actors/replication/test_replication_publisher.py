@@ -270,7 +270,7 @@ def test_timeout_is_indeterminate_only_for_proposed_records():
         first = ask(n1, "t", b"1", timeout=2)
         eventually(lambda: raft.held)
         behind = ask(n1, "t", b"2", timeout=0.5)
-        with pytest.raises(NoQuorum):
+        with pytest.raises(Overloaded, match="earlier writes"):
             behind.get(timeout=WAIT)
         with pytest.raises(Indeterminate):
             first.get(timeout=WAIT)

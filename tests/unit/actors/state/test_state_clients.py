@@ -5,7 +5,7 @@ import msgpack
 import pytest
 
 from coterie.actors.commands.sessions import StateSessions
-from coterie.actors.errors import Indeterminate, NoQuorum
+from coterie.actors.errors import Indeterminate, NoQuorum, Overloaded
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.holder import Holder, HolderPorts, Item
@@ -98,6 +98,15 @@ def test_the_command_of_a_client_without_a_quorum_changes_nothing():
     answer = node.ask(attrs.evolve(request(PutKey("m", "a", b"1")), moves=True))
     node.run(11)
     assert isinstance(answer.error, NoQuorum) and not node.proposed
+
+
+def test_the_command_of_a_client_is_overloaded_while_its_node_catches_up():
+    node = Driven()
+    node.ahead = 1
+    node.run(60)
+    answer = node.ask(attrs.evolve(request(PutKey("m", "a", b"1")), moves=True))
+    node.run(11)
+    assert isinstance(answer.error, Overloaded) and not node.proposed
 
 
 @pytest.mark.parametrize(("after", "keys"), [(1, None), (2, ["c", "e"]), (4, ["e"]), (5, []), (6, None)])

@@ -1,0 +1,44 @@
+"""The error of a late read says whether the leader is slow or missing."""
+
+import pytest
+
+from coterie.actors.errors import NoQuorum, NotLeader, Overloaded, Unreachable
+from coterie.actors.messages import RosterMember
+from coterie.actors.replication.messages import Topology
+from coterie.actors.runtime import LightFuture
+from coterie.actors.state.messages import StateRead
+from coterie.proto.packing import pack
+from tests.support.cores.state_cores import Driven
+
+
+@pytest.mark.parametrize(
+    ("failure", "after", "leader", "error"),
+    [
+        (None, 2, "n2", Overloaded),
+        (Unreachable("no answer in time"), 2, "n2", Overloaded),
+        (Unreachable("connection refused"), 0, "n2", NoQuorum),
+        (NotLeader(), 0, "n2", NoQuorum),
+        (None, 2, "", NoQuorum),
+    ],
+)
+def test_a_late_read_is_overloaded_only_while_the_leader_is_slow(failure, after, leader, error):
+    question = LightFuture()
+    node = Driven(read_index=lambda leader, timeout: question)
+    read = node.ask(StateRead("progress", pack(()), 3.0))
+    node.run(after)
+    if failure is not None:
+        failed, question = question, LightFuture()
+        failed.fail(failure)
+    node.ask(Topology(term=1, leader_id=leader))
+    node.run(4)
+    assert type(read.error) is error
+
+
+@pytest.mark.parametrize(("silent", "error"), [(["n2"], Overloaded), (["n2", "n3"], NoQuorum)])
+def test_a_leader_has_no_quorum_as_soon_as_most_voters_are_silent(silent, error):
+    node = Driven("n1", read_index=lambda leader, timeout: LightFuture())
+    voters = tuple(RosterMember(name, f"{name}:1") for name in ("n1", "n2", "n3"))
+    node.ask(Topology(term=1, leader_id="n1", leads=True, voters=voters, silent=frozenset(silent)))
+    read = node.ask(StateRead("progress", pack(()), 0.1))
+    node.run(1)
+    assert type(read.error) is error
