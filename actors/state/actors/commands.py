@@ -361,8 +361,8 @@ class ActorRecord(msgspec.Struct, array_like=True):
     asks_accepted: int = 0
     asks_answered: int = 0
     asks_waiting: int = 0  # it lacks those that have arrived in an earlier format, until the mailboxes have been empty
-    asks_refused: int = 0  # for `AskLimit.mailbox`
-    asks_refused_in_line: int = 0  # for `AskLimit.line`
+    asks_refused: int = 0  # because one mailbox was slow
+    asks_refused_in_line: int = 0  # because keys waited for workers
     asks_timed_out: int = 0  # the sum of `SendMail.timed_out`
 
 

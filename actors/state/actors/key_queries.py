@@ -10,6 +10,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
 
+from coterie.actors.state.actors import ask_queues
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import OVERHEAD, UNTIL_RETRY, Message, size_of, unknown_actor, wrong_address
 from coterie.actors.state.actors.grants import Grant
@@ -25,7 +26,7 @@ from coterie.actors.state.tables import END, text_key
 from coterie.proto.dead_letter import LETTER_ID
 from coterie.proto.formats import FORMAT_12
 
-QUERIES: Final = ("key", "key_details", "key_page", "unnumbered")
+QUERIES: Final = ("key", "key_details", "key_page", "unnumbered", ask_queues.QUERY)
 MAX_PAGE: Final = 1000  # keys that one read looks at
 MAX_TIMERS: Final = 1000  # in one report
 MAX_OUTCOMES: Final = 1000  # likewise
@@ -116,8 +117,12 @@ decode_key_details: Final = msgspec.msgpack.Decoder(KeyDetails).decode
 decode_key_page: Final = msgspec.msgpack.Decoder(KeyPage).decode
 
 
-def answer(table: ActorTable, op: str, data: bytes, wall: float = 0.0) -> KeyReport | KeyDetails | KeyPage | Unnumbered:
+def answer(
+    table: ActorTable, op: str, data: bytes, wall: float = 0.0
+) -> KeyReport | KeyDetails | KeyPage | Unnumbered | ask_queues.Queues | None:
     """Raises msgspec.DecodeError."""
+    if op == ask_queues.QUERY:
+        return ask_queues.answer(table, data)
     if op == "unnumbered":
         return _unnumbered(table, _NUMBERS.decode(data))
     if op == "key_details":

@@ -351,16 +351,16 @@ class ActorTable(dict[str, ActorRecord]):
         return Declined(declined, reused, limited) if declined or reused else Done(index)
 
     def _refuse_ask(self, actor: ActorRecord, key: str, mail: Mail, limit: AskLimit) -> Literal["mailbox", "line"] | None:
-        """Count a refusal if too many asks are ahead, and return where they wait."""
+        """Count a refusal if too many asks are ahead, and return its cause."""
         keys = self.keyed.get(actor.name)
-        if limit.line and keys is not None and keys.rows.asks_in_line(label_in(mail.headers)) >= limit.line:
+        line = keys.rows.asks_in_line(label_in(mail.headers)) if keys is not None and limit.line else 0
+        if not 0 < limit.line <= line:
+            ahead = actor.asks_waiting if keys is None else (keys.rows.find(key) or key_rows.Head(key)).asks
+            if not 0 < limit.mailbox <= ahead:
+                return None
+        if line:  # the key has to share the workers, so more of them would help
             actor.asks_refused_in_line += 1
             return "line"
-        if not limit.mailbox:
-            return None
-        ahead = actor.asks_waiting if keys is None else (keys.rows.find(key) or key_rows.Head(key)).asks
-        if ahead < limit.mailbox:
-            return None
         actor.asks_refused += 1
         return "mailbox"
 

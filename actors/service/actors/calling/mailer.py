@@ -1,7 +1,7 @@
 """Takes the messages of one process into mailboxes, and finds their replies.
 
 Pure code. Each actor, with all its keys, has one request under way, so messages keep their order, and concurrent callers share a command. Each message has a
-ticket, so it is sent again if its outcome is unknown.
+ticket, so it is sent again if its outcome is unknown. After a timeout, `overload` may give asks a limit.
 """
 
 from __future__ import annotations
@@ -29,13 +29,16 @@ from coterie.actors.errors import (
 )
 from coterie.actors.messages import Consistency
 from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.calling.overload import Overload
 from coterie.actors.service.actors.encoding.failures import error_of
 from coterie.actors.service.holder import HolderPorts
+from coterie.actors.state.actors import ask_queues
 from coterie.actors.state.actors.commands import (
     ID_TIME,
     MAX_DATA,
     MAX_MAIL,
     UNTIL_RETRY,
+    AskLimit,
     Mail,
     Output,
     RegisterActor,
@@ -67,6 +70,8 @@ MAX_BYTES: Final = 256 << 20
 MIN_GROUP: Final = 3  # callers that get their outcomes together, from which the next request waits for them
 MAX_GROUP: Final = 16  # with so many messages, a request waits for no others
 RETURN_TIME: Final = 0.0003  # seconds that it waits for each caller
+REPORT_TIME: Final = 1.0  # least seconds between two commands that only count timeouts
+QUORUM_TIME: Final = 1.0  # seconds after a stored command for which the mailer assumes a quorum
 PASSING: Final = (NoQuorum, Indeterminate, Overloaded, SessionExpired)
 _NEEDS_RETRY: Final = "waits for `coterie actors retry`"
 
@@ -81,6 +86,7 @@ class Call:
     reply: LightFuture
     waits: bool = True  # False: its caller has a future, so resolving `reply` runs code of the application
     size: int = 0
+    began_at: float = 0.0
     sent_at: float = math.inf  # when the earliest attempt began that may have stored it
     inquire_at: float = math.inf  # see `INQUIRY`
     stored: bool = False
@@ -141,6 +147,8 @@ class Mailer:
         self.declared: dict[str, RegisterActor] = {}
         self.offers: dict[str, LightFuture[None]] = {}
         self._causes: dict[tuple[str, str], _Cause] = {}  # by actor and key
+        self._overloads: dict[str, Overload] = {}  # by actor
+        self._confirmed_at = -math.inf  # when a quorum last applied a command of this mailer
         self._calls: dict[Call, None] = {}
         self._size = 0
         self._lanes: dict[tuple[str, bool], _Lane] = {}
@@ -160,7 +168,8 @@ class Mailer:
         lane.queue.append(call)
         is_urgent = call.deadline - LAST_ATTEMPT < lane.awaited_until
         lane.awaited = 0 if is_urgent else max(0, lane.awaited - 1)
-        call.inquire_at = call.deadline - min(INQUIRY, max(0.0, call.deadline - self._ports.now()) / 2)
+        call.began_at = self._ports.now()
+        call.inquire_at = call.deadline - min(INQUIRY, max(0.0, call.deadline - call.began_at) / 2)
         self._expire_at = min(self._expire_at, call.inquire_at)
 
     def _lane_of(self, call: Call) -> _Lane:
@@ -174,6 +183,10 @@ class Mailer:
         while self._polls and self._polls[0][0] <= now:
             self._poll(self._polls.popleft()[1], "linearizable")
         self.wake_at = min(self._expire_at, self._polls[0][0] if self._polls else math.inf)
+        for actor, overload in tuple(self._overloads.items()):
+            if overload.sample_at <= now:
+                self._sample(actor, overload, now)
+            self.wake_at = min(self.wake_at, overload.sample_at)
         for lane in tuple(self._lanes.values()):
             gathers = lane.awaited and len(lane.queue) < MAX_GROUP
             due = max(lane.send_at, lane.awaited_until) if gathers else lane.send_at
@@ -189,12 +202,21 @@ class Mailer:
         for call in [call for call in self._calls if call.inquire_at <= now]:
             cause = self._causes.get((call.actor, call.key))
             if call.deadline <= now:
-                self._end(call, _late(call, cause.text if cause is not None else ""))
+                self._time_out(call, now, cause.text if cause is not None else "")
             elif call.stored and (len(self._causes) < MAX_CAUSES if cause is None else cause.is_stale(call, now)):
                 cause = self._causes[call.actor, call.key] = _Cause(now, cause.text if cause is not None else "")
                 op, query, explain = ("key", [call.actor, call.key, False], _explain_key) if call.key else ("actor", [call.actor], _explain)
                 self._ports.when_done(self._ports.ask(StateRead(op, pack(query), ATTEMPT, "local")), partial(explain, cause))
         self._expire_at = max(now + TICK, min((call.inquire_at for call in self._calls), default=math.inf))
+
+    def _time_out(self, call: Call, now: float, cause: str = "") -> None:
+        if call not in self._calls:
+            return
+        has_quorum = self._confirmed_at >= min(call.began_at, now - QUORUM_TIME)
+        if call.mail.asks and (call.stored or has_quorum):
+            overload = self._overloads.get(call.actor) or self._overloads.setdefault(call.actor, Overload())
+            overload.timed_out(call.key, call.began_at, now)
+        self._end(call, _late(call, cause, has_quorum))
 
     def stop(self) -> None:
         for call in tuple(self._calls):
@@ -223,6 +245,41 @@ class Mailer:
             error = Indeterminate(f"the actor {call.actor!r} may or may not handle the message: {describe(error)}")
         self._end(call, error)
 
+    # -- overload ---------------------------------------------------------------------------------------------------------------
+
+    def _sample(self, actor: str, overload: Overload, now: float) -> None:
+        overload.sample_at = math.inf
+        if overload.is_over(now):
+            del self._overloads[actor]
+            return
+        read = StateRead(ask_queues.QUERY, pack((actor, overload.keys)), ATTEMPT, "local")
+        self._ports.when_done(self._ports.ask(read), partial(self._sampled, actor, overload))
+
+    def _sampled(self, actor: str, overload: Overload, answer: LightFuture) -> None:
+        now = self._ports.now()
+        # A node of 0.8.0 refuses the read, and a later one answers None until format 12. So neither gets a field that it can't apply.
+        queues = ask_queues.decode_queues(answer.get()) if answer.error is None else None
+        overload.sample(queues, now)
+        if queues is not None and overload.unreported and now >= overload.report_at:
+            self._ports.ask(request(SendMail(actor, [], timed_out=overload.unreported), ATTEMPT))
+            overload.unreported = 0
+            overload.report_at = now + REPORT_TIME
+
+    def _limits(self, actor: str, calls: dict[Call, float], now: float) -> dict[int, AskLimit] | None:
+        if (overload := self._overloads.get(actor)) is None:
+            return None
+        limits = {}
+        for place, (call, before) in enumerate(calls.items()):
+            is_new_ask = call.mail.asks and before == math.inf  # an earlier attempt could still arrive after a refusal
+            if is_new_ask and (limit := overload.limit_for(call.key, call.deadline - now)) is not None:
+                limits[place] = limit
+        return limits or None
+
+    def _shed(self, call: Call, in_line: bool) -> None:
+        if (overload := self._overloads.get(call.actor)) is not None:
+            overload.refused(call.key, self._ports.now())
+        self._refuse(call, _too_slow(call, in_line))
+
     # -- into the mailbox -------------------------------------------------------------------------------------------------------
 
     def _send(self, lane: _Lane, now: float) -> None:
@@ -239,7 +296,7 @@ class Mailer:
         while queue and len(calls) < MAX_MAIL and size < MAX_DATA:
             call = queue.popleft()
             if now >= min(call.deadline, call.sent_at + ID_TIME):  # the cluster may have forgotten the ticket
-                self._end(call, _late(call))
+                self._time_out(call, now)
             elif call in self._calls:
                 calls[call] = call.sent_at
                 call.sent_at = min(call.sent_at, now)
@@ -248,7 +305,8 @@ class Mailer:
         if not calls:
             return
         lane.send_at = math.inf
-        message = request(SendMail(lane.actor, [call.mail for call in calls]), min(ATTEMPT, max(left - LAST_ATTEMPT, left / 2)))
+        command = SendMail(lane.actor, [call.mail for call in calls], ask_limits=self._limits(lane.actor, calls, now))
+        message = request(command, min(ATTEMPT, max(left - LAST_ATTEMPT, left / 2)))
         self._ports.when_done(self._ports.ask(message), partial(self._sent, lane, calls, lane.actor in self.expected))
 
     def _sent(self, lane: _Lane, calls: dict[Call, float], expected: bool, answer: LightFuture) -> None:
@@ -268,6 +326,8 @@ class Mailer:
         if isinstance(result, BaseException):
             self._not_stored(lane, calls, result)
             return
+        self._confirmed_at = self._ports.now()
+        limited = result.limited if isinstance(result, Declined) else {}
         declined = set(result.places) if isinstance(result, Declined) else ()
         reused = result.reused if isinstance(result, Declined) else {}
         for place, (call, before) in enumerate(calls.items()):
@@ -277,6 +337,9 @@ class Mailer:
             elif place in reused:
                 _log.warning("%s", reused[place])
                 self._end(call, None)
+            elif place in limited:
+                call.sent_at = before
+                self._shed(call, in_line=limited[place] == "line")
             elif not call.stored:
                 call.sent_at = before
                 full = (
@@ -354,7 +417,17 @@ def _explain_key(cause: _Cause, answer: LightFuture) -> None:
         cause.text = ""
 
 
-def _late(call: Call, cause: str = "") -> BaseException:
+def _too_slow(call: Call, in_line: bool) -> Overloaded:
+    is_hot_key = call.key and not in_line
+    subject = f"this key of the actor {call.actor!r}" if is_hot_key else f"the actor {call.actor!r}"
+    remedy = "add processes or raise `concurrency`" if in_line else "make its calls faster or spread them over more keys"
+    return Overloaded(
+        f"{subject} has more asks than it can answer in time, so nothing was sent; retry later or with a longer timeout, and {remedy}",
+        reason="too_slow",
+    )
+
+
+def _late(call: Call, cause: str, has_quorum: bool) -> BaseException:
     if call.stored:
         return DeadlineExceeded(
             f"the actor {call.actor!r} has not answered in time, and may still handle the message{cause}; see `coterie actors`"
@@ -362,4 +435,5 @@ def _late(call: Call, cause: str = "") -> BaseException:
     if call.sent_at < math.inf:
         cause = f" ({call.refusal})" if isinstance(call.refusal, CoterieError) else ""
         return DeadlineExceeded(f"no quorum has confirmed the message in time, and the actor {call.actor!r} may still handle it{cause}")
-    return call.refusal or NoQuorum(f"earlier messages to the actor {call.actor!r} took until the deadline; this one was not sent")
+    text = f"earlier messages to the actor {call.actor!r} took until the deadline; this one was not sent"
+    return call.refusal or (Overloaded(f"{text}, so send fewer at once", reason="queue_full") if has_quorum else NoQuorum(text))

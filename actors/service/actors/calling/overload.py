@@ -1,0 +1,171 @@
+"""Decides when the asks of one process to one actor get limits, and which. Pure code.
+
+Asks wait in the mailbox of a named actor or a key, and in the line of keys. After a timeout, the sender measures how fast these queues
+move. If asks keep timing out in a queue that moves, each further one may only join it if it would pass in half of its time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import Final, NamedTuple
+
+from coterie.actors.state.actors.ask_queues import MAX_KEYS, Queue, Queues
+from coterie.actors.state.actors.commands import AskLimit
+
+SHARE: Final = 0.5  # of an ask's time that it may spend in a queue. The rest is for its own call, and for errors in the rate
+SPREAD: Final = 1.0  # seconds between the starts of two asks that time out, below which they are a single burst
+HOLD: Final = 10.0  # seconds after the latest timeout or refusal, at which a limit ends
+SAMPLE_TIME: Final = 0.25  # seconds between two reads of the queues
+MIN_STEPS: Final = 3  # moves of a queue that give a rate
+MAX_STEPS: Final = 8
+STALL: Final = 1.0  # seconds without a move after which a queue stands still, unless its calls are usually that slow
+STALL_FACTOR: Final = 3  # times its longest recent step
+MIN_KEYS: Final = 4  # whose asks must time out before the line gets a limit, so that one hot or stuck key can't cause that
+
+
+class _Step(NamedTuple):
+    seconds: float
+    passed: int
+
+
+class Gauge:
+    """Measures one queue.
+
+    Attributes:
+        is_limited: Asks have timed out while it moved, and it has not stood still since.
+        ends_at: When its owner should forget it.
+    """
+
+    def __init__(self) -> None:
+        self.is_limited = False
+        self.ends_at = -math.inf
+        self.waiting = 0
+        self._rate = 0.0  # a second. Only times with a backlog count, so this is the capacity, and not the load
+        self._passed = 0
+        self._moved_at = math.inf
+        self._steps: deque[_Step] = deque(maxlen=MAX_STEPS)
+        self._stall = 0.0  # seconds of the latest step, if it was too long to count
+        self._stalled_at = -math.inf  # the timeouts of earlier asks prove nothing
+        self._first_late = math.inf  # the start of the earliest ask that counts
+
+    def limit(self, seconds: float) -> int:
+        """Return the most that may be ahead of an ask with so much time, or 0."""
+        return max(1, math.ceil(min(self._rate * seconds * SHARE, 1 << 32))) if self.is_limited else 0
+
+    def timed_out(self, began_at: float, now: float, may_limit: bool = True) -> None:
+        self.ends_at = now + HOLD
+        if began_at < self._stalled_at:
+            return
+        self._first_late = min(self._first_late, began_at)
+        is_lasting = began_at - self._first_late >= SPREAD and len(self._steps) >= MIN_STEPS
+        if may_limit and is_lasting and self.waiting > self._rate * (now - began_at) * SHARE:  # or else this queue is not the cause
+            self.is_limited = True
+
+    def sample(self, queue: Queue, now: float, most: int) -> None:
+        """Take a new reading. At `most` so many asks have passed since the previous one."""
+        passed = min(queue.passed - self._passed, most)
+        had_backlog = self.waiting > 0 and queue.waiting > 0 and passed >= 0
+        self.waiting = queue.waiting
+        self._passed = queue.passed
+        if not queue.works:
+            self._stand_still(now)
+            self._moved_at = now
+        elif had_backlog:
+            self._measure(_Step(now - self._moved_at, passed), now)
+        else:
+            self._moved_at = now
+        if not queue.waiting and not self.is_limited:
+            self._steps.clear()
+            self._first_late = math.inf
+
+    def _measure(self, step: _Step, now: float) -> None:
+        usual = max((each.seconds for each in self._steps), default=self._stall)
+        is_stalled = step.seconds > max(STALL, STALL_FACTOR * usual)
+        if is_stalled:
+            self._stand_still(now)
+        if not step.passed:
+            return
+        self._moved_at = now
+        self._stall = step.seconds if is_stalled else 0.0  # if the next step is as long, the calls are just slow
+        if not is_stalled and step.seconds > 0:
+            self._steps.append(step)
+            self._rate = sum(each.passed for each in self._steps) / sum(each.seconds for each in self._steps)
+
+    def _stand_still(self, now: float) -> None:
+        self.is_limited = False
+        self._steps.clear()
+        self._stalled_at = now
+        self._first_late = math.inf
+
+
+class Overload:
+    """The queues of one actor. It exists from a timeout until `is_over`.
+
+    Attributes:
+        sample_at: When the owner should read the queues of `keys`. Infinity while it does.
+        report_at: When it may next report timeouts.
+        unreported: The timeouts that the cluster has not counted.
+    """
+
+    def __init__(self) -> None:
+        self.sample_at = -math.inf
+        self.report_at = -math.inf
+        self.unreported = 0
+        self._whole = Gauge()
+        self._keys: dict[str, Gauge] = {}
+        self._answered = 0  # by the whole actor
+        self._line = 0  # the keys in it
+        self._late_keys: set[str] = set()  # up to `MIN_KEYS`
+
+    @property
+    def keys(self) -> list[str]:
+        return list(self._keys)
+
+    def is_over(self, now: float) -> bool:
+        return now >= self._whole.ends_at and not self._keys
+
+    def limit_for(self, key: str, seconds: float) -> AskLimit | None:
+        """Return the limits of an ask that has so much time left."""
+        whole = self._whole.limit(seconds)
+        if not key:
+            return AskLimit(mailbox=whole) if whole else None
+        own = gauge.limit(seconds) if (gauge := self._keys.get(key)) is not None else 0
+        # A key counts once in the line, however many asks it has. The keys take turns, so each one gets its share of the rate.
+        share = max(1, round(whole / self._line)) if whole and self._line else 0
+        mailbox = min(own, share) or own or share
+        return AskLimit(mailbox, line=whole) if mailbox or whole else None
+
+    def timed_out(self, key: str, began_at: float, now: float) -> None:
+        self.unreported += 1
+        if len(self._late_keys) < MIN_KEYS:
+            self._late_keys.add(key)
+        self._whole.timed_out(began_at, now, may_limit=not key or len(self._late_keys) == MIN_KEYS)
+        if key and key not in self._keys and len(self._keys) < MAX_KEYS:
+            self._keys[key] = Gauge()
+        if key in self._keys:
+            self._keys[key].timed_out(began_at, now)
+
+    def refused(self, key: str, now: float) -> None:
+        """Keep the limit that has refused an ask. A hot key keeps only its own."""
+        own = self._keys.get(key)
+        gauge = own if own is not None and own.is_limited else self._whole
+        gauge.ends_at = now + HOLD
+
+    def sample(self, queues: Queues | None, now: float) -> None:
+        """Take the answer to a read. None: there is none, which ends all limits."""
+        self.sample_at = now + SAMPLE_TIME
+        queues = queues or Queues(Queue(), dict.fromkeys(self._keys, Queue()))
+        if now >= self._whole.ends_at:
+            self._whole = Gauge()
+        answered = queues.whole.passed - self._answered  # tells also move a key, but they must not count as its rate of asks
+        self._answered = queues.whole.passed
+        self._whole.sample(queues.whole, now, answered)
+        self._line = queues.line
+        if not queues.whole.waiting:
+            self._late_keys.clear()
+        for key, queue in queues.keys.items():
+            gauge = self._keys[key]
+            gauge.sample(queue, now, answered)
+            if now >= gauge.ends_at or (queue.waiting < 2 and not gauge.is_limited):  # it makes room for a hot key
+                del self._keys[key]
