@@ -16,6 +16,7 @@ from coterie.actors.maintenance.salvage.timers import OldTimers, message_of
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import NO_STATE, STATE_IS_LOST, KeyCommit, KeyCommits, Message, Waiting, size_of
 from coterie.actors.state.actors.key_rows import (
+    ASKED,
     AWAITED,
     COMMON,
     HEADS,
@@ -32,6 +33,7 @@ from coterie.actors.state.actors.key_rows import (
 from coterie.actors.state.actors.timers import Timer
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import number_key, text_key
+from coterie.proto.formats import FORMAT_12
 
 NO_SEQ: Final = 1 << 62  # less its position, it numbers a lost message
 
@@ -50,6 +52,7 @@ class OldKeys:
         self._name = name
         self._digest = text_key(name)
         self._revision = state.revision
+        self._counts_asks = state.format >= FORMAT_12
         self._receipts = state.actors.receipts
         self._asks = state.actors.asks
         self._keys = state.actors.keyed[name]
@@ -117,7 +120,7 @@ class OldKeys:
         """Copy a mailbox. Returns the timers whose lost message can't be put back."""
         without_message = {timer.seq: timer for timer in fired}
         holes = []
-        head.mail_bytes = 0
+        head.mail_bytes = asks = 0
         for position in range(head.handled + 1, head.received + 1):
             if (body := self._old.get(self._table(MAIL.letter) + mail_key(head.key, position))) is None:
                 holes.append(position)
@@ -125,6 +128,10 @@ class OldKeys:
                 waiting = MAIL.decode(body)
                 without_message.pop(waiting.message.seq, None)
                 self._put(head, position, waiting)
+                asks += waiting.message.asks
+        if asks < head.asks:  # the stand-in for a lost ask is none, so its key may join another line
+            head.asks = asks
+            self.grants_are_exact = False
         if len(holes) == len(without_message):
             for position, seq in zip(holes, sorted(without_message), strict=True):
                 self._put(head, position, Waiting(message_of(without_message[seq], head.since), b"", 0))
@@ -194,12 +201,13 @@ class OldKeys:
                 head.handled = int.from_bytes(row) - 1
                 head.since = MAIL.decode(body).message.time
             head.received = int.from_bytes(row)
+            head.asks += self._counts_asks and MAIL.decode(body).message.asks
         self._unnamed_mail -= head.waiting
         has_place = bool(head.place or head.retry_at) or head.key in self._keys.grants
         if has_place and not head.waiting:
             head.received = 1
         elif head.waiting and not has_place:
-            head.line = AWAITED if self._asks.is_awaited(Party(self._name, head.key)) else COMMON
+            head.line = AWAITED if self._asks.is_awaited(Party(self._name, head.key)) else ASKED if head.asks else COMMON
             head.place = self._rows.next_number()
         if head.waiting:  # only the head knew which workers had declined it
             self.grants_are_exact = False

@@ -16,10 +16,11 @@ from coterie.actors.maintenance.salvage.build import build
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.stopped import stopped_node
 from coterie.actors.maintenance.stores import read_entries
-from coterie.actors.state.actors.commands import NO_STATE, BeginFormat11, ChangeKey, Checkpoint, FireTimers, Output
+from coterie.actors.state.actors.commands import BEGIN_FORMAT, NO_STATE, BeginFormat11, ChangeKey, Checkpoint, FireTimers, Output
 from coterie.actors.state.actors.keys import DELETE_STEP
 from coterie.actors.state.commands import encode
 from coterie.actors.state.state import SharedState
+from coterie.proto.formats import FORMAT_12
 from coterie.proto.record_batch import KEY_HEADER
 from tests.support.cores.keys import Carts, timer
 from tests.support.cores.salvaging import History, damage, flipped, state_in
@@ -127,6 +128,23 @@ def test_each_damaged_row_costs_exactly_what_the_report_names(tmp_path: Path, se
         else:
             assert named == differing and len(named) <= (key[0] in b"IKN"), key
         change(path, "buffer", "rows 0", key, value)
+
+
+@pytest.mark.parametrize(("letter", "asks"), [(b"H", 2), (b"K", 1)])
+def test_a_salvaged_key_counts_the_asks_that_it_still_has(tmp_path: Path, letter: bytes, asks: int) -> None:
+    class Asked(Shop):
+        def before_commit(self) -> None:
+            super().before_commit()
+            self.do(BEGIN_FORMAT[FORMAT_12]())
+            for data in (b"first-ask", b"second-ask"):
+                self.carts.send("inquirer", data=data, ticket=data)
+
+    path = Asked().store(tmp_path / "n1")
+    lost = next(key for key, value in rows_of_keys(path).items() if key[:1] == letter and (b"inquirer" in value or b"first-ask" in value))
+    change(path, "buffer", "rows 0", lost, None)
+    with state_in(salvaged(path)[0]) as state:
+        head = state.actors.keyed["cart"].rows.head("inquirer")
+        assert (head.waiting, head.asks) == (2, asks)
 
 
 def test_many_damaged_rows_lose_no_state_or_timer_silently(tmp_path: Path) -> None:
