@@ -243,6 +243,7 @@ CACHE: Final = {
 }
 KEYS = {
     "grants": ("grants", "grants recalled", "grants ended by an operator", "suspects run"),
+    "lines": ("keys that pass the other kind", "asks that outlast their format"),
     "steps": tuple(f"steps that end with {ending}" for ending in ("nothing", "done", "delete", "retry", "decline", "park")),
     "calls": ("messages handled", "calls failed", "keys deleted", "tells delivered", "dead letters", "messages that all have declined"),
     "timers": (

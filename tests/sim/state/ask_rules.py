@@ -33,6 +33,7 @@ from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import text_key
 from coterie.proto.command import decode_command
 from coterie.proto.raft_messages import COMMAND, LogEntry
+from tests.sim.state.key_lines import LineChecks
 from tests.sim.state.key_rules import KEYED, Place, mailbox_of
 from tests.sim.state.node import records_of
 from tests.sim.state.truth import Truth
@@ -92,6 +93,7 @@ class AskTruth(Truth):
         self._sent: set[int] = set()  # by a stored ask that has closed no circle
         self._arrived: set[int] = set()
         self._handled: set[int] = set()
+        self._lines = LineChecks(world.kernel, KEYED)
         self._effects: dict[int, int] = {}  # {value: its stored call}
         self._deadlocks: set[tuple[Place, int]] = set()  # by caller and value
         self._current: dict[tuple[Party, bytes], bytes] = {}  # the first digest of each current ask, by caller and id
@@ -128,6 +130,7 @@ class AskTruth(Truth):
                 self._end_starts(place, turn.token if turn else 0)
                 self._take_arrivals(place)
         self._current = {(party, ask): digest for (party, ask), digest in self._current.items() if ask in self._waits[party]}
+        self._lines.applied(self.state)
         if actors.asks.open and self.commands % SNAPSHOT_EVERY == 0:  # the nodes, which rarely load one, must end with the same state
             seen["snapshots with open asks"] += 1
             self.state = SharedState.restored(self.state.snapshot())

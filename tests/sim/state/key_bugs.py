@@ -48,12 +48,24 @@ def stale_instance_is_reused() -> Patch:
     return Activation, "has_state", lambda self, version: self._instance is not None
 
 
+def asks_always_go_first() -> Patch:
+    """Ticks and tells wait for as long as any key has an ask."""
+    return Grants, "_alternate", lambda self, asked, other: asked or other
+
+
+def asked_key_stays_in_its_line() -> Patch:
+    """A key waits among ticks and tells although an ask has arrived."""
+    return Grants, "note_ask", lambda self, head: None
+
+
 # {bug: (the rule that it breaks, faults with which a run finds it soon)}
 BROKEN: dict[Callable[[], Patch], tuple[str, tuple[str, ...]]] = {
     cancelled_timer_is_delivered: ("cancelled", ("pause_process",)),
     turn_forgets_what_it_has_cancelled: ("cancelled", ("pause_process",)),
     ticks_pile_up: ("tick", ("pause_process",)),
     ended_grant_stays_with_its_worker: ("holders", ("kill",)),
+    asks_always_go_first: ("starved", ("pause_process",)),
+    asked_key_stays_in_its_line: ("lines", ("pause_process",)),
     stale_instance_is_reused: ("stale", ("delete_key", "pause_process")),
 }
 KEY_BUGS = {bug.__name__: bug for bug in BROKEN}

@@ -20,6 +20,7 @@ from coterie.proto.command import STATE_TOPIC, decode_command
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import KEY_HEADER, decode_timed
 from tests.sim.state.actor_rules import RULES
+from tests.sim.state.key_lines import LineChecks
 from tests.sim.state.node import records_of
 from tests.sim.state.truth import Truth
 
@@ -107,6 +108,7 @@ class KeyTruth(Truth):
         self.calls: dict[tuple[str, str, int, int], Decision] = {}
         self.keys: defaultdict[Place, Key] = defaultdict(Key)
         self._grants: dict[tuple[str, int], Granted] = {}  # the current ones, by lock and number
+        self._lines = LineChecks(world.kernel, KEYED)
         self._revoked: set[tuple[str, int]] = set()
         self._deaths = Counter[str]()  # by key, the attempts at its first message that were announced
         self._senders: dict[int, Place] = {}  # of the committed tells
@@ -149,6 +151,7 @@ class KeyTruth(Truth):
             self._kernel.require(list(key.mailbox) == waiting, f"order: the mailbox of {place} has changed to {waiting}")
             self._compare(place)
         self._follow_grants(encoded.op)
+        self._lines.applied(self.state)
 
     def _compare(self, place: Place) -> None:
         actors = self.state.actors

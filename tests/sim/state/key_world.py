@@ -7,8 +7,9 @@ Calls decide at random: they fail, tell each other, delete their key, and set, r
 the class decline messages and states, and an operator deletes keys.
 
 After each command, `key_rules` compares all states and timers with a model. Each message takes effect once and in order, and no key has
-two holders. A timer arrives once, or never after it was replaced or cancelled, and at most one tick waits. At the end, all mail is
-handled and all replicas agree. `key_bugs.py` has the deliberate bugs.
+two holders. Keys with and without asks take turns, also after an upgrade from format 11. A timer arrives once, or never after it was
+replaced or cancelled, and at most one tick waits. At the end, all mail is handled and all replicas agree. `key_bugs.py` has the
+deliberate bugs.
 
 Stand-ins replace `ClassHost` and all threads, and seeds shrink some limits. Seven of eight seeds have only one node.
 """
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import ExitStack
+from functools import partial
 from unittest import mock
 
 from coterie.actors.service.actors.definition import ActorClass
@@ -24,11 +26,14 @@ from coterie.actors.service.actors.running import key_runner
 from coterie.actors.service.actors.turns import key_worker, named_turn
 from coterie.actors.state.actors import keys, upkeep
 from coterie.actors.state.actors.commands import ChangeKey
+from coterie.proto.formats import FORMAT_11
 from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS, ActorFaults, ActorWorld
 from tests.sim.state.key_hosts import KeyProcess, NamedActor, NewActor, OldActor
 from tests.sim.state.key_rules import KEYED, NAMED, KeyTruth, Place
 from tests.sim.state.node import StateNode
 from tests.sim.state.world import FAULT_SECONDS
+
+BURSTS = 4
 
 # A run draws some of these, so that a few keys reach what usually takes thousands, or longer than a lease lasts here.
 SMALL_LIMITS = (
@@ -92,6 +97,19 @@ class KeyWorld(ActorWorld):
         if self._rolls_back:
             self.kernel.after(FAULT_SECONDS / 2, self._roll_back)
 
+    def crowd(self) -> None:
+        """Send bursts to more keys than have a slot. Format 11 ends with the second one."""
+        self.places += [(KEYED, key) for key in "abcdefgh"]
+        self.older = {"old": FORMAT_11}
+        for number in range(1, BURSTS + 1):
+            self.kernel.after(FAULT_SECONDS * number / (BURSTS + 1), partial(self._burst, ends_format_11=number == 2))
+
+    def _burst(self, ends_format_11: bool) -> None:
+        if processes := self.processes():
+            self._send(self.kernel.random.choice(processes), len(self.places))
+        if ends_format_11:
+            self.older = {}
+
     def _roll_back(self) -> None:
         """Replace all processes with old ones, so that none can read some states."""
         self.upgraded = 0.0
@@ -111,8 +129,11 @@ class KeyWorld(ActorWorld):
         kernel.after(kernel.between(0.0, 1.0), self._client)
         if not (processes := self.processes()):
             return
-        process = kernel.random.choice(processes)
-        for _ in range(kernel.random.choice((1, 1, 4))):
+        self._send(kernel.random.choice(processes), kernel.random.choice((1, 1, 4)))
+
+    def _send(self, process: KeyProcess, count: int) -> None:
+        kernel = self.kernel
+        for _ in range(count):
             value = self.number()
             place = self.sent[value] = self.target()
             is_new = bool(place[1]) and kernel.chance(0.7 if self._rolls_back else 0.2)  # the old version doesn't know text
@@ -126,5 +147,7 @@ class KeyWorld(ActorWorld):
 def run(seed: int, nodes: int = 0, faults: Collection[str] = ()) -> KeyWorld:
     """Run one seed; raises InvariantViolated if a guarantee is violated."""
     world = KeyWorld(seed, nodes or size_of(seed), faults)
+    if seed % 6 == 5:
+        world.crowd()
     world.run()
     return world
