@@ -419,6 +419,13 @@ ACTOR_BEHIND: Final = Kind(
     "A message has waited long, although its actor works.",
     "Make the actor faster, start more processes, or send less.",
 )
+ACTOR_OVERLOADED: Final = Kind(
+    "actor_overloaded",
+    WORK,
+    WARNING,
+    "An actor keeps getting more asks than it answers.",
+    "See [An actor is overloaded](../operate/runbooks.md#an-actor-is-overloaded).",
+)
 ACTOR_LATE: Final = Kind("actor_late", WORK, WARNING, "An actor's timers are late.", "Check the leader's load, clock and disk.")
 ACTOR_LETTERS: Final = Kind(
     "actor_letters", WORK, WARNING, "An actor has dead letters.", "See `coterie actors letters`, then requeue or dismiss them."

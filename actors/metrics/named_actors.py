@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import Final
 
@@ -12,6 +12,7 @@ from prometheus_client.registry import Collector
 from coterie.actors.messages import ActorStatus
 from coterie.actors.metrics.views import counter_family, gauge_family
 from coterie.actors.state.actors.calls import BOUNDS, OUTCOMES, Tally
+from coterie.actors.state.actors.commands import ActorRecord
 
 PREFIX: Final = "coterie_named_actor_"  # `coterie_actor_` is about the node's own components
 
@@ -22,8 +23,10 @@ class NamedActorMetrics(Collector):
     def __init__(self) -> None:
         self._actors: tuple[ActorStatus, ...] = ()
         self._calls: Mapping[str, Mapping[str, Tally]] = {}  # by actor and method
+        self._records: Sequence[ActorRecord] = ()
 
-    def show(self, actors: tuple[ActorStatus, ...], calls: Mapping[str, Mapping[str, Tally]]) -> None:
+    def show(self, actors: tuple[ActorStatus, ...], calls: Mapping[str, Mapping[str, Tally]], records: Sequence[ActorRecord]) -> None:
+        self._records = records
         self._calls = calls
         self._actors = actors
 
@@ -60,6 +63,20 @@ class NamedActorMetrics(Collector):
         problems = {(actor.name, problem): 1 for actor in actors for problem in actor.problems}
         yield gauge_family(PREFIX + "problem", "1 while the status has this warning", ["name", "problem"], problems)
         yield from _of_calls({(name, method): tally for name, tallies in self._calls.items() for method, tally in tallies.items()})
+        yield from _of_asks(self._records)
+
+
+def _of_asks(records: Sequence[ActorRecord]) -> Iterable[Metric]:
+    accepted = {each.name: each.asks_accepted for each in records}
+    yield counter_family(PREFIX + "asks_accepted", "Asks that have entered a mailbox", ["name"], accepted)
+    refused = {
+        (each.name, queue): count
+        for each in records
+        for queue, count in (("mailbox", each.asks_refused), ("line", each.asks_refused_in_line))
+    }
+    yield counter_family(PREFIX + "asks_refused", "Asks refused because they would not be answered in time", ["name", "queue"], refused)
+    timed_out = {each.name: each.asks_timed_out for each in records}
+    yield counter_family(PREFIX + "asks_timed_out", "Accepted asks whose caller got no answer in time", ["name"], timed_out)
 
 
 def _of_calls(tallies: Mapping[tuple[str, str], Tally]) -> Iterable[Metric]:

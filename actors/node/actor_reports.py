@@ -52,7 +52,8 @@ class ActorReporter:
             refuses = self._observed.raft.refuses if self._observed.topology.leads else components.fitness.signs.low_disk
             hosts = Hosts(self._observed.topology.unfit, bool(refuses), self._observed.topology.lacking(FORMAT_10))
             report = self._monitor.report(actors, backlog, time.monotonic(), time.time(), hosts)
-            components.metrics.named_actors.show(report.actors or (), {actor.name: actor.calls for actor in actors})
+            records = [actor.record for actor in actors if actor.record is not None]
+            components.metrics.named_actors.show(report.actors or (), {actor.name: actor.calls for actor in actors}, records)
             reply.set(report)
 
         after(components.replication.state.ask(GetActors(), block=False), ask_ends)

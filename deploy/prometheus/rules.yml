@@ -620,9 +620,28 @@ groups:
           description: "More than half of them have raised in the last two minutes. `coterie actors` has the last error."
           runbook: docs/reference/monitoring.md#coterienamedactorcallsfail
 
+      # `for` is longer than the range, so a single burst wakes nobody.
+      - alert: CoterieNamedActorAsksUnanswered
+        expr: >-
+          group by (job, name) ((
+          (sum without (queue) (rate(coterie_named_actor_asks_refused_total[1m]))
+          + rate(coterie_named_actor_asks_timed_out_total[1m]) > 0.1)
+          > (sum without (queue) (rate(coterie_named_actor_asks_refused_total[1m]))
+          + rate(coterie_named_actor_asks_accepted_total[1m])) / 20
+          or on (job, instance, name) coterie_named_actor_problem{problem="overloaded"})
+          unless on (job, instance, name) coterie_named_actor_problem{problem="paused"}
+          and on (job, instance) go_cluster_is_leader == 1)
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Asks to the actor {{ $labels.name }} are refused or time out"
+          description: "For two minutes, it has been overloaded, or over 5 % of its asks have had no answer. See `coterie status`."
+          runbook: docs/reference/monitoring.md#coterienamedactorasksunanswered
+
       - alert: CoterieNamedActorProblem
         expr: >-
-          group by (job, name, problem) (coterie_named_actor_problem{problem!~"behind|late"}
+          group by (job, name, problem) (coterie_named_actor_problem{problem!~"behind|late|overloaded"}
           and on (job, instance) go_cluster_is_leader == 1)
         for: 2m
         labels:

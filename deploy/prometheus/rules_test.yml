@@ -1545,6 +1545,82 @@ tests:
           - labels: '{alertname="CoterieNamedActorFallsBehind", name="device"}'
             value: 1
 
+  - name: refusals and timeouts for five minutes fire one alert, unlike a burst, a few timeouts or a pause
+    interval: 15s
+    input_series:
+      - series: 'go_cluster_is_leader{job="orders", instance="n1:17946"}'
+        values: "1x39"
+      - series: 'coterie_named_actor_asks_accepted_total{job="orders", instance="n1:17946", name="refuses"}'
+        values: "0+1500x39"
+      - series: 'coterie_named_actor_asks_refused_total{job="orders", instance="n1:17946", name="refuses", queue="line"}'
+        values: "0+900x20 18000x18"
+      - series: 'coterie_named_actor_asks_timed_out_total{job="orders", instance="n1:17946", name="refuses"}'
+        values: "0x39"
+      - series: 'coterie_named_actor_asks_accepted_total{job="orders", instance="n1:17946", name="late"}'
+        values: "0+1500x39"
+      - series: 'coterie_named_actor_asks_refused_total{job="orders", instance="n1:17946", name="late", queue="line"}'
+        values: "0x39"
+      - series: 'coterie_named_actor_asks_timed_out_total{job="orders", instance="n1:17946", name="late"}'
+        values: "0+900x20 18000x18"
+      - series: 'coterie_named_actor_asks_accepted_total{job="orders", instance="n1:17946", name="piles"}'
+        values: "0+1500x39"
+      - series: 'coterie_named_actor_asks_refused_total{job="orders", instance="n1:17946", name="piles", queue="line"}'
+        values: "0x39"
+      - series: 'coterie_named_actor_asks_timed_out_total{job="orders", instance="n1:17946", name="piles"}'
+        values: "0x39"
+      - series: 'coterie_named_actor_problem{job="orders", instance="n1:17946", name="piles", problem="overloaded"}'
+        values: "1x39"
+      - series: 'coterie_named_actor_asks_accepted_total{job="orders", instance="n1:17946", name="burst"}'
+        values: "0+1500x39"
+      - series: 'coterie_named_actor_asks_refused_total{job="orders", instance="n1:17946", name="burst", queue="line"}'
+        values: "0x7 9000x31"
+      - series: 'coterie_named_actor_asks_timed_out_total{job="orders", instance="n1:17946", name="burst"}'
+        values: "0x7 9000x31"
+      - series: 'coterie_named_actor_asks_accepted_total{job="orders", instance="n1:17946", name="few"}'
+        values: "0+1500x39"
+      - series: 'coterie_named_actor_asks_refused_total{job="orders", instance="n1:17946", name="few", queue="line"}'
+        values: "0x39"
+      - series: 'coterie_named_actor_asks_timed_out_total{job="orders", instance="n1:17946", name="few"}'
+        values: "0+30x39"
+      - series: 'coterie_named_actor_asks_accepted_total{job="orders", instance="n1:17946", name="paused"}'
+        values: "0+1500x39"
+      - series: 'coterie_named_actor_asks_refused_total{job="orders", instance="n1:17946", name="paused", queue="line"}'
+        values: "0x39"
+      - series: 'coterie_named_actor_asks_timed_out_total{job="orders", instance="n1:17946", name="paused"}'
+        values: "0+1500x39"
+      - series: 'coterie_named_actor_problem{job="orders", instance="n1:17946", name="paused", problem="paused"}'
+        values: "1x39"
+    promql_expr_test:
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing", name!=""})
+        eval_time: 3m
+        exp_samples:
+          - labels: '{alertname="CoterieNamedActorAsksUnanswered", name="refuses"}'
+            value: 1
+          - labels: '{alertname="CoterieNamedActorAsksUnanswered", name="late"}'
+            value: 1
+          - labels: '{alertname="CoterieNamedActorAsksUnanswered", name="piles"}'
+            value: 1
+          - labels: '{alertname="CoterieNamedActorProblem", name="paused"}'
+            value: 1
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing", name!=""})
+        eval_time: 4m30s
+        exp_samples:
+          - labels: '{alertname="CoterieNamedActorAsksUnanswered", name="refuses"}'
+            value: 1
+          - labels: '{alertname="CoterieNamedActorAsksUnanswered", name="late"}'
+            value: 1
+          - labels: '{alertname="CoterieNamedActorAsksUnanswered", name="piles"}'
+            value: 1
+          - labels: '{alertname="CoterieNamedActorProblem", name="paused"}'
+            value: 1
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing", name!=""})
+        eval_time: 7m
+        exp_samples:
+          - labels: '{alertname="CoterieNamedActorAsksUnanswered", name="piles"}'
+            value: 1
+          - labels: '{alertname="CoterieNamedActorProblem", name="paused"}'
+            value: 1
+
   - name: one of several methods raises from the fifth minute to the seventh
     interval: 15s
     input_series:

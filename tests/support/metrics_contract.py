@@ -16,6 +16,7 @@ from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.actors.calls import Tally
+from coterie.actors.state.actors.commands import ActorRecord
 from coterie.actors.state.tasks.reports import TaskReport
 
 TOPIC = ("topic",)
@@ -134,6 +135,9 @@ OURS: dict[str, Shape] = {
     "coterie_named_actor_state_bytes": ("gauge", ("name",)),
     "coterie_named_actor_last_error_timestamp_seconds": ("gauge", ("name",)),
     "coterie_named_actor_missed_records_total": ("counter", ("name",)),
+    "coterie_named_actor_asks_accepted_total": ("counter", ("name",)),
+    "coterie_named_actor_asks_refused_total": ("counter", ("name", "queue")),
+    "coterie_named_actor_asks_timed_out_total": ("counter", ("name",)),
     "coterie_named_actor_oldest_wait_seconds": ("gauge", ("name",)),
     "coterie_named_actor_timers": ("gauge", ("name",)),
     "coterie_named_actor_timer_delay_seconds": ("gauge", ("name",)),
@@ -242,6 +246,7 @@ def full() -> Metrics:
     metrics.named_actors.show(
         (ActorStatus("billing", host="n1", condition="hung", waiting=1, last_error_at=1.0, problems=("hung",), keys=1),),
         {"billing": {"charge": Tally([1, 0, 0, 0], [1] + [0] * 9)}},
+        [ActorRecord("billing", 1)],
     )
     metrics.jobs.show((JobStatus("report"),))
     metrics.inboxes.sample([("events", FakeActor())])

@@ -16,6 +16,7 @@ import attrs
 from coterie.actors.buffer.patterns import PatternIndex
 from coterie.actors.messages import ActorStatus
 from coterie.actors.runtime.durations import brief_duration
+from coterie.actors.state.actors.ask_rates import INTERVAL, AskRates, Sample, why_overloaded
 from coterie.actors.state.actors.asks import Waiters
 from coterie.actors.state.actors.calls import FAILED, FAILED_AGAIN, Tally
 from coterie.actors.state.actors.commands import KEYS, LARGE_STATE, MAX_DATA, UNTIL_RETRY, ActorRecord, SendMail, lost_to_damage
@@ -73,6 +74,7 @@ class KeyFacts(NamedTuple):
     large: int = 0  # states
     at_limit: int = 0  # workers in which as many calls wait as may
     needs_retry: bool = False  # the key with `error` waits for an operator
+    asks_in_line: int = 0  # keys
 
 
 class AskFacts(NamedTuple):
@@ -216,6 +218,7 @@ def _key_facts(keys: Keys, asking: Container[str]) -> KeyFacts:
         large=rows.counters.large,
         at_limit=sum(worker.only_awaited for worker in keys.grants.workers.values()),
         needs_retry=stuck is not None and needs_retry(stuck),
+        asks_in_line=rows.asks_in_line(""),
     )
 
 
@@ -263,15 +266,18 @@ class ActorMonitor:
     def __init__(self) -> None:
         self._since: dict[tuple[object, ...], float] = {}  # when we first saw each situation that still lasts
         self._before: dict[tuple[object, ...], float] = {}  # the same, as of the previous report
+        self._rates: dict[str, AskRates] = {}  # by actor
 
     def forget(self) -> None:
         """Don't count the time so far against any actor."""
         self._since = {}
+        self._rates = {}
 
     def report(self, actors: Sequence[ActorFacts], backlog: Backlog, now: float, wall: float, hosts: Hosts = HEALTHY) -> ActorReport:
         """Return the report. `now` is monotonic, and `wall` is in Unix seconds."""
         self._before = self._since
         self._since = {}
+        self._rates = {facts.name: self._rates.get(facts.name) or AskRates() for facts in actors}
         rows = []
         warnings: list[StatusWarning] = []
         for facts in actors:
@@ -291,6 +297,7 @@ class ActorMonitor:
                 problems["asking"] = warning_kinds.ACTOR_ASKING(_why_at_limit(facts.keys, facts.asks))
             if record.paused_at:
                 problems = {"paused": warning_kinds.ACTOR_PAUSED(_why_paused(record, wall)), **problems}
+            problems |= _by_problem(self._overload(facts, record, row, now))
             # After an outage, timers are late for a moment.
             is_late = (
                 row.timer_delay > ON_TIME and self._lasted(now, "late", row.name) >= STALLED_AFTER and row.timer_delay >= STALLED_AFTER
@@ -311,6 +318,14 @@ class ActorMonitor:
         """Note a situation. Returns the seconds for which all reports have had it."""
         self._since[situation] = self._before.get(situation, now)
         return now - self._since[situation]
+
+    def _overload(self, facts: ActorFacts, record: ActorRecord, row: ActorStatus, now: float) -> Iterator[StatusWarning]:
+        keys = facts.keys or KeyFacts()
+        is_held_up = bool(keys.stuck) or (row.oldest_ask or 0.0) >= INTERVAL
+        rates = self._rates[facts.name]
+        rates.add(Sample(now, record, keys.asks_in_line, frozenset(keys.grants), is_held_up))
+        if (overload := rates.overload) is not None:
+            yield warning_kinds.ACTOR_OVERLOADED(why_overloaded(overload, facts.keys is not None, facts.asks.busiest))
 
     def _of_named(
         self, row: ActorStatus, facts: ActorFacts, record: ActorRecord, backlog: Backlog, now: float, wall: float, hosts: Hosts

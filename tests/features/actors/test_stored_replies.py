@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from coterie import AlreadyApplied, ClusterActor
-from coterie.testing import LocalCluster
+from coterie import AlreadyApplied, Cluster, ClusterActor, Config
 from tests.support.waiting import eventually
 
+ANY = "127.0.0.1:0"
 OVER_BUDGET = 275  # replies
 
 
@@ -24,7 +24,7 @@ class Till(ClusterActor[int]):
 
 @pytest.mark.long
 def test_only_replies_with_an_id_evict_a_receipt_and_the_status_warns(tmp_path: Path) -> None:
-    with LocalCluster(1, data_dir=tmp_path) as cluster:
+    with Cluster(Config(node_id="n1", bootstrap=True, data_dir=tmp_path, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY)) as cluster:
         cluster.register(Till, name="till")
         till = cluster.actor_named("till", Till).using(timeout=3600)
         payment = till.using(message_id="order-1")

@@ -497,6 +497,29 @@ def test_alerts_for_keys_that_fail_or_hang(watched: Watched) -> Iterator[None]:
     watched.prometheus.wait_quiet("service", "CoterieNamedActorProblem")
 
 
+@fires("service", "CoterieNamedActorAsksUnanswered")
+def test_alert_for_an_overloaded_actor(watched: Watched) -> Iterator[None]:
+    calm = threading.Event()
+
+    class Price(ClusterActor[None]):
+        def quote(self) -> None:
+            calm.wait(0.1)
+
+    def keep_asking() -> None:
+        while not calm.wait(0.03):
+            watched.worker.actor_named("price", Price).using(timeout=2).submit(Price.quote)
+
+    watched.worker.register(Price, name="price")
+    customers = threading.Thread(target=keep_asking)
+    customers.start()
+    try:
+        yield
+    finally:
+        calm.set()
+        customers.join()
+    watched.prometheus.wait_quiet("service", "CoterieNamedActorAsksUnanswered")
+
+
 @fires("service", "CoterieTaskQueueNearlyFull", "CoterieTasksFailed", "CoterieTasksDropped")
 def test_alerts_for_too_many_tasks(watched: Watched) -> Iterator[None]:
     @watched.worker.task
