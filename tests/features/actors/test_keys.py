@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import json
 import queue
 import threading
 import tracemalloc
@@ -109,6 +110,35 @@ def test_a_slow_key_and_a_failing_one_hold_up_no_other(cluster, run):
     assert not waiting.done
     gate.set()
     waiting.get()
+
+
+def test_an_ask_passes_the_keys_whose_timers_are_due(cluster, run, tmp_path):
+    billed = []
+
+    class Subscription(ClusterActor[int]):
+        def bill(self) -> None:
+            billed.append(self.key)
+
+        def bills_so_far(self) -> int:
+            return len(billed)
+
+    def waiting():
+        return next(actor.waiting for actor in cluster.status().actors if actor.name == "subscriptions")
+
+    idle = cluster.actor_named("subscriptions", Subscription, key="idle")
+    host = run(Subscription, "subscriptions", each="key")
+    assert idle.ask(Subscription.bills_so_far) == 0
+    host.stop()
+    bill = {"name": "bill", "due": 1.0, "every": None, "method": "bill", "arguments": []}
+    export = tmp_path / "export"
+    export.write_text("".join(json.dumps({"key": str(key), "timers": [bill]}) + "\n" for key in range(50)))
+    cluster.actor_operator("subscriptions").import_keys(export)
+    eventually(lambda: waiting() == 50)
+    answer = idle.submit(Subscription.bills_so_far)
+    eventually(lambda: waiting() == 51)
+    run(Subscription, "subscriptions", each="key", concurrency=1)
+    assert answer.get() == 0
+    eventually(lambda: len(billed) == 50)
 
 
 def test_a_dead_letter_names_its_key_and_returns_there(cluster, run):
