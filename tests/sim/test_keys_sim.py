@@ -36,3 +36,7 @@ def test_a_seed_always_gives_the_same_run():
 
 def test_a_grant_that_arrives_behind_a_suspect_runs_once():
     assert any(run(seed, 1, ("kill", "pause_process")).kernel.seen["suspects run"] > 1 for seed in range(5, 300, 6))
+
+
+def test_asks_that_a_limit_refuses_have_no_effect():
+    assert any(run(seed).kernel.seen["asks shed"] for seed in range(100))

@@ -5,6 +5,7 @@ Stand-ins replace `ClassHost`, the engine's thread, and the threads of keys. A p
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
@@ -20,7 +21,7 @@ from coterie.actors.service.actors.running.key_runner import KeyRunner
 from coterie.actors.service.actors.turns.suspects import at_once
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.shared.lock_requests import LockItem
-from coterie.actors.state.actors.commands import KEYS, RegisterActor
+from coterie.actors.state.actors.commands import KEYS, AskLimit, RegisterActor
 from coterie.actors.state.messages import outcomes_of
 from coterie.actors.state.positions import PREFIX
 from tests.sim.state.actor_hosts import PAUSE, Host, PlannedError
@@ -244,6 +245,14 @@ class _Lock:
         return getattr(self._item, name)
 
 
+class _HastyMailer(Mailer):
+    """Also gives some asks the lowest limits, since few runs last long enough for them."""
+
+    def _limits(self, actor: str, calls: dict[Call, float], now: float) -> dict[int, AskLimit] | None:
+        hasty = [place for place, (call, before) in enumerate(calls.items()) if before == math.inf and call.mail.ticket[0] < 32]
+        return super()._limits(actor, calls, now) or dict.fromkeys(hasty, AskLimit(1, 1)) or None
+
+
 class KeyProcess(Process):
     """A process that has the class with keys, and perhaps the named actor.
 
@@ -258,7 +267,7 @@ class KeyProcess(Process):
         self.unanswered = 0
         self._calling = Thread(self, lambda: None, self._flush)
         self.threads.append(self._calling)
-        self._mailer = Mailer(HolderPorts(clock.now, self.ask, self._calling.when_done))
+        self._mailer = _HastyMailer(HolderPorts(clock.now, self.ask, self._calling.when_done))
         self._mailer.expected += KEYED, NAMED
         self.hosts: dict[str, Any] = {}
         self._add_hosts()
@@ -283,6 +292,7 @@ class KeyProcess(Process):
     def call(self, place: Place, message: int | str, asks: bool) -> None:
         def answered(answer: LightFuture) -> None:
             self.unanswered -= 1
+            self.kernel.seen["asks shed"] += getattr(answer.error, "reason", "") == "too_slow"
             self.world.truth.answered(self.id, place, int(message), asks, answer)
 
         reply = LightFuture()
