@@ -73,6 +73,7 @@ nav:
   - Operate:
       - One host: operate/one-host.md
       - Three hosts: operate/deployment.md
+      - Sizing: operate/sizing.md
       - Runbooks: operate/runbooks.md
       - Backups in containers: operate/container-backups.md
       - Versions and upgrades: operate/upgrades.md

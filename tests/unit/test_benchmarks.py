@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import subprocess
@@ -13,8 +14,10 @@ import pytest
 
 from benchmarks import __main__ as bench
 from benchmarks import common, trials
+from benchmarks.open_loop import OpenLoop, Outcome, check_effects
 from benchmarks.rows import Row, number, ratio
 from benchmarks.summary import summarize
+from coterie import DeadlineExceeded, Indeterminate, Overloaded
 
 pytestmark = pytest.mark.ci
 
@@ -66,6 +69,9 @@ def test_benchmark_measures_the_requested_levels(command: tuple[str, ...]) -> No
         "actors",
         "keys",
         "many-keys",
+        "churn",
+        "overload",
+        "sizing",
     ],
 )
 def test_each_trial_reports_its_rows(name: str, tmp_path: Path) -> None:
@@ -214,3 +220,39 @@ def test_driver_keeps_the_requested_number_of_requests_open() -> None:
     assert most == 7
     assert not open_now
     assert figures["rate"] > 0
+
+
+@pytest.mark.parametrize(
+    ("same_number", "outcomes"),
+    [(False, {0: Outcome.UNKNOWN, 1: Outcome.ACCEPTED, 2: Outcome.REFUSED}), (True, {0: Outcome.ACCEPTED})],
+)
+def test_open_loop_tries_three_times_and_notes_each_outcome(same_number: bool, outcomes: dict[int, Outcome]) -> None:
+    errors = [Indeterminate("the leader has changed"), DeadlineExceeded("no answer"), Overloaded("full")]
+
+    async def call(number: int) -> None:
+        raise errors.pop(0)
+
+    async def offer_one() -> None:
+        await loop.offer(seconds=0.2, rate=1e-6)
+        await loop.finish()
+
+    loop = OpenLoop(call, same_number)
+    asyncio.run(offer_one())
+    assert loop.outcomes == outcomes
+
+
+@pytest.mark.parametrize(
+    ("effects", "text"),
+    [
+        ([1, 2], "1 refused asks had 1 effects"),
+        ([], "1 accepted asks had 0 effects"),
+        ([1, 1], "1 accepted asks had 2 effects"),
+        ([1, 3, 3], "1 unknown asks had 2 effects"),
+    ],
+)
+def test_wrong_effects_fail_the_trial(effects: list[int], text: str) -> None:
+    outcomes = {1: Outcome.ACCEPTED, 2: Outcome.REFUSED, 3: Outcome.UNKNOWN}
+    check_effects(outcomes, [1])
+    check_effects(outcomes, [1, 3])
+    with pytest.raises(RuntimeError, match=f"^{text}$"):
+        check_effects(outcomes, effects)
