@@ -334,7 +334,7 @@ class ActorTable(dict[str, ActorRecord]):
         actor.asks_timed_out += command.timed_out
         declined = []
         reused = {}
-        limited = {}
+        limited: dict[int, str] = {}
         limits = command.ask_limits or {}
         for place, mail in enumerate(command.mail):
             if self.receipts.knows(mail.ticket):
@@ -641,6 +641,9 @@ class ActorTable(dict[str, ActorRecord]):
         owner = owner_of(*party) if party.key and effects.replies and self.clock.format >= FORMAT_11 else None
         for waiting in handled:
             self._answer(actor, waiting, effects.replies.get(waiting.message.seq), letters, owner)
+        if actor.asks_waiting:  # `coterie recover` replaces a lost ask by a message that is none
+            left = len(self.keyed[actor.name].rows.mail) if party.key else actor.received - actor.handled
+            actor.asks_waiting = min(actor.asks_waiting, left)
 
     def _answer(self, actor: ActorRecord, waiting: Waiting, reply: Output | None, letters: str, owner: str | None) -> None:
         """Settle a message that an actor has handled."""

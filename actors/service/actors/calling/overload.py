@@ -1,4 +1,4 @@
-"""Decides when the asks of one process to one actor get limits, and which. Pure code.
+"""Decides the limits for the asks of one process to one actor. Pure code.
 
 Asks wait in the mailbox of a named actor or a key, and in the line of keys. After a timeout, the sender measures how fast these queues
 move. If asks keep timing out in a queue that moves, each further one may only join it if it would pass in half of its time.
