@@ -1,6 +1,6 @@
-"""Notices that an actor gets more asks than it answers, and words the warning. Pure code.
+"""Notices that an actor gets more asks than it answers, and words the warning.
 
-It compares totals, so it names no key, and it also sees the asks of senders that set no limits.
+Pure code. It compares totals, so it names no key, and it also sees the asks of senders that set no limits.
 """
 
 from __future__ import annotations
@@ -96,9 +96,10 @@ def why_overloaded(rates: Rates, has_keys: bool, callee: str) -> str:
         )
     if callee:
         remedy = f"its calls wait for the actor {callee!r}, so check that one first; otherwise, {remedy}"
-    figures = f"it gets {_rate(rates.offered)} asks a second, and answers {_rate(rates.answered)}"
-    losses = f"{_rate(rates.refused)} a second are refused, {_rate(rates.timed_out)} time out, and {rates.waiting:,} wait"
-    return f"is overloaded: {figures}; {losses}; {remedy}"
+    parts = [f"it gets {_rate(rates.offered)} asks a second, and answers {_rate(rates.answered)}", f"{rates.waiting:,} wait"]
+    if rates.refused or rates.timed_out:  # senders of 0.8.0 report no timeouts, so a 0 would mislead
+        parts.append(f"{_rate(rates.refused)} a second are refused, and {_rate(rates.timed_out)} time out")
+    return f"is overloaded: {'; '.join(parts)}; {remedy}"
 
 
 def _rate(value: float) -> str:

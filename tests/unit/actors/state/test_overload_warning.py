@@ -45,8 +45,8 @@ def test_it_begins_within_20_seconds_has_the_rates_and_ends_by_itself() -> None:
     watched = Watched(BUSY)
     assert watched.run(30, 80, 80) == []
     assert watched.run(20, 150, 150, in_line=1250, timed_out=2)[-1] == (
-        "the actor 'price' is overloaded: it gets 1,400 asks a second, and answers 150; 1,250 a second are refused, 2 time out, "
-        "and 0 wait; start more processes, or raise its concurrency if its calls mostly wait"
+        "the actor 'price' is overloaded: it gets 1,400 asks a second, and answers 150; 0 wait; 1,250 a second are refused, "
+        "and 2 time out; start more processes, or raise its concurrency if its calls mostly wait"
     )
     assert len(watched.run(60, 150, 150, in_line=250)) == 60
     watched.run(12, 80, 80)
@@ -61,6 +61,10 @@ def test_it_begins_within_20_seconds_has_the_rates_and_ends_by_itself() -> None:
 )
 def test_the_remedy_fits_the_place_where_asks_wait(keys: KeyFacts | None, remedy: str, accepted: int, refused: int) -> None:
     assert remedy in Watched(keys).run(20, accepted, 10, refused)[-1]
+
+
+def test_it_claims_no_rate_of_timeouts_that_no_sender_has_reported() -> None:
+    assert "time out" not in Watched(BUSY).run(20, 250, 150)[-1]
 
 
 def test_it_names_the_actor_for_which_the_calls_wait() -> None:
