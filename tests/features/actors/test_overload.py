@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import threading
+from contextlib import ExitStack
 
 import pytest
 
-from coterie import ClusterActor, DeadlineExceeded, Overloaded
+from coterie import Cluster, ClusterActor, Config, DeadlineExceeded, Overloaded
 from coterie.testing import LocalCluster
+from coterie.transport.tokens import new_token
 from tests.support.waiting import TIMEOUT, eventually
 
 
-@pytest.mark.parametrize("each", ["cluster", "key"])
-def test_refused_asks_have_no_effect_and_accepted_ones_have_one(each: str) -> None:
+@pytest.mark.parametrize(("each", "is_remote"), [("cluster", False), ("key", False), ("key", True)])
+def test_refused_asks_have_no_effect_and_accepted_ones_have_one(each: str, is_remote: bool) -> None:
     calm = threading.Event()
     ran: list[int] = []
 
@@ -21,12 +23,15 @@ def test_refused_asks_have_no_effect_and_accepted_ones_have_one(each: str) -> No
             calm.wait(0.1)
             ran.append(number)
 
-    with LocalCluster(1) as cluster:
+    secret = new_token()
+    with LocalCluster(1, client_addr="127.0.0.1:0", secret=secret) as cluster, ExitStack() as stack:
         node = cluster["n1"]
+        port = int(node.ref.addresses()["client"].rpartition(":")[2]) - 4  # `hosts` names the first port of a node
+        caller = stack.enter_context(Cluster(Config(hosts=f"127.0.0.1:{port}", secret=secret))) if is_remote else node
         node.register(Price, name="price", **({"each": "key", "concurrency": 2} if each == "key" else {}))
 
         def price(number: int):
-            return node.actor_named("price", Price, **({"key": number} if each == "key" else {}))
+            return caller.actor_named("price", Price, **({"key": number} if each == "key" else {}))
 
         price(0).ask(Price.quote, -1)
         futures = []
