@@ -41,7 +41,7 @@ from coterie.proto import warning_kinds
 T = TypeVar("T")
 
 # The kinds of errors after which the same request may succeed later.
-RETRYABLE: Final = ("NoQuorum", "Overloaded", "NotLeader", "Unreachable", "Indeterminate", "DeadlineExceeded")
+RETRYABLE: Final = ("NoQuorum", "NotLeader", "Unreachable", "Indeterminate", "DeadlineExceeded")
 RETRY_INTERVAL: Final = 0.5  # seconds
 WAIT_INTERVAL: Final = 0.2  # seconds between the attempts of --wait
 EVENT_TIMEOUT: Final = 30.0  # seconds; a node sends a heartbeat every ten

@@ -351,7 +351,7 @@ def test_binary_response_is_written_unchanged(servers: Servers, output: str, exp
 
 @pytest.mark.parametrize(
     ("error", "code"),
-    [(HandlerFailed("no handler is registered"), 1), (NoQuorum("no leader"), 2), (Overloaded("busy"), 2), (Indeterminate("unknown"), 2)],
+    [(HandlerFailed("no handler is registered"), 1), (NoQuorum("no leader"), 2), (Overloaded("busy"), 1), (Indeterminate("unknown"), 2)],
 )
 def test_exit_code_of_a_refused_write_tells_handler_errors_from_cluster_errors(
     servers: Servers, clusterctl: Any, error: Exception, code: int
