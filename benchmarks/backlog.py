@@ -22,7 +22,7 @@ import msgpack
 
 from benchmarks import common, hosts
 from benchmarks.rows import Row, absolute, info, ratio, report
-from coterie import Cluster, NoQuorum
+from coterie import Cluster, NoQuorum, Overloaded
 from coterie.actors.state.messages import StateRead, request
 from coterie.actors.state.tasks.commands import ChangeTasks
 from tests.support.processes.nodes import node_of
@@ -48,7 +48,7 @@ def worker(config: dict[str, Any]) -> None:
         for line in sys.stdin:
             state, until = "", time.monotonic() + common.TIMEOUT
             while not state and time.monotonic() < until:
-                with contextlib.suppress(NoQuorum):
+                with contextlib.suppress(NoQuorum, Overloaded):
                     state = cluster.task_result(line.strip()).status()
             print(state)
 

@@ -158,7 +158,7 @@ class Map(_Requests[T]):
 
         Raises:
             UndecodablePayload: The value doesn't fit the type of the map.
-            NoQuorum: No quorum answered. `view` still does.
+            NoQuorum, Overloaded: No quorum answered in time. `view` still does.
         """
         entry = self.entry(key, timeout=timeout)
         return default if entry is None else entry.value

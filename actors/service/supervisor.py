@@ -100,7 +100,7 @@ class ClusterSupervisor(pykka.ThreadingActor):
 
         Raises:
             ConfigError, StorageError, BindFailed: The node can't start.
-            Unreachable, NoQuorum, AccessDenied, VersionMismatch: A client has found no node.
+            Unreachable, NoQuorum, Overloaded, AccessDenied, VersionMismatch: A client has found no node.
         """
         given = (*args, *kwargs.values())
         if cls.__init__ is ClusterSupervisor.__init__ and (len(given) != 1 or kwargs.keys() - {"config"}):

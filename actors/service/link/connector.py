@@ -23,6 +23,7 @@ from coterie.actors.runtime import LightFuture, clock, run_in_thread
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.outage import PROBE_TIMEOUT, Outage
 from coterie.actors.service.link import Link
+from coterie.actors.service.link.busy import has_quorum
 from coterie.actors.service.link.first_call import LEAST_WAIT
 from coterie.actors.service.link.start import is_starting
 from coterie.actors.state import standing
@@ -302,7 +303,8 @@ class Connector:
                 with contextlib.suppress(*NO_ANSWER):
                     while (link := self._current()) is None:
                         self._attempt(threads).get()
-                    writer.probe(link)
+                    if not has_quorum(link):  # a busy cluster is no outage
+                        writer.probe(link)
                     break
                 time.sleep(PAUSE)
         if not threads.is_stopped:

@@ -68,7 +68,6 @@ class LockItem(Item):
         self.again = False  # whether its place in the queue may have been lost meanwhile
         self.sent = False  # whether the log may contain an `Acquire`
         self.answered = False  # whether the cluster has answered one
-        self.is_overloaded = False  # whether the latest one has failed only because the cluster is busy
         self.retry_at = math.inf
 
     @property
@@ -173,7 +172,6 @@ class LockRequests:
         item.asking = False
         item.sent |= isinstance(result, Granted | Queued) or isinstance(outcome, Indeterminate)
         item.answered |= result is not None
-        item.is_overloaded = isinstance(outcome, Overloaded)
         if item.over:
             if item.sent:
                 self._release(item.number, item.name)

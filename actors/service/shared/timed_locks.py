@@ -22,6 +22,7 @@ from coterie.actors.host_process import forks
 from coterie.actors.runtime import clock
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.service.link import Link
+from coterie.actors.service.link.busy import has_quorum
 from coterie.actors.service.shared.keeper import LeaveLock, Locks, Take, TaskLock
 from coterie.actors.service.shared.lock_requests import RETRY_PAUSE, RETRYABLE
 from coterie.actors.state import standing
@@ -96,7 +97,7 @@ class TimedLocks:
                 return None
             if not queues and (item.asking or item.sent):
                 _warn_client(item)
-            kind = Overloaded if item.is_overloaded else NoQuorum
+            kind = Overloaded if has_quorum(self._link()) else NoQuorum
             raise kind(f"lock {name!r} was not taken: {item.why or 'the cluster has not answered; see `coterie status`'}") from None
         except BaseException:
             _abandon(item)

@@ -88,7 +88,7 @@ class TaskResult(Generic[R]):
 
         Raises:
             TaskFailed: The task has failed for good. `TaskCancelled` is a subclass.
-            TaskTimeout: The task has not ended in time. It continues. If the cluster did not answer at the end, this is a `NoQuorum` too.
+            TaskTimeout: The task has not ended in time. It continues. Without an answer at the end, this is also a `NoQuorum` or `Overloaded`.
             UnknownTask: The cluster has no such task, or no longer keeps its result.
         """
         until = _deadline(timeout)

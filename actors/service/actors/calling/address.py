@@ -260,7 +260,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         Raises:
             InvalidRequest: Nobody has registered the name.
             UndecodablePayload: The state doesn't fit the class.
-            NoQuorum, AccessDenied: Nothing was read. It needs the role `operate`.
+            NoQuorum, Overloaded, AccessDenied: Nothing was read. It needs the role `operate`.
         """
         found: list[bytes | None] = []
         deferred.run(self._reading(found))

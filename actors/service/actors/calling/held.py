@@ -125,5 +125,6 @@ def _send(tells: Sequence[HeldTell]) -> None:
         for tell, reply in replies.items():
             tell.error = reply.error
             tell.stored = reply.error is None
-            if not isinstance(reply.error, (InvalidRequest, Overloaded)):  # those concern only one actor
+            is_mailbox_full = isinstance(reply.error, Overloaded) and reply.error.reason == "mailbox_full"
+            if not (is_mailbox_full or isinstance(reply.error, InvalidRequest)):  # those concern only one actor
                 outage = outage or reply.error

@@ -1,0 +1,26 @@
+"""Tells a busy cluster from an outage, after a request has got no answer."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import pykka
+
+from coterie.actors.errors import UNFIT, CoterieError, Overloaded
+from coterie.actors.service.link import Link
+from coterie.actors.state.messages import StateRead
+from coterie.proto.packing import pack
+
+READ_TIMEOUT: Final = 0.05  # seconds; short, because its error says as much as its answer
+NODE_TIMEOUT: Final = 0.4  # seconds after which the node itself counts as silent
+
+
+def has_quorum(link: Link) -> bool:
+    """Return whether the node answers, and knows a leader that is slow at worst."""
+    try:
+        link.ask(StateRead("progress", pack(()), READ_TIMEOUT), block=False).get(timeout=NODE_TIMEOUT)
+    except Overloaded as error:
+        return error.reason != UNFIT
+    except (CoterieError, pykka.Timeout, pykka.ActorDeadError):
+        return False
+    return True
