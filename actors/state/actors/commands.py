@@ -507,6 +507,16 @@ class ReviewActors(NamedTuple):
     most: Annotated[int, Meta(ge=1, le=1 << 16)] = 1024  # rows
 
 
+@declare("expire_rows", since=FORMAT_12, role=Role.NODE, effect=Effect.MAINTAINS)
+class ExpireRows(NamedTuple):
+    """Move the clock of tickets, and remove old tickets and dismissed outcomes.
+
+    Only the leader proposes this, so that clock follows one host.
+    """
+
+    most: Annotated[int, Meta(ge=1, le=1 << 16)] = 256  # tickets
+
+
 @declare("change_key", since=FORMAT_10, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class ChangeKey(NamedTuple):
     """Replace the state of a key, or delete the key. Returns Done or Refused."""

@@ -23,9 +23,6 @@ NO_REPLY: Final = 0
 # The clock follows the times in the log, by at most this many milliseconds for each command.
 # So a wall clock that steps can't expire tickets early, and neither can the cluster's downtime.
 MAX_STEP: Final = 5000
-# A command has the time of its own node. If the clock followed those times back and forth, it would gain their difference with each turn.
-# So from format 12 on, it ignores a time that is up to this many milliseconds behind.
-MAX_SKEW: Final = 60_000
 # Only a message with a `message_id` has so long a `keep`. This value is part of the protocol.
 ID_KEEP: Final = 660
 MINUTE: Final = 60_000  # milliseconds
@@ -78,7 +75,7 @@ class Receipts:
         self.replies = tables.open(_REPLIES)
         self.plain = tables.open(_PLAIN)
         self.counters = Counters()
-        self.is_behind = False  # `advance` may have left expired tickets. Only a hint for the leader, which no rule reads
+        self.is_behind = False  # `expire` may have left expired tickets. Only a hint for the leader, which no rule reads
         self._first_end = 0  # no ticket expires before it. It saves sorting the table, and changes no result
 
     def row(self) -> bytes:
@@ -156,13 +153,23 @@ class Receipts:
         else:
             self.counters.size += change
 
-    def advance(self, time: float, most: int) -> None:
-        """Follow the log's time, and forget up to `most` tickets."""
+    def note_commit(self, most: int) -> None:
+        """Forget up to `most` tickets with the commit of an actor."""
+        # A commit has the time of its own node. A clock that follows several nodes gains their difference whenever they alternate.
+        if self._clock.format < FORMAT_12:
+            self.follow(self._clock.time)
+        self.expire(most)
+
+    def follow(self, time: float) -> None:
+        """Move the clock with a time of the log."""
         counters = self.counters
         now = round(min(time, 1 << 40) * 1000)
         counters.clock += min(max(now - counters.time, 0), MAX_STEP)
-        if self._clock.format < FORMAT_12 or not 0 < counters.time - now <= MAX_SKEW:
-            counters.time = now
+        counters.time = now
+
+    def expire(self, most: int) -> None:
+        """Forget up to `most` tickets whose time is over."""
+        counters = self.counters
         self.is_behind = False
         if counters.clock < self._first_end:
             return
@@ -176,7 +183,7 @@ class Receipts:
                 self._drop_reply(number)
             self.tickets.remove(ticket)
             self.expiring.remove(number_key(end) + ticket)
-        self.is_behind = True
+        self.is_behind = bool(self.expiring)
 
     def erase(self, owner: str, after: int, most: int) -> tuple[int, int | None]:
         """Drop some replies of a key. Returns their count, and the next `after`.

@@ -26,6 +26,7 @@ from coterie.actors.state.actors.commands import (
     AskLimit,
     Checkpoint,
     DeleteActor,
+    ExpireRows,
     FireTimers,
     GaveUp,
     KeyCommit,
@@ -176,8 +177,6 @@ class ActorTable(dict[str, ActorRecord]):
 
     @property
     def needs_review(self) -> bool:
-        if self.receipts.is_behind and self.format >= FORMAT_12:
-            return True
         return bool(self.unreviewed or self._uncounted or self.schedule.unreviewed or self.journals.orphans)
 
     def holder(self, name: str) -> LockRequest | None:
@@ -417,7 +416,7 @@ class ActorTable(dict[str, ActorRecord]):
         if command.state is not None:
             self.store(actor, command.state)
         self.receipts.counters.budget = command.reply_bytes
-        self.receipts.advance(self.time, 16 + 2 * max(0, command.handled - actor.handled))  # so tickets go faster than they come
+        self.receipts.note_commit(16 + 2 * max(0, command.handled - actor.handled))  # so tickets go faster than they come
         self.end_mail(actor, command, command.handled - actor.handled, command.letters, command.keeps_outcomes)
         for change in command.timers:
             self.change_timer(actor, "", change, len(self.timers[actor.name].rows) < command.most_timers, command.letters)
@@ -500,7 +499,7 @@ class ActorTable(dict[str, ActorRecord]):
         if command.commits and not _are_valid(command.commits, command.letters):
             return Refused("a step has an invalid output")
         self.receipts.counters.budget = command.reply_bytes
-        self.receipts.advance(self.time, 16 + 2 * sum([min(each.handled, PAGE_MESSAGES) for each in command.commits]))
+        self.receipts.note_commit(16 + 2 * sum([min(each.handled, PAGE_MESSAGES) for each in command.commits]))
         self.stirred[command.actor] = None
         refused = keys.work(command, holder)
         return Declined(refused) if refused else Done(index)
@@ -578,10 +577,6 @@ class ActorTable(dict[str, ActorRecord]):
             (self.timers if due.name else self.keyed)[name].bring_forward(due)
         self.schedule.expect(self.clock.milliseconds)
         self.journals.sweep(command.most)
-        if self.format >= FORMAT_12:
-            self.receipts.advance(self.time, command.most)
-            for name in sorted(self.journals):
-                self.journals.expire(name)
         left = command.most
         for name in sorted(self.unreviewed):
             left -= self.keyed[name].rows.count_large(left)
@@ -591,6 +586,13 @@ class ActorTable(dict[str, ActorRecord]):
             left -= self.timers[name].count_some(left)
             if self.timers[name].counts.uncounted is None:
                 self._uncounted.remove(name)
+        return Done(index)
+
+    def expire_rows(self, command: ExpireRows, index: int) -> Result:
+        self.receipts.follow(self.time)
+        self.receipts.expire(command.most)
+        for name in sorted(self.journals):
+            self.journals.expire(name)
         return Done(index)
 
     # -- asks -------------------------------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.actors.commands import FireTimers, RecallKeys, ReviewActors
+from coterie.actors.state.actors.commands import ExpireRows, FireTimers, RecallKeys, ReviewActors
 from coterie.actors.state.actors.receipts import MAX_STEP
 from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.actors.timers import NEVER
@@ -19,22 +19,21 @@ FIRE_PAUSE: Final = 0.005  # seconds between two commands that fire timers, so t
 REVIEW_PAUSE: Final = 0.05  # seconds between two steps of a review, so that other commands have most of the time
 RETRY_PAUSE: Final = 0.2  # seconds
 CLOCK_CHECK: Final = 1.0  # seconds between two looks at the wall clock, which may step
-QUIET: Final = MAX_STEP / 1000  # seconds without a commit of actors, after which a review lets rows expire
+EXPIRY_PAUSE: Final = MAX_STEP / 1000  # seconds between two commands that move the clock of tickets
 SILENCE: Final = 2.5  # seconds after which a worker that hasn't asked for further grants loses those that it hasn't confirmed
 
 
 class TimerFiring:
-    """Fires timers and reviews actors on the leader. Call `check` at `wake_at`."""
+    """Fires timers, reviews actors and expires rows. Call `check` at `wake_at`."""
 
     def __init__(self, ports: Ports, propose: Propose) -> None:
         self._ports = ports
         self._propose = propose
         self._leads = False
         self._not_before = -math.inf  # infinity while a command is under way
-        self._review_at = -math.inf  # likewise
+        self._review_at = -math.inf  # likewise, for a review and for an expiry
         self._planned = NEVER, math.inf  # a time of the log, and when to look at it
-        self._ticket_time = 0  # of the latest command that has moved the clock of tickets
-        self._quiet_at = -math.inf
+        self._expiry_due = -math.inf
 
     def set_topology(self, topology: Topology) -> None:
         self._leads = topology.leads
@@ -45,12 +44,14 @@ class TimerFiring:
         if table.schedule.none_before != self._planned[0]:
             self._plan(table.schedule.none_before, self._ports.now())
         fire_at = max(self._planned[1], self._not_before)
-        if table.receipts.counters.time != self._ticket_time:
-            self._ticket_time = table.receipts.counters.time
-            self._quiet_at = self._ports.now() + QUIET
         if table.needs_review:
             return min(fire_at, self._review_at)
-        return min(fire_at, max(self._review_at, self._quiet_at)) if _may_expire(table) else fire_at
+        return min(fire_at, max(self._review_at, self._expire_at(table)))
+
+    def _expire_at(self, table: ActorTable) -> float:
+        if table.format < FORMAT_12 or not (table or table.receipts.expiring):
+            return math.inf
+        return -math.inf if table.receipts.is_behind else self._expiry_due
 
     def _plan(self, due: int, now: float) -> None:
         self._planned = due, math.inf if due == NEVER else now + min(CLOCK_CHECK, max(due / 1000 - self._ports.wall(), 0.0) + 0.001)
@@ -60,30 +61,28 @@ class TimerFiring:
             return
         wall = self._ports.wall() * 1000
         has_gone_back = table.format >= FORMAT_11 and table.schedule.has_gone_back(wall)
-        if now >= self._review_at and (has_gone_back or table.needs_review or self._check_expiry(table, now, wall)):
+        may_review = now >= self._review_at
+        if may_review and (has_gone_back or table.needs_review):
             self._review_at = math.inf
             self._ports.when_done(self._propose(ReviewActors(), None), self._reviewed)
+        if may_review and now >= self._expire_at(table):
+            self._expire(table, now, wall)
         if now >= self._not_before and table.schedule.none_before <= wall and table.schedule.find_next() <= wall:
             self._not_before = math.inf
             self._ports.when_done(self._propose(FireTimers(), None), self._fired)
         self._plan(table.schedule.none_before, now)
 
-    def _check_expiry(self, table: ActorTable, now: float, wall: float) -> bool:
-        """Return whether rows wait for a review, because no commit has let them expire."""
-        if now < self._quiet_at or not _may_expire(table):
-            return False
-        self._quiet_at = now + QUIET
-        return bool(table.receipts.expiring) or any(table.journals.first_expired(name, wall) for name in table)
+    def _expire(self, table: ActorTable, now: float, wall: float) -> None:
+        self._expiry_due = now + EXPIRY_PAUSE
+        if table.receipts.expiring or any(table.journals.first_expired(name, wall) for name in table):
+            self._review_at = math.inf
+            self._ports.when_done(self._propose(ExpireRows(), None), self._reviewed)
 
     def _reviewed(self, answer: LightFuture) -> None:
         self._review_at = self._ports.now() + (REVIEW_PAUSE if answer.error is None else RETRY_PAUSE)
 
     def _fired(self, answer: LightFuture) -> None:
         self._not_before = self._ports.now() + (FIRE_PAUSE if answer.error is None else RETRY_PAUSE)
-
-
-def _may_expire(table: ActorTable) -> bool:
-    return table.format >= FORMAT_12 and bool(table or table.receipts.expiring)
 
 
 class _Silence(NamedTuple):

@@ -70,6 +70,7 @@ class LocalNode:
         self.errors: list[BaseException] = []  # that no caller gets
         self.repeats = Repeats()
         self.clock = LocalClock()
+        self.table.receipts.follow(self.clock.now / 1000)
         self.passed = 0  # nanoseconds, by `advance`
         self.origins: dict[tuple[str, str, str], Origin] = {}  # of the timers, by actor, key and name
         self.ranks: dict[tuple[str, str, str], int] = {}  # by actor, key and name. They order the timers that are due together
@@ -232,7 +233,8 @@ class LocalNode:
         end = self._moment(passed)
         while self.clock.now < end:  # the receipts take a longer step for a wrong clock
             self.clock.now = min(self.clock.now + MAX_STEP, end) if self.table.receipts.expiring else end
-            self.table.receipts.advance(self.clock.now / 1000, sys.maxsize)
+            self.table.receipts.follow(self.clock.now / 1000)
+            self.table.receipts.expire(sys.maxsize)
 
 
 def without_margin(item: Item) -> Item:

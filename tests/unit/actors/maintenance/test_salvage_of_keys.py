@@ -25,6 +25,7 @@ from coterie.proto.record_batch import KEY_HEADER
 from tests.support.cores.keys import Carts, timer
 from tests.support.cores.salvaging import History, damage, flipped, state_in
 from tests.support.cores.stored import change, rows
+from tests.support.cores.upkeep import Leader
 
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_readers")]
 
@@ -57,6 +58,13 @@ class Shop(History):
     def fire(self, after: int) -> None:
         self.now += after
         self.do(FireTimers())
+
+
+class UpgradedShop(Shop):
+    def before_commit(self) -> None:
+        super().before_commit()
+        self.do(BEGIN_FORMAT[FORMAT_12]())
+        Leader(self).run(1)  # the reviews that begin format 11
 
 
 def contents(state: SharedState) -> dict[tuple[str, str, str], object]:
@@ -217,6 +225,18 @@ def test_a_lost_timer_that_has_come_due_is_named(tmp_path: Path) -> None:
     shop.fire(HOUR)
     path = shop.store(tmp_path / "n1")
     damage(path, b"N", b"abandon")
+    assert salvaged(path)[1] == [Loss("timers", "cart", "idle", "its timer 'abandon' is lost, and never arrives")]
+
+
+def test_the_expiry_of_tickets_does_not_refuse_a_salvage_with_a_lost_timer(tmp_path: Path) -> None:
+    shop = UpgradedShop()
+    leader = Leader(shop)
+    leader.run(12)
+    shop.fire(0)
+    shop.carts.handle("second")
+    path = shop.store(tmp_path / "n1")
+    damage(path, b"N", b"abandon")
+    assert leader.entries >= 2
     assert salvaged(path)[1] == [Loss("timers", "cart", "idle", "its timer 'abandon' is lost, and never arrives")]
 
 

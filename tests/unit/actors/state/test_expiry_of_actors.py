@@ -1,48 +1,16 @@
 """Tickets and dismissed outcomes go at their time, however few messages follow."""
 
-import math
-from types import SimpleNamespace
-
 import pytest
 
-from coterie.actors.replication.messages import Topology
-from coterie.actors.state.actors.commands import BEGIN_FORMAT, Output, ReviewActors
+from coterie.actors.state.actors.commands import BEGIN_FORMAT, Mail, Output, ReviewActors, SendMail
 from coterie.actors.state.actors.journals import DISMISSED_TIME
+from coterie.actors.state.actors.receipts import ID_KEEP
 from coterie.actors.state.actors.repairs import ChangeLetters
-from coterie.actors.state.actors.upkeep import TimerFiring
 from coterie.proto.formats import FORMAT_11, FORMAT_12
+from coterie.proto.record_batch import KEY_HEADER
 from tests.support.cores.journals import ADA, TILL, Calls, left_in
 from tests.support.cores.keys import Replica
-from tests.support.cores.state_cores import resolved
-
-
-class Leader:
-    """Does the upkeep of a replica, whose time it moves."""
-
-    def __init__(self, carts):
-        self.carts = carts
-        self.reviews = 0
-        ports = SimpleNamespace(now=self._now, wall=self._now, when_done=lambda answer, then: then(answer))
-        self._firing = TimerFiring(ports, self._propose)
-        self._firing.set_topology(Topology(term=1, leader_id="n1", leads=True))
-
-    def _now(self):
-        return self.carts.now / 1000
-
-    def _propose(self, command, session):
-        self.reviews += isinstance(command, ReviewActors)
-        return resolved(self.carts.do(command))
-
-    @property
-    def wake_at(self):
-        return self._firing.wake_at(self.carts.state.actors)
-
-    def run(self, seconds):
-        end = self.carts.now + 1000 * seconds
-        while self.wake_at <= end / 1000:
-            self.carts.now = math.ceil(max(self.carts.now + 1, 1000 * self.wake_at))
-            self._firing.check(self.carts.state.actors, self._now())
-        self.carts.now = end
+from tests.support.cores.upkeep import Leader
 
 
 def working(form=FORMAT_12, rows="overlay"):
@@ -53,9 +21,9 @@ def working(form=FORMAT_12, rows="overlay"):
 
 
 def answer(carts, count=1):
-    """Let a key answer asks whose tickets last ten minutes."""
+    """Let a key answer asks with a `message_id`."""
     for number in range(count):
-        carts.send("ada", ticket=number.to_bytes(16))
+        carts.do(SendMail("cart", [Mail(b"m", {KEY_HEADER: "ada"}, number.to_bytes(16), ID_KEEP, True)]))
         seq = carts.held("w")["ada"].messages[0].seq
         carts.handle("ada", replies={seq: Output("reply", "", b"1")})
 
@@ -66,16 +34,16 @@ def receipt_rows(carts):
 
 
 @pytest.mark.parametrize("rows", ["overlay", "restart"])
-def test_a_ticket_goes_after_ten_minutes_without_a_further_message(rows):
+def test_a_ticket_goes_on_time_without_a_further_message(rows):
     carts = working(rows=rows)
     leader = Leader(carts)
     answer(carts)
-    leader.run(599)
+    leader.run(654)
     assert receipt_rows(carts) == (1, True)
     leader.run(10)
     assert receipt_rows(carts) == (0, False)
     leader.run(3600)
-    assert leader.reviews == 120
+    assert leader.entries == 132
 
 
 @pytest.mark.parametrize("pause", [1, 7, 60])
@@ -83,33 +51,52 @@ def test_the_tickets_of_a_burst_go_on_time_beside_rare_messages(pause):
     carts = working()
     leader = Leader(carts)
     answer(carts, 3000)
-    for passed in range(0, 610, pause):
-        assert passed >= 600 or receipt_rows(carts) == (3000, True)
+    for passed in range(0, 670, pause):
+        assert passed >= 655 or receipt_rows(carts) == (3000, True)
         leader.run(pause)
         carts.store("bob")
     assert receipt_rows(carts) == (0, False)
 
 
-def test_frequent_commits_need_no_review():
+@pytest.mark.parametrize("skew", [500, 30_000, 3_600_000, -3_600_000])
+def test_workers_whose_clocks_differ_do_not_change_the_time_of_a_ticket(skew):
     carts = working()
     leader = Leader(carts)
     answer(carts)
-    for _ in range(610):
-        leader.run(1)
+    for passed in range(665):
+        assert passed >= 655 or receipt_rows(carts) == (1, True), passed
+        carts.now += skew
         carts.store("bob")
-    assert (receipt_rows(carts), leader.reviews) == ((0, False), 0)
-
-
-@pytest.mark.parametrize("skew", [500, 30_000])
-def test_nodes_whose_clocks_differ_do_not_shorten_a_ticket(skew):
-    carts = working()
-    carts.now += skew
-    answer(carts)
-    for _ in range(599):
         carts.now -= skew
         carts.store("bob")
-        carts.now += skew + 1000
+        leader.run(1)
+    assert receipt_rows(carts) == (0, False)
+
+
+@pytest.mark.parametrize("skew", [120_000, -120_000])
+def test_a_leader_with_another_time_keeps_a_ticket_while_a_burst_expires(skew):
+    carts = working()
+    leader = Leader(carts, skew)
+    for _ in range(60):
+        for _ in range(50):
+            carts.send("eve", ticket=carts.state.index.to_bytes(8))
+            carts.handle("eve")
+        leader.run(5)
         carts.store("bob")
+    answer(carts)
+    for step in range(6000):
+        leader.run(0.1)
+        carts.work("w")
+        assert receipt_rows(carts)[1], step
+    assert receipt_rows(carts) == (1, True)
+
+
+def test_downtime_does_not_count():
+    carts = working()
+    answer(carts)
+    Leader(carts).run(300)
+    carts.now += 86_400_000
+    Leader(carts).run(345)
     assert receipt_rows(carts) == (1, True)
 
 
@@ -118,7 +105,7 @@ def test_a_ticket_goes_on_time_after_a_clock_was_far_ahead():
     carts.now += 86_400_000
     answer(carts)
     carts.now -= 86_400_000
-    Leader(carts).run(615)
+    Leader(carts).run(670)
     assert receipt_rows(carts) == (0, False)
 
 
@@ -126,10 +113,10 @@ def test_a_review_of_format_11_keeps_tickets():
     carts = working(FORMAT_11)
     leader = Leader(carts)
     answer(carts)
-    for _ in range(130):
+    for _ in range(140):
         leader.run(5)
         carts.do(ReviewActors())
-    assert (receipt_rows(carts), leader.reviews) == ((1, True), 0)
+    assert (receipt_rows(carts), leader.entries) == ((1, True), 0)
 
 
 @pytest.mark.parametrize("party", [ADA, TILL], ids=["key", "named"])
@@ -145,6 +132,6 @@ def test_the_outcomes_of_a_dismissed_letter_go_without_a_further_message(party):
     carts.now += DISMISSED_TIME - 100_000
     leader.run(99)
     assert left_in(calls.actors) != []
-    assert leader.reviews == 0
+    assert leader.entries == 0
     leader.run(10)
     assert left_in(calls.actors) == []

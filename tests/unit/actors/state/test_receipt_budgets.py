@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from coterie.actors.state.actors.commands import BEGIN_FORMAT, ID_MARGIN, ID_TIME, Mail, Output, SendMail
+from coterie.actors.state.actors.commands import BEGIN_FORMAT, ID_MARGIN, ID_TIME, ExpireRows, Mail, Output, SendMail
 from coterie.actors.state.actors.repairs import EraseTraces
 from coterie.actors.state.limit_warnings import evicted_replies
 from coterie.proto.formats import FORMAT_11, FORMAT_12
@@ -96,7 +96,7 @@ def test_both_kinds_expire_and_free_their_budgets() -> None:
     shop.answer("a", WITHOUT_ID)
     for _ in range(WITH_ID // 5):
         shop.now += 5000
-        shop.work("w")
+        shop.do(ExpireRows())
     counters = shop.state.actors.receipts.counters
     assert (shop.stored, counters.size, counters.plain_size) == ("", 0, 0)
 

@@ -162,7 +162,11 @@ def test_a_message_id_counts_once_for_ten_minutes(actors):
     told.tell(Stock.add, 1)
     with pytest.raises(AlreadyApplied):
         told.ask(Stock.add, 1)
-    actors.advance("11m")
+    actors.advance(1)
+    actors.advance(598)
+    with pytest.raises(AlreadyApplied):
+        told.ask(Stock.add, 1)
+    actors.advance(3)
     assert told.ask(Stock.add, 1) == 2
 
 
