@@ -29,7 +29,7 @@ from coterie.actors.errors import (
 )
 from coterie.actors.messages import Consistency
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.calling.overload import Overload
+from coterie.actors.service.actors.calling.overload import SHARE, Overload
 from coterie.actors.service.actors.encoding.failures import error_of
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors import ask_queues
@@ -89,6 +89,7 @@ class Call:
     began_at: float = 0.0
     sent_at: float = math.inf  # when the earliest attempt began that may have stored it
     inquire_at: float = math.inf  # see `INQUIRY`
+    watch_at: float = math.inf  # when an ask counts as slow. Infinity afterwards
     stored: bool = False
     refusal: BaseException | None = None  # of the latest attempt
 
@@ -170,7 +171,9 @@ class Mailer:
         lane.awaited = 0 if is_urgent else max(0, lane.awaited - 1)
         call.began_at = self._ports.now()
         call.inquire_at = call.deadline - min(INQUIRY, max(0.0, call.deadline - call.began_at) / 2)
-        self._expire_at = min(self._expire_at, call.inquire_at)
+        if call.mail.asks:
+            call.watch_at = call.began_at + (call.deadline - call.began_at) * SHARE
+        self._expire_at = min(self._expire_at, call.inquire_at, call.watch_at)
 
     def _lane_of(self, call: Call) -> _Lane:
         place = call.actor, bool(key_in(call.mail.headers))
@@ -199,6 +202,10 @@ class Mailer:
 
     def _expire(self, now: float) -> None:
         self._causes = {place: cause for place, cause in self._causes.items() if now < cause.asked_at + CAUSE_TIME + INQUIRY}
+        for call in [call for call in self._calls if call.watch_at <= now]:
+            call.watch_at = math.inf
+            if call.stored:
+                self._overload_of(call).watch(call.key, call.deadline - call.began_at, now)
         for call in [call for call in self._calls if call.inquire_at <= now]:
             cause = self._causes.get((call.actor, call.key))
             if call.deadline <= now:
@@ -207,15 +214,14 @@ class Mailer:
                 cause = self._causes[call.actor, call.key] = _Cause(now, cause.text if cause is not None else "")
                 op, query, explain = ("key", [call.actor, call.key, False], _explain_key) if call.key else ("actor", [call.actor], _explain)
                 self._ports.when_done(self._ports.ask(StateRead(op, pack(query), ATTEMPT, "local")), partial(explain, cause))
-        self._expire_at = max(now + TICK, min((call.inquire_at for call in self._calls), default=math.inf))
+        self._expire_at = max(now + TICK, min((min(call.inquire_at, call.watch_at) for call in self._calls), default=math.inf))
 
     def _time_out(self, call: Call, now: float, cause: str = "") -> None:
         if call not in self._calls:
             return
         has_quorum = self._confirmed_at >= min(call.began_at, now - QUORUM_TIME)
         if call.mail.asks and (call.stored or has_quorum):
-            overload = self._overloads.get(call.actor) or self._overloads.setdefault(call.actor, Overload())
-            overload.timed_out(call.key, call.began_at, now)
+            self._overload_of(call).timed_out(call.key, call.began_at, now)
         self._end(call, _late(call, cause, has_quorum))
 
     def stop(self) -> None:
@@ -247,6 +253,9 @@ class Mailer:
 
     # -- overload ---------------------------------------------------------------------------------------------------------------
 
+    def _overload_of(self, call: Call) -> Overload:
+        return self._overloads.get(call.actor) or self._overloads.setdefault(call.actor, Overload())
+
     def _sample(self, actor: str, overload: Overload, now: float) -> None:
         overload.sample_at = math.inf
         if overload.is_over(now):
@@ -277,7 +286,7 @@ class Mailer:
 
     def _shed(self, call: Call, in_line: bool) -> None:
         if (overload := self._overloads.get(call.actor)) is not None:
-            overload.refused(call.key, self._ports.now())
+            overload.refused(call.key, call.deadline - call.began_at, self._ports.now())
         self._refuse(call, _too_slow(call, in_line))
 
     # -- into the mailbox -------------------------------------------------------------------------------------------------------

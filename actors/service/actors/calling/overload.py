@@ -1,7 +1,7 @@
 """Decides the limits for the asks of one process to one actor. Pure code.
 
-Asks wait in the mailbox of a named actor or a key, and in the line of keys. After a timeout, the sender measures how fast these queues
-move. If asks keep timing out in a queue that moves, each further one may only join it if it would pass in half of its time.
+Asks wait in the mailbox of a named actor or a key, and in the line of keys. Once an ask has used half of its time, the sender measures
+these queues. If an ask times out in one that moves and still grows, each further ask may only join it if it would pass in half of its time.
 """
 
 from __future__ import annotations
@@ -14,14 +14,15 @@ from coterie.actors.state.actors.ask_queues import MAX_KEYS, Queue, Queues
 from coterie.actors.state.actors.commands import AskLimit
 
 SHARE: Final = 0.5  # of an ask's time that it may spend in a queue. The rest is for its own call, and for errors in the rate
-SPREAD: Final = 1.0  # seconds between the starts of two asks that time out, below which they are a single burst
-HOLD: Final = 10.0  # seconds after the latest timeout or refusal, at which a limit ends
+BURST_TIME: Final = 1.0  # seconds of a measurement in which a queue may grow, since that may be a single burst
+MIN_DRAIN: Final = 0.1  # of the asks that pass. A queue that shrinks by less would not recover soon, so it counts as growing
+HOLD: Final = 10.0  # seconds after the latest slow or refused ask at which a limit ends, or that ask's timeout if it is longer
 SAMPLE_TIME: Final = 0.25  # seconds between two reads of the queues
 MIN_STEPS: Final = 3  # moves of a queue that give a rate
 MAX_STEPS: Final = 8
 STALL: Final = 1.0  # seconds without a move after which a queue stands still, unless its calls are usually that slow
 STALL_FACTOR: Final = 3  # times its longest recent step
-MIN_KEYS: Final = 4  # whose asks must time out before the line gets a limit, so that one hot or stuck key can't cause that
+MIN_KEYS: Final = 4  # with backlogs of their own, whose timeouts limit the line. So one hot or stuck key can't cause that
 
 
 class _Step(NamedTuple):
@@ -33,7 +34,7 @@ class Gauge:
     """Measures one queue.
 
     Attributes:
-        is_limited: Asks have timed out while it moved, and it has not stood still since.
+        is_limited: An ask has timed out while it moved and grew, and it has not stood still since.
         ends_at: When its owner should forget it.
     """
 
@@ -45,21 +46,21 @@ class Gauge:
         self._passed = 0
         self._moved_at = math.inf
         self._steps: deque[_Step] = deque(maxlen=MAX_STEPS)
-        self._stall = 0.0  # seconds of the latest step, if it was too long to count
-        self._stalled_at = -math.inf  # the timeouts of earlier asks prove nothing
-        self._first_late = math.inf  # the start of the earliest ask that counts
+        self._longest = 0.0  # seconds of a recent step, even of a standstill: if that repeats, the calls are just slow
+        self._began_at = math.inf  # since then, the queue has neither been empty nor stood still
+        self._bound = 0.0  # the backlog of a burst or a standstill stays below this length
+        self._has_grown = False  # beyond `_bound`
 
     def limit(self, seconds: float) -> int:
         """Return the most that may be ahead of an ask with so much time, or 0."""
         return max(1, math.ceil(min(self._rate * seconds * SHARE, 1 << 32))) if self.is_limited else 0
 
-    def timed_out(self, began_at: float, now: float, may_limit: bool = True) -> None:
-        self.ends_at = now + HOLD
-        if began_at < self._stalled_at:
-            return
-        self._first_late = min(self._first_late, began_at)
-        is_lasting = began_at - self._first_late >= SPREAD and len(self._steps) >= MIN_STEPS
-        if may_limit and is_lasting and self.waiting > self._rate * (now - began_at) * SHARE:  # or else this queue is not the cause
+    def hold(self, seconds: float, now: float) -> None:
+        self.ends_at = max(self.ends_at, now + max(HOLD, seconds))  # a process with one thread has one slow ask in each timeout
+
+    def timed_out(self, began_at: float, now: float) -> None:
+        is_lasting = self._has_grown and len(self._steps) >= MIN_STEPS
+        if is_lasting and self.waiting > self._rate * (now - began_at) * SHARE:  # or else this queue is not the cause
             self.is_limited = True
 
     def sample(self, queue: Queue, now: float, most: int) -> None:
@@ -76,31 +77,40 @@ class Gauge:
         else:
             self._moved_at = now
         if not queue.waiting and not self.is_limited:
-            self._steps.clear()
-            self._first_late = math.inf
+            self._longest = 0.0
+            self._begin(now)
+        self._began_at = min(self._began_at, now)
+        if now < self._began_at + BURST_TIME:
+            self._bound = max(self._bound, queue.waiting + 1)  # an arrival may just precede an answer
+        else:
+            self._bound -= MIN_DRAIN * max(0, passed)
+            self._has_grown |= queue.waiting > self._bound
 
     def _measure(self, step: _Step, now: float) -> None:
-        usual = max((each.seconds for each in self._steps), default=self._stall)
-        is_stalled = step.seconds > max(STALL, STALL_FACTOR * usual)
+        is_stalled = step.seconds > max(STALL, STALL_FACTOR * self._longest)
         if is_stalled:
             self._stand_still(now)
         if not step.passed:
             return
         self._moved_at = now
-        self._stall = step.seconds if is_stalled else 0.0  # if the next step is as long, the calls are just slow
+        self._longest = max(step.seconds, self._longest - step.seconds / STALL_FACTOR)  # it fades slowly, as slow calls end in waves
         if not is_stalled and step.seconds > 0:
             self._steps.append(step)
             self._rate = sum(each.passed for each in self._steps) / sum(each.seconds for each in self._steps)
 
     def _stand_still(self, now: float) -> None:
         self.is_limited = False
+        self._begin(now)
+
+    def _begin(self, now: float) -> None:
         self._steps.clear()
-        self._stalled_at = now
-        self._first_late = math.inf
+        self._began_at = now
+        self._bound = 0.0
+        self._has_grown = False
 
 
 class Overload:
-    """The queues of one actor. It exists from a timeout until `is_over`.
+    """The queues of one actor. It exists from a slow ask until `is_over`.
 
     Attributes:
         sample_at: When the owner should read the queues of `keys`. Infinity while it does.
@@ -136,21 +146,29 @@ class Overload:
         mailbox = min(own, share) or own or share
         return AskLimit(mailbox, line=whole) if mailbox or whole else None
 
+    def watch(self, key: str, seconds: float, now: float) -> None:
+        """Measure the queues of a slow ask, whose timeout is `seconds`."""
+        self._whole.hold(seconds, now)
+        if key and key not in self._keys and len(self._keys) < MAX_KEYS:
+            self._keys[key] = Gauge()
+        if key in self._keys:
+            self._keys[key].hold(seconds, now)
+
     def timed_out(self, key: str, began_at: float, now: float) -> None:
         self.unreported += 1
         if len(self._late_keys) < MIN_KEYS:
             self._late_keys.add(key)
-        self._whole.timed_out(began_at, now, may_limit=not key or len(self._late_keys) == MIN_KEYS)
-        if key and key not in self._keys and len(self._keys) < MAX_KEYS:
-            self._keys[key] = Gauge()
-        if key in self._keys:
-            self._keys[key].timed_out(began_at, now)
+        if (own := self._keys.get(key)) is not None:
+            own.timed_out(began_at, now)
+        if own is None or len(self._late_keys) == MIN_KEYS:
+            self._whole.timed_out(began_at, now)
+        self.watch(key, now - began_at, now)
 
-    def refused(self, key: str, now: float) -> None:
+    def refused(self, key: str, seconds: float, now: float) -> None:
         """Keep the limit that has refused an ask. A hot key keeps only its own."""
         own = self._keys.get(key)
         gauge = own if own is not None and own.is_limited else self._whole
-        gauge.ends_at = now + HOLD
+        gauge.hold(seconds, now)
 
     def sample(self, queues: Queues | None, now: float) -> None:
         """Take the answer to a read. None: there is none, which ends all limits."""

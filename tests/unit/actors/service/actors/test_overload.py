@@ -23,7 +23,7 @@ from coterie.proto.formats import FORMAT_11, FORMAT_12
 from coterie.proto.record_batch import KEY_HEADER
 from tests.support.cores.keys import Replica
 
-STEP = 0.1  # seconds that each call takes
+STEP = 0.1  # seconds
 SLOTS = 4
 CAPACITY = 40  # calls a second
 
@@ -31,7 +31,7 @@ CAPACITY = 40  # calls a second
 class Site:
     """A class with keys, its worker, and the mailers of some processes."""
 
-    def __init__(self, senders=1, form=FORMAT_12):
+    def __init__(self, senders=1, form=FORMAT_12, steps=1):
         self.carts = Replica()
         self.carts.do(BEGIN_FORMAT[form]())
         self.carts.join("w", SLOTS)
@@ -42,6 +42,8 @@ class Site:
         self.commands = []
         self.handled = Counter()  # by ticket
         self.calls = []
+        self._steps = steps  # that each call takes
+        self._worked = Counter()  # steps, by key
         self._rng = Random(1)
         self._polls = []
         ports = HolderPorts(lambda: self.now, self._ask, lambda future, then: future.on_done(lambda: then(future)))
@@ -75,6 +77,9 @@ class Site:
             mailer.flush()
         self.now += STEP
         for key in [key for key in carts.keys.grants if self.works and key not in self.halted]:
+            self._worked[key] += 1
+            if self._worked[key] % self._steps:
+                continue
             first = next(carts.keys.rows.messages(carts.head(key)))
             self.handled[first.ticket] += 1
             carts.handle(key, replies={first.message.seq: Output("reply", "", b"1")})
@@ -107,7 +112,9 @@ def overloaded(keys=10_000):
 
 
 @pytest.mark.parametrize("senders", [1, 3])
-@pytest.mark.parametrize(("keys", "capacity"), [(10_000, CAPACITY), (50, CAPACITY), (12, CAPACITY), (1, 10)])
+@pytest.mark.parametrize(
+    ("keys", "capacity"), [(10_000, CAPACITY), (50, CAPACITY), (12, CAPACITY), (6, CAPACITY), (3, 30), (2, 20), (1, 10)]
+)
 def test_three_times_the_capacity_still_gets_answers_and_refused_asks_have_no_effect(keys, capacity, senders):
     site = Site(senders)
     site.offer(20, 3 * capacity, keys)
@@ -127,26 +134,71 @@ def test_three_times_the_capacity_still_gets_answers_and_refused_asks_have_no_ef
 def test_the_limit_ends_by_itself():
     site = overloaded()
     site.offer(15, 20)
+    site.offer(3, 0)
     assert site.commands[-1].ask_limits is None
     assert site.mailers[0].wake_at > site.now + 1  # it has stopped reading
 
 
-def test_a_single_burst_is_not_refused():
+@pytest.mark.parametrize("keys", [10_000, 1])
+def test_the_limit_begins_with_the_first_timeout(keys):
+    site = overloaded(keys)
+    late = next(call for call in site.calls if isinstance(call.reply.error, DeadlineExceeded))
+    refused = next(call for call in site.calls if isinstance(call.reply.error, Overloaded))
+    assert late.deadline - STEP <= refused.began_at <= late.deadline + 3 * STEP
+
+
+@pytest.mark.parametrize("timeout", [2, 10, 30])
+@pytest.mark.parametrize("keys", [10_000, 1])
+def test_processes_with_one_thread_get_limits_too(keys, timeout):
+    site = Site(senders=12 if keys == 1 else 30, steps=3 * timeout if keys == 1 else 4 * timeout)
+    latest = [None] * len(site.mailers)
+    while not any(call and isinstance(call.reply.error, Overloaded) for call in latest):
+        assert site.now < 3 * timeout
+        for place, call in enumerate(latest):
+            if call is None or call.reply.done:
+                latest[place] = site.send(len(site.calls) % keys, timeout)
+            else:
+                site.mailers.rotate()
+        site.step()
+
+
+@pytest.mark.parametrize(("keys", "gap"), [(10_000, 0.3), (1, 1.2)])
+def test_calls_of_several_seconds_get_limits_too(keys, gap):
+    site = Site(steps=30)
+    for number in range(round(120 / gap)):  # 2.5 times the capacity
+        site.send(number % keys, timeout=15)
+        site.offer(gap, 0)
+    latest = [call for call in site.calls if call.began_at >= 90]
+    assert site.outcomes(latest)["answered"] >= 0.8 * len(latest) / 2.5
+
+
+@pytest.mark.parametrize("timeout", [2, 30])
+def test_a_single_burst_is_not_refused(timeout):
     site = Site()
     burst = site.offer(0.5, 1000)
-    site.offer(4, 0)
-    site.offer(5, 10, timeout=30)
+    site.offer(9, 10, timeout=timeout)
     assert site.outcomes(burst)["DeadlineExceeded"] > 300
     assert "Overloaded" not in site.outcomes(site.calls)
 
 
-def test_a_standstill_and_its_backlog_are_no_overload():
+@pytest.mark.parametrize("rate", [10, 20, 30])
+def test_a_standstill_and_its_backlog_are_no_overload(rate):
     site = Site()
     site.works = False
-    site.offer(8, 10)
+    site.offer(8, rate)
     site.works = True
-    site.offer(8, 10)
+    site.offer(25, rate)
     assert site.outcomes(site.calls).keys() == {"answered", "DeadlineExceeded"}
+
+
+@pytest.mark.parametrize("rate", [CAPACITY, 2 * CAPACITY])
+def test_a_backlog_that_does_not_shrink_is_overload(rate):
+    site = Site()
+    site.works = False
+    site.offer(8, rate)
+    site.works = True
+    site.offer(25, rate)
+    assert site.outcomes(site.offer(5, rate))["answered"] >= 0.8 * CAPACITY * 5
 
 
 @pytest.mark.parametrize("keys", [10_000, 1])
