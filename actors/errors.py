@@ -104,9 +104,10 @@ class DeadlineExceeded(Indeterminate, pykka.Timeout):
 
 
 class Overloaded(CoterieError):
-    """A queue or window stayed full until the deadline.
+    """A queue or window stayed full until the deadline, or an actor is overloaded.
 
-    The request was not carried out. The message names the cause.
+    The request was not carried out. The message names the cause. An actor that works but can't answer in time refuses asks at once, with
+    the `reason` `"too_slow"`.
     """
 
 
