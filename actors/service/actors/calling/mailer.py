@@ -365,6 +365,8 @@ class Mailer:
 
     def _not_stored(self, lane: _Lane, calls: dict[Call, float], error: BaseException) -> None:
         now = self._ports.now()
+        if isinstance(error, NoQuorum):
+            self._confirmed_at = -math.inf  # the calls further back must not blame the load
         blames_some = isinstance(error, VersionMismatch) and any(is_of_format_10(call.mail) for call in calls)
         for call, before in reversed(calls.items()):
             call.refusal = error

@@ -9,6 +9,7 @@ from coterie.actors.runtime.futures import succeeded
 from coterie.actors.service.actors.calling.mailer import Call, Mailer
 from coterie.actors.service.actors.encoding.outputs import mail_of
 from coterie.actors.service.holder import HolderPorts
+from coterie.actors.state.actors.commands import MAX_MAIL
 from coterie.actors.state.actors.key_queries import KeyReport
 from coterie.actors.state.actors.key_rows import Head
 from coterie.actors.state.commands import Done, encode_result
@@ -29,6 +30,25 @@ def test_a_call_that_ends_during_an_election_raises_no_quorum(deadline):
     mailer.flush()
     with pytest.raises(NoQuorum, match="not sent"):
         call.reply.get(timeout=0)
+
+
+def test_a_backlog_learns_that_the_quorum_was_lost_after_its_first_command():
+    def ask(_):
+        if answers:
+            return answers.pop()
+        refusal = LightFuture()
+        refusal.fail(NoQuorum("no leader"))
+        return refusal
+
+    now = 0.0
+    answers = [succeeded(Applied(0, encode_result(Done(1))))]
+    mailer = Mailer(HolderPorts(lambda: now, ask, lambda future, callback: callback(future)))
+    calls = [Call("billing", mail_of("billing", 1, str(n)), 10.0, LightFuture()) for n in range(3 * MAX_MAIL)]
+    for call in calls:
+        mailer.add(call)
+    for now in 0.0, 1.0, 10.0:  # noqa: B007 - the mailer's clock reads it
+        mailer.flush()
+    assert {type(call.reply.error) for call in calls[MAX_MAIL:]} == {NoQuorum}
 
 
 def test_each_short_timeout_has_the_latest_error_of_its_key():
