@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from typing import Final, NamedTuple
 
 from coterie.actors.replication.messages import Topology
@@ -16,6 +17,8 @@ from coterie.actors.state.processes import Propose
 from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12
 
 FIRE_PAUSE: Final = 0.005  # seconds between two commands that fire timers, so that each has several
+MAX_FIRE_PAUSE: Final = 0.1  # up to this, the pause lasts as long as the command did, so that asks have half of the time
+FIRE_STEP: Final = 256  # timers in one command. Each commit of an ask may wait for one such command
 REVIEW_PAUSE: Final = 0.05  # seconds between two steps of a review, so that other commands have most of the time
 RETRY_PAUSE: Final = 0.2  # seconds
 CLOCK_CHECK: Final = 1.0  # seconds between two looks at the wall clock, which may step
@@ -69,7 +72,7 @@ class TimerFiring:
             self._expire(table, now, wall)
         if now >= self._not_before and table.schedule.none_before <= wall and table.schedule.find_next() <= wall:
             self._not_before = math.inf
-            self._ports.when_done(self._propose(FireTimers(), None), self._fired)
+            self._ports.when_done(self._propose(FireTimers(FIRE_STEP), None), partial(self._fired, now))
         self._plan(table.schedule.none_before, now)
 
     def _expire(self, table: ActorTable, now: float, wall: float) -> None:
@@ -81,8 +84,10 @@ class TimerFiring:
     def _reviewed(self, answer: LightFuture) -> None:
         self._review_at = self._ports.now() + (REVIEW_PAUSE if answer.error is None else RETRY_PAUSE)
 
-    def _fired(self, answer: LightFuture) -> None:
-        self._not_before = self._ports.now() + (FIRE_PAUSE if answer.error is None else RETRY_PAUSE)
+    def _fired(self, began: float, answer: LightFuture) -> None:
+        now = self._ports.now()
+        pause = min(max(FIRE_PAUSE, now - began), MAX_FIRE_PAUSE)
+        self._not_before = now + (pause if answer.error is None else RETRY_PAUSE)
 
 
 class _Silence(NamedTuple):
