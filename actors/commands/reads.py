@@ -228,7 +228,8 @@ def read_from(raft: Ref[ReadIndex], publisher: Ref[CommandsUpTo], lease: bool, c
             answer.fail(_typed(asked.error))
             return
         point: ReadPoint = asked.get()
-        counted: LightFuture = publisher.ask(CommandsUpTo(point.index, channel), block=False)
+        counted = LightFuture()
+        publisher.run_for(CommandsUpTo(point.index, channel), counted)
         counted.on_done(
             lambda: answer.fail(_typed(counted.error)) if counted.error is not None else answer.set(ReadFrom(counted.get(), point.by_lease))
         )

@@ -75,7 +75,8 @@ from coterie.actors.replication.publish_run import PublishRun
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, gather, run_in_thread
 from coterie.actors.runtime.actor import StopEvent
 from coterie.actors.runtime.futures import succeeded
-from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateCommand, StopWatch, TaskBatch
+from coterie.actors.state.core import reads_tables_at_once
+from coterie.actors.state.messages import STATE_COMMANDS, ProcessEnded, ProcessStarted, StateRead, StopWatch
 from coterie.actors.state_file import NAMED, StateFile
 from coterie.actors.tracing import Traced
 from coterie.proto import warning_kinds
@@ -91,6 +92,7 @@ CHECK_INTERVAL: Final = 0.02  # seconds between checks whether it has
 RETURN_INTERVAL: Final = 0.5  # seconds between checks whether the service may still return
 RETIRE_PATIENCE: Final = 60.0  # seconds; systemd kills a service 90 s after SIGTERM
 _FOR_SERVER: Final = frozenset({Hello, OfferHandler, Restart, Detach, Ending, GetAccess})
+_FOR_STATE: Final = frozenset({*STATE_COMMANDS, StateRead})
 _SECURITY: Final = (
     *("node_id", "secret", "secret_file", "tls_from_secret", "tls_enable"),
     *("tls_ca", "tls_cert", "tls_key", "tls_server_name", "tls_skip_verify", "tls_verify_ids"),
@@ -154,8 +156,11 @@ class ServiceProcess:
                 publisher.ask_for(message, reply)  # so that one log entry takes all of them
         elif kind is PublishRun:
             return None  # while publishes are traced, each comes alone
-        elif (kind is StateCommand or kind is TaskBatch) and self.connection.alone and (state := self._node.state) is not None:
-            state.run_for(message, reply)
+        elif kind in _FOR_STATE and (state := self._node.state) is not None and not state.actor_stopped.happened:
+            if self.connection.alone and not (kind is StateRead and reads_tables_at_once(message)):
+                state.run_for(message, reply, may_block=False)  # the other requests of the process must not wait for a disk
+            else:
+                state.ask_for(message, reply)
         elif kind in LIVE_REQUESTS and (live := self._node.live) is not None:
             if kind is Listen or kind is StopListening:
                 message.receiver = self

@@ -110,10 +110,10 @@ class Ref(pykka.ActorRef[Any], Generic[Message]):
         actor = self.actor
         return (actor is not None and actor.run_if_idle(message, may_block=may_block)) or self.send(message)
 
-    def run_for(self, message: Message, reply: LightFuture) -> None:
+    def run_for(self, message: Message, reply: LightFuture, *, may_block: bool = True) -> None:
         """Like `ask_for`, but if the actor is idle, this thread handles the message."""
         actor = self.actor
-        if actor is None or not actor.run_if_idle(message, reply):
+        if actor is None or not actor.run_if_idle(message, reply, may_block):
             self.ask_for(message, reply)
 
     def ask(self, message: Message, *, block: bool = True, timeout: float | None = None) -> Any:

@@ -532,6 +532,11 @@ class StateCore:
             self._begin_bulk_read()
 
 
+def reads_tables_at_once(read: StateRead) -> bool:
+    """Return whether the first step of a read needs a thread that may block."""
+    return read.consistency == "local" and read.op.__class__ is str and read.op in TABLE_READS
+
+
 def _leaves(data: bytes) -> bool:
     """Return whether a `Work` is that of a process that stops."""
     try:
