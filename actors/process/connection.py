@@ -286,7 +286,8 @@ class Connection:
         """Send the answer of a request. `number` is 0 if nobody waits for it."""
         if not number:
             return
-        at_once = number == self._latest
+        # Bytes answer a read. One that has waited is rarely the latest request, but no other answer follows it on a quiet connection.
+        at_once = number == self._latest or (self.alone and value.__class__ is bytes)
         if error is None and value.__class__ is bytes and len(value) < MESSAGE_BYTES:
             self._send([_REPLY, number, value], at_once)
             return

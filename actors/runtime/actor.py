@@ -30,6 +30,7 @@ Message = TypeVar("Message", contravariant=True)  # the messages that an actor a
 LATER: Final = object()  # returned by `on_receive` if the actor resolves `reply_to` later
 MAX_RESTARTS: Final = 5
 RESTART_WINDOW: Final = 10.0  # seconds
+TIMER_SLACK: Final = 0.0002  # seconds that a timer may be late; `clock.for_timer` gives slightly different results for one time
 
 _STOP: Final = pykka_messages._ActorStop
 _WAKE: Final = (None, None)  # an item for the inbox that only makes the actor check its timer
@@ -353,8 +354,8 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
         finally:
             self._actor_may_block = True
             self._actor_turn.release()
-        asleep_until = self._actor_asleep_until
-        if wake or (self._actor_wake_time is not None and (asleep_until is None or self._actor_wake_time < asleep_until)):
+        when, asleep_until = self._actor_wake_time, self._actor_asleep_until
+        if wake or (when is not None and (asleep_until is None or when < asleep_until - TIMER_SLACK)):
             self.actor_inbox.put(_WAKE)  # type: ignore[arg-type]
         return True
 

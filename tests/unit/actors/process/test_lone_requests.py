@@ -82,3 +82,24 @@ def test_local_read_of_a_table_goes_straight_to_the_thread_that_may_block(served
     state.disk.set()
     assert ask(connection, StateRead("key", pack(()), consistency="local")).get(timeout=10) == b"done"
     assert state.threads == ["n1/actor"]
+
+
+def test_waiting_reads_get_their_own_answers_in_any_order():
+    near, far = socket.socketpair()
+    waiting = {}
+    node = Connection(far, "node", lambda read, reply: waiting.update({read.data: reply}) or LATER, lambda *_: None)
+    process = Connection(near, "process", lambda message, reply: None, lambda *_: None)
+    node.start()
+    process.start()
+    try:
+        answers = {pack(number): ask(process, StateRead("mail", pack(number))) for number in range(300)}
+        eventually(lambda: len(waiting) == 300)
+        last = ask(process, StateRead("mail", b"alone"))
+        eventually(lambda: b"alone" in waiting)
+        expected = {data: data * (1 << 20 if number % 100 == 0 else 1) for number, data in enumerate(answers)}  # some fill the socket
+        for data in reversed(answers):
+            waiting[data].set(expected[data])
+        assert {data: answer.get(timeout=10) for data, answer in answers.items()} == expected
+        assert not last.done
+    finally:
+        process.close()
