@@ -31,7 +31,7 @@ from coterie.actors.runtime.futures import succeeded
 from coterie.actors.state.commits import REFUSE_WEIGHT, RETRY_SHARE, Commit, CommitSize, stored_state
 from coterie.actors.state.core import StateCore, StateCoreMessage
 from coterie.actors.state.limits import SetLimits
-from coterie.actors.state.messages import ProcessEnded, RenewLease, StoreState
+from coterie.actors.state.messages import ProcessEnded, RenewLease, StateCommand, StoreState
 from coterie.actors.state.ports import Ports
 from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import Traced
@@ -154,6 +154,7 @@ class StateActor(Actor[StateMessage]):
         self._room_at = math.inf
         self._report_at = clock.now() if stored else math.inf
         self._reported = 0
+        self._only_command = False  # whether nothing but a new command has arrived since the last `flush`
         self._kept = (0, 1)  # the position and the first needed command, as the buffer writer knows them
 
     def on_start(self) -> None:
@@ -201,6 +202,7 @@ class StateActor(Actor[StateMessage]):
     def _request(self, message: StateCoreMessage) -> None:
         if isinstance(message, ProcessEnded) and not self._progress.replaying(clock.now()):
             presence.tidy(self._settings.directory, keep=self.core.state.ownership.processes(self.node))
+        self._only_command = not self.may_block and isinstance(message, StateCommand)  # a borrowed thread brings one message
         reply = self.reply_to or LightFuture()
         try:
             self.core.receive(message, reply)
@@ -219,6 +221,11 @@ class StateActor(Actor[StateMessage]):
         return self._progress.applied < self._progress.stored
 
     def flush(self) -> None:
+        if self._only_command:
+            self._only_command = False
+            self.core.flush_commands()
+            self._set_timer(self._can_apply)
+            return
         may_block = self.may_block
         if has_more := self._can_apply:
             self._apply_next(min(MAX_COMMANDS, self._commit_size.commands))
@@ -234,6 +241,9 @@ class StateActor(Actor[StateMessage]):
             self._room_at = clock.now() + ROOM_PAUSE
         if self._awaited:
             self._answer_awaited()
+        self._set_timer(has_more)
+
+    def _set_timer(self, has_more: bool) -> None:
         when = -math.inf if has_more else min(self.core.wake_at, self._report_at, self._fetch_at, self._snapshot_at, self._room_at)
         self.wake_at(clock.for_timer(when))
 

@@ -230,6 +230,10 @@ class StateCore:
             self._actors.check(now)
         self._watches.flush(now, own_thread)
 
+    def flush_commands(self) -> None:
+        """Do the part of `flush` that new commands need, if nothing else has happened."""
+        self._proposals.flush()
+
     @property
     def wake_at(self) -> float:
         parts = self._proposals, self._reads, self._processes, self._clients, self._leading, self._watches, self._tasks, self._format
