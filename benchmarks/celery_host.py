@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from celery import Celery, chord, group
 
@@ -72,7 +72,9 @@ def produce(scale: float) -> list[float]:
     ]
 
 
-def measure(system: str, scale: float) -> list[float]:
+@contextlib.contextmanager
+def running(system: str) -> Iterator[dict[str, str]]:
+    """Start a server and a worker, and yield the environment for a producer."""
     with tempfile.TemporaryDirectory(prefix="celery-") as home, contextlib.ExitStack() as stack:
         host, port = (address := free_address()).split(":")
         if system == "redis":
@@ -87,6 +89,11 @@ def measure(system: str, scale: float) -> list[float]:
             stack.enter_context(process)
             stack.callback(tasks.kill_group, process.pid)
             tasks.wait_for_port(host, int(port))
+        yield env
+
+
+def measure(system: str, scale: float) -> list[float]:
+    with running(system) as env:
         producer = [sys.executable, "-m", MODULE, "--follower", "producer", "--scale", str(scale)]
         return json.loads(subprocess.run(producer, env=env, stdout=subprocess.PIPE, check=True).stdout)
 

@@ -212,6 +212,10 @@ class Orders:
             "task with its result": task,
             "publish": lambda: self._cluster.publish("topic", b"x" * 128),
             "put": lambda: self._cluster.map("map").put(str(key), 1),
+            "get": lambda: self._cluster.map("map").get(str(key)),
+            "cache put": lambda: self._cluster.cache("cache").put(str(key), 1),
+            "cache get": lambda: self._cluster.cache("cache").get(str(key)),
+            "named ask": lambda: self._cluster.actor_named("named", Item).using(timeout=TIMEOUT).ask(Item.add),
             "lock and release": lock,
         }
         return operations[name]()
@@ -225,6 +229,19 @@ class Orders:
             times.append(time.monotonic() - began)
             await asyncio.sleep(pause)
         return statistics.median(times)
+
+    async def throughput(self, operation: str, callers: int, seconds: float) -> float:
+        """Return the operations per second of callers that each wait for their answer, and each have a key."""
+        began = time.monotonic()
+
+        async def repeat(key: int) -> int:
+            count = 0
+            while not count or time.monotonic() < began + seconds:
+                await self._operation(operation, key)
+                count += 1
+            return count
+
+        return sum(await asyncio.gather(*map(repeat, range(callers)))) / (time.monotonic() - began)
 
     async def steady(self, operation: str, seconds: float, rate: float) -> dict[str, float]:
         """Offer an operation for scattered keys, and return the rates."""

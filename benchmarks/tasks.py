@@ -20,7 +20,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -72,6 +72,15 @@ class Figures(NamedTuple):
     start_ms: float
     rerun: float | None
     drain: float
+
+
+class Running(NamedTuple):
+    """A system whose workers have been started. `environment` is for its producer."""
+
+    environment: dict[str, str]
+    pids: list[int]
+    directories: list[str]
+    log: Path
 
 
 class Starts:
@@ -160,23 +169,21 @@ def producer(scale: float) -> None:
         print(json.dumps(figures), flush=True)
 
 
-def measure(system: str, scale: float, only_rate: bool = False, imports: Path | None = None) -> Figures:
-    """Start a system, and measure it.
-
-    Args:
-        only_rate: Measure only `rate` and `cpu_ms`, which is much quicker.
-        imports: See `common.importing`.
-    """
+@contextlib.contextmanager
+def running(system: str, nodes: int = 3, imports: Path | None = None) -> Iterator[Running]:
+    """Start the servers of a system, and three workers."""
     with tempfile.TemporaryDirectory(prefix="tasks-") as name, contextlib.ExitStack() as stack:
         home = Path(name)
         (home / "starts").touch()
         log = stack.enter_context((home / "log").open("wb"))
         settings: dict[str, Any] = {"system": system, "starts": str(home / "starts"), "redis": free_address()}
         configs = hosts.three_hosts(home)
+        if nodes == 1:
+            configs = [configs[0] | {"seeds_csv": "", "bootstrap_expect": 1}] * 3
         if system == "celery-coterie":
             secret = new_secret()
             configs = [config | {"secret": secret} for config in configs]
-        directories = [config["data_dir"] for config in configs] if "coterie" in system else []
+        directories = [config["data_dir"] for config in configs[:nodes]] if "coterie" in system else []
         pids: list[int] = []
 
         def environment(config: dict[str, Any]) -> dict[str, str]:
@@ -199,16 +206,27 @@ def measure(system: str, scale: float, only_rate: bool = False, imports: Path | 
             wait_for_port(host, int(port))
         for number, config in enumerate(configs):
             start([sys.executable, "-m", *(part.format(number=number) for part in WORKERS[system])], config)
+        yield Running(environment(configs[0] | {"worker": False}), pids, directories, home / "log")
+
+
+def measure(system: str, scale: float, only_rate: bool = False, imports: Path | None = None) -> Figures:
+    """Start a system, and measure it.
+
+    Args:
+        only_rate: Measure only `rate` and `cpu_ms`, which is much quicker.
+        imports: See `common.importing`.
+    """
+    with running(system, imports=imports) as started:
         done = subprocess.run(
             [sys.executable, "-m", "benchmarks.tasks", "--follower", "producer", "--scale", str(scale)],
-            env=environment(configs[0] | {"worker": False}),
-            input=json.dumps({"pids": pids, "directories": directories, "only_rate": only_rate}),
+            env=started.environment,
+            input=json.dumps({"pids": started.pids, "directories": started.directories, "only_rate": only_rate}),
             capture_output=True,
             text=True,
             check=False,
         )
         if done.returncode:
-            raise RuntimeError(f"{system} failed. Its workers:\n{(home / 'log').read_text()[-2000:]}\nIts producer:\n{done.stderr[-2000:]}")
+            raise RuntimeError(f"{system} failed. Its workers:\n{started.log.read_text()[-2000:]}\nIts producer:\n{done.stderr[-2000:]}")
         return Figures(*json.loads(done.stdout.splitlines()[-1]))
 
 
