@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import queue
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 import pykka
 
 from coterie.actors.errors import Indeterminate, SessionExpired, VersionMismatch
-from coterie.actors.host_process import forks
+from coterie.actors.host_process import forks, green
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.link import Link
 from coterie.actors.state.commands import Command, encode
@@ -30,7 +31,8 @@ if TYPE_CHECKING:
     from coterie.actors.service.holder import HolderPorts
 
 LINGER: Final = 0.5  # seconds for which commands of tasks wait for an earlier request, to share the next one
-GATHER: Final = 0.001  # seconds between the answer to several threads and the next request
+GATHER: Final = 0.001  # seconds without a new task after which a request stops waiting for the threads of the previous one
+MOST_GATHERS: Final = 8  # how often it waits that long
 
 Encoded = tuple[str, bytes]  # the result of `commands.encode`
 Outcome = bytes | BaseException  # the encoded result of a command, or its error
@@ -94,6 +96,7 @@ class Combiner:
     def _reset(self) -> None:
         self._waiting: deque[tuple[Encoded, LightFuture[Outcome]]] = deque()
         self._busy, self._forks = False, forks.count
+        self._wake_at_count: tuple[int, queue.SimpleQueue[None]] | None = None  # for `_send_soon`, once that many commands wait
 
     def apply(self, command: Command) -> Outcome:
         """Return a command's encoded result. Errors are returned or raised."""
@@ -109,6 +112,8 @@ class Combiner:
                 self._send_waiting()
         reply: LightFuture[Outcome] = LightFuture()
         self._waiting.append((encoded, reply))
+        if (wake := self._wake_at_count) is not None and len(self._waiting) >= wake[0]:
+            wake[1].put(None)
         if self._busy:  # otherwise that request has ended before it could see this command
             with contextlib.suppress(pykka.Timeout):
                 reply.get(timeout=LINGER)
@@ -128,20 +133,32 @@ class Combiner:
                 batch.send(self._node, partial(self._answered, batch))
 
     def _answered(self, batch: Batch[LightFuture[Outcome]], answer: LightFuture) -> None:
+        expected = min(len(self._waiting) + len(batch.commands), MAX_BATCH)
         for reply, outcome in batch.outcomes(answer):
             reply.set(outcome)
         if len(batch.commands) > 1 and answer.error is None:
             with contextlib.suppress(RuntimeError):  # the system refused to create a thread
-                forks.own_thread("coterie/enqueue", self._send_soon).start()
+                forks.own_thread("coterie/enqueue", partial(self._send_soon, expected)).start()
                 return
         self._send_waiting()
 
-    def _send_soon(self) -> None:
+    def _send_soon(self, expected: int) -> None:
         """Let the threads that have just got their answers join the next request.
 
         Otherwise threads that enqueue in a loop would form two groups, which take turns.
+        The request leaves when the last one is back, or when tasks stop arriving, since a thread may never come back.
         """
-        time.sleep(GATHER)
+        all_back = green.new_queue()
+        self._wake_at_count = expected, all_back
+        before = -1
+        for _ in range(MOST_GATHERS):
+            count = len(self._waiting)
+            if count >= expected or count == before:
+                break
+            before = count
+            with contextlib.suppress(queue.Empty):
+                all_back.get(timeout=GATHER)
+        self._wake_at_count = None
         self._send_waiting()
 
 
