@@ -128,6 +128,7 @@ class RunnerActor(Actor[RunnerMessage]):
         self._foreign_waits: set[object] = set()  # each adds one to `task_threads`
         self._node_ref = ref
         self._definitions: dict[tuple[str, str], Definition] = {}  # by kind and name
+        self._starting: list[tuple[Execution, Invocation]] = []  # until `flush`
         holder = HolderPorts(clock.now, lambda message: ref.ask(message, block=False), self.when_done)
         self._runner = Runner(holder, RunnerPorts(time.time, random.Random().random, self._start, signals.server_is_stopping))
         self._jobs: JobRuns | None = None  # a source begins with its first function
@@ -194,7 +195,10 @@ class RunnerActor(Actor[RunnerMessage]):
         self._runner.wake()
 
     def flush(self) -> None:
-        self._runner.flush()
+        try:
+            self._runner.flush()
+        finally:  # last, since their threads would take the interpreter at each system call of this one
+            self._start_together()
         self.wake_at(clock.for_timer(self._runner.wake_at))
 
     def _add(self, definition: Definition, children: Children | None) -> None:
@@ -233,10 +237,15 @@ class RunnerActor(Actor[RunnerMessage]):
             invocation.run._on_wait = partial(self._waits, execution)
             execution.wanted = invocation.run._wanted
             execution.polled = invocation.run._polled
-        try:
-            self._place_of(invocation).start(execution, invocation, partial(self._ended, execution))
-        except Exception as error:  # noqa: BLE001 - for example, the system refused to create a thread
-            self._ended(execution, invocation.not_started(error))
+        self._starting.append((execution, invocation))
+
+    def _start_together(self) -> None:
+        starting, self._starting = self._starting, []
+        for execution, invocation in starting:
+            try:
+                self._place_of(invocation).start(execution, invocation, partial(self._ended, execution))
+            except Exception as error:  # noqa: BLE001 - for example, the system refused to create a thread
+                self._ended(execution, invocation.not_started(error))
 
     def _place_of(self, invocation: Invocation) -> Place:
         if _wants_child(invocation.definition) and (pool := self._places.get(f"child {invocation.call.kind}")) is not None:

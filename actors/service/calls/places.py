@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import queue
+import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
@@ -54,55 +56,88 @@ class OwnThreads:
         """Do nothing, because no thread is idle."""
 
 
-_Inbox = queue.SimpleQueue["tuple[Performer, Ended] | None"]
+_Bell = queue.SimpleQueue[None]  # an idle thread waits on its own
 
 
 class ThreadPool:
     """Runs each call in an idle thread, or in a new one.
 
-    The thread that became idle last gets the call, so that the others end when there is little work.
+    A thread takes the next call without sleeping, so short calls share few wake-ups. Before it begins a call, it wakes another thread for
+    those that still wait. So no call waits for the end of another.
+    The thread that became idle last wakes first, so that the others end when there is little work.
     """
 
     def __init__(self, name: str, loop: EventLoop, watch: HogWatch | None = None) -> None:
         self._name, self._loop, self._watch = name, loop, watch
-        self._idle: list[_Inbox] = []  # whoever removes an inbox from here, which is atomic, decides what its thread does
+        self._lock = threading.Lock()
+        self._calls: deque[tuple[Performer, Ended]] = deque()
+        self._coming: set[_Bell] = set()  # the threads that are about to look at `_calls`. While a call waits, there is one
+        self._idle: list[_Bell] = []
         self._closed = False
 
     def start(self, execution: Execution, invocation: Performer, ended: Ended) -> None:
-        try:
-            inbox = self._idle.pop()
-        except IndexError:
-            inbox = green.new_queue()
-            forks.own_thread(self._name, partial(self._serve, inbox)).start()
-        inbox.put((invocation, ended))
+        self._calls.append((invocation, ended))
+        self._wake_one()
 
-    def _serve(self, inbox: _Inbox) -> None:
-        while self._serve_one(inbox):
+    def _wake_one(self) -> None:
+        """Make sure that a thread comes for the waiting calls, or end them."""
+        while self._calls:
+            with self._lock:
+                if self._coming or not self._calls:
+                    return
+                if self._idle:
+                    self._coming.add(bell := self._idle.pop())
+                    bell.put(None)
+                    return
+                self._coming.add(bell := green.new_queue())
+            try:
+                forks.own_thread(self._name, partial(self._serve, bell)).start()
+            except Exception as error:  # noqa: BLE001 - the system refused to create a thread
+                with self._lock:
+                    self._coming.remove(bell)
+                    refused = self._calls.popleft() if self._calls and not self._coming else None
+                if refused is not None:
+                    invocation, ended = refused
+                    ended(invocation.not_started(error))
+
+    def _serve(self, bell: _Bell) -> None:
+        while self._perform_next(bell) or self._sleep(bell):
             pass
         close_old_connections(everything=True)
 
-    def _serve_one(self, inbox: _Inbox) -> bool:
-        try:
-            call = inbox.get(timeout=IDLE_TIME)
-        except queue.Empty:
-            try:
-                self._idle.remove(inbox)
-            except ValueError:  # a call is on its way
-                return True
-            return False
-        if call is None:
-            return False
-        invocation, ended = call
+    def _perform_next(self, bell: _Bell) -> bool:
+        """Perform a call. If none waits, become idle and return False."""
+        with self._lock:
+            self._coming.remove(bell)
+            if not self._calls:
+                self._idle.append(bell)
+                return False
+            invocation, ended = self._calls.popleft()
+        self._wake_one()
         with self._watch.running(invocation.run.name) if self._watch is not None else contextlib.nullcontext():
             ending = invocation.perform(self._loop)
-        self._idle.append(inbox)  # first, so that the task that follows this ending needs no new thread
-        ended(ending)
-        return not self._closed
+        # First, so that the task that follows this ending needs no new thread. Without the lock, since the function may have forked.
+        self._coming.add(bell)
+        ended(ending)  # raises in a forked child, which so takes none of its parent's calls
+        return True
+
+    def _sleep(self, bell: _Bell) -> bool:
+        """Wait until a call needs this thread. Returns False if the thread should end."""
+        with contextlib.suppress(queue.Empty):
+            bell.get(timeout=0 if self._closed else IDLE_TIME)
+        with self._lock:
+            if bell not in self._coming:
+                self._idle.remove(bell)
+                return False
+            if not bell.empty():  # it rang just after the timeout
+                bell.get()
+        return True
 
     def close(self) -> None:
-        self._closed = True
-        for inbox in tuple(self._idle):
-            inbox.put(None)
+        with self._lock:
+            self._closed = True
+            for bell in self._idle:
+                bell.put(None)
 
 
 class OnEventLoop:

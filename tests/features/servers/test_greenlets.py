@@ -110,6 +110,26 @@ def test_many_greenlets_call_an_actor(tmp_path, library):
     assert output_of(tmp_path, PATCH + ACTORS, library) == "True 141\n"
 
 
+TASKS = """
+patch()
+from coterie import Cluster
+
+cluster, all_inside = Cluster(SETTINGS, data_dir="data"), threading.Barrier(10)
+meet = cluster.task(name="meet", concurrency=10, retries=0)(lambda: all_inside.wait(30))
+cluster.start()
+for _ in range(2):  # with new greenlets, and then with idle ones
+    with cluster.batch():
+        tasks = [meet.enqueue() for _ in range(10)]
+    print(sorted(task.result(30) for task in tasks) == list(range(10)))
+cluster.stop()
+"""
+
+
+@pytest.mark.parametrize("library", ["gevent", pytest.param("eventlet", marks=pytest.mark.long)])
+def test_tasks_that_arrive_together_get_a_greenlet_each(tmp_path, library):
+    assert output_of(tmp_path, PATCH + TASKS, library) == "True\nTrue\n"
+
+
 COROUTINES = """
 patch()
 import asyncio

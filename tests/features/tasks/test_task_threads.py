@@ -71,6 +71,60 @@ def test_functions_share_the_limit_unless_they_have_their_own_concurrency(cluste
     eventually(lambda: not any(thread.is_alive() for thread in threads))
 
 
+def test_no_task_waits_behind_a_slow_one_while_a_slot_is_free(cluster):
+    gate = Gate()
+    mixed = cluster.task(name="mixed", concurrency=12)(lambda slow: gate() if slow else None)
+    for _ in range(3):  # with new threads, and then with idle ones
+        gate.open.clear()
+        with cluster.batch():
+            tasks = [mixed.enqueue(number % 2 == 0) for number in range(12)]
+        eventually(lambda: gate.inside == 6)
+        assert [task.result(30) for task in tasks[1::2]] == [None] * 6
+        gate.open.set()
+        assert [task.result(30) for task in tasks] == [None] * 12
+
+
+def test_tasks_that_get_no_thread_do_not_wait_behind_the_one_that_has(cluster, monkeypatch, caplog):
+    gate, start, allowed = Gate(), threading.Thread.start, [True]
+
+    def start_only_one(thread):
+        if thread.name == "n1/task" and not (allowed and allowed.pop()):
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    scarce = cluster.task(name="scarce", concurrency=4, retries=0)(gate)
+    with monkeypatch.context() as patched:
+        patched.setattr(threading.Thread, "start", start_only_one)
+        with cluster.batch():
+            tasks = [scarce.enqueue() for _ in range(4)]
+        eventually(lambda: sum(any(f"{task.id}) is handed back" in text for text in caplog.messages) for task in tasks) == 3)
+    eventually(lambda: gate.inside == 4)
+    gate.open.set()
+    assert [task.result(30) for task in tasks] == [None] * 4
+
+
+def test_a_stop_amid_short_tasks_repeats_none_and_ends_the_threads(settings, monkeypatch):
+    monkeypatch.setattr(places, "IDLE_TIME", 3600)
+    calls, threads = [], set()
+
+    def note(number: int) -> None:
+        calls.append(number)
+        threads.add(threading.current_thread())
+
+    with Cluster(**settings) as first:
+        short = first.task(name="short", concurrency=8)(note)
+        with first.batch():
+            for number in range(400):
+                short.enqueue(number)
+        eventually(lambda: len(calls) >= 50)
+    eventually(lambda: not any(thread.is_alive() for thread in threads))
+    with Cluster(**settings) as second:
+        short = second.task(name="short", concurrency=8)(note)
+        eventually(lambda: len(set(calls)) == 400)
+        short.enqueue(400).result(30)
+    assert sorted(calls) == list(range(401))
+
+
 def test_parents_that_wait_leave_their_threads_to_their_children(cluster):
     @cluster.task
     def leaf(number: int) -> int:
