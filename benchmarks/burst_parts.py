@@ -203,11 +203,11 @@ def start_readme(_: str, stack: contextlib.ExitStack) -> Bursts:
     def program_s(_: float) -> float:
         with tempfile.TemporaryDirectory(prefix="readme-") as home:
             Path(home, "first.py").write_text(program)
-            environment = os.environ | {"PYTHONPATH": str(LIBRARY), "COTERIE_HOSTS": free_entry()}
+            environment = os.environ | {"PYTHONPATH": str(LIBRARY), "COTERIE_HOSTS": free_entry(), "COTERIE_DATA": f"{home}/data"}
             began = time.monotonic()
             done = subprocess.run([sys.executable, "first.py"], cwd=home, env=environment, stdout=subprocess.PIPE, check=True)
             took = time.monotonic() - began
-            hosts.kill_node(Path(home, ".coterie"))
+            hosts.kill_node(Path(home, "data"))
         if done.stdout.split() != [b"300", b"True"]:
             raise RuntimeError(f"the README's first program printed {done.stdout!r}")
         return took

@@ -7,13 +7,14 @@ import json
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from benchmarks import __main__ as bench
-from benchmarks import common, trials
+from benchmarks import bursts, common, trials
 from benchmarks.open_loop import OpenLoop, Outcome, check_effects
 from benchmarks.rows import Row, number, ratio
 from benchmarks.summary import summarize
@@ -256,3 +257,26 @@ def test_wrong_effects_fail_the_trial(effects: list[int], text: str) -> None:
     check_effects(outcomes, [1, 3])
     with pytest.raises(RuntimeError, match=f"^{text}$"):
         check_effects(outcomes, effects)
+
+
+def test_bursts_rotate_their_order_and_compare_figures_of_one_round() -> None:
+    order = []
+
+    def burst(name: str) -> float:
+        order.append(name)
+        return len(order)
+
+    found = bursts.take_turns({name: partial(burst, name) for name in "abc"}, rounds=3)
+    assert "".join(order) == "abc" + "bca" + "cab" + "abc"
+    assert found == {"a": [6, 8, 10], "b": [4, 9, 11], "c": [5, 7, 12]}
+    assert bursts.ratios(found["a"], found["b"]) == "0.91 (0.89 to 1.50)"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("part", "figure"), [("tasks1", "drain"), ("keys", "tells"), ("readme", "program_s")])
+def test_bursts_measure_each_checkout(part: str, figure: str) -> None:
+    done = benchmark("benchmarks.bursts", "--only", part, "--against", ".", "--no-peers", "--rounds", "1", "--seconds", "0.05")
+    assert done.returncode == 0, done.stderr
+    ours, theirs = (line for line in done.stdout.splitlines() if figure in line)
+    assert "this checkout" in ours
+    assert " to " in theirs
