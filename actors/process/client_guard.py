@@ -126,7 +126,7 @@ _FIELDS: Final[dict[type, dict[str, Callable[[Any], bool]]]] = {
     FetchMessages: {"actor": _text, "topics": _text, "after": _number, "revision": _number},
     CloseWatch: {"number": _number},
     WatchMap: {"map": _text, "sliced": _flag, "after": _optional(_number), "group": _text},
-    WatchOwned: {"process": _text, "kind": lambda kind: kind in ("", "lock", "job", "task")},
+    WatchOwned: {"process": _text, "kind": lambda kind: kind in ("", "lock", "job", "task"), "reopens": _flag},
     OfferHandler: {"number": _number, "handler": _one_of(messages.RegisterHandler), "support": _optional(_one_of(CommandSupport))},
     messages.RegisterHandler: {
         "name": _optional(_text),

@@ -277,11 +277,13 @@ class WatchOwned(Request[bool]):
     Attributes:
         kind: "lock" or "job" for only these changes, or "task" for `TaskChanges`.
             A stream of locks repeats its snapshot after each renewal of the lease.
+        reopens: The link opens the watch again if the receiver fails. So most `TaskChanges` need no answer.
     """
 
     process: str
     ref: Any
     kind: str = ""
+    reopens: bool = False
 
 
 @attrs.define(eq=False)

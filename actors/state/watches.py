@@ -1,6 +1,7 @@
 """Sends the changes of the shared state to the processes that watch it.
 
-A receiver gets its next message when it has answered the last one. Another thread builds the snapshot of a large map, once for all.
+A receiver gets its next message when it has answered the last one that needs an answer.
+Another thread builds the snapshot of a large map, once for all.
 Idle maps get no messages: one `GroupWatch` tells a process the age of all its copies.
 """
 
@@ -33,6 +34,8 @@ from coterie.proto.packing import pack
 
 MAX_WAITING: Final = 10_000  # changes that may wait for a receiver, before it gets the whole content again
 MAX_WAITING_BYTES: Final = 16 << 20
+MAX_TOLD: Final = 15  # messages with tasks in a row that need no answer
+TOLD_BYTES: Final = 1 << 16  # of the tasks in such a message
 PART_KEYS: Final = 2000  # in one message of a snapshot
 PART_BYTES: Final = 1 << 20
 IMAGE_TIME: Final = 5.0  # seconds after its last use for which a snapshot stays for further watchers
@@ -138,6 +141,10 @@ class WatchQueue(abc.ABC):
         """Whether the next message waits for another thread."""
         return False
 
+    def needs_answer(self, message: Any) -> bool:
+        """Return whether the receiver must answer the message that it gets next."""
+        return True
+
     def failed(self) -> None:
         """Process an error of the receiver."""
         self.begin()
@@ -227,6 +234,9 @@ class GroupWatch(WatchQueue):
         super().__init__(request.ref, now)
         self._group, self._confirmed_at = request.group, -math.inf  # as last sent
 
+    def needs_answer(self, message: MapsConfirmed) -> bool:
+        return message.asks
+
     def message(self, watches: StateWatches) -> MapsConfirmed | None:
         confirmed_at, first = watches.confirmed_at, self._whole
         if not (first or confirmed_at > self._confirmed_at + AGE_STEP):
@@ -273,6 +283,14 @@ class TaskWatch(WatchQueue):
         self.subjects = (("tasks", *self._place),)
         self._ids: dict[str, None] = {}  # of tasks that did not fit into the last message
         self._in_snapshot = self._rest = False  # whether that was part of a snapshot, and whether more follows
+        self._reopens = request.reopens
+        self._told = 0  # messages since the last one that needed an answer
+
+    def needs_answer(self, message: TaskChanges) -> bool:
+        # An answer shows that the receiver has handled all earlier messages too, which bounds the memory that they take.
+        is_small = len(message.tasks) < TOLD_BYTES and not (message.snapshot or message.lost or self._rest)
+        self._told = self._told + 1 if self._reopens and is_small and self._told < MAX_TOLD else 0
+        return self._told == 0
 
     def message(self, watches: StateWatches) -> TaskChanges | None:
         if not (self._whole or self._waiting or self._ids):
@@ -512,7 +530,7 @@ class StateWatches:
             return
         if now < watch.retry_at:
             self._due[watch], self.wake_at = None, min(self.wake_at, watch.retry_at)
-        elif isinstance(message := watch.message(self), MapsConfirmed) and not message.asks:
+        elif (message := watch.message(self)) is not None and not watch.needs_answer(message):
             watch.ref.tell(message)
         elif message is not None:
             watch.busy, self._busy[watch] = True, None

@@ -32,7 +32,7 @@ from coterie.actors.process.messages import (
     OpenWatch,
 )
 from coterie.actors.runtime import LATER, LightFuture, Ref
-from coterie.actors.state.messages import MapChanges, MapsConfirmed, StopWatch, WatchMap, WatchOwned
+from coterie.actors.state.messages import MapChanges, MapsConfirmed, StopWatch, TaskChanges, WatchMap, WatchOwned
 from coterie.actors.state_file import StateFile
 from coterie.transport.logs import Log
 
@@ -297,8 +297,20 @@ class Watches:
             return
         if isinstance(watch, WatchMap):
             opened.on_done(lambda: isinstance(opened.error, (AccessDenied, Overloaded)) and watch.ref.refused(opened.error))
-        resumes = {"after": self._revisions.get(number)} if isinstance(watch, WatchMap) and self.moves else {}
-        connection.ask(OpenWatch(number, attrs.evolve(watch, ref=None, **resumes)), opened)  # type: ignore[arg-type]
+            request: WatchMap | WatchOwned = attrs.evolve(watch, ref=None, after=self._revisions.get(number) if self.moves else watch.after)
+        else:
+            request = attrs.evolve(watch, ref=None, reopens=watch.kind == "task")
+        connection.ask(OpenWatch(number, request), opened)
+
+    def _reopen(self, connection: Connection, number: int, watch: WatchOwned) -> None:
+        """Get a snapshot, since the node may not hear that the receiver has failed.
+
+        Runs in the receiver's thread. If the snapshot fails too, the node hears that, and pauses or ends the watch.
+        """
+        connection.ask(CloseWatch(number), LightFuture())
+        connection.ask(OpenWatch(number, attrs.evolve(watch, ref=None, reopens=True)), LightFuture())
+        if number not in self._watches:  # it was closed meanwhile
+            connection.ask(CloseWatch(number), LightFuture())
 
     def forget_revisions(self) -> None:
         """Let the next node send whole maps."""
@@ -330,6 +342,9 @@ class Watches:
             self._revisions[message.number] = changes.revision
             self._heard.add(message.number)
             reply.on_done(lambda: reply.error is None or self._revisions.pop(message.number, None))
+        elif isinstance(changes, TaskChanges) and not changes.snapshot and (connection := self._connection()) is not None:
+            assert isinstance(watch, WatchOwned)
+            reply.on_done(lambda: None if reply.error is None else self._reopen(connection, message.number, watch))
         watch.ref.ask_for(changes, reply)
         return LATER
 
