@@ -12,8 +12,9 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.turns.turn import Turn, TurnPhase
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import decode_journal
-from coterie.actors.state.commands import BreakLock
+from coterie.actors.state.commands import BreakLock, decode
 from coterie.actors.state.tables import pack
+from coterie.proto.formats import FORMAT_12
 from tests.sim.finding import find
 from tests.sim.state.step_bugs import BROKEN
 from tests.sim.state.step_hosts import StepProcess
@@ -81,6 +82,49 @@ def test_a_paused_process_does_not_report_a_requeue_that_its_successor_has_run(m
     monkeypatch.setattr(Turn, "_take_journal", observe)
     world.run()  # any report is a violation
     assert found == [(TurnPhase.OPEN, True, None)]
+
+
+def pause_between_two_steps(seed):
+    """Pause a process once it has sent a step's result, and let another one take over."""
+    world = StepWorld(seed, 1, ["deploy"])
+    ask = StepProcess.ask
+    paused = []
+
+    def has_first_result(message):
+        if getattr(message, "op", "") != "batch" or world.truth.state.format < FORMAT_12:
+            return False
+        command = decode(*msgspec.msgpack.decode(message.data)[0], FORMAT_12)
+        commits = getattr(command, "commits", [command])
+        return any(step.name == "pay 0" for commit in commits if getattr(commit, "notes", None) for step, _ in commit.notes.results)
+
+    def pause(process):
+        process.pause(10.0)
+        world.kernel.after(0.5, lambda: take_over(process))  # once the result is stored
+
+    def take_over(process):
+        for other in [each for each in world.processes() if each is not process][:1]:
+            for lock in process.working:
+                other.command(BreakLock(lock.name))
+        world.operator.plan(11.0, lambda: None)  # so that the run outlasts the pause
+
+    def pause_after_a_result(process, message, block=False):
+        if not paused and has_first_result(message):
+            paused.append(process)
+            world.kernel.after(0.0, lambda: pause(process))
+        return ask(process, message)
+
+    world._payees_of = lambda message: []
+    world._stage = lambda message: [[world._payment(message), world._payment(message)]]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(StepProcess, "ask", pause_after_a_result)
+        world.run()
+    return world
+
+
+def test_a_process_that_was_paused_between_two_steps_begins_no_further_one():
+    seed = find("old_confirmation_counts_as_fresh", "fence", pause_between_two_steps, (42, *SEEDS_FOR_A_BUG))
+    world = pause_between_two_steps(seed)  # the bug is the cause
+    assert any(attempt.late for payment in world.truth.payments.values() for attempt in payment.runs)
 
 
 @pytest.mark.parametrize("bug", BUGS)

@@ -241,6 +241,7 @@ class Notes(msgspec.Struct, array_like=True):
     plans: dict[Number, Plan] = {}  # by the number of the tick that the commit ends
     rests: float = 0.0  # the `paused_at` of a named actor, once its last call has ended
     given_up: list[Got] = []  # from format 12 on, the waits whose timeout or cancellation has ended an attempt with `finish`
+    started: list[Step] = []  # from format 12 on, those that have begun without waiting. They precede all else in the commit
 
 
 class Recorded(NamedTuple):

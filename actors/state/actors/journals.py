@@ -29,6 +29,7 @@ from coterie.actors.state.actors.commands import (
     Notes,
     Output,
     Recorded,
+    Step,
     Waiting,
     is_of_format_11,
     key_in,
@@ -157,8 +158,8 @@ class Journals(dict[str, JournalRows]):
 
     # -- asks and steps ---------------------------------------------------------------------------------------------------------
 
-    def begin_steps(self, party: Party, notes: Notes) -> None:
-        for step in notes.steps:
+    def begin_steps(self, party: Party, steps: Sequence[Step]) -> None:
+        for step in steps:
             row, journal = self._open(party, step.topic, step.seq)
             journal.is_new = journal.has_steps = True
             rows = self[party.actor]
@@ -232,6 +233,8 @@ class Journals(dict[str, JournalRows]):
         """Store the results of steps, and the order in which calls have got outcomes."""
         name = party.actor
         entries = self[name].entries
+        if self._clock.format >= FORMAT_12:  # the same commit may have their results, and may end their message
+            self.begin_steps(party, notes.started)
         for step, result in notes.results:
             row = journal_key(party.key, step.topic, step.seq)
             # All journals of a key share `kept`, so an id that another one uses must not get a second outcome.

@@ -614,7 +614,7 @@ class ActorTable(dict[str, ActorRecord]):
         for ask_id in effects.withdrawn:
             self.asks.withdraw(caller, ask_id)
         notes = effects.notes or Notes()
-        self.journals.begin_steps(caller, notes)
+        self.journals.begin_steps(caller, notes.steps)
         for ask in effects.asks:
             recorded = (
                 self.journals.begin_ask(caller, ask, notes.meanings.get(ask.id, b"")) if ask.seq and self.format >= FORMAT_11 else ask

@@ -123,6 +123,7 @@ class KeyHost:
     """
 
     has_format_10 = has_format_11 = True
+    has_format_12 = False
     admit = staticmethod(at_once)
 
     def __init__(self, process: KeyProcess, name: str = KEYED) -> None:

@@ -10,6 +10,7 @@ import msgspec
 from coterie.actors.service.actors.inside import node
 from coterie.actors.service.actors.running.instance import Instance
 from coterie.actors.service.actors.running.performer import Performer
+from coterie.actors.service.actors.turns import turn
 from coterie.actors.service.actors.turns.replay import Replay
 from coterie.actors.service.actors.turns.turn import Turn, TurnPhase
 from coterie.actors.state.actors import journals, requeues
@@ -147,6 +148,14 @@ def endless_retry_keeps_the_error() -> Patch:
     return Journals, "_take_notes", lambda self, party, notes: original(self, party, msgspec.structs.replace(notes, retried=[]))
 
 
+def old_confirmation_counts_as_fresh() -> Patch:
+    """A process that was paused begins a step, because it has just read a confirmation.
+
+    Random pauses rarely hit that moment, so it has a test of its own.
+    """
+    return turn, "FRESH_AFTER_SENDING", float("inf")
+
+
 # {bug: the rule that it breaks}
 BROKEN: dict[Callable[[], Patch], str] = {
     step_ignores_its_result: "step",
@@ -169,4 +178,4 @@ BROKEN: dict[Callable[[], Patch], str] = {
     letter_of_any_timer_is_outdated: "timer",
     endless_retry_keeps_the_error: "requeue",
 }
-STEP_BUGS = {bug.__name__: bug for bug in BROKEN}
+STEP_BUGS = {bug.__name__: bug for bug in (*BROKEN, old_confirmation_counts_as_fresh)}

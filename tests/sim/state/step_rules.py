@@ -6,6 +6,7 @@ The model follows the stored states and what the application sees. It reads the 
 from __future__ import annotations
 
 import json
+import math
 from collections import defaultdict
 from dataclasses import dataclass, field
 from functools import partial
@@ -29,6 +30,7 @@ from tests.sim.state.node import records_of
 from tests.sim.state.truth import Truth
 
 FUTILE = 6  # dead letters or endless retries of a message in a row, although nothing has failed anew
+LONG_LOST = 1.2  # seconds after the first attempt of a later turn, from which on a call may reach no further step's function
 
 
 @dataclass(eq=False, repr=False)
@@ -76,6 +78,8 @@ class Attempt:
     paid: set[Payment] = field(default_factory=set)
     errors: list[Payment] = field(default_factory=list)
     has_ended: bool = False
+    replaced_at: float = math.inf  # when a later turn began an attempt at its message
+    late: set[Payment] = field(default_factory=set)  # the payments that it has reached long after that
     is_outdated: bool = False  # its timer was replaced before the message began a payment
 
 
@@ -162,6 +166,7 @@ class StepTruth(Truth):
 
     def _stored(self, place: Place, commit: Checkpoint | KeyCommit) -> None:
         kernel = self._kernel
+        kernel.seen["steps begun at once"] += len(commit.notes.started) if commit.notes else 0
         for step, result in commit.notes.results if commit.notes else ():
             attempt = self._attempts[int(result.data)]
             self._take_effect(next(each for each in attempt.message.children if each.name == step.name), attempt)
@@ -213,6 +218,9 @@ class StepTruth(Truth):
         if own_key and name in self._paused and attempt.stored.entry > self._paused[name]:
             self.report(f"pause: {message} has arrived during a pause, and runs")
         arrivals = {each.stored.seq for each in message.runs}
+        for earlier in message.runs:
+            if earlier.turn.token < turn.token:
+                earlier.replaced_at = min(earlier.replaced_at, self._kernel.now)
         message.runs.append(attempt)
         if message.parent is not None:
             self._check_key(message, key)
@@ -238,6 +246,8 @@ class StepTruth(Truth):
     def begin_payment(self, attempt: Attempt, payment: Payment) -> None:
         self._kernel.note("app", "pays", (attempt.number, payment))
         attempt.message.has_begun = True
+        if self._kernel.now > attempt.replaced_at + LONG_LOST:
+            attempt.late.add(payment)
         self._kernel.seen["outcomes given again"] += payment.effect is not None
         for failed in () if attempt.has_ended else attempt.errors:
             failed.is_final = True
@@ -264,6 +274,8 @@ class StepTruth(Truth):
     def begin_step(self, attempt: Attempt, step: Payment, key: str) -> None:
         self._kernel.note("app", "step", (attempt.number, step))
         self._check_key(step, key)
+        if step in attempt.late:
+            self.report(f"fence: {step} begins, although the attempt {attempt.number} has lost its turn long before")
         for other in step.runs:
             self._kernel.seen["steps run again"] += 1
             # A paused process may begin its step after its successor has.

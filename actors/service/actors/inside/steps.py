@@ -1,6 +1,6 @@
 """Runs a step: a function whose result stays with the current message.
 
-Its beginning is stored first, with the effects of earlier messages. So no crash can undo the state from which the call began.
+A commit precedes it, with the effects of earlier messages. So no crash can undo the state from which the call began.
 If an earlier attempt has stored a result, the step returns that, and the function is not called. `Waits._begin` decides this.
 Otherwise the function runs again: it may have raised, or its process may have died or lost the turn before the result was stored.
 """

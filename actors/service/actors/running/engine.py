@@ -26,7 +26,7 @@ from coterie.actors.service.link import Link
 from coterie.actors.service.shared.keeper import Locks
 from coterie.actors.state.actors.commands import BEGIN_FORMAT
 from coterie.actors.state.messages import StateRead, request
-from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, NEWEST_FORMAT
+from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, NEWEST_FORMAT
 from coterie.proto.packing import pack
 
 if TYPE_CHECKING:
@@ -61,6 +61,7 @@ class Engine(Actor[Alarm]):
         self.loop = loop
         self.has_format_10 = False  # then no node of 0.6.0 remains. It never changes back
         self.has_format_11 = False  # likewise for 0.7.0
+        self.has_format_12 = False  # likewise for 0.8.0
         self._watches_format = False
         self._suspects = Suspects()
         self._alarms: list[tuple[float, int, Alarm]] = []  # a heap
@@ -124,6 +125,7 @@ class Engine(Actor[Alarm]):
         def on_begun(form: int, begun: LightFuture[Applied]) -> None:
             self.has_format_10 |= begun.error is None
             self.has_format_11 |= begun.error is None and form >= FORMAT_11
+            self.has_format_12 |= begun.error is None and form >= FORMAT_12
             begun_before = FORMAT_10 if self.has_format_10 else FORMAT_9
             if not self.has_format_11 and form - 1 > begun_before:  # an older node remains, which may know the previous format
                 begin(form - 1)
@@ -139,7 +141,7 @@ class Engine(Actor[Alarm]):
     def _watch_format(self) -> None:
         def on_read(read: LightFuture[bytes]) -> None:
             self._note_format(read)
-            if not self.has_format_11:
+            if not self.has_format_12:
                 self._watch_format()
 
         self.at(clock.now() + FORMAT_PAUSE, lambda: self.ask_node(_format_query(), on_read))
@@ -148,6 +150,7 @@ class Engine(Actor[Alarm]):
         form: int = 0 if read.error is not None else msgpack.unpackb(read.get())
         self.has_format_10 |= form >= FORMAT_10
         self.has_format_11 |= form >= FORMAT_11
+        self.has_format_12 |= form >= FORMAT_12
         return form
 
     def ask_node(self, message: Request[T], then: Callable[[LightFuture[T]], None]) -> None:

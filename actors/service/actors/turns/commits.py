@@ -41,6 +41,7 @@ class Batch(msgspec.Struct, eq=False):
     withdrawn: list[bytes] = []  # the ids of asks for which nobody waits any longer
     begun: list[Beginning] = []  # the asks and steps that it begins
     noted: Notes | None = None
+    can_wait: bool = False  # it has only the beginning of a step that already runs, so the result may still join it
     size: int = 0  # bytes of all but the state
     growth: int = 0  # bytes by which the state grows, less those of the messages that leave a mailbox
     error: str = ""

@@ -61,6 +61,9 @@ from coterie.proto.record_batch import CRON_HEADER, UNPLANNED_HEADER
 
 LONGEST_RETRY: Final = 600.0  # seconds up to which the pause between attempts doubles
 LEAVING_WAIT: Final = 2.0  # seconds for which a call still waits for other actors once its turn is closing. They may be stopping too
+# A step may begin without a commit of its own for so many seconds after the previous step's result was
+FRESH_AFTER_STORING: Final = 0.05  # confirmed, so that the call has done nothing slow since
+FRESH_AFTER_SENDING: Final = 1.0  # and sent, since the confirmation may have waited while this process was paused
 _CALL_HAS_ENDED: Final = "the call that made this ask or step has ended, and it may or may not take effect; await it in the call"
 _IS_FINAL: Final = " (the error of an ask is final, also for a requeue, because the call began another ask or step after it)"
 
@@ -95,6 +98,7 @@ class Surroundings(NamedTuple):
     timeout: float = 0.0  # of the class's calls, if it has one
     limits_asks: bool = True  # False in the test helpers
     finish: bool = False  # the option of the class
+    has_format_12: Callable[[], bool] = lambda: False  # True: the rules know `Notes.started`
 
 
 class CallPhase(Enum):
@@ -129,6 +133,8 @@ class Turn:
         needs_state: Whether the instance can't start before an operator gives it a state.
     """
 
+    __slots__ = ("__dict__", "__weakref__", "_fresh_until", "_sent_at")  # see `KeyTurn.__slots__`
+
     def __init__(self, around: Surroundings, answers: Answers, key: str, token: int, stored: ActorRecord | GrantedKey) -> None:
         self._around = around
         self._ports = around.ports
@@ -159,6 +165,8 @@ class Turn:
 
         self._batch: Batch | None = None  # collects effects
         self._storing: Batch | None = None  # is under way
+        self._sent_at = -math.inf  # when that batch first left
+        self._fresh_until = -math.inf  # until then, a step may rely on the latest commit
         self._state_bytes = stored.state_bytes or 0
         self._timers = ChangedTimers()
 
@@ -498,10 +506,16 @@ class Turn:
         if isinstance(wait, StepStart) and not self._around.has_format_11():
             raise VersionMismatch(f"the step {wait.name!r} has not run, because it needs version 0.8.0 on all nodes; upgrade them")
         self._waits = self._waits or self._new_waits(self.current if has_message else None, wait.blocks)
-        self._waits.add(wait, is_closing=self.phase is TurnPhase.CLOSING, is_limited=self._around.limits_asks)
+        self._waits.add(wait, is_closing=self.phase is TurnPhase.CLOSING, is_limited=self._around.limits_asks, is_fresh=self._is_fresh)
         if self._suspicion is not None and isinstance(wait, Asked):  # a step runs in this process, so it can be blamed
             self._suspicion.make_way(self._waits, self.current)
         self.follow_waits()
+
+    @property
+    def _is_fresh(self) -> bool:
+        """Whether it has just stored a step's result, and has nothing else to store."""
+        is_settled = self._batch is None and self._storing is None
+        return is_settled and self._ports.now() < self._fresh_until and self._around.has_format_12()
 
     def _new_waits(self, message: Message | None, blocks: bool) -> Waits:
         self._calls += 1
@@ -644,6 +658,7 @@ class Turn:
         if self._batch is None:
             self._batch = Batch(self._ports.now())
             self._opened()
+        self._batch.can_wait = False
         return self._batch
 
     def _opened(self) -> None:
@@ -662,20 +677,23 @@ class Turn:
         if batch is None or self._storing is not None or self.lost:
             return math.inf
         more_follow = self.call is not CallPhase.IDLE or (self.accepts and self.has_message)
-        is_urgent = self._waits is not None or batch.withdrawn
+        is_urgent = (self._waits is not None and not batch.can_wait) or batch.withdrawn
         return batch.since + BATCH_TIME if more_follow and not is_urgent else -math.inf
 
     def _begin_storing(self) -> Batch:
         batch = self._storing = self.batch()
         self._batch = None
+        self._sent_at = self._ports.now()
         return batch
 
     def _end_storing(self) -> None:
         batch = self._storing
         assert batch is not None
         self._storing = None
-        # A step may run only now that its beginning is stored. That commit shows that this process still had the turn, and it has
-        # the effects of all earlier messages. If the function ran before it, a crash could undo the state from which its arguments
+        has_result = batch.noted is not None and batch.noted.results
+        self._fresh_until = min(self._sent_at + FRESH_AFTER_SENDING, self._ports.now() + FRESH_AFTER_STORING) if has_result else -math.inf
+        # These steps may run only now that their beginning is stored. That commit shows that this process still had the turn, and it
+        # has the effects of all earlier messages. If a function ran before it, a crash could undo the state from which its arguments
         # came. The next attempt would then call the outside service with other arguments, such as another idempotency key.
         for wait in batch.begun:
             if isinstance(wait, StepStart):

@@ -1,6 +1,6 @@
 """How one call waits for the outcomes of its asks and steps. Pure code.
 
-Each wait moves through the phases of `WaitPhase`. A step waits twice: until its beginning is stored, and until its result is.
+Each wait moves through the phases of `WaitPhase`. A step waits until it may begin, and then until its result is stored.
 `Replay` finds the entries of earlier attempts, and `ReplayOrder` says when their outcomes are due.
 """
 
@@ -139,6 +139,7 @@ class _Outcomes:
         self._errors: deque[bytes] = deque()  # likewise, of the errors that a task has seen. Any thread appends
         self._final = {each.id for each in replay.stored.values() if each.is_final}
         self._failed: set[bytes] = set()  # the ids of all errors that the call has got
+        self._missing = set(replay.stored)  # the ids of the journal's entries whose outcome the call has not got
         self.freed = 0  # bytes that leave the disks with the message
 
     @property
@@ -151,7 +152,18 @@ class _Outcomes:
     def has_failed(self, wait: Wait) -> bool:
         return wait.id in self._failed
 
+    def follows_one_outcome(self, wait: Wait) -> bool:
+        """Return whether a crash may lose the notes that precede a wait.
+
+        It may if they name only one outcome, and no error. If the call has also got all earlier outcomes, only one order is possible.
+        """
+        return len(self._got) == 1 and not self._errors and self._missing <= {wait.id}
+
+    def note_begun(self, wait: Wait) -> None:
+        self._missing.add(wait.id)
+
     def note_got(self, wait: Wait, outcome: Output) -> None:
+        self._missing.discard(wait.id)
         self._got.append(wait.id)
         self.freed += wait.size
         start = wait.start if isinstance(wait, StepResult) else wait
@@ -252,8 +264,11 @@ class Waits:
 
     # -- beginning --------------------------------------------------------------------------------------------------------------
 
-    def add(self, wait: Beginning, is_closing: bool, is_limited: bool) -> None:
+    def add(self, wait: Beginning, is_closing: bool, is_limited: bool, is_fresh: bool = False) -> None:
         """Begin an ask or a step, or read its stored outcome.
+
+        Args:
+            is_fresh: Whether the turn has just stored a step's result, and has nothing else to store.
 
         Raises:
             InvalidRequest, PayloadTooLarge: The call has exceeded a limit, or has used a name or an id twice.
@@ -270,7 +285,7 @@ class Waits:
             self._count(wait)
         self._open(wait, WaitPhase.PENDING if is_identified else WaitPhase.UNMATCHED)
         if is_identified:
-            self._begin(wait, is_closing)
+            self._begin(wait, is_closing, is_fresh)
         self._advance()
 
     def _count(self, wait: Beginning) -> None:
@@ -291,7 +306,8 @@ class Waits:
         wait.join(self)
         self._table.move(wait, phase)
 
-    def _begin(self, wait: Beginning, is_closing: bool = False) -> None:
+    def _begin(self, wait: Beginning, is_closing: bool = False, is_fresh: bool = False) -> None:
+        self._outcomes.note_begun(wait)
         self._order.note_begun(wait, self._now())
         if isinstance(wait, StepStart):
             self._steps.started[wait.name] = wait
@@ -300,7 +316,7 @@ class Waits:
         if self._finish:
             self._effects[wait.id] = describe_wait(wait)
         # This is why a finished step doesn't repeat. The journal has an outcome under its id, so the wait reads that outcome, and
-        # joins no batch. Only the commit of a batch answers `RUN`, and `StepRun` calls the function only after `RUN`.
+        # joins no batch. It never gets `RUN`, and `StepRun` calls the function only after `RUN`.
         # An entry without an outcome begins again: a step may have been cut off anywhere, and the cluster knows an ask by its id.
         if (stored := self._replay.stored.get(wait.id)) is not None and stored.size:
             self._turn.read_outcome(wait)
@@ -309,13 +325,20 @@ class Waits:
             self.has_withheld_step = True
         if self.has_withheld_step:
             return
+        follows_result = is_fresh and len(self.open) == 1 and self._outcomes.follows_one_outcome(wait)
         self.note_order(is_final=True)
         batch = self._turn.batch()
-        batch.begun.append(wait)
         batch.size += wait.size
         if isinstance(wait, StepStart):
             self._steps.running.add(wait.id)
             batch.size += len(wait.name)
+        if isinstance(wait, StepStart) and follows_result:
+            # The commit of that result has shown that this process has the turn, and has left nothing that must precede the function.
+            batch.notes().started.append(wait.step)
+            batch.can_wait = True
+            wait.answer(RUN)
+        else:
+            batch.begun.append(wait)
 
     def note_order(self, is_final: bool) -> None:
         """Store the order of the latest outcomes. `is_final`: an ask or a step follows."""
