@@ -25,6 +25,7 @@ from coterie.actors.state.commands import Counted, check, decode_result
 from coterie.actors.state.messages import StateCommand, StateRead, request
 from coterie.actors.state.tasks.commands import ENDED, ChangeTasks, Enqueue, Progress, TaskRecord, TaskState, decode_task
 from coterie.proto.packing import pack
+from coterie.proto.record_batch import MAX_NAME
 
 R = TypeVar("R", covariant=True)
 
@@ -70,7 +71,8 @@ class TaskResult(Generic[R]):
     def __init__(self, task: str | Deferred, node: Callable[[], Link], decode: Callable[[str, bytes], R]) -> None:
         self._deferred = task if isinstance(task, Deferred) else None
         self.id: str = task.id if isinstance(task, Deferred) else plain(task)
-        if self._deferred is None:
+        is_usual = isinstance(self.id, str) and self.id.isascii() and 0 < len(self.id) <= MAX_NAME  # `check` is slow
+        if self._deferred is None and not is_usual:
             check(Enqueue(self.id, "task", b""))
         self._node, self._decode = node, decode
         self._maker = CURRENT.get(None)
