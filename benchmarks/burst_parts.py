@@ -198,7 +198,7 @@ def start_operations(nodes: int, _: str, stack: contextlib.ExitStack) -> Bursts:
 
 
 def start_readme(_: str, stack: contextlib.ExitStack) -> Bursts:
-    program = (Path(__file__).resolve().parents[1] / "README.md").read_text().split("```python\n")[1].split("```")[0]
+    program = (LIBRARY / "README.md").read_text().split("```python\n")[1].split("```")[0]
 
     def program_s(_: float) -> float:
         with tempfile.TemporaryDirectory(prefix="readme-") as home:
