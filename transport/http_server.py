@@ -17,7 +17,7 @@ from typing import Any, Final, cast
 
 import h11
 import uvicorn
-from starlette.responses import JSONResponse
+from starlette.responses import JSONResponse, StreamingResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
@@ -239,6 +239,19 @@ class HttpServer:
             raise RuntimeError("the HTTP server ended unexpectedly")
 
 
+async def _import_for_streams() -> None:
+    """Stream an empty answer to nobody.
+
+    Starlette's first stream imports parts of anyio. By then, a deploy may have replaced their files.
+    """
+
+    async def pieces() -> AsyncIterator[bytes]:
+        yield b""
+
+    messages: asyncio.Queue[Any] = asyncio.Queue()
+    await StreamingResponse(pieces())({"type": "http"}, asyncio.Queue[Any]().get, messages.put)
+
+
 class _Config(uvicorn.Config):
     def configure_logging(self) -> None:
         """Leave uvicorn's loggers alone, since the application's server may use them."""
@@ -266,6 +279,7 @@ class _Server(uvicorn.Server):
     async def serve(self, sockets: list[socket.socket] | None = None) -> None:
         self.config.load()
         self.lifespan = self.config.lifespan_class(self.config)
+        await _import_for_streams()
         await self.startup(sockets)
         self.ready.set()
         await self.main_loop()
