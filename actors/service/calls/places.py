@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from coterie.actors.service.calls.coroutines import Running
 
 IDLE_TIME: Final = 5.0  # seconds after which a thread without work ends, and so closes its database connections
+LONG_WAIT: Final = 0.02  # seconds for which a call waits before idle threads wake together, and not one after the other
 
 Ended = Callable[[Ending], object]  # any thread may call it
 
@@ -70,13 +71,14 @@ class ThreadPool:
     def __init__(self, name: str, loop: EventLoop, watch: HogWatch | None = None) -> None:
         self._name, self._loop, self._watch = name, loop, watch
         self._lock = threading.Lock()
-        self._calls: deque[tuple[Performer, Ended]] = deque()
+        self._calls: deque[tuple[Performer, Ended, float]] = deque()  # with the time of its arrival
         self._coming: set[_Bell] = set()  # the threads that are about to look at `_calls`. While a call waits, there is one
         self._idle: list[_Bell] = []
         self._closed = False
+        self._forks = forks.count
 
     def start(self, execution: Execution, invocation: Performer, ended: Ended) -> None:
-        self._calls.append((invocation, ended))
+        self._calls.append((invocation, ended, time.monotonic()))
         self._wake_one()
 
     def _wake_one(self) -> None:
@@ -86,8 +88,7 @@ class ThreadPool:
                 if self._coming or not self._calls:
                     return
                 if self._idle:
-                    self._coming.add(bell := self._idle.pop())
-                    bell.put(None)
+                    self._wake_idle()
                     return
                 self._coming.add(bell := green.new_queue())
             try:
@@ -97,12 +98,29 @@ class ThreadPool:
                     self._coming.remove(bell)
                     refused = self._calls.popleft() if self._calls and not self._coming else None
                 if refused is not None:
-                    invocation, ended = refused
+                    invocation, ended, _ = refused
                     ended(invocation.not_started(error))
 
+    def _wake_idle(self) -> None:
+        """Wake the thread that became idle last. The caller holds the lock."""
+        self._coming.add(bell := self._idle.pop())
+        bell.put(None)
+
     def _serve(self, bell: _Bell) -> None:
-        while self._perform_next(bell) or self._sleep(bell):
-            pass
+        try:
+            while self._perform_next(bell) or self._sleep(bell):
+                pass
+        finally:  # an earlier call may end this thread too, for example with a `gevent.Timeout` that it has not cancelled
+            if self._forks == forks.count:
+                self._leave(bell)
+
+    def _leave(self, bell: _Bell) -> None:
+        """Forget a thread that ends. If calls have counted on it, another one comes."""
+        with self._lock:
+            self._coming.discard(bell)
+            if bell in self._idle:
+                self._idle.remove(bell)
+        self._wake_one()
         close_old_connections(everything=True)
 
     def _perform_next(self, bell: _Bell) -> bool:
@@ -112,7 +130,10 @@ class ThreadPool:
             if not self._calls:
                 self._idle.append(bell)
                 return False
-            invocation, ended = self._calls.popleft()
+            invocation, ended, since = self._calls.popleft()
+            if time.monotonic() > since + LONG_WAIT:  # beside a thread that computes, each wake-up waits 5 ms for the interpreter
+                while self._idle and len(self._coming) < len(self._calls):
+                    self._wake_idle()
         self._wake_one()
         with self._watch.running(invocation.run.name) if self._watch is not None else contextlib.nullcontext():
             ending = invocation.perform(self._loop)
@@ -123,15 +144,11 @@ class ThreadPool:
 
     def _sleep(self, bell: _Bell) -> bool:
         """Wait until a call needs this thread. Returns False if the thread should end."""
-        with contextlib.suppress(queue.Empty):
+        try:
             bell.get(timeout=0 if self._closed else IDLE_TIME)
-        with self._lock:
-            if bell not in self._coming:
-                self._idle.remove(bell)
-                return False
-            if not bell.empty():  # it rang just after the timeout
-                bell.get()
-        return True
+        except queue.Empty:
+            return False
+        return not self._closed
 
     def close(self) -> None:
         with self._lock:

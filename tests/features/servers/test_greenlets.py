@@ -130,6 +130,26 @@ def test_tasks_that_arrive_together_get_a_greenlet_each(tmp_path, library):
     assert output_of(tmp_path, PATCH + TASKS, library) == "True\nTrue\n"
 
 
+KILLED_WHILE_IDLE = """
+patch()
+import gevent
+from coterie import Cluster
+
+threading.excepthook = lambda ended: None
+cluster, used = Cluster(SETTINGS, data_dir="data"), []
+echo = cluster.task(name="echo")(lambda number: used.append(gevent.getcurrent()) or number)
+cluster.start()
+for number in range(3):
+    print(echo.enqueue(number).result(10))
+    used.pop().kill()  # like a `gevent.Timeout` that the task has not cancelled
+cluster.stop()
+"""
+
+
+def test_tasks_still_run_after_the_idle_greenlet_of_an_earlier_one_was_killed(tmp_path):
+    assert output_of(tmp_path, PATCH + KILLED_WHILE_IDLE, "gevent") == "0\n1\n2\n"
+
+
 COROUTINES = """
 patch()
 import asyncio

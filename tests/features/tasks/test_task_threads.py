@@ -71,7 +71,9 @@ def test_functions_share_the_limit_unless_they_have_their_own_concurrency(cluste
     eventually(lambda: not any(thread.is_alive() for thread in threads))
 
 
-def test_no_task_waits_behind_a_slow_one_while_a_slot_is_free(cluster):
+@pytest.mark.parametrize("long_wait", [3600, -1], ids=["waking in turn", "waking together"])
+def test_no_task_waits_behind_a_slow_one_while_a_slot_is_free(cluster, monkeypatch, long_wait):
+    monkeypatch.setattr(places, "LONG_WAIT", long_wait)
     gate = Gate()
     mixed = cluster.task(name="mixed", concurrency=12)(lambda slow: gate() if slow else None)
     for _ in range(3):  # with new threads, and then with idle ones
