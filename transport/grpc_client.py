@@ -19,6 +19,8 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import attrs
 import grpc
+import grpc._channel  # grpcio imports these two with its first channel, when a deploy may have replaced their files
+import grpc.experimental
 
 from coterie.transport.addresses import host_of, node_at
 from coterie.transport.certificate_ids import is_dns_name

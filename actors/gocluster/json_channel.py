@@ -1,6 +1,6 @@
 """The parts of grpclib that `json_client.py` uses.
 
-grpclib is optional and slow to import, so we import this module at the first call to a go-cluster node.
+grpclib is optional, so a node imports this module at its start only if grpclib is installed.
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ from coterie.actors.gocluster.json_client import JsonChannels
 from coterie.actors.gocluster.quorum import SharedQuorum
 from coterie.actors.gocluster.snapshots import GoSnapshots, StateSearch
 from coterie.actors.handler_messages import SetHandler
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.node.interop import Interop
 from coterie.actors.raft.messages import Propose, TakeOver
 from coterie.actors.raft.snapshot_manager import ForeignSnapshots
@@ -34,7 +35,7 @@ class GoCluster(Interop):
         self._log = Log(f"coterie.{self._node}.gocluster", self._node, "gocluster")
         self._channels = JsonChannels(self._node, observer=components.metrics.channels.second_pool(), tls=components.tls)
         self._client = ForeignClient(self._channels, self._node)
-        self._lacks_grpclib = importlib.util.find_spec("grpclib") is None
+        self._lacks_grpclib = not _import_grpclib()
         self._warned = False
         self._follower: Any = None
         self._quorum: Any = None
@@ -91,6 +92,18 @@ class GoCluster(Interop):
         if not self._lacks_grpclib or not topology.foreign:
             return ""
         return f"{self._node} cannot call the go-cluster nodes {', '.join(sorted(topology.foreign))}, since the package grpclib is missing here: {REMEDY}"
+
+
+def _import_grpclib() -> bool:
+    """Import grpclib now, before a deploy replaces it. Returns whether it works."""
+    if importlib.util.find_spec("grpclib") is None:
+        return False
+    try:
+        with IMPORTING:
+            importlib.import_module("coterie.actors.gocluster.json_channel")
+    except ImportError:  # another package may have installed a version that is too old
+        return False
+    return True
 
 
 def _go_leader(topology: Topology) -> str:

@@ -219,7 +219,10 @@ class ServiceProcess:
     def _start_tracing(self) -> bool:
         """Trace the node before this thread reads the next request of the process."""
         if (server := self._server.actor) is not None:
-            forward_spans(server.forward)
+            try:
+                forward_spans(server.forward)
+            except ImportError as error:  # most nodes never trace, so they don't import the SDK at their start
+                server.log.warning("this node can't record spans: %s; if a deploy has replaced its files, run `coterie restart`", error)
             self._node.ask(CheckTracer())
         return True
 

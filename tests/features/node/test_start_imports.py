@@ -54,3 +54,48 @@ def test_a_node_answers_after_a_deploy_has_replaced_its_files(tmp_path: Path) ->
     assert run(tmp_path, DEPLOYED) == ["1", *["200"] * 7]
     assert (tmp_path / "watched").exists()
     assert (tmp_path / "replaced").read_text() == ""
+
+
+TRACED_LATER = """
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from coterie import Cluster
+
+with Cluster.from_env() as earlier:
+    open("replaced", "w").close()
+    trace.set_tracer_provider(TracerProvider())
+    with Cluster.from_env() as deployed:
+        counts = deployed.map("counts", int)
+        counts.put("orders", 1)
+        print(counts.get("orders"), deployed.ref.addresses() == earlier.ref.addresses())
+"""
+
+
+def test_a_node_that_cannot_import_its_tracer_after_a_deploy_serves_without_spans(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(REPLACING)
+    shown = "import logging, sys; logging.basicConfig(stream=sys.stdout, format='%(message)s')\n"
+    output = " ".join(run(tmp_path, shown + TRACED_LATER))
+    assert "1 True" in output
+    assert "this node can't record spans" in output
+    assert "closed the connection" not in output
+
+
+FIRST_CALLS = """
+import queue, sys
+import grpc
+from coterie import ClusterSupervisor, Config
+
+node = ClusterSupervisor.start(Config.from_env(isolation="thread"))
+address, before, answers = node.addresses()["grpc"], set(sys.modules), queue.SimpleQueue()
+grpc.insecure_channel(address).close()
+grpc.secure_channel(address, grpc.ssl_channel_credentials()).close()
+channels = sys.modules["coterie.actors.gocluster.json_client"].JsonChannels()
+channels.call(address, "/no/method", b"{}", 30, answers.put)
+print(answers.get(timeout=60).sent, *set(sys.modules) - before)
+channels.close()
+node.stop()
+"""
+
+
+def test_the_first_calls_to_other_nodes_import_nothing(tmp_path: Path) -> None:
+    assert run(tmp_path, FIRST_CALLS) == ["True"]
