@@ -61,7 +61,9 @@ class Engine(Actor[Alarm]):
         self.loop = loop
         self.has_format_10 = False  # then no node of 0.6.0 remains. It never changes back
         self.has_format_11 = False  # likewise for 0.7.0
-        self.has_format_12 = False  # likewise for 0.8.0
+        # This one follows each read, because a client outlives the restore of an earlier backup. The rules of format 11 would
+        # confirm a step that has begun without a commit, but drop its result.
+        self.has_format_12 = False
         self._watches_format = False
         self._suspects = Suspects()
         self._alarms: list[tuple[float, int, Alarm]] = []  # a heap
@@ -101,20 +103,18 @@ class Engine(Actor[Alarm]):
         return admission
 
     def learn_format(self) -> LightFuture[None]:
-        """Bring the `has_format_…` up to date, and keep them so. Call it in this thread.
+        """Update the `has_format_…`. Call it in this thread, before each tenure.
 
         The future fails if the node doesn't answer.
         """
         known: LightFuture[None] = LightFuture()
-        if self.has_format_11:
-            known.set(None)
-            return known
 
         def on_read(read: LightFuture[bytes]) -> None:
+            form = self._note_format(read)
             # A node of 0.6.0 refuses the query.
             if read.error is not None and not isinstance(read.error, InvalidRequest) and not self.has_format_10:
                 known.fail(read.error)
-            elif FORMAT_9 <= self._note_format(read) < FORMAT_11:  # in a new cluster, the leader may be slower than the first call
+            elif FORMAT_9 <= form < FORMAT_11:  # in a new cluster, the leader may be slower than the first call
                 begin(NEWEST_FORMAT)
             else:
                 known.set(None)
@@ -133,24 +133,23 @@ class Engine(Actor[Alarm]):
                 known.set(None)
 
         self.ask_node(_format_query(), on_read)
-        if not self._watches_format:
-            self._watches_format = True
-            self._watch_format()
         return known
 
     def _watch_format(self) -> None:
         def on_read(read: LightFuture[bytes]) -> None:
+            self._watches_format = False
             self._note_format(read)
-            if not self.has_format_12:
-                self._watch_format()
 
+        self._watches_format = True
         self.at(clock.now() + FORMAT_PAUSE, lambda: self.ask_node(_format_query(), on_read))
 
     def _note_format(self, read: LightFuture[bytes]) -> int:
         form: int = 0 if read.error is not None else msgpack.unpackb(read.get())
         self.has_format_10 |= form >= FORMAT_10
         self.has_format_11 |= form >= FORMAT_11
-        self.has_format_12 |= form >= FORMAT_12
+        self.has_format_12 = form >= FORMAT_12
+        if not (self.has_format_12 or self._watches_format):
+            self._watch_format()
         return form
 
     def ask_node(self, message: Request[T], then: Callable[[LightFuture[T]], None]) -> None:
