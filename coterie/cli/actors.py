@@ -343,7 +343,7 @@ def skip(target: Target, name: str, key: str | None, message: str | None, yes: b
     print_result(answer, f"{name}: {outcomes[answer['skipped']]}" + (f"; {steps}" if steps else ""), output)
     if steps:
         rest = "nothing will finish this call" if answer["skipped"] == "ask" else "a requeue uses their old results with a newer state"
-        print_note(f"the effects of its steps stay, and {rest}; check the state")
+        print_note(f"the effects of its steps stay, and {rest}; the next step may have run too, so check both it and the state")
     elif "finishedSteps" in answer:
         print_note("its finished steps are unknown; `coterie actors show` lists those that letters keep")
 

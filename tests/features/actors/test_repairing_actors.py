@@ -213,6 +213,7 @@ def test_a_script_is_not_asked_and_gets_the_names_escaped(node: Cluster) -> None
     bank = half_done(node, "scripted", "ada", step="pay\x1b[2J")
     said = bank.run("actors", "skip", bank.name, "--key", "ada", "--output", "table")
     assert "bill is set aside as a dead letter; finished steps: 'pay\\x1b[2J'" in said
+    assert "the next step may have run too" in said
 
 
 def test_a_terminal_is_asked_and_only_the_shown_message_is_skipped(node: Cluster) -> None:
