@@ -123,7 +123,7 @@ class Scheduler:
         """
         store = self._store
         skipped: set[str] = set()  # the ids of tasks that suit none of the free workers
-        turns = [turn for queue in queues if (turn := self._turn(queue, skipped)) is not None]
+        turns = [turn for queue in queues if self._has_free_slot(queue) and (turn := self._turn(queue, skipped)) is not None]
         heapq.heapify(turns)
         while turns:
             task = heapq.heappop(turns)[-1]
@@ -138,6 +138,14 @@ class Scheduler:
                 skipped.add(task.id)
             if (turn := self._turn(queue, skipped)) is not None:
                 heapq.heappush(turns, turn)
+
+    def _has_free_slot(self, queue: StoredQueue) -> bool:
+        """Return False if no task can start. This is cheaper than finding the next task."""
+        busy = queue.busy
+        for place, worker in queue.workers.items():  # noqa: SIM110 - a generator is slower
+            if worker.slots > busy.get(place, 0):
+                return True
+        return False
 
     def _free_workers(self, queue: StoredQueue) -> list[tuple[int, Worker]]:
         """Return the workers that have free slots, after the number of those."""
@@ -164,10 +172,12 @@ class Scheduler:
         if queue.paused or queue.limit:
             return
         busy = queue.busy
+        waiting = queue.counts["waiting"]
         rooms = []
         for place, worker in queue.workers.items():
-            if 0 < worker.slots <= busy.get(place, 0) < worker.slots + worker.ahead and self._may_reserve(queue, worker):
-                rooms.append((busy[place] - worker.slots - worker.ahead, worker))
+            slots = worker.slots
+            if 0 < slots < waiting and slots <= busy.get(place, 0) < slots + worker.ahead and self._may_reserve(queue, worker):
+                rooms.append((busy[place] - slots - worker.ahead, worker))
         heapq.heapify(rooms)  # the process with most room is first
         while rooms and (task := self._store.next_ready(queue)) is not None and _is_plain(task):
             used, worker = heapq.heappop(rooms)
