@@ -12,10 +12,10 @@ Commands are records of a reserved topic, a *command channel*. `coterie.commands
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final, Literal
 
-from msgspec import Struct
-from msgspec.msgpack import encode
+from msgspec import DecodeError, Meta, Struct
+from msgspec.msgpack import Decoder, encode
 
 from coterie.proto.errors import WireError, brief
 from coterie.proto.packing import unpack
@@ -46,6 +46,14 @@ class Command(Struct, frozen=True, gc=False):
     number: int = 0
 
 
+# The decoder accepts only commands that `_decode_any` decodes to the same values. A character has up to four bytes.
+_ShortName = Annotated[str, Meta(min_length=1, max_length=MAX_NAME // 4)]
+_Origin = Annotated[bytes, Meta(min_length=ORIGIN_BYTES, max_length=ORIGIN_BYTES)]
+_Number = Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
+_WITH_SESSION: Final = Decoder(tuple[Literal[1], _ShortName, bytes, _Origin, _Number, _ShortName, _Number])
+_SEVEN_VALUES: Final = b"\x97"
+
+
 def encode_command(op: str, data: bytes, origin: bytes, ticket: int, session: str | None = None, number: int = 0) -> bytes:
     """Encode a command. The caller must have checked the values."""
     if session is None:
@@ -58,6 +66,15 @@ def decode_command(data: bytes) -> Command:
 
     Raises WireError if it is invalid. Only the data may decide that, so that all nodes agree.
     """
+    if data.__class__ is bytes and data[:1] == _SEVEN_VALUES:
+        try:
+            return Command(*_WITH_SESSION.decode(data)[1:])
+        except (DecodeError, ValueError):  # it is unusual, but may be valid
+            pass
+    return _decode_any(data)
+
+
+def _decode_any(data: bytes) -> Command:
     values = unpack(data, "command")
     if values.__class__ is not list or not values:
         raise WireError("command: not an array")

@@ -473,7 +473,8 @@ class Replication:
             )
 
     def _to_publisher(self, message: Any) -> bool:
-        self._started.wait()
+        if not self._started.is_set():  # `wait` would take a lock
+            self._started.wait()
         return self.publisher.run(message)
 
     def _ask_publisher(self, message: OwnPublish | AwaitHorizon) -> LightFuture:

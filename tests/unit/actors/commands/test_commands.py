@@ -73,6 +73,25 @@ def test_malformed_command_raises_wire_error(damage):
         decode_command(damage)
 
 
+ODD_VALUES = [None, True, 1.0, -1, 0, 1, 2, (1 << 63) - 1, 1 << 63, "", "a", "a" * 255, "a" * 256, "😀" * 63, "😀" * 64, "12345678"]
+ODD_VALUES += [b"", b"a", MINE, MINE + b"m", [], {}, msgspec.msgpack.Ext(1, MINE)]
+
+
+@pytest.mark.parametrize("place", range(7))
+def test_a_command_with_a_session_is_valid_or_not_however_its_length_is_encoded(place):
+    def outcome(data):
+        try:
+            return repr(decode_command(data))
+        except (WireError, UnknownCommand) as error:
+            return type(error)
+
+    for value in ODD_VALUES:
+        values = [1, "op", b"data", MINE, 1, "session", 1]
+        values[place] = value
+        short = msgspec.msgpack.encode(values)
+        assert outcome(short) == outcome(b"\xdc\x00\x07" + short[1:]), value
+
+
 def test_later_format_raises_unknown_command():
     with pytest.raises(UnknownCommand, match="format 2"):
         decode_command(b"\x92\x02\xa1a")
