@@ -76,6 +76,7 @@ ROOM_PAUSE: Final = 1.0  # seconds between two checks of the free disk space whi
 # A transaction costs as much as hundreds of records. Both limits also bound the records that a handler gets again after a crash.
 MOST_GAPS: Final = 10  # for which a trickle of records is collected
 TRICKLE: Final = 64  # records; with more, or with as many KiB, the writer waits for no further gap
+STATE_TRICKLE: Final = 4 << 20  # bytes, if all are commands of the shared state, which no handler gets again after a crash
 FULL_PAUSE: Final = 0.1  # seconds before the next attempt to write to a full disk
 COVERED_SHARE: Final = 16  # without streams, commands that the stored shared state covers get 1/16 of a topic's bytes
 TOTAL_GOAL: Final = 0.95  # a pass shrinks all topics together to this share of their limit, so that not every write starts a pass
@@ -307,9 +308,10 @@ class BufferWriter(Actor[BufferWriterMessage]):
             return False
         if self._results:  # the log doesn't have them, so a crash loses them
             return False
-        return (
-            sum([batch.count for batch in self._batches]) <= TRICKLE and sum([len(batch.data) for batch in self._batches]) <= TRICKLE << 10
-        )
+        size = sum([len(batch.data) for batch in self._batches])
+        if self._moved.keys() | {batch.topic for batch in self._batches} == {STATE_TOPIC}:
+            return size <= STATE_TRICKLE
+        return sum([batch.count for batch in self._batches]) <= TRICKLE and size <= TRICKLE << 10
 
     def on_stop(self) -> None:
         self._write()  # if the disk is full, the node reads the changes from the log after its next start

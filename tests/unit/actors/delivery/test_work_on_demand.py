@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import queue
 from types import SimpleNamespace
 
@@ -16,6 +17,7 @@ from coterie.actors.delivery.ack_sender import ACK_PAUSE, SHORT_PAUSE, AckSender
 from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.replication.messages import PROMPT_ACKS
 from coterie.actors.replication.publish_queue import Limits
+from coterie.proto.command import STATE_TOPIC
 from coterie.proto.record_batch import encode_batch
 from tests.support.cores.replication import cluster
 
@@ -71,6 +73,26 @@ def test_the_buffer_collects_a_trickle_within_limits(monkeypatch, records, gaps,
 
     monkeypatch.setattr(writer, "time", SimpleNamespace(monotonic=writer.time.monotonic, sleep=arrive))  # one batch in each gap
     ref = writer.BufferWriter.start("n1", buffer, buffer.load(), {}, stored.put, streams=lambda: hurry == "reader")
+    try:
+        arrive()
+        assert stored.get(timeout=30).batches == expected
+    finally:
+        ref.stop()
+
+
+@pytest.mark.parametrize(("size", "other_cursor", "expected"), [(10, False, 11), (50_000, False, 3), (10, True, 3)])
+def test_commands_of_the_shared_state_are_collected_up_to_a_size(monkeypatch, size, other_cursor, expected):
+    stored, buffer, numbers = queue.SimpleQueue(), MemoryBuffer(), itertools.count()
+
+    def arrive(_=None):
+        if (number := next(numbers)) <= 10:
+            if other_cursor and number == 1:
+                ref.send(CommandsDone("commands", 2, None, {}, False))
+            data = encode_batch(STATE_TOPIC, 0, [b"x" * size] * 30).data
+            ref.send(Changes([StoredBatch(STATE_TOPIC, 1 + number * 30, 30, number + 1, data)], []))
+
+    monkeypatch.setattr(writer, "time", SimpleNamespace(monotonic=writer.time.monotonic, sleep=arrive))  # one batch in each gap
+    ref = writer.BufferWriter.start("n1", buffer, buffer.load(), {}, stored.put, streams=lambda: False)
     try:
         arrive()
         assert stored.get(timeout=30).batches == expected
