@@ -96,6 +96,7 @@ class Combiner:
     def _reset(self) -> None:
         self._waiting: deque[tuple[Encoded, LightFuture[Outcome]]] = deque()
         self._busy, self._forks = False, forks.count
+        self._expected = 0, -math.inf  # threads that may come back, and until when the first one waits for the others
         self._wake_at_count: tuple[int, queue.SimpleQueue[None]] | None = None  # for `_send_soon`, once that many commands wait
 
     def apply(self, command: Command) -> Outcome:
@@ -104,7 +105,9 @@ class Combiner:
         forks.notice()
         if self._forks != forks.count:  # the parent sends what its threads have left here
             self._reset()
-        if not self._busy:
+        is_first = not self._busy
+        expected, expected_until = self._expected
+        if is_first and time.monotonic() >= expected_until:
             try:
                 self._busy = True
                 return self._node().ask(request_encoded([encoded], None)).result
@@ -112,7 +115,9 @@ class Combiner:
                 self._send_waiting()
         reply: LightFuture[Outcome] = LightFuture()
         self._waiting.append((encoded, reply))
-        if (wake := self._wake_at_count) is not None and len(self._waiting) >= wake[0]:
+        if is_first:
+            self._send_soon(expected)
+        elif (wake := self._wake_at_count) is not None and len(self._waiting) >= wake[0]:
             wake[1].put(None)
         if self._busy:  # otherwise that request has ended before it could see this command
             with contextlib.suppress(pykka.Timeout):
@@ -134,9 +139,18 @@ class Combiner:
 
     def _answered(self, batch: Batch[LightFuture[Outcome]], answer: LightFuture) -> None:
         expected = min(len(self._waiting) + len(batch.commands), MAX_BATCH)
+        gathers = len(batch.commands) > 1 and answer.error is None
+        if gathers:
+            self._expected = expected, time.monotonic() + MOST_GATHERS * GATHER
+            self._busy = False  # before the look at `_waiting`, so that a later command sees it
+        has_waiting = bool(self._waiting)
+        if has_waiting:
+            self._busy = True
         for reply, outcome in batch.outcomes(answer):
             reply.set(outcome)
-        if len(batch.commands) > 1 and answer.error is None:
+        if gathers and not has_waiting:  # the first thread that comes back calls `_send_soon`
+            return
+        if gathers:
             with contextlib.suppress(RuntimeError):  # the system refused to create a thread
                 forks.own_thread("coterie/enqueue", partial(self._send_soon, expected)).start()
                 return
@@ -148,18 +162,22 @@ class Combiner:
         Otherwise threads that enqueue in a loop would form two groups, which take turns.
         The request leaves when the last one is back, or when tasks stop arriving, since a thread may never come back.
         """
-        all_back = green.new_queue()
-        self._wake_at_count = expected, all_back
-        before = -1
-        for _ in range(MOST_GATHERS):
-            count = len(self._waiting)
-            if count >= expected or count == before:
-                break
-            before = count
-            with contextlib.suppress(queue.Empty):
-                all_back.get(timeout=GATHER)
-        self._wake_at_count = None
-        self._send_waiting()
+        try:
+            self._busy = True
+            self._expected = 0, -math.inf
+            all_back = green.new_queue()
+            self._wake_at_count = expected, all_back
+            before = -1
+            for _ in range(MOST_GATHERS):
+                count = len(self._waiting)
+                if count >= expected or count == before:
+                    break
+                before = count
+                with contextlib.suppress(queue.Empty):
+                    all_back.get(timeout=GATHER)
+        finally:  # a signal may interrupt a caller's thread
+            self._wake_at_count = None
+            self._send_waiting()
 
 
 class Batcher:

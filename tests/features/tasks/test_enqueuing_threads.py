@@ -19,6 +19,7 @@ from coterie import Cluster
 from coterie.actors.service.link import batching
 
 batching.LINGER = 3600  # so that no caller gives up waiting, and sends its task itself
+batching.MOST_GATHERS = 3_600_000  # so that a late thread still counts as the first to come back
 cluster = Cluster(SETTINGS, data_dir="data")
 echo = cluster.task(name="echo")(lambda number: number)
 cluster.start()
@@ -46,8 +47,9 @@ os.kill(node, signal.SIGSTOP)
 os.waitid(os.P_PID, node, os.WSTOPPED)
 enqueue_once(range(8), waiting=7)  # behind the first
 os.kill(node, signal.SIGCONT)
-wait_for(lambda: len(tasks) == 8 and gathers)
+wait_for(lambda: len(tasks) == 8)
 enqueue_once([8], waiting=1)  # for seven threads that have ended
+wait_for(lambda: gathers)
 
 if (child := os.fork()) == 0:
     echo.enqueue(9)
