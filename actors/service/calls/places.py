@@ -134,7 +134,11 @@ class ThreadPool:
             if time.monotonic() > since + LONG_WAIT:  # beside a thread that computes, each wake-up waits 5 ms for the interpreter
                 while self._idle and len(self._coming) < len(self._calls):
                     self._wake_idle()
-        self._wake_one()
+        try:
+            self._wake_one()
+        except BaseException:  # this thread is ended while it starts another (see `_serve`), so it hands the call back
+            self._calls.appendleft((invocation, ended, since))
+            raise
         with self._watch.running(invocation.run.name) if self._watch is not None else contextlib.nullcontext():
             ending = invocation.perform(self._loop)
         # First, so that the task that follows this ending needs no new thread. Without the lock, since the function may have forked.

@@ -150,6 +150,37 @@ def test_tasks_still_run_after_the_idle_greenlet_of_an_earlier_one_was_killed(tm
     assert output_of(tmp_path, PATCH + KILLED_WHILE_IDLE, "gevent") == "0\n1\n2\n"
 
 
+ENDED_WHILE_WAKING = """
+patch()
+import gevent
+from coterie import Cluster
+
+threading.excepthook = lambda ended: None
+start, timeouts = threading.Thread.start, [gevent.Timeout()]
+
+def start_until_timeout(thread):
+    in_pool = thread.name == threading.current_thread().name
+    start(thread)  # it waits, so a timeout that an earlier task has not cancelled may expire here
+    if in_pool and timeouts:
+        raise timeouts.pop()
+
+cluster, all_inside = Cluster(SETTINGS, data_dir="data"), threading.Barrier(4)
+meet = cluster.task(name="meet", concurrency=4, retries=0)(lambda: all_inside.wait(10))
+first = cluster.task(name="first")(lambda: None)
+cluster.start()
+first.enqueue().result(10)  # leaves one idle greenlet, which then starts the others
+threading.Thread.start = start_until_timeout
+with cluster.batch():
+    tasks = [meet.enqueue() for _ in range(4)]
+print(sorted(task.result(12) for task in tasks), timeouts)
+cluster.stop()
+"""
+
+
+def test_a_task_still_runs_if_its_greenlet_is_ended_while_it_starts_another(tmp_path):
+    assert output_of(tmp_path, PATCH + ENDED_WHILE_WAKING, "gevent") == "[0, 1, 2, 3] []\n"
+
+
 COROUTINES = """
 patch()
 import asyncio
