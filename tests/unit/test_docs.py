@@ -98,6 +98,12 @@ def heading_anchor(line: str) -> str:
     return re.sub(r"[^\w\- ]", "", line.lstrip("#").strip().lower()).replace(" ", "-")
 
 
+def anchors_of(page: Path) -> set[str]:
+    """Return those of the headings, and the short ones that outlast a heading's wording."""
+    headings = {heading_anchor(line) for line in text_of(page).splitlines() if line.startswith("#")}
+    return headings | set(re.findall(r'<a id="([\w-]+)"></a>', prose(page)))
+
+
 def test_main_pages_are_found() -> None:
     assert {"README.md", "CHANGELOG.md", "architecture.md", "formats.md", "guarantees.md", "management.md"} <= {page.name for page in PAGES}
 
@@ -111,9 +117,7 @@ def test_links_resolve(page: Path) -> None:
         where = (page.parent / path).resolve() if path else page
         assert where.exists(), f"{page.name}: {target}"
         if anchor:
-            assert anchor in {heading_anchor(line) for line in where.read_text().splitlines() if line.startswith("#")}, (
-                f"{page.name}: {target}"
-            )
+            assert anchor in anchors_of(where), f"{page.name}: {target}"
 
 
 @pages
