@@ -70,6 +70,7 @@ nav:
           - Rate limits: guide/rate-limits.md
           - Cache invalidation: guide/cache-invalidation.md
           - WebSocket fan-out: guide/websockets.md
+          - A room with presence and history: guide/rooms.md
   - Operate:
       - One host: operate/one-host.md
       - Three hosts: operate/deployment.md

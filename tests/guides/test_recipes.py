@@ -1,12 +1,21 @@
-"""The recipe for WebSockets, with connections of our own instead of a web server and browsers."""
+"""The recipes for FastAPI and WebSockets, with connections of our own instead of a web server and browsers."""
 
 from __future__ import annotations
 
 import asyncio
 import importlib.util
+import json
+import sys
+import threading
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
+import httpx
+import pytest
+
+from coterie import DiskFull, NoQuorum, Overloaded
 from coterie.testing import in_memory
 from tests.guides.page import blocks
 from tests.guides.shell import ROOT
@@ -15,9 +24,9 @@ from tests.guides.shell import ROOT
 class Browser:
     """A WebSocket connection to an ASGI application."""
 
-    def __init__(self, app: Any, room: int = 1) -> None:
+    def __init__(self, app: Any, room: int = 1, query: str = "") -> None:
         self._sent, self._received = asyncio.Queue[Any](), asyncio.Queue[Any]()
-        scope = {"type": "websocket", "path": f"/chat/{room}", "headers": [], "query_string": b"", "subprotocols": []}
+        scope = {"type": "websocket", "path": f"/chat/{room}", "headers": [], "query_string": query.encode(), "subprotocols": []}
         self._sent.put_nowait({"type": "websocket.connect"})
         self._connection = asyncio.ensure_future(app(scope, self._sent.get, self._received.put))
 
@@ -30,6 +39,11 @@ class Browser:
 
     async def receive(self) -> str:
         return str((await self._received.get())["text"])
+
+    async def update(self) -> tuple[list[str], list[str]]:
+        """Return who is online and the texts, from the room's next update."""
+        self.last = json.loads(await self.receive())
+        return self.last["online"], [message["text"] for message in self.last["messages"]]
 
     async def close(self) -> None:
         self._sent.put_nowait({"type": "websocket.disconnect", "code": 1000})
@@ -60,3 +74,164 @@ def test_all_websockets_get_a_message(tmp_path: Path) -> None:
 
     with in_memory(chat.cluster):
         asyncio.run(asyncio.wait_for(main(), 60))
+
+
+@pytest.fixture
+def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str, str], Any]]:
+    """Yield a function that writes the files of a page, and imports one of them."""
+
+    def load(page: str, module: str) -> Any:
+        for block in blocks(ROOT / "docs/guide" / page):
+            if block.title:
+                (tmp_path / block.title).parent.mkdir(exist_ok=True)
+                (tmp_path / block.title).write_text(block.text)
+        monkeypatch.syspath_prepend(tmp_path)
+        return importlib.import_module(module)
+
+    monkeypatch.chdir(tmp_path)
+    yield load
+    for name in [name for name in sys.modules if name.partition(".")[0] in ("shop", "rooms")]:
+        del sys.modules[name]
+
+
+async def deposit(wallets: Any, cents: int, key: str) -> httpx.Response:
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(wallets.app), base_url="http://shop") as client:
+        return await client.post(f"/wallets/1/deposits?cents={cents}", headers={"Idempotency-Key": key})
+
+
+def run_app(module: Any, story: Callable[[], Any]) -> None:
+    async def main() -> None:
+        async with module.lifespan(module.app):
+            await story()
+
+    with in_memory(module.cluster):
+        asyncio.run(asyncio.wait_for(main(), 40))
+
+
+def test_a_repeated_request_deposits_once(load: Any) -> None:
+    wallets = load("fastapi.md", "shop.wallets")
+
+    async def story() -> None:
+        assert [(await deposit(wallets, 500, key)).json()["balance"] for key in "aaba"] == [500, 500, 1000, 500]
+        refused = await deposit(wallets, -1, "c")
+        assert (refused.status_code, refused.json()) == (422, {"detail": "the amount must be positive"})
+
+    run_app(wallets, story)
+
+
+def test_a_timeout_answers_504_and_the_retry_gets_the_outcome(load: Any) -> None:
+    wallets = load("fastapi.md", "shop.wallets")
+    released = threading.Event()
+
+    async def on_start(self: Any) -> None:
+        await asyncio.to_thread(released.wait, 30)
+
+    wallets.Wallet.on_start = on_start
+
+    async def story() -> None:
+        wallets.TIMEOUT = 1
+        assert (await deposit(wallets, 500, "a")).status_code == 504
+        released.set()
+        wallets.TIMEOUT = 20
+        assert (await deposit(wallets, 1, "b")).json() == {"balance": 501}
+        assert (await deposit(wallets, 500, "a")).json() == {"balance": 500}
+
+    run_app(wallets, story)
+
+
+@pytest.mark.parametrize("error", [Overloaded, NoQuorum, DiskFull])
+def test_a_message_that_the_cluster_refuses_answers_503(load: Any, error: type[Exception]) -> None:
+    wallets = load("fastapi.md", "shop.wallets")
+    wallets.cluster = Mock()
+    wallets.cluster.actor_named().using().ask.side_effect = error("refused")
+    response = asyncio.run(deposit(wallets, 500, "a"))
+    assert (response.status_code, response.headers["Retry-After"]) == (503, "5")
+
+
+async def join(rooms: Any, user: str, after: int = 0) -> Browser:
+    return await Browser(rooms.app, query=f"user={user}&after={after}").accepted()
+
+
+def test_a_browser_that_reconnects_catches_up(load: Any) -> None:
+    rooms = load("rooms.md", "rooms")
+    rooms.KEEP = 2
+
+    async def story() -> None:
+        ada = await join(rooms, "ada")
+        assert await ada.update() == (["ada"], [])
+        bob = await join(rooms, "bob")
+        assert await ada.update() == await bob.update() == (["ada", "bob"], [])
+        ada.send("one")
+        assert await ada.update() == await bob.update() == (["ada", "bob"], ["one"])
+        await bob.close()
+        assert await ada.update() == (["ada"], [])
+        for text in ("two", "three"):
+            ada.send(text)
+            assert await ada.update() == (["ada"], [text])
+        for after, truncated in ((bob.last["number"], False), (0, True)):
+            bob = await join(rooms, "bob", after)
+            assert await bob.update() == (["ada", "bob"], ["two", "three"])
+            assert bob.last["truncated"] is truncated
+            await bob.close()
+        await ada.close()
+
+    run_app(rooms, story)
+
+
+@pytest.mark.parametrize(("heartbeat", "texts"), [(600, ["lost", "next"]), (0.2, ["lost"])], ids=["next-broadcast", "heartbeat"])
+def test_a_lost_broadcast_is_caught_up(load: Any, monkeypatch: pytest.MonkeyPatch, heartbeat: float, texts: list[str]) -> None:
+    rooms = load("rooms.md", "rooms")
+    rooms.HEARTBEAT = heartbeat
+    get = rooms.AsyncListener.get
+
+    async def lossy_get(self: Any, timeout: float) -> Any:
+        update = await get(self, timeout)
+        return await get(self, timeout) if [message.text for message in update.messages] == ["lost"] else update
+
+    monkeypatch.setattr(rooms.AsyncListener, "get", lossy_get)
+
+    async def story() -> None:
+        ada = await join(rooms, "ada")
+        await ada.update()
+        for text in texts:
+            ada.send(text)
+        assert await ada.update() == (["ada"], texts)
+        await ada.close()
+
+    run_app(rooms, story)
+
+
+BOB = """
+import asyncio, rooms
+from tests.guides.test_recipes import join
+
+async def main():
+    rooms.HEARTBEAT, rooms.EXPIRY = 0.5, 5
+    async with rooms.lifespan(rooms.app):
+        bob = await join(rooms, "bob")
+        await asyncio.Event().wait()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.long
+def test_the_users_of_a_killed_process_go_offline(load: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    rooms = load("rooms.md", "rooms")
+    rooms.HEARTBEAT, rooms.EXPIRY = 0.5, 5
+
+    async def main() -> None:
+        async with rooms.lifespan(rooms.app):
+            ada = await join(rooms, "ada")
+            assert await ada.update() == (["ada"], [])
+            other = await asyncio.create_subprocess_exec(sys.executable, "-c", BOB)
+            try:
+                assert await ada.update() == (["ada", "bob"], [])
+            finally:
+                other.kill()
+                await other.wait()
+            assert await ada.update() == (["ada"], [])
+            await ada.close()
+
+    asyncio.run(asyncio.wait_for(main(), 50))
