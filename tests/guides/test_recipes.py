@@ -203,13 +203,14 @@ def test_a_lost_broadcast_is_caught_up(load: Any, monkeypatch: pytest.MonkeyPatc
 
 BOB = """
 import asyncio, rooms
-from tests.guides.test_recipes import join
 
 async def main():
     rooms.HEARTBEAT, rooms.EXPIRY = 0.5, 5
     async with rooms.lifespan(rooms.app):
-        bob = await join(rooms, "bob")
-        await asyncio.Event().wait()
+        sent = asyncio.Queue()
+        sent.put_nowait({"type": "websocket.connect"})
+        scope = {"type": "websocket", "path": "/chat/1", "headers": [], "query_string": b"user=bob"}
+        await rooms.app(scope, sent.get, asyncio.Queue().put)
 
 asyncio.run(main())
 """
