@@ -158,7 +158,7 @@ class Map(_Requests[T]):
 
         Raises:
             UndecodablePayload: The value doesn't fit the type of the map.
-            NoQuorum, Overloaded: No quorum answered in time. `view` still does.
+            NoQuorum, Overloaded: The cluster has no quorum, or was too busy to answer in time. `view` still answers.
         """
         entry = self.entry(key, timeout=timeout)
         return default if entry is None else entry.value
