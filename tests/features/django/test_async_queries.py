@@ -319,7 +319,8 @@ with cluster:
         cluster.publish(topic, 1)
         assert waiting.acquire(timeout=20)
     cluster.publish("counts", 1)
-    print(counted.get(timeout=20))
+    total = counted.get(timeout=20)
+print(total)  # after the stop, since another thread's warning could otherwise land inside this line
 """
 
 
