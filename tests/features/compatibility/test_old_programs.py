@@ -121,9 +121,9 @@ from coterie.actors.service import unstarted
 
 warned = threading.Event()
 handler = logging.Handler(logging.WARNING)
-handler.emit = lambda record: (os.write(1, f"{{role}}: {{record.getMessage()}}\\n".encode()), warned.set())
+handler.emit = lambda record: (os.write(1, f"{{role if os.getpid() == PARENT else 'worker'}}: {{record.getMessage()}}\\n".encode()), warned.set())
 logging.getLogger().addHandler(handler)
-role, ANY = "parent", "127.0.0.1:0"
+role, PARENT, ANY = "parent", os.getpid(), "127.0.0.1:0"
 settings = dict(node_id="n1", bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY)
 {}
 """
@@ -131,7 +131,6 @@ FORKS = """
 cluster = Cluster(handler=HandlerActor, **settings)
 unstarted.PATIENCE = 0.01
 if not os.fork():
-    role = "worker"
     warned.wait(60)
     os._exit(0)
 os.wait()
