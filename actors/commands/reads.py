@@ -36,6 +36,7 @@ class WaitingRead(NamedTuple):
     reply: LightFuture
     deadline: float
     answer: Callable[[], object]
+    saw_election: bool = False
 
 
 class _Round(NamedTuple):
@@ -106,6 +107,7 @@ class CurrentReads:
         before, self._topology = self._topology, topology
         if (before.leader_id, before.term, before.leads) != (topology.leader_id, topology.term, topology.leads):
             self._ask_again()  # the old leader may never answer
+            self._unasked = [read._replace(saw_election=True) for read in self._unasked]
             self._asked_at = self._retry_at = -math.inf
             self._is_rejected = False
 
@@ -173,26 +175,30 @@ class CurrentReads:
         before = self._count
         if (refusal := self.ports.refusal()) is not None:
             self._refuse_hopeless(refusal, now)
-        behind = f"within the deadline (last applied: {self.progress.applied}); {self.channel.if_behind}"
-        trouble = f": {self._trouble}" if self._trouble is not None else ""
-        unconfirmed: type[CoterieError] = NoQuorum
-        why = f"no leader could be asked within the deadline{trouble}{self._topology.full_disks}"
-        if self.has_quorum:
-            unconfirmed = Overloaded
-            why = f"the leader {self._topology.leader_id} did not confirm it within the deadline; {IF_BUSY}"
-        places: list[tuple[list[WaitingRead], type[CoterieError], str]] = [
-            (self._unasked, unconfirmed, why),
-            (self._asked, unconfirmed, why),
-            *((each.reads, Overloaded, f"{self.channel.applier} did not apply command {each.command} {behind}") for each in self._rounds),
-        ]
-        for reads, kind, text in places:
+        places = [(self._unasked, None), (self._asked, None), *((each.reads, each.command) for each in self._rounds)]
+        for reads, command in places:
             late, reads[:] = [read for read in reads if read.deadline <= now], [read for read in reads if read.deadline > now]
             for read in late:
-                self._end([read], kind(f"read {read.op!r}: {text}"))
-        self._expire_at = max(now + TICK, min((read.deadline for reads, _, _ in places for read in reads), default=math.inf))
+                self._end([read], self._unconfirmed(read) if command is None else self._unapplied(read, command))
+        self._expire_at = max(now + TICK, min((read.deadline for reads, _ in places for read in reads), default=math.inf))
         if refusal is not None and self._count:
             self._expire_at = min(self._expire_at, now + UNFIT_TICK)
         return before - self._count
+
+    def _unconfirmed(self, read: WaitingRead) -> CoterieError:
+        """Return the error for a read that no leader has confirmed in time."""
+        if not self.has_quorum:
+            trouble = f": {self._trouble}" if self._trouble is not None else ""
+            return NoQuorum(f"read {read.op!r}: no leader could be asked within the deadline{trouble}{self._topology.full_disks}")
+        if read.saw_election:
+            return NoQuorum(f"read {read.op!r}: there was no leader for a part of the time; try again")
+        return Overloaded(f"read {read.op!r}: the leader {self._topology.leader_id} did not confirm it within the deadline; {IF_BUSY}")
+
+    def _unapplied(self, read: WaitingRead, command: int) -> Overloaded:
+        return Overloaded(
+            f"read {read.op!r}: {self.channel.applier} did not apply command {command} within the deadline "
+            f"(last applied: {self.progress.applied}); {self.channel.if_behind}"
+        )
 
     def _refuse_hopeless(self, refusal: CoterieError, now: float) -> None:
         """Fail the reads that an unfit node can't answer, as their deadlines would."""

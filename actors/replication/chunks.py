@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from coterie.actors.errors import (
     CoterieError,
     Indeterminate,
+    NoQuorum,
     NotDelivered,
 )
 from coterie.actors.messages import Acks, Published, PublishedMany
@@ -194,6 +195,12 @@ class Chunk:
             )
         self._end(len(self.records), error)
         self._fail(error)
+
+    def expire(self, error: CoterieError, quorum_since: float) -> None:
+        """Fail at the deadline. After a wait for a leader, the load is not to blame."""
+        if error.reason == "no_commit" and self.queued_at < quorum_since:
+            error = NoQuorum("there was no leader for a part of the time; the publish was not carried out", reason="no_leader")
+        self.fail(error)
 
     def not_delivered(self, place: BatchPosition, missing: tuple[str, ...], why: str) -> None:
         """Tell the callers that `missing` have not acknowledged the published records."""

@@ -259,13 +259,13 @@ class Forwarding:
             topic.out = 0
             self._settle_topic(topic, now)
 
-    def expire(self, now: float) -> None:
+    def expire(self, now: float, quorum_since: float) -> None:
         """Fail publishes past their deadline. Their batches still wait for an answer."""
         late = Indeterminate(f"the leader {self._linked_to} did not answer within the deadline: the publish may or may not take effect")
         for sent in self._sent.values():
-            _fail_late(sent.chunks, now, late)
+            _fail_late(sent.chunks, now, late, quorum_since)
         for topic in self._topics.values():
-            _fail_late(topic.returned, now, topic.refusal or late)
+            _fail_late(topic.returned, now, topic.refusal or late, quorum_since)
 
     def refusal(self, topic: str) -> CoterieError | None:
         """Return why the leader refused the last batch of this topic. None if it did not."""
@@ -376,10 +376,10 @@ class Forwarding:
             self._open_after = now
 
 
-def _fail_late(chunks: list[Chunk], now: float, error: CoterieError) -> None:
+def _fail_late(chunks: list[Chunk], now: float, error: CoterieError, quorum_since: float) -> None:
     for chunk in chunks:
         if chunk.deadline <= now:
-            chunk.fail(error)
+            chunk.expire(error, quorum_since)
 
 
 class Reception:

@@ -126,6 +126,7 @@ class Publisher(Actor[PublisherMessage]):
         self._neighbours, self._subscribers = neighbours, neighbours.subscribers
         self._metrics = metrics or ReplicationMetrics()
         self._topology = Topology()
+        self._quorum_since = 0.0  # when this node last gained or lost a leader with a quorum
 
         # From the callers to the log.
         self._statistics = PublishStatistics(self._metrics, self.log)
@@ -332,6 +333,8 @@ class Publisher(Actor[PublisherMessage]):
 
     def _set_topology(self, topology: Topology) -> None:
         before, self._topology = self._topology, topology
+        if (before.term, before.leader_id, before.has_quorum) != (topology.term, topology.leader_id, topology.has_quorum):
+            self._quorum_since = time.monotonic()
         self._snapshots.foreign, self._administration.topology = topology.foreign, topology
         if topology.leader_id not in (self.node, before.leader_id):
             self.formats.new_leadership()
@@ -406,9 +409,9 @@ class Publisher(Actor[PublisherMessage]):
             if isinstance(chunk, ForwardedChunk):
                 self._reception.refuse([chunk], error)
             else:
-                chunk.fail(error)
+                chunk.expire(error, self._quorum_since)
         self._proposer.expire(now)
-        self._forwarding.expire(now)
+        self._forwarding.expire(now, self._quorum_since)
         if self._all_acks.records and self._topology.leads:
             self._all_acks.look(self._window.acked)  # the acknowledgements may have arrived before the commit
         self._all_acks.expire(now)

@@ -161,6 +161,20 @@ def test_a_publish_behind_unanswered_ones_is_overloaded_while_a_leader_is_known(
             ask(n2, "t", b"x", timeout=0.1).get(timeout=WAIT)
 
 
+def test_a_publish_that_has_waited_through_an_election_is_not_overloaded():
+    with cluster("n1", "n2", "n3") as (_, n2, *__):
+        n2.links.swallow = True
+        for _ in range(MOST_BATCHES):
+            ask(n2, "t", b"x", timeout=WAIT)
+            n2.view()
+            n2.view()  # the publisher has sent the batch after the first answer
+        n2.topology("")
+        late = ask(n2, "t", b"x", timeout=0.1)
+        n2.topology("n3")  # the follower now waits for the answers of n1
+        with pytest.raises(NoQuorum, match="no leader"):
+            late.get(timeout=WAIT)
+
+
 def test_publish_without_a_response_is_indeterminate_at_its_deadline():
     with cluster("n1", "n2") as (_, n2, __):
         n2.links.swallow = True

@@ -278,6 +278,21 @@ def test_timeout_is_indeterminate_only_for_proposed_records():
         assert ask(n1, "t", b"3").get(timeout=WAIT).seq == 2
 
 
+def test_a_new_leader_is_overloaded_only_for_publishes_that_came_after_its_election():
+    with cluster("n1", limits=Limits(entries=1)) as (n1, raft):
+        raft.hold = True
+        ask(n1, "t", b"1", timeout=WAIT)
+        eventually(lambda: raft.held)
+        n1.topology("")
+        before = ask(n1, "t", b"2", timeout=0.2)
+        n1.topology("n1")
+        after = ask(n1, "t", b"3", timeout=0.1)
+        with pytest.raises(NoQuorum, match="no leader"):
+            before.get(timeout=WAIT)
+        with pytest.raises(Overloaded, match="earlier writes"):
+            after.get(timeout=WAIT)
+
+
 def test_proposals_lost_by_raft_block_others_only_until_their_deadline():
     with cluster("n1", limits=Limits(entries=1)) as (n1, raft):
         raft.hold = True

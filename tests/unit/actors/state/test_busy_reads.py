@@ -42,3 +42,14 @@ def test_a_leader_has_no_quorum_as_soon_as_most_voters_are_silent(silent, error)
     read = node.ask(StateRead("progress", pack(()), 0.1))
     node.run(1)
     assert type(read.error) is error
+
+
+def test_a_read_that_has_waited_through_an_election_is_not_overloaded():
+    node = Driven(read_index=lambda leader, timeout: LightFuture())
+    node.ask(Topology(term=1))
+    before = node.ask(StateRead("progress", pack(()), 3.0))
+    node.run(2.9)
+    node.ask(Topology(term=2, leader_id="n3"))
+    after = node.ask(StateRead("progress", pack(()), 0.5))
+    node.run(1)
+    assert (type(before.error), type(after.error)) == (NoQuorum, Overloaded)
