@@ -224,7 +224,8 @@ class TaskResult(Generic[R]):
         if task.state == "cancelled":
             raise errors.TaskCancelled(f"{what} was cancelled: {task.error}" if task.error else f"{what} was cancelled")
         if task.state == "failed":
-            raise errors.TaskFailed(f"{what} failed in attempt {task.attempt}: {task.error}; `coterie tasks retry` runs it again")
+            advice = "; `coterie tasks retry` runs it again" if self._eager is None else ""  # no node knows an eager task
+            raise errors.TaskFailed(f"{what} failed in attempt {task.attempt}: {task.error}{advice}")
         if task.state != "succeeded":
             last = f" (last error: {task.error})" if task.error else ""
             raise TaskTimeout(f"{what} is still {task.state}{last}; wait longer, or see `coterie tasks` for why")

@@ -107,6 +107,15 @@ def test_a_task_that_can_not_succeed_ends(cluster, error, text):
         hopeless.enqueue().result()
 
 
+def test_a_failure_advises_no_command_that_can_not_reach_the_task(cluster):
+    @cluster.task(retries=0)
+    def broken() -> None:
+        raise ValueError("no")
+
+    with pytest.raises(TaskFailed, match=r"failed in attempt 1: ValueError: no$"):
+        broken.enqueue().result()
+
+
 def test_ids_and_expiry_hold(cluster):
     calls = []
 

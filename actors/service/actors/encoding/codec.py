@@ -194,7 +194,10 @@ class Classes:
         return released
 
     def _misfit(self, value: object, problem: str) -> InvalidRequest:
-        return InvalidRequest(f"{self._method} returned a {type(value).__name__}, but its result lists {self}: {problem}")
+        what = f"{self._method} returned a {type(value).__name__}"
+        if not self._members:
+            return InvalidRequest(f"{what}, but declares no type for its result; add a return annotation, or return plain JSON")
+        return InvalidRequest(f"{what}, but its result lists {self}: {problem}")
 
     def _released_reply(self, value: object) -> Encoded:
         """Encode a reply that a caller of 0.6.0 gets back equal."""

@@ -163,7 +163,10 @@ class StepRun:
         try:
             output = Output("reply", "", *self._results.encode_reply(result))
         except (InvalidRequest, PayloadTooLarge) as error:
-            advice = "; in place of another library's object, return plain data such as a dict; self.node.step_as can give the type too"
+            advice = (
+                ". Return a dict in place of another library's object, and give a mock autospec=True and a return_value. "
+                "self.node.step_as can give the type too"
+            )
             remedy = "" if isinstance(error, PayloadTooLarge) else advice
             raise unstorable(type(error)(f"the step {self._name!r} has run, but its result can't be stored: {error}{remedy}")) from None
         self._stored.reply.on_done(lambda: self._ended.set(None))

@@ -5,6 +5,7 @@ import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
+from unittest.mock import Mock
 from uuid import UUID, uuid4
 
 import pytest
@@ -243,3 +244,14 @@ def test_a_new_ask_may_precede_a_stored_one(key: str | None) -> None:
     with together(Async, key) as (actors, order), actors.repeat_after(Bank.add):
         order.ask(Async.overtake)
         assert actors.actor_named("bank", Bank).state() == 11
+
+
+@pytest.mark.parametrize(("function", "returned"), [(Mock(), "Mock"), (Mock(return_value=Order()), "Order"), (lambda: (1, 2), "tuple")])
+def test_a_step_without_an_annotation_names_the_cause_and_the_remedies(function: Any, returned: str) -> None:
+    class Shop(ClusterActor[int]):
+        def buy(self) -> None:
+            self.node.step("charge", function)
+
+    text = f"returned a {returned}, but declares no type for its result; add a return annotation.*autospec=True.*step_as"
+    with LocalActor(Shop) as shop, pytest.raises(InvalidRequest, match=text):
+        shop.ask(Shop.buy)
