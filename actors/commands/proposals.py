@@ -92,7 +92,7 @@ class Request:
     headers: dict[str, str] | None = None
     unknown: Indeterminate | None = None
     refusal: CoterieError | None = None
-    deadline = ask_at = math.inf
+    began = deadline = ask_at = math.inf
     refused: Callable[[Request, CoterieError], object]
 
     def __init__(self, message: Apply, commands: Sequence[tuple[str, bytes]], size: int, reply: LightFuture) -> None:
@@ -169,7 +169,8 @@ class Proposals:
 
     def add(self, request: Request) -> None:
         """Admit a request. Raises InvalidRequest."""
-        request.deadline = self._ports.now() + check_timeout(request.timeout, self._timeout)
+        request.began = self._ports.now()
+        request.deadline = request.began + check_timeout(request.timeout, self._timeout)
         if not (request.again or request.moves):
             request.after = max(self._progress.stored, self._progress.applied)
         request.ticket = self._ticket = self._ticket + 1
@@ -224,7 +225,7 @@ class Proposals:
         checked, request.checked, request.refusal = request.checked, False, None
         if checked or now < self._progress.confirmed_at + MOVING_FRESH:
             return True
-        self._check(request, NoQuorum("no quorum answered within the deadline; nothing was changed", reason="no_leader"))
+        self._check(request, _no_quorum())
         return False
 
     def _check(self, request: Request, refusal: CoterieError | None = None) -> None:
@@ -384,14 +385,20 @@ class Proposals:
             return
         for request in [each for each in self._pending.values() if each.deadline + EXPIRY_DELAY <= now]:
             self._progress.exists(request.last, now)
-            if isinstance(request.refusal, NoQuorum) and request.refusal.reason == "no_leader" and self._reads.has_quorum:
-                request.refusal = _behind_others()  # it has waited for this node to catch up
+            if request.refusal is not None:
+                request.refusal = self._final_refusal(request.refusal, request.began)
             self._end(request, _late(self._channel, request, has_leader))
         self._waiting = deque(each for each in self._waiting if each.ticket in self._pending)
         for request in [each for each in self._pending.values() if each.ask_at <= now]:
             self._ask_elsewhere(request, now)
         times = (min(each.deadline + EXPIRY_DELAY, each.ask_at) for each in self._pending.values())
         self.wake_at = max(now + TICK, min(times, default=math.inf))
+
+    def _final_refusal(self, refusal: CoterieError, began: float) -> CoterieError:
+        """Blame the load only if there was a quorum during a client's whole request."""
+        if self._reads.has_had_quorum(began):
+            return _behind_others() if refusal.reason == "no_leader" else refusal  # it has waited for this node to catch up
+        return _no_quorum() if refusal.reason == "no_commit" else refusal
 
     def note_commits(self, now: float) -> None:
         """Report the oldest request to `CommandProgress` once it is committed."""
@@ -436,6 +443,10 @@ def outcome_again(command: Command, row: Row | None) -> Outcome:
 def _patience(request: Request, now: float) -> float:
     """Return the seconds for one attempt."""
     return min(request.deadline - now, MOVING_ATTEMPT if request.moves else math.inf)
+
+
+def _no_quorum() -> NoQuorum:
+    return NoQuorum("no quorum answered within the deadline; nothing was changed", reason="no_leader")
 
 
 def _behind_others() -> Overloaded:

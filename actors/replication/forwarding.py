@@ -150,7 +150,7 @@ class Forwarding:
 
     @property
     def reaches_leader(self) -> bool:
-        return self._leader_id != self._unreachable
+        return self._leader_id not in ("", self._unreachable)
 
     def follow(self, leader_id: str, now: float) -> None:
         """Set the leader on another node, "" if there is none or it is unknown."""

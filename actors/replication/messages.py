@@ -327,6 +327,11 @@ class Topology:
         return bool(self.leader_id) and not (self.foreign_leader or is_alone)
 
     @property
+    def quorum_state(self) -> tuple[int, str, bool, bool]:
+        """The facts that change when a quorum is lost or gained, or a leader takes over."""
+        return self.term, self.leader_id, self.leads, self.has_quorum
+
+    @property
     def in_no_quorum(self) -> str:
         """The end of an error message if this node knows no quorum, otherwise ""."""
         if self.servers:

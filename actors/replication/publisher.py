@@ -126,7 +126,7 @@ class Publisher(Actor[PublisherMessage]):
         self._neighbours, self._subscribers = neighbours, neighbours.subscribers
         self._metrics = metrics or ReplicationMetrics()
         self._topology = Topology()
-        self._quorum_since = 0.0  # when this node last gained or lost a leader with a quorum
+        self._quorum_since = 0.0  # when the latest change of leadership ends, with the wait for the former leader's answers
 
         # From the callers to the log.
         self._statistics = PublishStatistics(self._metrics, self.log)
@@ -333,8 +333,6 @@ class Publisher(Actor[PublisherMessage]):
 
     def _set_topology(self, topology: Topology) -> None:
         before, self._topology = self._topology, topology
-        if (before.term, before.leader_id, before.has_quorum) != (topology.term, topology.leader_id, topology.has_quorum):
-            self._quorum_since = time.monotonic()
         self._snapshots.foreign, self._administration.topology = topology.foreign, topology
         if topology.leader_id not in (self.node, before.leader_id):
             self.formats.new_leadership()
@@ -352,6 +350,8 @@ class Publisher(Actor[PublisherMessage]):
             self._reports.refuse(self._topology.not_leader())
             self._reception.refuse(self._queue.remove(lambda chunk: chunk.ticket is not None), self._topology.not_leader())
         self._forwarding.follow(self._other_leader(), time.monotonic())
+        if before.quorum_state != topology.quorum_state:
+            self._quorum_since = self._forwarding.drained_by or time.monotonic()
         for receiver in self._applier.receivers:
             receiver.send(topology)
 

@@ -37,6 +37,7 @@ class _Held(NamedTuple):
     message: StateCommand
     reply: LightFuture
     needs: int  # a format
+    began: float
     deadline: float
     until: float
 
@@ -59,11 +60,14 @@ class TaskFormat:
         self._node, self.state, self._ports, self._propose, self._admit = node, state, ports, propose, admit
         self._limits = limits  # from the settings of this node
         self._topology = Topology()
+        self._quorum_since = -math.inf  # when the leadership last changed
         self._held: list[_Held] = []
         self._ask_at = self._upgrade_at = -math.inf
         self.wake_at = math.inf
 
     def set_topology(self, topology: Topology) -> None:
+        if topology.quorum_state != self._topology.quorum_state:
+            self._quorum_since = self._ports.now()
         self._topology = topology
         self.applied()
 
@@ -124,7 +128,7 @@ class TaskFormat:
             return False
         now = self._ports.now()
         patience = min(PATIENCE, timeout / 2) if possible else timeout
-        self._held.append(_Held(message, reply, needs, now + timeout, now + patience))
+        self._held.append(_Held(message, reply, needs, now, now + timeout, now + patience))
         self.wake_at = -math.inf
         return True
 
@@ -150,7 +154,8 @@ class TaskFormat:
         begun = self.state.format >= max(FORMAT_6, held.needs)
         if held.needs >= FORMAT_9 and not begun and self.state.format >= FORMAT_8:
             begun = bool(topology.leader_id) and not (behind or self._unknown)
-        if now >= held.deadline and topology.has_quorum and not self._unknown:
+        has_had_quorum = topology.has_quorum and self._quorum_since <= held.began
+        if now >= held.deadline and has_had_quorum and not self._unknown:
             self._fail(held, Overloaded(f"nothing was changed within the deadline; {IF_BUSY}", reason="no_commit"))
         elif now >= held.deadline:
             names = ", ".join(sorted(self._unknown))

@@ -12,7 +12,7 @@ from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, NotLe
 from coterie.actors.messages import Publish, Published
 from coterie.actors.replication.ack_window import AllAcks
 from coterie.actors.replication.forwarding import MOST_BATCHES, Forwarding
-from coterie.actors.replication.messages import ForwardedBatch
+from coterie.actors.replication.messages import ForwardedBatch, Topology
 from coterie.actors.replication.publish_queue import Limits, PublishQueue
 from coterie.proto.forwarding import encode_forward
 from coterie.proto.record_batch import encode_batch
@@ -173,6 +173,29 @@ def test_a_publish_that_has_waited_through_an_election_is_not_overloaded():
         n2.topology("n3")  # the follower now waits for the answers of n1
         with pytest.raises(NoQuorum, match="no leader"):
             late.get(timeout=WAIT)
+
+
+@pytest.mark.parametrize("successor", ["n2", "n3"])
+def test_a_publish_that_waits_for_the_answers_of_a_former_leader_is_not_overloaded(monkeypatch, successor):
+    monkeypatch.setattr("coterie.actors.replication.forwarding.LAST_CHANCE", 3600)
+    with cluster("n1", "n2", "n3") as (_, n2, *__):
+        n2.links.swallow = True
+        ask(n2, "t", b"x", timeout=WAIT)
+        n2.view()
+        n2.view()  # the publisher has sent the batch after the first answer
+        n2.topology(successor, term=2)
+        with pytest.raises(NoQuorum, match="no leader"):
+            ask(n2, "t", b"x", timeout=0.1).get(timeout=WAIT)
+
+
+def test_a_publish_is_not_overloaded_while_its_node_is_elected_but_not_ready():
+    with cluster("n1", "n2") as (_, n2, __):
+        n2.links.down.add("n1")
+        with pytest.raises(NoQuorum):
+            ask(n2, "t", b"x", timeout=0.1).get(timeout=WAIT)
+        n2.publisher.tell(Topology(term=2, leader_id="n2", in_quorum=True))
+        with pytest.raises(NoQuorum):
+            ask(n2, "t", b"x", timeout=0.1).get(timeout=WAIT)
 
 
 def test_publish_without_a_response_is_indeterminate_at_its_deadline():

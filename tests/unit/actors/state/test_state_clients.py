@@ -109,6 +109,28 @@ def test_the_command_of_a_client_is_overloaded_while_its_node_catches_up():
     assert isinstance(answer.error, Overloaded) and not node.proposed
 
 
+def test_the_command_of_a_client_that_has_waited_through_an_election_is_not_overloaded():
+    node = Driven(leader="", read_index=lambda leader, timeout: LightFuture())
+    answer = node.ask(attrs.evolve(request(PutKey("m", "a", b"1")), moves=True))
+    node.run(9.9)
+    node.ask(Topology(term=2, leader_id="n3"))
+    node.run(1)
+    assert isinstance(answer.error, NoQuorum) and not node.proposed
+
+
+def test_the_command_of_a_client_blames_no_load_once_the_slow_leader_is_lost():
+    node = Driven()
+    node.ask(StateRead("progress", pack(()))).get(timeout=0)
+    node.commits = False
+    answer = node.ask(attrs.evolve(request(PutKey("m", "a", b"1")), moves=True))
+    node.run(1)
+    node.ask(Topology(term=1))
+    node.held[0][1].fail(Overloaded("earlier writes took a second", reason="no_commit"))
+    node.settle()
+    node.run(10)
+    assert isinstance(answer.error, NoQuorum)
+
+
 @pytest.mark.parametrize(("after", "keys"), [(1, None), (2, ["c", "e"]), (4, ["e"]), (5, []), (6, None)])
 def test_a_watch_continues_only_where_the_node_knows_all_later_changes(monkeypatch, after, keys):
     monkeypatch.setattr(watches, "MAX_WAITING", 3)

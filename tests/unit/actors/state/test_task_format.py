@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgpack
 import pytest
 
-from coterie.actors.errors import DiskFull, InvalidRequest, NoQuorum
+from coterie.actors.errors import DiskFull, InvalidRequest, NoQuorum, Overloaded
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import presence
 from coterie.actors.state import commands
@@ -57,6 +57,17 @@ def test_a_new_cluster_begins_the_format_with_its_first_task_and_not_before():
     assert not node.proposed
     send(node, Enqueue("a", "mail", b"", label="shop.mail")).get(timeout=0)
     assert node.state.tasks.records["a"].label == "shop.mail"
+
+
+def test_a_first_task_is_overloaded_only_if_it_has_not_waited_through_an_election():
+    node = Driven(leader="")
+    node.commits = False
+    before = node.ask(request(NEW[0], 3.0))
+    node.run(2.9)
+    node.ask(Topology(term=2, leader_id="n3"))
+    after = node.ask(request(NEW[0], 0.5))
+    node.run(1)
+    assert (type(before.error), type(after.error)) == (NoQuorum, Overloaded)
 
 
 @pytest.mark.parametrize("command", NEW)
