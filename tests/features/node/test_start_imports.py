@@ -67,7 +67,8 @@ with Cluster.from_env() as earlier:
     with Cluster.from_env() as deployed:
         counts = deployed.map("counts", int)
         counts.put("orders", 1)
-        print(counts.get("orders"), deployed.ref.addresses() == earlier.ref.addresses())
+        outcome = counts.get("orders"), deployed.ref.addresses() == earlier.ref.addresses()
+print(*outcome)  # after the stop, since the node's warning could otherwise land inside this line
 """
 
 
