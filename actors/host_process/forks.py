@@ -29,6 +29,7 @@ _starts: Final[list[Callable[[], object]]] = []
 _noticing: Final[dict[int, threading.RLock]] = {}  # by process id, because a child may inherit a lock that is held
 _resetting = 0  # the id of the process that has begun its resets
 _greenlets: Final[set[Any]] = set()  # our threads, if they are green
+_inherited: Final[set[Any]] = set()  # those of a parent, until they have ended
 
 
 def reset_after_fork(reset: Callable[[], object]) -> None:
@@ -90,6 +91,7 @@ def own_thread(name: str, work: Callable[[], object], daemon: bool = True) -> th
 
     Green threads survive a fork, so a child would repeat its parent's work. There, `work` gets a GreenletExit.
     """
+    end_if_inherited()
     late_threads.allow_if_ended()
     forks = count
 
@@ -104,6 +106,7 @@ def own_thread(name: str, work: Callable[[], object], daemon: bool = True) -> th
                 raise
         finally:
             _greenlets.discard(me)
+            _inherited.discard(me)
             green.may_end(thread)
 
     if not (library := green.patcher()):
@@ -120,8 +123,18 @@ def own_thread(name: str, work: Callable[[], object], daemon: bool = True) -> th
     return threading.Thread(target=run, name=name, daemon=daemon)
 
 
+def end_if_inherited() -> None:
+    """Raise GreenletExit if this green thread belongs to a parent process.
+
+    Call it before users' code. A thread that was about to wake at the fork runs once more before its GreenletExit arrives.
+    """
+    if _inherited and green.current() in _inherited:
+        raise sys.modules["greenlet"].GreenletExit
+
+
 def _end_greenlets() -> None:
     for greenlet in _greenlets - {green.current()}:
+        _inherited.add(greenlet)
         green.kill(greenlet)
     _greenlets.clear()
 

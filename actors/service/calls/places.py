@@ -139,6 +139,7 @@ class ThreadPool:
         except BaseException:  # this thread is ended while it starts another (see `_serve`), so it hands the call back
             self._calls.appendleft((invocation, ended, since))
             raise
+        forks.end_if_inherited()
         with self._watch.running(invocation.run.name) if self._watch is not None else contextlib.nullcontext():
             ending = invocation.perform(self._loop)
         # First, so that the task that follows this ending needs no new thread. Without the lock, since the function may have forked.

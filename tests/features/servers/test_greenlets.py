@@ -181,6 +181,38 @@ def test_a_task_still_runs_if_its_greenlet_is_ended_while_it_starts_another(tmp_
     assert output_of(tmp_path, PATCH + ENDED_WHILE_WAKING, "gevent") == "[0, 1, 2, 3] []\n"
 
 
+FORKED_WHILE_WAKING = """
+patch()
+import os, gevent
+from coterie import Cluster
+from coterie.actors.service.calls.places import ThreadPool
+
+cluster, arrives, start = Cluster(SETTINGS, data_dir="data"), threading.Event(), ThreadPool.start
+parent, ran = os.getpid(), []
+note = cluster.task(name="note", concurrency=4)(lambda: ran.append(os.getpid()))
+cluster.start()
+note.enqueue().result(10)  # leaves one idle greenlet
+ThreadPool.start = lambda *arguments: (arrives.set(), start(*arguments))  # so the fork comes before that greenlet wakes
+
+def enqueue():
+    with cluster.batch():
+        return [note.enqueue() for _ in range(3)]
+
+enqueuing = gevent.spawn(enqueue)
+arrives.wait()
+if (child := os.fork()) == 0:
+    for _ in range(20):
+        gevent.sleep(0)  # each greenlet that is ready gets a turn
+    os._exit(ran.count(os.getpid()))
+print(os.waitpid(child, 0)[1], [task.result(10) for task in enqueuing.get()], ran == [parent] * 4)
+cluster.stop()
+"""
+
+
+def test_a_forked_child_runs_none_of_the_tasks_that_have_just_reached_its_parent(tmp_path):
+    assert output_of(tmp_path, PATCH + FORKED_WHILE_WAKING, "gevent") == "0 [None, None, None] True\n"
+
+
 COROUTINES = """
 patch()
 import asyncio

@@ -42,6 +42,7 @@ class Threads:
 
     def _serve(self) -> None:
         while (jobs := self._next()) is not None:
+            forks.end_if_inherited()
             try:
                 jobs[0]()
                 with self._lock:  # not after an error, which ends this thread
