@@ -361,6 +361,11 @@ def test_an_operator_sees_and_changes_tasks_and_other_sites_do_not(browser: Brow
     browser.call(
         "Page.addScriptToEvaluateOnNewDocument", source="window.asked = []; confirm = text => asked.push(text) && !window.declines"
     )
+    checkout = json.dumps(f"{Path(__file__).parents[3]}/")  # the pictures show tracebacks without it
+    browser.call(
+        "Page.addScriptToEvaluateOnNewDocument",
+        source=f"const parse = JSON.parse; JSON.parse = (text, reviver) => parse(text.replaceAll({checkout}, ''), reviver)",
+    )
 
     def click(label: str) -> None:
         button = f"[...document.querySelectorAll('button')].find(each => each.ariaLabel === {json.dumps(label)} && !each.disabled)"
