@@ -75,8 +75,8 @@ class Shell:
             self._lines.clear()
         self._send(f"{{ {command}\n}} </dev/null; ended=$?; echo; echo '{END}' $ended")
         with self._changed:
-            ended = self._changed.wait_for(lambda: self._last().startswith(END) or self._bash.poll() is not None, COMMAND_TIMEOUT)
-            lines = list(self._lines)
+            ended = self._changed.wait_for(lambda: self._through_end() or self._bash.poll() is not None, COMMAND_TIMEOUT)
+            lines = self._through_end() or list(self._lines)
         assert ended, f"$ {command}\ndid not end within {COMMAND_TIMEOUT} s and printed:\n" + "\n".join(lines)
         assert lines, f"$ {command}\nended the shell"
         printed = lines[:-1]
@@ -118,8 +118,10 @@ class Shell:
         self._bash.stdin.write(line + "\n")
         self._bash.stdin.flush()
 
-    def _last(self) -> str:
-        return self._lines[-1] if self._lines else ""
+    def _through_end(self) -> list[str]:
+        """Return the lines up to `END`, or none. A notice of a killed job may follow it."""
+        count = next((number for number, line in enumerate(self._lines, 1) if line.startswith(END)), 0)
+        return self._lines[:count]
 
     def _read(self) -> None:
         assert self._bash.stdout is not None
