@@ -626,17 +626,11 @@ def test_alerts_for_frequent_changes_of_leader(watched: Watched) -> Iterator[Non
 
 @fires("orders", "CoteriePublishesLost")
 def test_alert_for_a_lost_publish(watched: Watched) -> Iterator[None]:
-    """Apart from the flood of log lines, during which Prometheus may miss the scrapes that show the new series."""
     watched.cluster.nodes[0].ask("tell-too-much")
     yield
 
 
-@fires(
-    "orders",
-    "CoterieActorCrashed",
-    "CoterieGossipPacketsDropped",
-    "CoterieLogRecordsDropped",
-)
+@fires("orders", "CoterieActorCrashed", "CoterieGossipPacketsDropped")
 def test_alerts_for_crashed_actors_and_lost_messages(watched: Watched) -> Iterator[None]:
     node = watched.cluster.nodes[0]
     node.ask("crash")
@@ -644,10 +638,20 @@ def test_alerts_for_crashed_actors_and_lost_messages(watched: Watched) -> Iterat
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _ in range(100):
             sock.sendto(b"no gossip", (host, int(port)))
-    node.ask("block-logs", on=True)
-    node.ask("log", lines=20_000)
-    node.ask("block-logs", on=False)
     yield
+
+
+@fires("orders", "CoterieLogRecordsDropped")
+def test_alert_for_a_log_that_blocks(watched: Watched) -> Iterator[None]:
+    """Prometheus may miss all scrapes during the flood, so the node goes on losing lines."""
+    node = watched.cluster.nodes[0]
+    node.ask("block-logs", on=True)
+    try:
+        node.ask("log", lines=20_000)
+        eventually(lambda: node.ask("log", lines=1) and "CoterieLogRecordsDropped" in watched.prometheus.firing("orders"), within=90)
+        yield
+    finally:
+        node.ask("block-logs", on=False)
 
 
 @fires("small", "CoterieSnapshotFailed")
