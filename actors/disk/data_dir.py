@@ -21,6 +21,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from coterie.actors.config.environment import DEVELOPMENT_ID
 from coterie.actors.disk import address_space
 from coterie.actors.disk.flush import flush
 from coterie.actors.disk.lmdb_env import Identity, sync_directory
@@ -80,10 +81,10 @@ class DataDir:
                 identity = Identity(node_id, secrets.token_hex(16))
                 created = _write_node(directory, identity)
             if identity.node_id != node_id:
-                raise StorageError(
-                    f"node_id={node_id!r}: data_dir {str(directory)!r} belongs to node {identity.node_id!r}. Start the node as {identity.node_id!r}, "
-                    "or name another directory"
-                )
+                remedy = f"Start the node as {identity.node_id!r}, or name another directory"
+                if node_id == DEVELOPMENT_ID:
+                    remedy += f". To use a backup for development, restore it with `--id {node_id} --raft-addr 127.0.0.1:9520` instead"
+                raise StorageError(f"node_id={node_id!r}: data_dir {str(directory)!r} belongs to node {identity.node_id!r}. {remedy}")
             undo.pop_all()
             return cls(directory, identity, created, lock)
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -16,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie import Cluster, cli
+from coterie import Cluster, StorageError, cli
 from tests.support.ports import free_port
 from tests.support.processes.commands import Program
 from tests.support.processes.nodes import node_of
@@ -164,6 +166,8 @@ def test_a_reload_keeps_the_node_and_the_end_of_the_server_ends_it(project, name
 
 APP = """
 import os
+import re
+import shutil
 from coterie import Cluster
 
 cluster = Cluster.from_env(request_timeout=60, linger=0.01)
@@ -205,3 +209,20 @@ def test_the_tests_of_a_project_stay_away_from_its_running_node(project, forked_
         tests = subprocess.run([sys.executable, "-m", *runner], capture_output=True, text=True, timeout=120, check=False)
         assert tests.returncode == 0, tests.stdout + tests.stderr
         assert server.map("flags").get("owner") == "server"
+
+
+def test_a_backup_restored_for_development_opens_as_the_error_advises(project, forked_nodes, capsys):
+    backup = str(project("shop") / "shop.backup")
+    with Cluster.from_env(request_timeout=60) as cluster:
+        cluster.map("flags").put("a", 1)
+        assert command(capsys, "backup", backup, "--timeout", "60")[0] == 0
+    project("copy")
+    assert command(capsys, "restore", backup, ".coterie")[0] == 0
+    with pytest.raises(StorageError) as refused:
+        Cluster.from_env().start()
+    advised = re.search(r"restore it with `(.*)`", str(refused.value))
+    assert advised, refused.value
+    shutil.rmtree(".coterie")
+    assert command(capsys, "restore", backup, ".coterie", *advised[1].split())[0] == 0
+    with Cluster.from_env(request_timeout=60) as cluster:
+        assert cluster.map("flags").get("a") == 1
