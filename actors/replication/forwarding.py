@@ -137,6 +137,7 @@ class Forwarding:
         self.older: frozenset[str] = frozenset()  # live members without format 5; a leader among them can't name the others
         self.outdated = False  # whether to replace the connection once it is idle, since a voter gets a faster one
         self.drained_by: float | None = None  # the end of the wait for a former leader's answers; until then, this node proposes nothing
+        self.quorum_since = 0.0  # when the latest change of leadership ends, with that wait
         self._heard = 0.0  # when the leader last answered, or when a batch was sent while no other was unanswered
         self._open_after = 0.0
         self._next_id = 0
@@ -233,6 +234,7 @@ class Forwarding:
         if self.drained_by is None:
             self._unreachable = self._linked_to
         link, self._link, self.drained_by = self._link, None, None
+        self.quorum_since = min(self.quorum_since, now)  # the wait for a former leader may end early
         link.close()
         self.committed = 0  # after a restore, the next leader has another log
         self._all_acks.link_lost()
@@ -259,13 +261,13 @@ class Forwarding:
             topic.out = 0
             self._settle_topic(topic, now)
 
-    def expire(self, now: float, quorum_since: float) -> None:
+    def expire(self, now: float) -> None:
         """Fail publishes past their deadline. Their batches still wait for an answer."""
         late = Indeterminate(f"the leader {self._linked_to} did not answer within the deadline: the publish may or may not take effect")
         for sent in self._sent.values():
-            _fail_late(sent.chunks, now, late, quorum_since)
+            _fail_late(sent.chunks, now, late, self.quorum_since)
         for topic in self._topics.values():
-            _fail_late(topic.returned, now, topic.refusal or late, quorum_since)
+            _fail_late(topic.returned, now, topic.refusal or late, self.quorum_since)
 
     def refusal(self, topic: str) -> CoterieError | None:
         """Return why the leader refused the last batch of this topic. None if it did not."""

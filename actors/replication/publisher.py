@@ -126,7 +126,6 @@ class Publisher(Actor[PublisherMessage]):
         self._neighbours, self._subscribers = neighbours, neighbours.subscribers
         self._metrics = metrics or ReplicationMetrics()
         self._topology = Topology()
-        self._quorum_since = 0.0  # when the latest change of leadership ends, with the wait for the former leader's answers
 
         # From the callers to the log.
         self._statistics = PublishStatistics(self._metrics, self.log)
@@ -351,7 +350,7 @@ class Publisher(Actor[PublisherMessage]):
             self._reception.refuse(self._queue.remove(lambda chunk: chunk.ticket is not None), self._topology.not_leader())
         self._forwarding.follow(self._other_leader(), time.monotonic())
         if before.quorum_state != topology.quorum_state:
-            self._quorum_since = self._forwarding.drained_by or time.monotonic()
+            self._forwarding.quorum_since = self._forwarding.drained_by or time.monotonic()
         for receiver in self._applier.receivers:
             receiver.send(topology)
 
@@ -409,9 +408,9 @@ class Publisher(Actor[PublisherMessage]):
             if isinstance(chunk, ForwardedChunk):
                 self._reception.refuse([chunk], error)
             else:
-                chunk.expire(error, self._quorum_since)
+                chunk.expire(error, self._forwarding.quorum_since)
         self._proposer.expire(now)
-        self._forwarding.expire(now, self._quorum_since)
+        self._forwarding.expire(now)
         if self._all_acks.records and self._topology.leads:
             self._all_acks.look(self._window.acked)  # the acknowledgements may have arrived before the commit
         self._all_acks.expire(now)

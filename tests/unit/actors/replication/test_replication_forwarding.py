@@ -188,6 +188,28 @@ def test_a_publish_that_waits_for_the_answers_of_a_former_leader_is_not_overload
             ask(n2, "t", b"x", timeout=0.1).get(timeout=WAIT)
 
 
+def test_a_publish_is_overloaded_again_as_soon_as_the_wait_for_a_former_leader_has_ended(monkeypatch):
+    monkeypatch.setattr("coterie.actors.replication.forwarding.LAST_CHANCE", 3600)
+    with cluster("n1", "n2", "n3") as (_, n2, *__):
+        n2.links.swallow = True
+
+        def send_unanswered():
+            ask(n2, "t", b"x", timeout=WAIT)
+            n2.view()
+            n2.view()  # the publisher has sent the batch after the first answer
+
+        send_unanswered()
+        n2.topology("n3", term=2)
+        n2.view()
+        n2.links.open_links[0].cut()
+        ask(n2, "t", b"x", timeout=WAIT)
+        eventually(lambda: n2.links.open_links[-1].leader_id == "n3")
+        for _ in range(MOST_BATCHES - 1):
+            send_unanswered()
+        with pytest.raises(Overloaded, match="earlier writes"):
+            ask(n2, "t", b"x", timeout=0.1).get(timeout=WAIT)
+
+
 def test_a_publish_is_not_overloaded_while_its_node_is_elected_but_not_ready():
     with cluster("n1", "n2") as (_, n2, __):
         n2.links.down.add("n1")
