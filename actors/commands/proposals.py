@@ -387,7 +387,7 @@ class Proposals:
             self._progress.exists(request.last, now)
             if request.refusal is not None:
                 request.refusal = self._final_refusal(request.refusal, request.began)
-            self._end(request, _late(self._channel, request, has_leader))
+            self._end(request, _late(self._channel, request, has_leader and self._reads.quorum_since <= request.began))
         self._waiting = deque(each for each in self._waiting if each.ticket in self._pending)
         for request in [each for each in self._pending.values() if each.ask_at <= now]:
             self._ask_elsewhere(request, now)
@@ -453,7 +453,7 @@ def _behind_others() -> Overloaded:
     return Overloaded("earlier changes took until the deadline; nothing was changed. Send fewer at once", reason="queue_full")
 
 
-def _late(channel: Channel, request: Request, has_leader: bool) -> CoterieError:
+def _late(channel: Channel, request: Request, has_had_leader: bool) -> CoterieError:
     if request.last:
         return Indeterminate(
             f"the {channel.noun} is committed, but {channel.applier} did not apply it within the deadline, so its result is unknown"
@@ -462,6 +462,6 @@ def _late(channel: Channel, request: Request, has_leader: bool) -> CoterieError:
         return request.refusal
     if request.unknown is not None or request.proposed or not request.windowed:
         return request.unknown or Indeterminate(f"no outcome within the deadline: the {channel.noun} may or may not take effect")
-    if has_leader:
+    if has_had_leader:
         return _behind_others()
     return NoQuorum("no leader was found within the deadline; nothing was changed", reason="no_leader")

@@ -66,7 +66,7 @@ class CurrentReads:
         self._expire_at = math.inf
         self._trouble: BaseException | None = None  # why the latest question failed
         self._is_rejected = False  # whether it failed for another cause than a slow leader
-        self._quorum_since = -math.inf  # when the leadership last changed
+        self.quorum_since = -math.inf  # when the leadership last changed
         self.watched = False
 
     @property
@@ -80,7 +80,7 @@ class CurrentReads:
 
     def has_had_quorum(self, since: float) -> bool:
         """Return whether this node has had the same leader and a quorum since then."""
-        return self.has_quorum and self._quorum_since <= since
+        return self.has_quorum and self.quorum_since <= since
 
     @property
     def _ask_at(self) -> float:
@@ -111,7 +111,7 @@ class CurrentReads:
     def set_topology(self, topology: Topology) -> None:
         before, self._topology = self._topology, topology
         if before.quorum_state != topology.quorum_state:
-            self._quorum_since = self.ports.now()
+            self.quorum_since = self.ports.now()
         if (before.leader_id, before.term, before.leads) != (topology.leader_id, topology.term, topology.leads):
             self._ask_again()  # the old leader may never answer
             self._unasked = [read._replace(saw_election=True) for read in self._unasked]

@@ -4,6 +4,7 @@ import attrs
 import msgpack
 import pytest
 
+from coterie.actors.commands import proposals
 from coterie.actors.commands.sessions import StateSessions
 from coterie.actors.errors import Indeterminate, NoQuorum, Overloaded
 from coterie.actors.replication.messages import Topology
@@ -116,6 +117,19 @@ def test_the_command_of_a_client_that_has_waited_through_an_election_is_not_over
     node.ask(Topology(term=2, leader_id="n3"))
     node.run(1)
     assert isinstance(answer.error, NoQuorum) and not node.proposed
+
+
+def test_a_change_behind_a_full_window_is_overloaded_only_if_it_has_not_waited_through_an_election(monkeypatch):
+    monkeypatch.setattr(proposals, "WINDOW", 1)
+    node = Driven(leader="")
+    node.commits = False
+    node.ask(request(PutKey("m", "a", b"1"), 60.0))
+    before = node.ask(request(PutKey("m", "b", b"1"), 3.0))
+    node.run(2.9)
+    node.ask(Topology(term=2, leader_id="n3"))
+    after = node.ask(request(PutKey("m", "c", b"1"), 0.5))
+    node.run(2)
+    assert (type(before.error), type(after.error)) == (NoQuorum, Overloaded)
 
 
 def test_the_command_of_a_client_blames_no_load_once_the_slow_leader_is_lost():
