@@ -79,6 +79,7 @@ class SharedRef(pykka.ActorRef[Session]):
         """Return the session of this process."""
         forks.notice()
         if self._forked:
+            forks.end_if_inherited()  # not halfway through opening, which would lose the positions of the handlers
             with self._lock():
                 if self._forked:
                     self._open_in_child()

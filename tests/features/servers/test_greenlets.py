@@ -213,6 +213,49 @@ def test_a_forked_child_runs_none_of_the_tasks_that_have_just_reached_its_parent
     assert output_of(tmp_path, PATCH + FORKED_WHILE_WAKING, "gevent") == "0 [None, None, None] True\n"
 
 
+FORKED_DURING_A_TASK = """
+patch()
+from coterie import Cluster
+
+cluster, began, may_end = Cluster(SETTINGS, data_dir="data"), threading.Event(), threading.Event()
+counts, handled, (wait, signal_child) = cluster.map("counts", int), [], os.pipe()
+cluster.on("hits", each="process")(lambda data: handled.append(int(data)))
+
+@cluster.task(name="slow")
+def slow():
+    try:
+        began.set()
+        may_end.wait()
+    finally:
+        counts.put("ended", 1)
+
+cluster.start()
+cluster.publish("hits", 1)
+wait_for(lambda: handled)
+task = slow.enqueue()
+began.wait()
+if (child := os.fork()) == 0:
+    os.read(wait, 1)  # no greenlet runs meanwhile
+    time.sleep(0)  # the task's greenlet ends first
+    print(counts.get("ended"), flush=True)
+    cluster.publish("hits", 3)
+    wait_for(lambda: 3 in handled)
+    print(handled, flush=True)
+    os._exit(0)
+cluster.publish("hits", 2)
+wait_for(lambda: 2 in handled)
+os.write(signal_child, b"x")
+os.waitpid(child, 0)
+may_end.set()
+task.result(10)
+cluster.stop()
+"""
+
+
+def test_a_forked_child_misses_no_record_if_a_task_of_its_parent_uses_the_cluster_as_it_ends(tmp_path):
+    assert output_of(tmp_path, PATCH + FORKED_DURING_A_TASK, "gevent") == "None\n[1, 2, 3]\n"
+
+
 COROUTINES = """
 patch()
 import asyncio
