@@ -85,6 +85,7 @@ def test_a_mixed_cluster_keeps_its_exit_codes_and_hides_the_same(
         for name in (leader, follower):
             settings = addresses[name] | {"node_id": name, "data_dir": "data", "request_timeout": WAIT, "auto_join": False}
             settings |= {"auth_file": str(tmp_path / "auth"), "secret_file": str(tmp_path / "secret")}
+            settings["repl_attempts"] = 0  # or else a dead letter would end the handlers' warnings
             settings |= {"bootstrap": True} if name == leader else {"seeds_csv": addresses[leader]["mem_bind"]}
             (tmp_path / name).mkdir()
             program = f"SETTINGS = {settings}" + PROGRAM
