@@ -178,6 +178,20 @@ class Deadlock(HandlerFailed):
         self.sent = sent
 
 
+class GaveUp(HandlerFailed):
+    """A step or an actor's ask has not succeeded within its `give_up_after`.
+
+    The message has the last error. The work may still have had an effect. Each later attempt gets this error at the same place.
+    """
+
+
+class CallCancelled(HandlerFailed):
+    """Somebody has cancelled the message of an actor.
+
+    One step or ask raises it, and may still have had an effect. Each later attempt gets this error at the same place.
+    """
+
+
 class Retry(CoterieError):
     """Raise this in a task to run it again later, without using a retry.
 

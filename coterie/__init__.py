@@ -27,14 +27,15 @@ from coterie import deprecated
 if sys.platform == "win32":
     raise ImportError("coterie does not run on Windows, because it needs Unix sockets and file locks; use it inside WSL (`wsl --install`)")
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 deprecated.install()
 
 # The public names of each module. __init__.pyi lists the same names for type checkers.
 _NAMES = {
     "coterie.actors.config": "Config",
     "coterie.actors.errors": (
-        "AccessDenied AlreadyApplied AlreadyMember BindFailed ConfigError CoterieError DeadlineExceeded Deadlock DiskFull HandlerFailed "
+        "AccessDenied AlreadyApplied AlreadyMember BindFailed CallCancelled ConfigError CoterieError DeadlineExceeded Deadlock DiskFull "
+        "GaveUp HandlerFailed "
         "Indeterminate InvalidRequest LockLost LockTimeout NoQuorum NotDelivered NotLeader Overloaded PayloadTooLarge RejectRecord "
         "RevisionConflict RunLost BatchFailed HookFailed Retry TaskCancelled TaskFailed TaskTimeout UnknownTask "
         "SessionExpired StorageError UndecodablePayload UnknownMember Unreachable VersionMismatch"

@@ -4,11 +4,13 @@ from coterie.actors.errors import AlreadyApplied as AlreadyApplied
 from coterie.actors.errors import AlreadyMember as AlreadyMember
 from coterie.actors.errors import BatchFailed as BatchFailed
 from coterie.actors.errors import BindFailed as BindFailed
+from coterie.actors.errors import CallCancelled as CallCancelled
 from coterie.actors.errors import ConfigError as ConfigError
 from coterie.actors.errors import CoterieError as CoterieError
 from coterie.actors.errors import DeadlineExceeded as DeadlineExceeded
 from coterie.actors.errors import Deadlock as Deadlock
 from coterie.actors.errors import DiskFull as DiskFull
+from coterie.actors.errors import GaveUp as GaveUp
 from coterie.actors.errors import HandlerFailed as HandlerFailed
 from coterie.actors.errors import HookFailed as HookFailed
 from coterie.actors.errors import Indeterminate as Indeterminate

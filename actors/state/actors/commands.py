@@ -15,7 +15,7 @@ from msgspec import Meta
 from coterie.actors.handler_messages import REQUEUED
 from coterie.actors.state.declarations import Effect, declare
 from coterie.proto import dead_letter
-from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMATS
+from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, FORMATS
 from coterie.proto.record_batch import CLASS_HEADER, CRON_HEADER, IDENTITY_HEADER, KEY_HEADER, MAX_NAME, NUMBER_HEADER, TIMER_HEADER
 from coterie.transport.escaping import as_argument
 from coterie.transport.tokens import Role
@@ -301,7 +301,7 @@ class GrantPage(NamedTuple):
     rests: bool = False  # its node is slow, and other workers should get the keys
 
 
-class GaveUp(NamedTuple):
+class EndedInstance(NamedTuple):
     """An instance that could not start, or has stopped itself."""
 
     condition: Condition
@@ -333,7 +333,7 @@ class ActorRecord(msgspec.Struct, array_like=True):
     missed: int = 0  # records that retention has removed before the actor got them
     gap: str = ""  # describes the latest of those
     gap_at: float = 0.0
-    gave_up: GaveUp | None = None  # the latest one
+    gave_up: EndedInstance | None = None  # the latest one
     refused_on: str = ""  # the node of a function with this name whose positions were refused after the latest checkpoint
     refused_at: float = 0.0
     fruitless: int = 0  # turns that have begun since a message was last handled
@@ -365,6 +365,9 @@ class ActorRecord(msgspec.Struct, array_like=True):
     asks_refused: int = 0  # because one mailbox was slow
     asks_refused_in_line: int = 0  # because keys waited for workers
     asks_timed_out: int = 0  # the sum of `SendMail.timed_out`
+    # From format 13 on, as in the latest `Checkpoint` or `KeyCommits`:
+    reads: int = 0
+    finish: bool = False
 
 
 @declare("register_actor", since=FORMAT_9, role=Role.OPERATE, effect=Effect.MAINTAINS)
@@ -435,6 +438,9 @@ class Checkpoint(NamedTuple):
     keeps_outcomes: bool = False  # the process reads journals, unlike one of 0.7.0
     timeout: Timeout = 0.0
     notes: Notes | None = None
+    # From format 13 on:
+    reads: Number = 0  # the newest format that the process knows. 0: it has version 0.9.0 or earlier
+    finish: bool = False  # the option of the class
 
 
 class KeyCommit(NamedTuple):
@@ -480,6 +486,9 @@ class KeyCommits(NamedTuple):
     needs_state: bool = False  # this and the next two are as in `Checkpoint`
     keeps_outcomes: bool = False
     timeout: Timeout = 0.0
+    # From format 13 on:
+    reads: Number = 0  # this and the next one are as in `Checkpoint`
+    finish: bool = False
 
 
 @declare("recall_keys", since=FORMAT_10, role=Role.NODE, effect=Effect.MAINTAINS)
@@ -654,9 +663,10 @@ def is_of_format_10(item: Mail | Output) -> bool:
     return bool(key_in(item.headers) or method_in(item.headers))
 
 
-def fields_in(form: int, row: msgspec.Struct, first_of_11: str, first_of_12: str = "") -> tuple[object, ...]:
+def fields_in(form: int, row: msgspec.Struct, first_of_11: str, first_of_12: str = "", first_of_13: str = "") -> tuple[object, ...]:
     """Return the fields that a snapshot has, on nodes of all versions alike."""
-    unknown = first_of_11 if form < FORMAT_11 else first_of_12 if form < FORMAT_12 else ""
+    firsts = {FORMAT_11: first_of_11, FORMAT_12: first_of_12, FORMAT_13: first_of_13}
+    unknown = next((name for since, name in firsts.items() if name and form < since), "")
     return msgspec.structs.astuple(row)[: row.__struct_fields__.index(unknown) if unknown else None]
 
 

@@ -30,6 +30,7 @@ class Worker(msgspec.Struct, array_like=True):
     only_awaited: bool = False  # so many of its calls wait that it takes only keys that another actor waits for
     waiting_methods: tuple[str, ...] = ()  # unless this is empty, it then also takes messages with other labels. From format 11 on
     keeps_outcomes: bool = False  # likewise. False: its process has version 0.7.0
+    reads: int = 0  # from format 13 on, as in `KeyCommits`
 
     def takes(self, label: str | None) -> bool:
         """Return whether it takes a message that no actor waits for. None: any such one."""

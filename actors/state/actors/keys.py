@@ -192,6 +192,8 @@ class Keys:
         grants.offer(worker, command.slots)
         if command.keeps_outcomes and not worker.keeps_outcomes:
             grants.note_new(worker)
+        worker.reads = self.record.reads = command.reads
+        self.record.finish = command.finish
         self.record.timeout = command.timeout
         self.record.keeps_outcomes = command.keeps_outcomes
         if self._clock.format >= FORMAT_11:  # earlier snapshots lack it
@@ -372,7 +374,7 @@ class Keys:
     def row(self) -> bytes:
         """Return all that is not in tables."""
         grants = [grant for held in self.grants.held.values() for grant in held.values()]
-        workers = [fields_in(self._clock.format, worker, "waiting_methods") for worker in self.grants.workers.values()]
+        workers = [fields_in(self._clock.format, worker, "waiting_methods", first_of_13="reads") for worker in self.grants.workers.values()]
         counters = fields_in(self._clock.format, self.rows.counters, "large", "asks_yield")
         return pack((counters, sorted(self.rows.lines), workers, grants))
 

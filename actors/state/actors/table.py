@@ -26,9 +26,9 @@ from coterie.actors.state.actors.commands import (
     AskLimit,
     Checkpoint,
     DeleteActor,
+    EndedInstance,
     ExpireRows,
     FireTimers,
-    GaveUp,
     KeyCommit,
     KeyCommits,
     Mail,
@@ -455,6 +455,8 @@ class ActorTable(dict[str, ActorRecord]):
         actor.needs_state = command.needs_state
         actor.keeps_outcomes = command.keeps_outcomes
         actor.timeout = command.timeout
+        actor.reads = command.reads
+        actor.finish = command.finish
         if command.retry != actor.retry:  # a new turn repeats it, which must not prolong the pause
             actor.retry = command.retry
             actor.retry_at = self.time + command.retry.pause / 1000 if command.retry else 0.0
@@ -473,7 +475,7 @@ class ActorTable(dict[str, ActorRecord]):
             actor.error = command.error
             actor.error_at = self.time
         if command.condition in ("failed", "stopped"):
-            actor.gave_up = GaveUp(command.condition, actor.node, self.time, actor.error)
+            actor.gave_up = EndedInstance(command.condition, actor.node, self.time, actor.error)
 
     def store(self, actor: ActorRecord, state: bytes) -> None:
         self._states.replace(text_key(actor.name), state)
@@ -828,7 +830,7 @@ class ActorTable(dict[str, ActorRecord]):
             *([("actors_10", self.numbered, pack(sorted(self.unkept.items())))] if self.format >= FORMAT_10 else []),
             *([("actors_11", self.schedule.row(), self.open_letters.last_id)] if self.format >= FORMAT_11 else []),
             *([("format", self.format)] if self.format > FORMAT_11 else []),
-            *(("actor", pack(fields_in(self.format, actor, "retry", "asks_accepted"))) for actor in self.values()),
+            *(("actor", pack(fields_in(self.format, actor, "retry", "asks_accepted", "reads"))) for actor in self.values()),
             *(("actor_calls", name, pack((self.calls[name], self.timers[name].counts))) for name in self if self.format >= FORMAT_11),
             *(("actor_keys", name, keys.row()) for name, keys in self.keyed.items()),
             *([("actor_asks", self.asks.row())] if self.asks.open else []),

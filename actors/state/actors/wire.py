@@ -22,13 +22,14 @@ from coterie.actors.state.actors.commands import (
 from coterie.actors.state.actors.repairs import SkipMessage
 from coterie.actors.state.declarations import DECLARED
 from coterie.proto.command import UnknownCommand
-from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, NEWEST_FORMAT, VERSIONS
+from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, NEWEST_FORMAT, VERSIONS
 
 # {format: {class: the first field that this format has appended}}
 # To add a field to a command or to `KeyCommit`, append it with a default, and name it here. Any other value then needs that format.
 _APPENDED: Final[dict[int, dict[type[Any], str]]] = {
     FORMAT_11: {Checkpoint: "retry", KeyCommit: "notes", KeyCommits: "waiting_methods"},
     FORMAT_12: {SendMail: "ask_limits", SkipMessage: "message"},
+    FORMAT_13: {Checkpoint: "reads", KeyCommits: "reads"},
 }
 _FIELDS_IN_9: Final[dict[type[Any], int]] = {RegisterActor: 3, SendMail: 4, Checkpoint: 16}
 _FORMAT_OF: Final = {version: form for form, version in VERSIONS.items() if form >= FORMAT_9}

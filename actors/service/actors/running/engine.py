@@ -26,7 +26,7 @@ from coterie.actors.service.link import Link
 from coterie.actors.service.shared.keeper import Locks
 from coterie.actors.state.actors.commands import BEGIN_FORMAT
 from coterie.actors.state.messages import StateRead, request
-from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, NEWEST_FORMAT
+from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, NEWEST_FORMAT
 from coterie.proto.packing import pack
 
 if TYPE_CHECKING:
@@ -64,6 +64,7 @@ class Engine(Actor[Alarm]):
         # This one follows each read, because a client outlives the restore of an earlier backup. The rules of format 11 would
         # confirm a step that has begun without a commit, but drop its result.
         self.has_format_12 = False
+        self.has_format_13 = False  # likewise
         self._watches_format = False
         self._suspects = Suspects()
         self._alarms: list[tuple[float, int, Alarm]] = []  # a heap
@@ -126,6 +127,7 @@ class Engine(Actor[Alarm]):
             self.has_format_10 |= begun.error is None
             self.has_format_11 |= begun.error is None and form >= FORMAT_11
             self.has_format_12 |= begun.error is None and form >= FORMAT_12
+            self.has_format_13 |= begun.error is None and form >= FORMAT_13
             begun_before = FORMAT_10 if self.has_format_10 else FORMAT_9
             if not self.has_format_11 and form - 1 > begun_before:  # an older node remains, which may know the previous format
                 begin(form - 1)
@@ -148,7 +150,8 @@ class Engine(Actor[Alarm]):
         self.has_format_10 |= form >= FORMAT_10
         self.has_format_11 |= form >= FORMAT_11
         self.has_format_12 = form >= FORMAT_12
-        if not (self.has_format_12 or self._watches_format):
+        self.has_format_13 = form >= FORMAT_13
+        if not (self.has_format_13 or self._watches_format):
             self._watch_format()
         return form
 

@@ -59,6 +59,7 @@ class Tenure(abc.ABC):
             admit=engine.admit,
             has_format_11=lambda: engine.has_format_11,
             has_format_12=lambda: engine.has_format_12,
+            has_format_13=lambda: engine.has_format_13,
             alert=self._alert,
             retries=definition.options.retries,
             timeout=definition.options.timeout or 0.0,

@@ -142,7 +142,8 @@ class LocalNode:
         self.tokens[name] = self._state.revision
 
     def store_keys(self, name: str, *steps: actors.KeyCommit) -> None:
-        self.do(actors.KeyCommits(name, actors.KEYS + name, self.tokens[name], UNLIMITED, list(steps), RULES.letters, keeps_outcomes=True))
+        command = actors.KeyCommits(name, actors.KEYS + name, self.tokens[name], UNLIMITED, list(steps), RULES.letters)
+        self.do(command._replace(keeps_outcomes=True, reads=NEWEST_FORMAT))
 
     def take_grant(self, party: Party) -> actors.GrantedKey | None:
         name = party.actor

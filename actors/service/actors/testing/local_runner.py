@@ -71,7 +71,9 @@ class LocalRunner:
         ports = HolderPorts(lambda: self._now, self._request, self._when_done)
         finish = definition.options.finish
         rules = definition.options.applied_to(RULES) if finish else RULES
-        self._around = Surroundings(party.actor, NAME, rules, ports, alert=self._alert, limits_asks=False, finish=finish)
+        self._around = Surroundings(
+            party.actor, NAME, rules, ports, alert=self._alert, limits_asks=False, finish=finish, has_format_13=lambda: True
+        )
         self._answers = Answers(party.actor, self._around.ports)  # of a key
         self._has_batch = False  # likewise
         self._fetch: LightFuture[bytes] = LightFuture()  # of a named actor

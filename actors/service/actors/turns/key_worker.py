@@ -34,6 +34,7 @@ from coterie.actors.state.actors.key_queries import decode_key
 from coterie.actors.state.actors.repairs import Orders
 from coterie.actors.state.commands import Declined, Done, Refused, Result
 from coterie.actors.state.messages import StateRead
+from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.packing import pack
 
 GRANT_WAIT: Final = 2.0  # seconds that a read waits in the node
@@ -80,6 +81,7 @@ class _Capacity(NamedTuple):
     slots: int  # grants, so also for keys that use no slot here
     avoided: tuple[str, ...] | None = None  # the methods that it takes only for awaited keys. Empty: all. None: none
     keeps_outcomes: bool = False
+    reads: int = 0
 
 
 class _Unsent(msgspec.Struct):
@@ -422,11 +424,12 @@ class KeyWorker:
         delayed = len(self._in[KeyPhase.PREPARING]) + len(self._later) + (len(self._unsent) if lacks_space else 0)
         slots = self._terms.concurrency + self._ahead + len(self._in[KeyPhase.WAITING]) + min(delayed, MAX_DELAYED)
         has_format_11 = self._around.has_format_11()
+        reads = NEWEST_FORMAT if self._around.has_format_13() else 0
         if not self._is_at_limit:
-            return _Capacity(slots, None, has_format_11)
+            return _Capacity(slots, None, has_format_11, reads)
         # It still takes any key that another actor waits for, or else a chain of asks could stall.
         can_name_them = has_format_11 and len(self._waiting_methods) <= MAX_METHODS
-        return _Capacity(slots, tuple(sorted(self._waiting_methods)) if can_name_them else (), has_format_11)
+        return _Capacity(slots, tuple(sorted(self._waiting_methods)) if can_name_them else (), has_format_11, reads)
 
     @property
     def _must_offer(self) -> bool:
@@ -462,6 +465,8 @@ class KeyWorker:
         )
         if self._around.has_format_11():
             command = command._replace(needs_state=self.needs_state, keeps_outcomes=True, timeout=self._around.timeout)
+        if self._around.has_format_13():
+            command = command._replace(reads=NEWEST_FORMAT, finish=self._around.finish)
         self.committer.send(command, growth, partial(self._sent, chosen, capacity, now))
 
     def _choose(self) -> tuple[list[_Unsent], int]:

@@ -27,6 +27,7 @@ from coterie.actors.state.actors.commands import (
 )
 from coterie.actors.state.commands import Done, Refused, Result
 from coterie.actors.state.messages import FetchMessages, StateRead
+from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.packing import pack
 
 MAIL_WAIT: Final = 5.0  # seconds that a fetch waits in the node
@@ -65,6 +66,7 @@ class NamedTurn(Turn):
         self.committer = Committer(around.ports)
         self._sent: Checkpoint | None = None  # that of `_storing`. A repeat must be the same command
         self._is_known_as_new = True  # False: the latest checkpoint looked like one of 0.7.0, so the node withholds some messages
+        self._has_named_format = True  # False: it looked like one of 0.9.0
         self._began = record.revision  # earlier turns have set the timers up to this generation
         self._revision = record.revision  # of the last stored checkpoint
         self._moved = 0  # the revision of the last one that changed the map of positions. The first one does, with its token
@@ -207,6 +209,8 @@ class NamedTurn(Turn):
             self._rests = self.batch().notes().rests = self._paused_at
         if not self._is_known_as_new and self._around.has_format_11():
             self.batch()
+        if not self._has_named_format and self._around.has_format_13():
+            self.batch()
         if now >= self._send_at:
             self._commit()
         if now >= self._next_fetch:
@@ -255,6 +259,9 @@ class NamedTurn(Turn):
             withdrawn=tuple(batch.withdrawn),
             asks=batch.seal(),
         )
+        self._has_named_format = self._around.has_format_13()
+        if self._has_named_format:
+            checkpoint = checkpoint._replace(reads=NEWEST_FORMAT, finish=self._around.finish)
         self._is_known_as_new = self._around.has_format_11()
         if not self._is_known_as_new:
             return checkpoint

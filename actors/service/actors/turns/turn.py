@@ -99,6 +99,7 @@ class Surroundings(NamedTuple):
     limits_asks: bool = True  # False in the test helpers
     finish: bool = False  # the option of the class
     has_format_12: Callable[[], bool] = lambda: False  # True: the rules know `Notes.started`
+    has_format_13: Callable[[], bool] = lambda: False  # True: no node of 0.9.0 remains
 
 
 class CallPhase(Enum):
