@@ -33,7 +33,7 @@ class Refused(HandlerFailed):
 
 
 class Opaque(HandlerFailed):
-    """A deliberate error that no caller can rebuild, since its text needs an object."""
+    """A deliberate error whose text needs an object that can't travel."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
