@@ -327,7 +327,8 @@ class RegisterHandler(Request[bool]):
         retries: For a class, how often a message runs again after it has raised. None: as `Config.repl_attempts` says.
             With `math.inf`, it waits until it succeeds, so its actor keeps the order.
         concurrency: With `each="key"`, how many calls run at a time in this process. None: 16 threads, or 1,000 coroutines.
-        backoff: For a class, the pause before the first retry. It doubles up to ten minutes. None: always `Config.repl_retry`.
+        backoff: For a class, the pause before the first retry. It doubles, and has jitter. None: `Config.repl_retry`.
+        max_backoff: For a class, the longest pause before a retry. None: ten minutes, or `backoff` if that is longer.
         timeout: For an `AsyncClusterActor`, the time after which a call is cancelled, and has failed. None: no limit.
         start, topic: Other names for `start_at` and `topics`.
 
@@ -348,6 +349,7 @@ class RegisterHandler(Request[bool]):
     retries: float | None = attrs.field(default=None, kw_only=True, metadata=_LOCAL)
     concurrency: int | None = attrs.field(default=None, kw_only=True, metadata=_LOCAL)
     backoff: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
+    max_backoff: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     timeout: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     start: StartAt | None = attrs.field(default=None, kw_only=True, repr=False, converter=as_start_at, metadata=_LOCAL)
     topic: str | None = attrs.field(default=None, kw_only=True, repr=False, converter=as_name, metadata=_LOCAL)

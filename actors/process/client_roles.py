@@ -43,7 +43,7 @@ QUERIES: Final[dict[str, Role]] = {
     **dict.fromkeys(("jobs", "task", "await_task", "shown_task", "tasks", "offered", "peek", "peek_more"), Role.OPERATE),
     **dict.fromkeys(("stored", "parts", "groups", "actor", "mail", "outcomes", "answers", "journal", "unnumbered"), Role.OPERATE),
     **dict.fromkeys(("grants", "key", "key_details", "key_page", "orders", "open_letters", "latest_letters", "letter_fates"), Role.OPERATE),
-    **dict.fromkeys(("pending_work", "pending_timers", "ask_queues"), Role.OPERATE),
+    **dict.fromkeys(("pending_work", "pending_timers", "ask_queues", "stuck_callees"), Role.OPERATE),
 }
 COMMANDS: Final = frozenset(op for op, kind in OPS.items() if DECLARED[kind].role is Role.OPERATE)  # only nodes may send the others
 # A reader must know the key. Every change of the cache is a `CacheChange`.

@@ -257,6 +257,7 @@ class Decorators:
         finish: bool = False,
         retries: float | None = None,
         backoff: Duration | None = None,
+        max_backoff: Duration | None = None,
         timeout: Duration | None = None,
         grace: Duration | None = None,
     ) -> Callable[[C], C]:
@@ -293,6 +294,7 @@ class Decorators:
                 finish=finish,
                 retries=retries,
                 backoff=backoff,
+                max_backoff=max_backoff,
                 timeout=timeout,
             )
             self._functions.add_actor(message)

@@ -41,6 +41,7 @@ class CallOptions(NamedTuple):
     backoff: float | None = None
     timeout: float | None = None
     finish: bool = False
+    max_backoff: float | None = None
 
     def applied_to(self, rules: DeliveryRules) -> DeliveryRules:
         if self.finish or self.retries == math.inf:
@@ -161,7 +162,10 @@ def _call_options(message: RegisterHandler) -> CallOptions:
     if timeout is not None and not issubclass(message.ref, AsyncClusterActor):
         name = message.ref.__name__
         raise InvalidRequest(f"timeout={timeout:g}: nothing can interrupt a thread; derive {name} from AsyncClusterActor, or leave it out")
-    return CallOptions(message.retries, _seconds("backoff", message.backoff), timeout, message.finish)
+    max_backoff = _seconds("max_backoff", message.max_backoff)
+    if max_backoff is not None and max_backoff < SHORTEST_PAUSE:
+        raise InvalidRequest(f"max_backoff={max_backoff:g}: give at least 1 ms, or None for ten minutes")
+    return CallOptions(message.retries, _seconds("backoff", message.backoff), timeout, message.finish, max_backoff=max_backoff)
 
 
 def _concurrency(message: RegisterHandler) -> int:

@@ -489,6 +489,7 @@ class KeyCommits(NamedTuple):
     # From format 13 on:
     reads: Number = 0  # this and the next one are as in `Checkpoint`
     finish: bool = False
+    held_up_limit: Number = 0  # its limit of calls whose callee is stuck, while that is a cause of `only_awaited`
 
 
 @declare("recall_keys", since=FORMAT_10, role=Role.NODE, effect=Effect.MAINTAINS)

@@ -15,9 +15,10 @@ import msgspec
 from coterie.actors.state.actors.commands import ActorRecord, label_in
 from coterie.actors.state.actors.key_rows import ASKED, AWAITED, COMMON, Head, KeyRows, SideLine
 from coterie.actors.state.tables import text_key
-from coterie.proto.formats import FORMAT_9, FORMAT_11, FORMAT_12
+from coterie.proto.formats import FORMAT_9, FORMAT_11, FORMAT_12, FORMAT_13
 
 MAX_PASSED: Final = 256  # keys that one command moves from one line to those of workers, and likewise to side lines
+MAX_FAILED_ON: Final = 16  # workers that a key remembers
 
 
 class Worker(msgspec.Struct, array_like=True):
@@ -31,6 +32,7 @@ class Worker(msgspec.Struct, array_like=True):
     waiting_methods: tuple[str, ...] = ()  # unless this is empty, it then also takes messages with other labels. From format 11 on
     keeps_outcomes: bool = False  # likewise. False: its process has version 0.7.0
     reads: int = 0  # from format 13 on, as in `KeyCommits`
+    held_up_limit: int = 0  # likewise. Only the status reads it
 
     def takes(self, label: str | None) -> bool:
         """Return whether it takes a message that no actor waits for. None: any such one."""
@@ -269,8 +271,25 @@ class Grants(dict[str, Grant]):
         """Choose by a rendezvous hash, so that a key usually finds its instance again."""
         if len(workers) == 1:
             return workers[0]
+        if head.failed_on:  # the fault may lie in a process, so each gets a try before any gets another one
+            untried = [worker for worker in workers if worker.line not in head.failed_on]
+            workers = untried or [min(workers, key=lambda worker: head.failed_on.index(worker.line))]
+        return max(workers, key=self._ranking(head))
+
+    def _ranking(self, head: Head) -> Callable[[Worker], tuple[int, int]]:
         number = int.from_bytes(text_key(head.key)[:8])
-        return max(workers, key=lambda worker: (number * self._weights[worker.lock] % (1 << 64), worker.line))
+        return lambda worker: (number * self._weights[worker.lock] % (1 << 64), worker.line)
+
+    def note_failure(self, head: Head, worker: Worker) -> None:
+        """Let the retries of a key's first message prefer the other workers."""
+        if self._clock.format >= FORMAT_13:
+            head.failed_on = (*(line for line in head.failed_on if line != worker.line), worker.line)[-MAX_FAILED_ON:]
+
+    def assume_failures(self, head: Head, count: int) -> None:
+        """Like `note_failure`, for attempts that have left no trace in the key."""
+        ranked = sorted(self.active, key=self._ranking(head), reverse=True)
+        for worker in ranked[: count % len(ranked)] if ranked else ():
+            self.note_failure(head, worker)
 
     def _grant(self, head: Head, worker: Worker) -> None:
         worker.granted += 1

@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
 
-from coterie.actors.state.actors import ask_queues
+from coterie.actors.state.actors import ask_queues, stuck_callees
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import OVERHEAD, UNTIL_RETRY, Message, size_of, unknown_actor, wrong_address
 from coterie.actors.state.actors.grants import Grant
@@ -26,7 +26,7 @@ from coterie.actors.state.tables import END, text_key
 from coterie.proto.dead_letter import LETTER_ID
 from coterie.proto.formats import FORMAT_12
 
-QUERIES: Final = ("key", "key_details", "key_page", "unnumbered", ask_queues.QUERY)
+QUERIES: Final = ("key", "key_details", "key_page", "unnumbered", ask_queues.QUERY, stuck_callees.QUERY)
 MAX_PAGE: Final = 1000  # keys that one read looks at
 MAX_TIMERS: Final = 1000  # in one report
 MAX_OUTCOMES: Final = 1000  # likewise
@@ -119,10 +119,12 @@ decode_key_page: Final = msgspec.msgpack.Decoder(KeyPage).decode
 
 def answer(
     table: ActorTable, op: str, data: bytes, wall: float = 0.0
-) -> KeyReport | KeyDetails | KeyPage | Unnumbered | ask_queues.Queues | None:
+) -> KeyReport | KeyDetails | KeyPage | Unnumbered | ask_queues.Queues | list[str] | None:
     """Raises msgspec.DecodeError."""
     if op == ask_queues.QUERY:
         return ask_queues.answer(table, data)
+    if op == stuck_callees.QUERY:
+        return stuck_callees.answer(table, data)
     if op == "unnumbered":
         return _unnumbered(table, _NUMBERS.decode(data))
     if op == "key_details":

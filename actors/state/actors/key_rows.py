@@ -46,6 +46,7 @@ class Head(msgspec.Struct, array_like=True):
     declined: list[int] = []  # the lines of the workers that can't handle it
     error: str = ""  # why it is stuck. It may quote the application's data
     asks: int = 0  # in its whole mailbox. It is too low while one from before format 12 waits, and until the later ones have left
+    failed_on: tuple[int, ...] = ()  # from format 13 on: the lines of the workers where the first message failed, the latest last
 
     @property
     def waiting(self) -> int:
@@ -53,10 +54,10 @@ class Head(msgspec.Struct, array_like=True):
 
 
 def head_row(head: Head | Sequence[object]) -> Sequence[object]:
-    """Return the values to store. Without asks, they are those of format 10."""
+    """Return the values to store. Fields after format 10 appear only if needed."""
     if not isinstance(head, Head):  # a row of a snapshot
         return head
-    return msgspec.structs.astuple(head)[: None if head.asks else -1]
+    return msgspec.structs.astuple(head)[: None if head.failed_on else -1 if head.asks else -2]
 
 
 class InLine(NamedTuple):

@@ -38,7 +38,7 @@ from coterie.actors.state.actors.receipts import owner_of
 from coterie.actors.state.actors.schedule import Schedule
 from coterie.actors.state.actors.timers import Due, Timers
 from coterie.actors.state.locks import LockRequest
-from coterie.actors.state.tables import Tables, pack
+from coterie.actors.state.tables import Tables, pack, text_key
 from coterie.proto.formats import FORMAT_11, FORMAT_12
 from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER
 
@@ -58,6 +58,7 @@ class Post(Protocol):
 
     def failed_in(self, actor: ActorRecord, effects: KeyCommit, letters: str) -> dict[int, int]: ...
     def send_effects(self, party: Party, effects: KeyCommit, handled: Sequence[Waiting], letters: str, is_new: bool) -> None: ...
+    def failures_of(self, party: Party) -> int: ...
     def discard(self, waiting: Waiting) -> None: ...
     def change_timer(self, actor: ActorRecord, key: str, change: TimerChange, may_add: bool, letters: str) -> int: ...
     def forget_asks(self, caller: Party, handled: int, moved: Mapping[str, int]) -> None: ...
@@ -144,9 +145,16 @@ class Keys:
             head.asks += 1
             self.grants.note_ask(head)
         if head.waiting == 1 and key not in self.grants:
+            if mail.asks and has_identity(message):  # it has failed, and its caller runs it again
+                self.grants.assume_failures(head, self._failures_of_caller(mail))
             self.grants.place(head)
         self.rows.save(head)
         return True
+
+    def _failures_of_caller(self, mail: Mail) -> int:
+        counts = [self._post.failures_of(ask.caller) for ask in self._post.asks.waiting_for(mail.ticket)]
+        # In the middle of a chain, the caller has no count either. An arbitrary one still varies the worker.
+        return max(counts, default=0) or int.from_bytes(text_key(str(self._clock.revision))[:4])
 
     def _has_room(self, head: Head | None, limits: SendMail) -> bool:
         rows = self.rows
@@ -198,6 +206,7 @@ class Keys:
         self.record.keeps_outcomes = command.keeps_outcomes
         if self._clock.format >= FORMAT_11:  # earlier snapshots lack it
             self.record.letters = command.letters
+        worker.held_up_limit = command.held_up_limit
         worker.only_awaited = command.only_awaited
         worker.waiting_methods = command.waiting_methods
         self.record.needs_state = command.needs_state
@@ -257,6 +266,7 @@ class Keys:
         head.failures = head.fruitless = 0
         head.attempt = None
         head.declined = []
+        head.failed_on = ()
         self.rows.set_error(head, "")
 
     def _end(self, worker: Worker, head: Head, commit: KeyCommit) -> None:
@@ -276,6 +286,7 @@ class Keys:
         if parks:
             rows.join(head, rows.counters.parked)
         else:
+            self.grants.note_failure(head, worker)
             self._pause(head, commit.pause)
         rows.save(head)
 

@@ -73,6 +73,7 @@ class KeyFacts(NamedTuple):
     grants: tuple[OldestGrant, ...] = ()
     large: int = 0  # states
     at_limit: int = 0  # workers in which as many calls wait as may
+    held_up_limit: int = 0  # of calls whose callee is stuck, if one of those workers has reached it
     needs_retry: bool = False  # the key with `error` waits for an operator
     asks_in_line: int = 0  # keys
 
@@ -217,6 +218,7 @@ def _key_facts(keys: Keys, asking: Container[str]) -> KeyFacts:
         grants=tuple(OldestGrant(keys.grants.workers[each.lock].node, each.lock, each.number) for each in oldest),
         large=rows.counters.large,
         at_limit=sum(worker.only_awaited for worker in keys.grants.workers.values()),
+        held_up_limit=max((worker.held_up_limit for worker in keys.grants.workers.values()), default=0),
         needs_retry=stuck is not None and needs_retry(stuck),
         asks_in_line=rows.asks_in_line(""),
     )
@@ -553,6 +555,12 @@ def _why_unused(unused: str) -> StatusWarning:
 
 
 def _why_at_limit(keys: KeyFacts, asks: AskFacts) -> str:
+    if keys.held_up_limit:
+        return (
+            f"has keys ({asks.callers:,}) that wait, most of all for the actor {asks.busiest!r}, and a process is at its limit of "
+            f"{keys.held_up_limit:,} calls whose callee is pausing before a retry, so new calls wait; "
+            "correct that callee's error and run `coterie actors retry` for it, or start more processes"
+        )
     return (
         f"has keys ({asks.callers:,}) that wait, most of all for the actor {asks.busiest!r}, and some processes ({keys.at_limit:,}) "
         "are at their limit of waiting calls; find out why that actor is slow, or start more processes"

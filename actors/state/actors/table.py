@@ -194,6 +194,12 @@ class ActorTable(dict[str, ActorRecord]):
             return self.runs(actor) and not actor.keeps_outcomes
         return {worker.keeps_outcomes for worker in keys.grants.workers.values()} == {False}
 
+    def failures_of(self, party: Party) -> int:
+        """Return how often the first message of an actor or a key has failed."""
+        keys = self.keyed.get(party.actor)
+        first = self[party.actor].retry if keys is None else keys.rows.find(party.key)
+        return 0 if first is None else first.failures
+
     def token_of(self, party: Party) -> int:
         """Return the token of the current turn, or 0."""
         turn = self.keyed[party.actor].grants.get(party.key) if party.key else self.holder(party.actor)

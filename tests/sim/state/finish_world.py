@@ -22,7 +22,7 @@ from unittest import mock
 from coterie.actors.handler import Record
 from coterie.actors.service.actors.definition import ActorClass, CallOptions
 from coterie.actors.service.actors.encoding.methods import read_call
-from coterie.actors.service.actors.turns import turn
+from coterie.actors.service.actors.turns import pauses
 from coterie.actors.service.actors.turns.verdicts import DEATHS
 from coterie.actors.state.actors.repairs import RetryActor
 from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS
@@ -135,7 +135,7 @@ class FinishWorld(AskWorld):
         return self.options[place[0]].finish
 
     def run(self) -> None:
-        with blocking(), mock.patch.object(turn, "LONGEST_RETRY", LONGEST_PAUSE):
+        with blocking(), mock.patch.object(pauses, "LONGEST_RETRY", LONGEST_PAUSE):
             super().run()
 
     def _heal(self) -> None:

@@ -14,6 +14,7 @@ import msgspec
 import pykka
 
 from coterie.actors.errors import describe
+from coterie.actors.host_process.thread_limit import most_threads
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.service.actors.definition import ActorClass, Offer
 from coterie.actors.service.actors.running.activation import Activation
@@ -22,6 +23,7 @@ from coterie.actors.service.actors.running.key_places import Tasks, Threads
 from coterie.actors.service.actors.running.tenure import LOG, Tenure
 from coterie.actors.service.actors.turns.asks import Aborted
 from coterie.actors.service.actors.turns.commits import BATCH_TIME
+from coterie.actors.service.actors.turns.held_up import MAX_HELD_UP
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.service.actors.turns.key_worker import TAKEN, KeyWorker, Terms
 from coterie.actors.service.actors.turns.turn import Effects, Turn
@@ -55,7 +57,10 @@ class KeyRunner(Tenure):
         name = f"actor-{offer.name}"
         self._place = Tasks(name, engine.loop, self._loop_ended) if definition.is_async else Threads(name)
         self._has_on_stop = definition.cls.on_stop is not pykka.Actor.on_stop
-        self._worker = KeyWorker(self._around, Terms(lock.name, lock.token, offer.concurrency), self._has_instance, self._interrupt)
+        # Each waiting call keeps its thread. Its callees, the node and other processes of the container need threads too.
+        most_held_up = MAX_HELD_UP if definition.is_async else min(MAX_HELD_UP, most_threads() // 4)
+        terms = Terms(lock.name, lock.token, offer.concurrency, most_held_up)
+        self._worker = KeyWorker(self._around, terms, self._has_instance, self._interrupt)
         self._worker.needs_state = definition.without_first_state() is not None
         self._kept: OrderedDict[str, _Kept] = OrderedDict()  # by key, the one that has been idle longest first
         self._taken: dict[KeyTurn, Activation] = {}  # they still run, while their key goes on with another instance

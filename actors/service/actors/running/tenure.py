@@ -61,6 +61,7 @@ class Tenure(abc.ABC):
             has_format_12=lambda: engine.has_format_12,
             has_format_13=lambda: engine.has_format_13,
             alert=self._alert,
+            max_backoff=definition.options.max_backoff,
             retries=definition.options.retries,
             timeout=definition.options.timeout or 0.0,
             finish=definition.options.finish,

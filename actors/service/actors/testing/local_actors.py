@@ -103,11 +103,12 @@ class LocalActors:
         finish: bool = False,
         retries: float | None = None,
         backoff: Duration | None = None,
+        max_backoff: Duration | None = None,
         timeout: Duration | None = None,
     ) -> None:
         """Register a class, and start it unless it has keys.
 
-        The arguments are those of `RegisterHandler`. `start_at`, `grace`, `concurrency`, `retries` and `backoff` are only checked.
+        The arguments are those of `RegisterHandler`. `start_at`, `grace`, `concurrency`, `retries` and the backoffs are only checked.
         """
         self._register(
             RegisterHandler(
@@ -124,6 +125,7 @@ class LocalActors:
                 finish=finish,
                 retries=retries,
                 backoff=backoff,
+                max_backoff=max_backoff,
                 timeout=timeout,
             )
         )

@@ -17,6 +17,7 @@ import msgspec
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Answers
 from coterie.actors.service.actors.turns.commits import BATCH_BYTES, TIMEOUT, Committer
+from coterie.actors.service.actors.turns.held_up import MAX_HELD_UP, HeldUpCalls
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.service.actors.turns.reserve import Reserve
 from coterie.actors.service.actors.turns.turn import CallPhase, Surroundings
@@ -73,6 +74,7 @@ class Terms(NamedTuple):
     lock: str
     token: int
     concurrency: int
+    most_held_up: int = MAX_HELD_UP
 
 
 class _Capacity(NamedTuple):
@@ -82,6 +84,7 @@ class _Capacity(NamedTuple):
     avoided: tuple[str, ...] | None = None  # the methods that it takes only for awaited keys. Empty: all. None: none
     keeps_outcomes: bool = False
     reads: int = 0
+    held_up_limit: int = 0
 
 
 class _Unsent(msgspec.Struct):
@@ -126,6 +129,7 @@ class KeyWorker:
         self._asked: OrderedDict[KeyTurn, None] = OrderedDict()  # the READY turns for which a caller waits
         self._prefers_ask = False  # at every other `take`, so that neither asks nor other messages starve
         self._waiting_methods: Counter[str] = Counter()  # of the WAITING turns. None has the count 0
+        self._held_up = HeldUpCalls(around.actor, around.ports, terms.most_held_up)  # among the WAITING turns
         self._scan_at = math.inf  # no turn needs a `flush` earlier
 
         self._poll_at: float | None = -math.inf  # None while a read for grants is under way
@@ -155,6 +159,10 @@ class KeyWorker:
         if phase is KeyPhase.WAITING and turn.current is not None:
             turn.waits_in = label_in(turn.current.headers)
             self._waiting_methods[turn.waits_in] += 1
+        if phase is KeyPhase.WAITING and before is not phase:
+            self._held_up.begin_wait(turn)
+        elif before is KeyPhase.WAITING and before is not phase:
+            self._held_up.end_wait(turn)
         if phase is not None:
             self._phases[turn] = phase
             self._in[phase][turn] = until
@@ -311,6 +319,7 @@ class KeyWorker:
             math.inf if self._poll_at is None else self._poll_at,
             self._answers.wake_at,
             self._scan_at,
+            self._find_held_up_at,
             next(iter(self._in[KeyPhase.READY].values()), math.inf),
             next(iter(self._in[KeyPhase.ANSWERED].values()), math.inf),
         )
@@ -323,6 +332,11 @@ class KeyWorker:
             return ready_at
         return max(ready_at, min((turn.store_at for turn in self._collecting), default=math.inf))
 
+    @property
+    def _find_held_up_at(self) -> float:
+        is_needed = self._in[KeyPhase.WAITING] and self._waiting_share >= 0.5  # early, so that new calls rarely wait for the read
+        return self._held_up.read_at if is_needed and self._around.has_format_13() else math.inf
+
     def flush(self) -> None:
         if self.lost:
             return
@@ -332,6 +346,8 @@ class KeyWorker:
             read = StateRead("grants", pack((self._around.actor, self._terms.lock, self._after, GRANT_WAIT)), TIMEOUT, "local")
             self._ports.when_done(self._ports.ask(read), self._polled)
         self._answers.flush()
+        if now >= self._find_held_up_at:
+            self._held_up.read()
         if now >= self._scan_at:
             self._scan(now)
         self._share_slots(now)
@@ -412,8 +428,13 @@ class KeyWorker:
     @property
     def _is_at_limit(self) -> bool:
         """Whether it has no room for further calls that wait, and may keep a thread."""
-        waiting = len(self._in[KeyPhase.WAITING]) + len(self._in[KeyPhase.ANSWERED])
-        return waiting >= max(MIN_ASKING, ASKING_PER_CALL * self._terms.concurrency)
+        return self._waiting_share >= 1
+
+    @property
+    def _waiting_share(self) -> float:
+        """How much of the limit of waiting calls is in use."""
+        waiting = len(self._in[KeyPhase.WAITING]) + len(self._in[KeyPhase.ANSWERED]) - len(self._held_up)
+        return waiting / max(MIN_ASKING, ASKING_PER_CALL * self._terms.concurrency)
 
     @property
     def _capacity(self) -> _Capacity:
@@ -429,7 +450,8 @@ class KeyWorker:
             return _Capacity(slots, None, has_format_11, reads)
         # It still takes any key that another actor waits for, or else a chain of asks could stall.
         can_name_them = has_format_11 and len(self._waiting_methods) <= MAX_METHODS
-        return _Capacity(slots, tuple(sorted(self._waiting_methods)) if can_name_them else (), has_format_11, reads)
+        held_up_limit = len(self._held_up) if self._held_up.is_full else 0
+        return _Capacity(slots, tuple(sorted(self._waiting_methods)) if can_name_them else (), has_format_11, reads, held_up_limit)
 
     @property
     def _must_offer(self) -> bool:
@@ -466,7 +488,7 @@ class KeyWorker:
         if self._around.has_format_11():
             command = command._replace(needs_state=self.needs_state, keeps_outcomes=True, timeout=self._around.timeout)
         if self._around.has_format_13():
-            command = command._replace(reads=NEWEST_FORMAT, finish=self._around.finish)
+            command = command._replace(reads=NEWEST_FORMAT, finish=self._around.finish, held_up_limit=capacity.held_up_limit)
         self.committer.send(command, growth, partial(self._sent, chosen, capacity, now))
 
     def _choose(self) -> tuple[list[_Unsent], int]:

@@ -30,6 +30,7 @@ from coterie.actors.service.actors.turns.asks import (
 from coterie.actors.service.actors.turns.calendar import next_plan
 from coterie.actors.service.actors.turns.changed_timers import ChangedTimers
 from coterie.actors.service.actors.turns.commits import BATCH_BYTES, BATCH_TIME, TIMEOUT, Batch
+from coterie.actors.service.actors.turns.pauses import pause_after
 from coterie.actors.service.actors.turns.replay import Replay
 from coterie.actors.service.actors.turns.suspects import Admission, Suspicion, at_once
 from coterie.actors.service.actors.turns.verdicts import FailedAttempt, Verdict, verdict_for
@@ -59,7 +60,6 @@ from coterie.actors.state.messages import DeliveryRules, StateRead
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import CRON_HEADER, UNPLANNED_HEADER
 
-LONGEST_RETRY: Final = 600.0  # seconds up to which the pause between attempts doubles
 LEAVING_WAIT: Final = 2.0  # seconds for which a call still waits for other actors once its turn is closing. They may be stopping too
 # A step may begin without a commit of its own for so many seconds after the previous step's result was
 FRESH_AFTER_STORING: Final = 0.05  # confirmed, so that the call has done nothing slow since
@@ -100,6 +100,7 @@ class Surroundings(NamedTuple):
     finish: bool = False  # the option of the class
     has_format_12: Callable[[], bool] = lambda: False  # True: the rules know `Notes.started`
     has_format_13: Callable[[], bool] = lambda: False  # True: no node of 0.9.0 remains
+    max_backoff: float | None = None  # the option of the class
 
 
 class CallPhase(Enum):
@@ -399,7 +400,7 @@ class Turn:
 
     def _plan_retry(self, message: Message) -> None:
         rules = self._around.rules
-        pause = min(rules.retry * 2 ** min(self.attempt - 1, 64), max(rules.retry, LONGEST_RETRY)) if rules.doubles else rules.retry
+        pause = pause_after(self.attempt, rules, self._around.max_backoff, (self._around.actor, self.key, message.topic, message.seq))
         if not rules.attempts and self._waits is not None and self._waits.unstorable is not None:
             pause = UNTIL_RETRY / 1000  # each retry would repeat the effect of that step, and end in the same way
             self.note(describe(self._waits.unstorable))  # the call may have raised another error

@@ -6,7 +6,7 @@ from coterie.actors.state.actors.commands import BEGIN_FORMAT, Ask, BeginFormat1
 from coterie.actors.state.actors.grants import MAX_PASSED
 from coterie.actors.state.actors.key_rows import HEADS
 from coterie.actors.state.tables import text_key, unpack
-from coterie.proto.formats import FORMAT_12
+from coterie.proto.formats import FORMAT_12, FORMAT_13
 from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER
 from tests.support.cores.keys import Replica, timer
 
@@ -141,3 +141,18 @@ def test_keys_that_wait_from_format_11_keep_their_order(old):
     ask(old, "Xd")
     assert work_off(old) == "Xadbcd"
     assert old.rows == 0
+
+
+@pytest.mark.parametrize(("form", "tried"), [(FORMAT_12, 1), (FORMAT_13, 3)])
+def test_retries_rotate_through_the_free_workers_from_format_13_on(carts, form, tried):
+    carts.do(BEGIN_FORMAT[form]())
+    for worker in "xyz":
+        carts.join(worker)
+    tell(carts, "a")
+    holders = []
+    for failures in range(1, 7):
+        holders.append(carts.holder("a"))
+        carts.handle("a", handled=0, ending="retry", failures=failures, pause=10)
+        carts.fire(10)
+    assert len(set(holders)) == tried
+    assert holders[:3] == holders[3:]

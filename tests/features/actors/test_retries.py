@@ -1,0 +1,102 @@
+"""Retries get through, and those that wait for them don't block new work."""
+
+import threading
+
+import pytest
+
+from coterie import ClusterActor, InvalidRequest
+from coterie.actors.service.actors.running import key_runner
+from coterie.actors.service.actors.turns import key_worker
+from tests.support.waiting import TIMEOUT, eventually
+
+
+class Payment(ClusterActor[None]):
+    def __init__(self, is_up):
+        super().__init__()
+        self.is_up = is_up
+
+    def place(self, route: list[tuple[str, str | None]]) -> bool:
+        return self.node.step("charge", self._charge)
+
+    def _charge(self) -> bool:
+        if not self.is_up():
+            raise ConnectionError("the bank is down")
+        return True
+
+
+class Order(ClusterActor[None]):
+    def __init__(self, begun):
+        super().__init__()
+        self.begun = begun
+
+    def place(self, route: list[tuple[str, str | None]]) -> bool:
+        self.begun.append(self.key)
+        return not route or self.node.actor_named(route[0][0], Order, key=route[0][1]).ask(Order.place, route[1:])
+
+
+@pytest.mark.parametrize("callee", ["key", "named", "chain"])
+def test_callers_of_a_pausing_callee_have_their_own_limit(cluster, run, monkeypatch, callee):
+    def place(key):
+        route = [(relays, key)] * (callee == "chain") + [(bank, None if callee == "named" else key)]
+        return cluster.actor_named(orders, Order, key=key).using(timeout=TIMEOUT).submit(Order.place, route)
+
+    def warns():
+        return any(repr(orders) in each and "limit of 32 calls" in each for each in cluster.status().warnings)
+
+    monkeypatch.setattr(key_worker, "MIN_ASKING", 1)
+    monkeypatch.setattr(key_runner, "MAX_HELD_UP", 32)
+    orders, relays, bank = (f"{name}-{callee}" for name in ("orders", "relays", "bank"))
+    is_up = threading.Event()
+    begun = []
+    run(Payment, bank, each=None if callee == "named" else "key", args=(is_up.is_set,), finish=True, backoff=0.5)
+    run(Order, relays, each="key", args=([],), finish=True)
+    run(Order, orders, each="key", args=(begun,), finish=True, concurrency=1)
+    placed = [place(str(key)) for key in range(30)]
+    eventually(lambda: len(begun) == 30)
+    assert cluster.actor_named(orders, Order, key="new").using(timeout=TIMEOUT).ask(Order.place, [])
+    assert not warns()
+    placed += [place(str(key)) for key in range(30, 45)]
+    eventually(warns)
+    is_up.set()
+    assert all(each.get() for each in placed)
+    assert len(begun) == 46  # no call was aborted
+    eventually(lambda: not warns())
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+def test_max_backoff_caps_each_pause(cluster, run, key):
+    answers = [True, False, False, False]
+    run(Payment, f"capped-{key}", each=key and "key", args=(answers.pop,), finish=True, backoff="1h", max_backoff="10ms")
+    assert cluster.actor_named(f"capped-{key}", Payment, key=key).using(timeout=TIMEOUT).ask(Payment.place, [])
+    assert not answers
+
+
+@pytest.mark.parametrize("value", [0, -1, "soon"])
+def test_max_backoff_must_be_a_time_above_zero(run, value):
+    with pytest.raises(InvalidRequest, match="max_backoff"):
+        run(Payment, "invalid", args=(bool,), max_backoff=value)
+
+
+class Reporting(Payment):
+    def check(self) -> bool:
+        return self._charge()
+
+    def check_at(self, name: str) -> int:
+        self.node.actor_named(name, Reporting, key=self.key).ask(Reporting.check)
+        return self.record.attempt
+
+    def bill(self, name: str) -> int:
+        self.place([])
+        return self.record.attempt
+
+
+@pytest.mark.parametrize("method", [Reporting.bill, Reporting.check_at])
+def test_the_retries_of_a_key_find_the_one_healthy_process(cluster, run, method):
+    name = f"sick-{method.__name__}"
+    for is_up in (bool, bool, lambda: True):
+        run(Reporting, name, each="key", args=(is_up,), finish=True)
+    eventually(lambda: [each.processes for each in cluster.status().actors if each.name == name] == [3])
+    run(Reporting, f"before-{name}", each="key", args=(bool,), finish=True)
+    first = name if method is Reporting.bill else f"before-{name}"
+    asked = [cluster.actor_named(first, Reporting, key=key).using(timeout=TIMEOUT).submit(method, name) for key in range(15)]
+    assert max(each.get() for each in asked) <= 3
