@@ -41,7 +41,9 @@ QUERIES: Final[dict[str, Role]] = {
     **dict.fromkeys(("held", "lease"), Role.OPERATE),  # they renew leases
     # These return arguments, results, states or error texts.
     **dict.fromkeys(("jobs", "task", "await_task", "shown_task", "tasks", "offered", "peek", "peek_more"), Role.OPERATE),
-    **dict.fromkeys(("stored", "parts", "groups", "actor", "mail", "outcomes", "answers", "journal", "unnumbered"), Role.OPERATE),
+    **dict.fromkeys(
+        ("stored", "parts", "groups", "actor", "mail", "outcomes", "answers", "journal", "journal_page", "unnumbered"), Role.OPERATE
+    ),
     **dict.fromkeys(("grants", "key", "key_details", "key_page", "orders", "open_letters", "latest_letters", "letter_fates"), Role.OPERATE),
     **dict.fromkeys(("pending_work", "pending_timers", "ask_queues", "stuck_callees"), Role.OPERATE),
 }

@@ -6,8 +6,9 @@ The annotations are the checks: a command that doesn't fit them is refused on ev
 from __future__ import annotations
 
 import re
+from enum import StrEnum
 from hashlib import blake2b
-from typing import Annotated, Final, Literal, NamedTuple
+from typing import Annotated, Final, Literal, NamedTuple, Protocol
 
 import msgspec
 from msgspec import Meta
@@ -228,6 +229,41 @@ class Got(NamedTuple):
     is_final: bool  # they are errors and timeouts, after which the call has begun another ask or step. Their order doesn't count
 
 
+class MarkKind(StrEnum):
+    """What a mark says. The values are stored."""
+
+    RAISED = "raised"  # a step has raised a deliberate error
+    TIMED_OUT = "timed out"  # the `timeout` of an ask has passed
+    INTERRUPTED = "interrupted"  # the call has cancelled its own wait
+    GAVE_UP = "gave up"
+    CANCELLED = "cancelled"  # `CallCancelled` has landed on this wait
+    GUARD = "guard"  # the call refuses `cancel` from here on
+    # These have no outcome:
+    CLOCK = "clock"  # when a wait with `give_up_after` has first begun. Its label is the last error
+    REQUEST = "request"  # somebody has cancelled the message
+
+
+class MarkedAsk(NamedTuple):
+    actor: Name
+    key: Text
+    digest: Ticket
+    meaning: Ticket
+
+
+class Mark(NamedTuple):
+    """A fact about an ask or a step, such as its failure. It replaces one with its id."""
+
+    id: Id
+    topic: Text
+    seq: Number
+    kind: MarkKind | None  # None: remove it
+    wait: Id  # of that ask or step
+    label: Text = ""
+    outcome: Output | None = None
+    seconds: Timeout = 0.0  # that the wait has taken. For INTERRUPTED, that its whole attempt has taken
+    ask: MarkedAsk | None = None
+
+
 class Notes(msgspec.Struct, array_like=True):
     """The part of a commit that concerns journals."""
 
@@ -242,6 +278,7 @@ class Notes(msgspec.Struct, array_like=True):
     rests: float = 0.0  # the `paused_at` of a named actor, once its last call has ended
     given_up: list[Got] = []  # from format 12 on, the waits whose timeout or cancellation has ended an attempt with `finish`
     started: list[Step] = []  # from format 12 on, those that have begun without waiting. They precede all else in the commit
+    marks: list[Mark] = []  # from format 13 on
 
 
 class Recorded(NamedTuple):
@@ -258,6 +295,30 @@ class Recorded(NamedTuple):
     had_no_effect: bool = False  # it has left no effect in the cluster, so the attempt is free to do something else
     took: float = 0.0  # seconds until the cluster had its outcome. Infinite if no attempt has got that, like the loser of a race
     is_final: bool = False  # an attempt has gone on after its error or its timeout
+
+
+class JournalPage(msgspec.Struct, array_like=True):
+    """A journal as a process reads it from format 13 on. Ages are seconds."""
+
+    entries: list[Recorded] | None  # None: the message has no journal
+    age: float | None = None  # of its oldest entry. None: an earlier format has answered
+    ages: dict[bytes, float] = {}  # of the marks of the kind CLOCK
+    late: dict[bytes, Output | None] = {}  # the errors of the final asks, and None for those whose callee has yet to answer
+
+
+class _Entry(Protocol):
+    @property
+    def meaning(self) -> bytes: ...
+    @property
+    def callee(self) -> object: ...
+
+
+_MARK_KINDS: Final = {kind.encode(): kind for kind in MarkKind}
+
+
+def mark_of(entry: _Entry) -> MarkKind | None:
+    """Return the kind of a journal's entry, or None for an ask or a step."""
+    return None if entry.callee else _MARK_KINDS.get(entry.meaning)
 
 
 class Attempt(NamedTuple):
@@ -604,6 +665,7 @@ decode_page: Final = msgspec.msgpack.Decoder(Page).decode
 decode_actor: Final = msgspec.msgpack.Decoder(tuple[ActorRecord | None, bytes | None]).decode
 decode_grants: Final = msgspec.msgpack.Decoder(GrantPage).decode
 decode_journal: Final = msgspec.msgpack.Decoder(list[Recorded] | None).decode
+decode_journal_page: Final = msgspec.msgpack.Decoder(JournalPage).decode
 decode_outcomes: Final = msgspec.msgpack.Decoder(dict[bytes, Output | None]).decode
 
 

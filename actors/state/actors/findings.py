@@ -12,13 +12,21 @@ from coterie.actors.state.actors.commands import SAME_NAMES
 UNUSED: Final = " has ended without the outcome of "
 REORDERED: Final = " has run again, and has got its outcomes in another order, beginning with "
 DEADLOCKED: Final = " has ended with Deadlock after "
+CANCELLED: Final = " has ended with CallCancelled after "
+FORGOTTEN: Final = " keeps failing outside its asks and steps, so its next attempt forgets the failure of "
 
 
 def explain(note: str) -> str:
     """Return the risk and the remedy, as the rest of a sentence about the actor."""
-    marker = min((UNUSED, REORDERED, DEADLOCKED), key=lambda each: (note + each).index(each))  # a step's name may quote another one
+    marker = min(
+        (UNUSED, REORDERED, DEADLOCKED, CANCELLED, FORGOTTEN), key=lambda each: (note + each).index(each)
+    )  # a step's name may quote another one
     if marker == REORDERED:
         return f"may have decided a race anew: {note}; check its state, and move the waits of its tasks into steps"
     if marker == DEADLOCKED:
         return f"has left a message half done: {note}; check its state, and catch Deadlock, or let one actor of the circle use tell"
+    if marker == CANCELLED:
+        return f"has left a message half done: {note}; check those effects, and catch CallCancelled to undo them"
+    if marker == FORGOTTEN:
+        return f"may finish work that it has undone: {note}; check its effects, and undo work only after give_up_after"
     return f"may have repeated an effect: {note}, which an earlier attempt had; {SAME_NAMES}"

@@ -8,7 +8,7 @@ They check no token: `checkpoint` and `commit_keys` in `table` first refuse a pr
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -24,7 +24,10 @@ from coterie.actors.state.actors.commands import (
     Ask,
     Checkpoint,
     Identity,
+    JournalPage,
     KeyCommit,
+    Mark,
+    MarkKind,
     Message,
     Notes,
     Output,
@@ -34,16 +37,19 @@ from coterie.actors.state.actors.commands import (
     is_of_format_11,
     key_in,
     label_in,
+    mark_of,
     size_of,
 )
 from coterie.actors.state.actors.grants import Clock
 from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
 from coterie.proto.dead_letter import PREFIX
-from coterie.proto.formats import FORMAT_11, FORMAT_12
+from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13
 from coterie.proto.record_batch import IDENTITY_HEADER
 
 SWEEP_STEP: Final = 256  # rows after which a command frees no further journal that has lost its owner
 DISMISSED_TIME: Final = 30 * 86_400_000  # milliseconds for which a dismissed letter keeps its outcomes
+REQUEST_ID: Final = text_key("cancel")  # of the mark of the kind REQUEST
+MAX_LATE_BYTES: Final = 8 << 20  # of `JournalPage.late`
 _LAST: Final = b"\xff" * 41  # follows all rows with a prefix
 
 
@@ -55,8 +61,9 @@ class Failure(NamedTuple):
 
 
 class Entry(msgspec.Struct, array_like=True):
-    """An ask or a step.
+    """An ask, a step, or from format 13 on a mark.
 
+    A mark has its `MarkKind` as `meaning`, and the id of its ask or step as `digest`. Otherwise it is stored like a step.
     `begun`, `arrived` and `got` are values of `Journal.count`, or else 0.
     """
 
@@ -117,10 +124,17 @@ def journal_key(key: str, topic: str, seq: int) -> bytes:
 
 
 class Journals(dict[str, JournalRows]):
-    """The journals of all actors. For each commit, call `end_messages` first."""
+    """The journals of all actors. For each commit, call `end_messages` first.
 
-    def __init__(self, tables: Tables, actors: Mapping[str, ActorRecord], asks: Asks, clock: Clock) -> None:
+    Args:
+        error_of: Returns the error with which an actor keeps failing, or "".
+    """
+
+    def __init__(
+        self, tables: Tables, actors: Mapping[str, ActorRecord], asks: Asks, clock: Clock, error_of: Callable[[Party], str]
+    ) -> None:
         super().__init__()
+        self._error_of = error_of
         self._tables = tables
         self._actors = actors
         self._asks = asks
@@ -229,6 +243,10 @@ class Journals(dict[str, JournalRows]):
         self[name].journals.replace(row, journal)
         return journal.count
 
+    def _is_used(self, party: Party, entry_id: bytes) -> bool:
+        # All journals of a key share `kept`, so an id that another one uses must not get a second outcome.
+        return entry_id in self._asks.open.get(party, ()) or self._asks.outcome(party, entry_id, b"") is not None
+
     def _take_notes(self, party: Party, notes: Notes) -> None:
         """Store the results of steps, and the order in which calls have got outcomes."""
         name = party.actor
@@ -237,11 +255,12 @@ class Journals(dict[str, JournalRows]):
             self.begin_steps(party, notes.started)
         for step, result in notes.results:
             row = journal_key(party.key, step.topic, step.seq)
-            # All journals of a key share `kept`, so an id that another one uses must not get a second outcome.
-            is_used = step.id in self._asks.open.get(party, ()) or self._asks.outcome(party, step.id, b"") is not None
+            is_used = self._is_used(party, step.id)
             if (entry := entries.get(row + step.id)) is not None and entry.callee is None and step.seq and not is_used:
                 self._asks.kept[name].add(row[:16] + step.id, Answer(Origin(step.topic, step.seq, 0), b"", result))
                 self._note_outcome(name, row, entry, result)
+        for mark in notes.marks if self._clock.format >= FORMAT_13 else ():
+            self._take_mark(party, mark)
         for got in notes.got:
             row = journal_key(party.key, got.topic, got.seq)
             for entry in filter(None, (entries.get(row + each) for each in got.ids)):
@@ -264,6 +283,91 @@ class Journals(dict[str, JournalRows]):
         if notes.unused:
             self._actors[name].unused = notes.unused
             self._actors[name].unused_at = self._clock.time
+
+    # -- marks ------------------------------------------------------------------------------------------------------------------
+
+    def has_marks(self, party: Party, topic: str, seq: int) -> bool:
+        """Return whether a process of 0.9.0 would misread the journal of a message."""
+        return party.actor in self and any(map(mark_of, self.entries(party.actor, journal_key(party.key, topic, seq))))
+
+    def page(self, party: Party, topic: str, seq: int, now: float) -> JournalPage:
+        """Return all that the next attempt at a message must know."""
+        if (recorded := self.read(party, topic, seq)) is None:
+            return JournalPage(None)
+        entries = list(self.entries(party.actor, journal_key(party.key, topic, seq)))
+        page = JournalPage(recorded, age=max(0.0, now - min((each.since for each in entries), default=now)))
+        size = 0
+        for entry in entries:
+            if mark_of(entry) is MarkKind.CLOCK:
+                page.ages[entry.id] = max(0.0, now - entry.since)
+            elif entry.is_final and entry.id in self._asks.open.get(party, ()):
+                page.late[entry.id] = None
+            elif entry.is_final and (outcome := self._asks.outcome(party, entry.id, entry.digest)) and outcome.kind == "error":
+                size += entry.size
+                page.late[entry.id] = outcome if size <= MAX_LATE_BYTES else None
+        return page
+
+    def request_cancel(self, party: Party, identity: Identity) -> bool:
+        """Ask a message that has a journal to end. Returns False if that is too late."""
+        row = journal_key(party.key, identity.topic, identity.seq)
+        if self._is_too_late(party.actor, row):
+            return MarkKind.CANCELLED in map(mark_of, self.entries(party.actor, row))
+        entries = self[party.actor].entries
+        if entries.get(row + REQUEST_ID) is None:
+            entries.add(row + REQUEST_ID, Entry(REQUEST_ID, meaning=MarkKind.REQUEST.encode(), since=self._clock.time))
+        return True
+
+    def is_cancel_pending(self, party: Party, identity: Identity) -> bool:
+        """Return whether the next wait of a message will raise `CallCancelled`."""
+        return self._is_pending(party.actor, journal_key(party.key, identity.topic, identity.seq))
+
+    def _is_pending(self, name: str, row: bytes) -> bool:
+        return self[name].entries.get(row + REQUEST_ID) is not None and not self._is_too_late(name, row)
+
+    def _is_too_late(self, name: str, row: bytes) -> bool:
+        return any(each.is_final or (each.size and mark_of(each)) for each in self.entries(name, row))
+
+    def _take_mark(self, party: Party, mark: Mark) -> None:
+        rows = self[party.actor]
+        row = journal_key(party.key, mark.topic, mark.seq)
+        before = rows.entries.get(row + mark.id)
+        is_own = mark_of(before) is not None if before is not None else not self._is_used(party, mark.id)
+        if not (is_own and mark.seq) or mark.id == mark.wait:
+            return
+        if before is not None:
+            rows.entries.remove(row + mark.id)
+            if before.size:
+                self._asks.kept[party.actor].remove(row[:16] + mark.id)
+        if mark.kind is None:
+            return
+        if mark.kind is MarkKind.GUARD and self._is_pending(party.actor, row):
+            mark = mark._replace(kind=MarkKind.CANCELLED, outcome=Output("error", "", b""))
+        self._add_mark(party, mark, self._clock.time if before is None else before.since)
+
+    def _add_mark(self, party: Party, mark: Mark, since: float) -> None:
+        assert mark.kind is not None
+        rows = self[party.actor]
+        row, journal = self._open(party, mark.topic, mark.seq)
+        journal.is_new = journal.has_steps = True
+        rows.journals.replace(row, journal)
+        entry = Entry(mark.id, mark.wait, mark.kind.encode(), label=mark.label, begun=journal.count, since=since)
+        rows.entries.add(row + mark.id, entry)
+        if mark.outcome is None:
+            return
+        outcome = mark.outcome._replace(target=mark.kind.value)
+        if (ask := mark.ask) is not None:
+            callee = Party(ask.actor, ask.key)
+            # The ask may have failed before it was sent. Without an entry, the next attempt would take a later ask for it.
+            if (asked := rows.entries.get(row + mark.wait)) is None:
+                asked = Entry(mark.wait, ask.digest, ask.meaning, callee, mark.label, journal.count, since=since)
+                rows.entries.add(row + mark.wait, asked)
+            asked.is_final = True
+            rows.entries.replace(row + mark.wait, asked)
+            if mark.kind is MarkKind.GAVE_UP:  # a callee that retries in place sends no error
+                outcome = outcome._replace(data=self._error_of(callee).encode() or outcome.data)
+        self._asks.kept[party.actor].add(row[:16] + mark.id, Answer(Origin(mark.topic, mark.seq, 0), b"", outcome))
+        entry.since = self._clock.time - mark.seconds
+        self._note_outcome(party.actor, row, entry, outcome)
 
     # -- the end of a message ---------------------------------------------------------------------------------------------------
 

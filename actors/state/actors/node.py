@@ -45,7 +45,7 @@ from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.tables import pack, text_key
 
-_OWN_QUERIES: Final = ("actor", "journal", "mail", "outcomes", "answers", "grants", "orders")
+_OWN_QUERIES: Final = ("actor", "journal", "journal_page", "mail", "outcomes", "answers", "grants", "orders")
 QUERIES: Final = (*_OWN_QUERIES, *key_queries.QUERIES, *letter_queries.QUERIES, *pending.QUERIES)
 MAX_WAITERS: Final = 65_536
 MAX_WARNINGS: Final = 1000  # different ones about dropped tells
@@ -139,9 +139,8 @@ class ActorReads:
                 (name,) = msgspec.msgpack.decode(data, type=tuple[str])
                 reply.set(pack((self._state.actors.get(name), self._state.actors.state_of(name))))
                 return
-            if op == "journal":
-                name, key, topic, seq = _JOURNAL.decode(data)
-                reply.set(pack(self._state.actors.journals.read(Party(name, key), topic, seq)))
+            if op in ("journal", "journal_page"):
+                self._read_journal(op, data, reply)
                 return
             if op in key_queries.QUERIES:
                 reply.set(pack(key_queries.answer(self._state.actors, op, data, self._ports.wall())))
@@ -181,6 +180,16 @@ class ActorReads:
         self._serve(waiter, now)
         if waiter in self._waiters:
             self._expire_at = min(self._expire_at, waiter.deadline)
+
+    def _read_journal(self, op: str, data: bytes, reply: LightFuture) -> None:
+        name, key, topic, seq = _JOURNAL.decode(data)
+        journals = self._state.actors.journals
+        if op == "journal_page":
+            reply.set(pack(journals.page(Party(name, key), topic, seq, self._ports.wall())))
+        elif journals.has_marks(Party(name, key), topic, seq):  # the process tries again until it is replaced
+            reply.fail(InvalidRequest("this message has stored failures, which need version 0.10.0; upgrade this process"))
+        else:
+            reply.set(pack(journals.read(Party(name, key), topic, seq)))
 
     def _mail(self, name: str, after: int) -> tuple[object, bool]:
         page = self._state.actors.mail(name, after)

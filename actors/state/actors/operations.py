@@ -23,6 +23,7 @@ from coterie.actors.state.actors.commands import (
     Output,
     ReplaceState,
     label_in,
+    mark_of,
     unknown_actor,
     wrong_address,
 )
@@ -267,6 +268,8 @@ def progress_of_first(table: ActorTable, party: Party) -> Progress | None:
     finished: list[str] = []
     unfinished: list[str] = []
     for entry in sorted(table.journals.entries(actor.name, journal_key(party.key, *place)), key=lambda entry: entry.begun):
+        if mark_of(entry):
+            continue
         # The callee's key stays out, since the audit line has these names.
         name = (entry.label or "an ask") if entry.callee is None else f"{entry.callee.actor}.{entry.label or 'on_receive()'}"
         if not entry.size:

@@ -148,7 +148,7 @@ class ActorTable(dict[str, ActorRecord]):
         self.sent = 0  # the outbox has the rows after this one, without holes
         self.clock = Clock()  # the caller sets it
         self.receipts = Receipts(tables, self.clock)
-        self.journals = Journals(tables, self, self.asks, self.clock)
+        self.journals = Journals(tables, self, self.asks, self.clock, self._error_of)
         self.open_letters = OpenLetters(tables, self, self.clock)
         self.keyed: dict[str, Keys] = {}  # the classes with keys. Their own mailbox and state stay empty
         self.timers: dict[str, Timers] = {}
@@ -204,6 +204,12 @@ class ActorTable(dict[str, ActorRecord]):
         """Return the token of the current turn, or 0."""
         turn = self.keyed[party.actor].grants.get(party.key) if party.key else self.holder(party.actor)
         return 0 if turn is None else turn.token
+
+    def _error_of(self, party: Party) -> str:
+        if (keys := self.keyed.get(party.actor)) is not None:
+            return head.error if (head := keys.rows.find(party.key)) is not None else ""
+        actor = self.get(party.actor)
+        return actor.error if actor is not None and actor.retry is not None else ""
 
     def missing_methods(self, name: str) -> dict[str, int]:
         """Return {method: its timers}, for those that no running process has."""

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import inspect
 import queue
+import sys
 import threading
 from collections.abc import Callable
 from datetime import datetime
 from enum import Enum, auto
-from typing import Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import pykka
 from pykka.messages import _ActorStop
@@ -19,9 +20,13 @@ from pykka.messages import _ActorStop
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.host_process import green
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.turns.asks import Beginning, StepResult
-from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change
+from coterie.actors.service.actors.turns.asks import Beginning, StepResult, StepStart, WaitEvent
+from coterie.actors.service.actors.turns.stored_failures import causes_of
+from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change, warn_once
 from coterie.actors.state.actors.commands import Output, TimerChange
+
+if TYPE_CHECKING:
+    import asyncio
 
 LEAD_PASSES: Final = 32  # of the event loop. An error needs about three for each `gather` or task on its way out
 
@@ -50,6 +55,15 @@ class WaitControls(NamedTuple):
 
     give_up: Callable[[BaseException], object]  # ends the wait with this error, unless it has ended
     end_step: Callable[[StepResult, Output | None], object]  # see `Waits.end_step`
+    report: Callable[[WaitEvent], object]
+
+
+class UnexpectedError(NamedTuple):
+    """The error of a step, which the call has seen and no later attempt will."""
+
+    step: str
+    error: BaseException
+    task: object  # None in a plain method
 
 
 class Keeper(Protocol):
@@ -90,7 +104,10 @@ class ActorCall:
         self.timers: list[TimerChange] = []
         self.steps: list[LightFuture[None]] = []  # of a coroutine. Each is resolved when its step has failed, or has a stored result
         self._lead: LightFuture[None] | None = None  # see `give_lead`
-        self.has_timed_out: Callable[[], bool] | None = None  # only with `finish`, and a `timeout` of the class
+        self.limit: asyncio.Timeout | None = None  # only with `finish`, and a `timeout` of the class
+        self._postponed_until = 0.0  # see `extend_timeout`
+        self.task: object = None  # only with `finish`, that of a coroutine
+        self.unexpected: UnexpectedError | None = None  # likewise, the latest one
         self.deletes = False
         self.actor_class = actor_class
         self.inbox = inbox
@@ -160,7 +177,7 @@ class ActorCall:
             self.check_open("delete_key")
             self.deletes = True
 
-    def give_lead(self, passes: int = LEAD_PASSES, lead: LightFuture[None] | None = None) -> None:
+    def give_lead(self, passes: int = LEAD_PASSES, lead: LightFuture[None] | None = None) -> LightFuture[None]:
         """Let a callee's error end this call before its tasks begin asks or steps.
 
         Those would make the error final, although nothing has reacted to it.
@@ -173,6 +190,33 @@ class ActorCall:
             asyncio.get_running_loop().call_soon(self.give_lead, passes - 1, lead)
         else:
             lead.set(None)
+        return lead
+
+    def extend_timeout(self, until: float) -> None:
+        """Keep the time in which a wait expects its cancellation out of the class's timeout.
+
+        Otherwise no attempt might have time for the work that follows.
+        """
+        import asyncio
+
+        if self.is_open and self.limit is not None and not self.limit.expired() and until > self._postponed_until:
+            since = max(self._postponed_until, asyncio.get_running_loop().time())
+            self._postponed_until = until
+            self.limit.reschedule((self.limit.when() or since) + until - since)
+
+    def check_caught(self, wait: Beginning, task: object = None) -> None:
+        """Warn if this wait may make up for a step that the next attempt runs again."""
+        if (failed := self.unexpected) is None:
+            return
+        if isinstance(wait, StepStart) and wait.name == failed.step:  # it tries again
+            self.unexpected = None
+        elif task in (failed.task, self.task) or any(each is failed.error for each in causes_of(sys.exception())):
+            self.unexpected = None
+            warn_once(
+                f"{self.actor_class.__qualname__} has begun other work after the unexpected error of a step. That error isn't stored, "
+                "so the next attempt runs the step again, even after a refund; "
+                "use self.node.using(give_up_after=…).step, and catch GaveUp"
+            )
 
     async def before_wait(self) -> None:
         """Wait until a coroutine may begin an ask or a step, or cancel it."""
@@ -181,7 +225,7 @@ class ActorCall:
         while self._lead is not None and not self._lead.done:
             await self._lead
         # The class's timeout ends the attempt, as a callee's error does. A step in `finally` would act on work that the retry continues.
-        if self.is_open and self.has_timed_out is not None and self.has_timed_out():
+        if self.is_open and self.limit is not None and self.limit.expired():
             raise asyncio.CancelledError
 
     def check_open(self, what: str) -> None:

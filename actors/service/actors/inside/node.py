@@ -19,7 +19,7 @@ from coterie.actors.messages import Publish, PublishMany, Request, Subscribe
 from coterie.actors.messages.fields import as_actor_name, to_seconds
 from coterie.actors.replication.publish_checks import check_name, check_timeout
 from coterie.actors.runtime import LightFuture
-from coterie.actors.runtime.durations import Duration
+from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.actors.encoding.digests import meaning_of
 from coterie.actors.service.actors.encoding.methods import read_call
 from coterie.actors.service.actors.encoding.mistakes import no_attribute
@@ -27,9 +27,10 @@ from coterie.actors.service.actors.encoding.names import check_key
 from coterie.actors.service.actors.encoding.outputs import Enqueued, Sent, Tell, ask_of
 from coterie.actors.service.actors.encoding.replies import reply_decoder
 from coterie.actors.service.actors.hints import Awaited, Key, M, M_contra, P, R_co, Receives, T
-from coterie.actors.service.actors.inside.call import ActorCall, InsideStep, Keeper, current_call, open_call
+from coterie.actors.service.actors.inside.awaiting import Awaiting
+from coterie.actors.service.actors.inside.call import ActorCall, InsideStep, Keeper, WaitControls, current_call, open_call
 from coterie.actors.service.actors.inside.steps import StepRun
-from coterie.actors.service.actors.turns.asks import Asked
+from coterie.actors.service.actors.turns.asks import Asked, Guard, StepResult
 from coterie.actors.service.calls.actor_call import CURRENT_CALL
 from coterie.actors.service.link import Link, R
 from coterie.actors.service.shared.broadcast_checks import check_broadcast_name, encode_broadcast
@@ -41,6 +42,16 @@ if TYPE_CHECKING:
     from coterie.actors.service.tasks.task_results import TaskResult
 
 
+def _to_give_up_after(value: Duration) -> float:
+    try:
+        if number := seconds(value):
+            return number
+        remedy = "give a duration above zero"
+    except ValueError as error:
+        remedy = str(error)
+    raise InvalidRequest(f"give_up_after={value!r:.80}: {remedy}")
+
+
 class _Node:
     """Its tells and tasks leave when the current message is stored."""
 
@@ -49,6 +60,19 @@ class _Node:
         self._send = send
         self._inbox = inbox
         self._given_keeper = keeper
+        self._give_up_after: float | None = None
+
+    def using(self, *, give_up_after: Duration | None = None) -> Self:
+        """Return this node with an option for its steps, and for the asks of its addresses.
+
+        Args:
+            give_up_after: Hides the unexpected errors of a step, and retries the message. So long after the step has first begun,
+                it raises `GaveUp`. The class needs `finish=True`.
+        """
+        other = copy.copy(self)
+        if give_up_after is not None:
+            other._give_up_after = _to_give_up_after(give_up_after)
+        return other
 
     def _link(self) -> Link:
         current_call(self._inbox)  # raises inside a step
@@ -79,7 +103,7 @@ class _Node:
         given: object = function
         if not callable(given):
             raise InvalidRequest(f"the step {name!r:.80} has got a {type(given).__name__}; pass a function, and then its arguments")
-        return StepRun(self._keeper, call, name, partial(function, *args, **kwargs), hint)
+        return StepRun(self._keeper, call, name, partial(function, *args, **kwargs), hint, self._give_up_after)
 
     def now(self) -> datetime:
         """Return when the current message has reached the cluster, in UTC.
@@ -164,7 +188,8 @@ class ActorNode(_Node):
         """Call a function, store its result, and return that.
 
         If the current message runs again, it gets the stored result without a call. But a step runs at least once: a crash or
-        a slow host can repeat it. So give outside services an idempotency key. An error isn't stored.
+        a slow host can repeat it. So give outside services an idempotency key. With `finish=True`, a deliberate error
+        is stored too. No other error is.
 
         Args:
             name: Alone identifies the step in its message. The arguments are neither stored nor compared.
@@ -173,6 +198,7 @@ class ActorNode(_Node):
         Raises:
             InvalidRequest: This attempt has already used the name, or the result doesn't fit its type.
             PayloadTooLarge: The result has over 1 MiB.
+            GaveUp, CallCancelled: See `using` and `ActorAddress.cancel`.
         """
         result: T = self._step(..., name, function, args, kwargs).run()
         return result
@@ -181,6 +207,18 @@ class ActorNode(_Node):
         """Like `step`, with the type of the result for a function that has no annotation."""
         result: T = self._step(returns, name, function, args, kwargs).run()
         return result
+
+    def refuse_cancel(self) -> None:
+        """Let `cancel` answer from now on that it is too late for the current message.
+
+        It waits for one commit. The class needs `finish=True`.
+
+        Raises:
+            CallCancelled: The message was cancelled earlier, and no step or ask has raised that yet.
+        """
+        guard = Guard()
+        self._keeper.begin_wait(self._call_with_message("self.node.refuse_cancel"), guard)
+        guard.reply.get()
 
     @overload
     def actor_named(self, name: str | int | UUID, cls: type[Receives[M, Awaited[T]]], *, key: Key | None = None) -> InnerAddress[M, T]: ...
@@ -195,7 +233,7 @@ class ActorNode(_Node):
 
 
 class AsyncActorNode(_Node):
-    """`AsyncClusterActor.node`. Only its asks and steps are coroutines."""
+    """`AsyncClusterActor.node`. Only its asks, steps and `refuse_cancel` are coroutines."""
 
     async def ask(self, message: Request[R]) -> R:
         """Make a request at once. It is repeated if the current message is."""
@@ -214,6 +252,24 @@ class AsyncActorNode(_Node):
         """See `ActorNode.step_as`."""
         result: T = await self._step(returns, name, function, args, kwargs).arun()
         return result
+
+    async def refuse_cancel(self) -> None:
+        """See `ActorNode.refuse_cancel`."""
+        call = self._call_with_message("self.node.refuse_cancel")
+        await call.before_wait()
+        guard = Guard()
+        arrival = guard.arrival()
+        awaiting = Awaiting(self._keeper, call, guard)
+        try:
+            await arrival()
+            guard.reply.get()
+        except BaseException as error:
+            awaiting.note_error(error)
+            awaiting.controls.give_up(error)
+            awaiting.controls.end_step(StepResult(guard), None)
+            raise
+        finally:
+            awaiting.end()
 
     @overload
     def actor_named(
@@ -244,7 +300,12 @@ class _InnerAddress(Generic[M_contra, R_co]):
             raise no_attribute(self, name)
 
     def using(
-        self, *, timeout: Duration | None = None, message_id: str | UUID | None = None, on_commit: Literal[True] | None = None
+        self,
+        *,
+        timeout: Duration | None = None,
+        message_id: str | UUID | None = None,
+        on_commit: Literal[True] | None = None,
+        give_up_after: Duration | None = None,
     ) -> Self:
         """Return this address with options for its calls.
 
@@ -252,12 +313,15 @@ class _InnerAddress(Generic[M_contra, R_co]):
             timeout: Maximum seconds for which `ask` waits. By default it has no limit.
             message_id: As in `ActorAddress.using`. It also identifies an ask if the current message runs again.
             on_commit: Changes nothing, since an actor's tell always waits for the commit of its call.
+            give_up_after: So long after an ask has first begun, in any attempt, it raises `GaveUp`. The caller needs `finish=True`.
         """
         if on_commit not in (True, None):
             raise InvalidRequest(f"on_commit={on_commit!r:.80}: an actor's tell always leaves with its call; use ask to send at once")
         other = copy.copy(self)
         other._timeout = self._timeout if timeout is None else timeout
         other._message_id = self._message_id if message_id is None else message_id
+        if give_up_after is not None:
+            other._node = self._node.using(give_up_after=give_up_after)
         return other
 
     @overload
@@ -274,13 +338,16 @@ class _InnerAddress(Generic[M_contra, R_co]):
         address = self.using(**options)  # type: ignore[arg-type]
         return Tell(self.name, content, address._message_id, self._cls, self.key), address._timeout
 
-    def _encode(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[Asked, float | None, Callable[[Output], object]]:
-        """Encode an ask. Returns it, its timeout, and the decoder of its reply."""
+    def _encode(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[Asked, Callable[[Output], object]]:
+        """Encode an ask. Returns it, and the decoder of its reply."""
         sent, timeout = self._read(args, kwargs)
-        seconds = None if timeout is None else check_timeout(to_seconds(timeout), math.inf)
+        limit = None if timeout is None else check_timeout(to_seconds(timeout), math.inf)
         decode = reply_decoder(self.name, self._cls, sent.message)
         ask = ask_of(sent)
-        return Asked(ask, meaning=meaning_of(sent.message, ask.digest)), seconds, decode
+        asked = Asked(ask, meaning=meaning_of(sent.message, ask.digest))
+        asked.timeout = limit
+        asked.give_up_after = self._node._give_up_after
+        return asked, decode
 
     def _late(self) -> DeadlineExceeded:
         return DeadlineExceeded(f"the actor {self.name!r} has not answered in time, and may still handle the message; see `coterie actors`")
@@ -306,16 +373,19 @@ class InnerAddress(_InnerAddress[M_contra, R_co]):
             Deadlock: The callee waits for this actor, directly or through others.
             InvalidRequest: Nothing was sent, because the address is wrong, or the arguments differ from those of the first attempt.
             DeadlineExceeded: The `timeout` has passed. The callee may still handle the message.
+            GaveUp, CallCancelled: See `using` and `ActorAddress.cancel`. The callee may still handle the message.
         """
-        asked, seconds, decode = self._encode(args, kwargs)
-        controls = self._node._keeper.begin_wait(self._node._asking_call(), asked)
+        asked, decode = self._encode(args, kwargs)
+        call = self._node._asking_call()
+        call.check_caught(asked)
+        controls = self._node._keeper.begin_wait(call, asked)
         try:
             with contextlib.suppress(pykka.Timeout):
-                return decode(asked.reply.get(timeout=seconds))
+                asked.reply.get(timeout=asked.timeout)
         finally:
             if not asked.reply.done:
                 controls.give_up(self._late())
-        return decode(asked.reply.get())
+        return _decoded(asked.reply.get(), decode, controls)
 
 
 class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
@@ -332,19 +402,42 @@ class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
         """See `InnerAddress.ask`. A cancelled ask may still take effect."""
         import asyncio
 
-        asked, seconds, decode = self._encode(args, kwargs)
+        timer: asyncio.TimerHandle | None = None
+
+        def start_timer() -> None:
+            nonlocal timer
+            if timer is not None:
+                timer.cancel()
+            if asked.timeout is not None:
+                timer = asyncio.get_running_loop().call_later(asked.timeout, controls.give_up, self._late())
+
+        asked, decode = self._encode(args, kwargs)
         call = self._node._asking_call()
         await call.before_wait()
         arrival = asked.arrival()
-        controls = self._node._keeper.begin_wait(call, asked)
-        timer = None if seconds is None else asyncio.get_running_loop().call_later(seconds, controls.give_up, self._late())
+        awaiting = Awaiting(self._node._keeper, call, asked)
+        controls = awaiting.controls
+        awaiting.on_proceed = start_timer
+        start_timer()
         try:
             await arrival()
             if asked.reply.error is not None:
                 call.give_lead()
-            return decode(asked.reply.get())
+            return _decoded(asked.reply.get(), decode, controls)
+        except BaseException as error:
+            awaiting.note_error(error)
+            raise
         finally:
+            awaiting.end()
             if timer is not None:
                 timer.cancel()
             if not asked.reply.done:
                 controls.give_up(self._late())
+
+
+def _decoded(reply: Output, decode: Callable[[Output], object], controls: WaitControls) -> object:
+    try:
+        return decode(reply)
+    except Exception as error:
+        controls.give_up(error)  # the turn must not take it for an error of the method
+        raise

@@ -13,20 +13,23 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Executor, Future
 from contextvars import copy_context
 from functools import partial
+from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from opentelemetry.trace import SpanKind
 
-from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload, describe
 from coterie.actors.host_process import forks
 from coterie.actors.orm.databases import FreshConnections, in_atomic_block, queries_are_in_transaction
 from coterie.actors.replication.publish_checks import check_name
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.encoding.failures import unstorable
+from coterie.actors.service.actors.encoding.failures import is_deliberate, unstorable
 from coterie.actors.service.actors.encoding.methods import never_awaited
 from coterie.actors.service.actors.encoding.replies import results_of, warn_of_unknown_fields
-from coterie.actors.service.actors.inside.call import ActorCall, InsideStep, Keeper, WaitControls
-from coterie.actors.service.actors.turns.asks import RUN, StepResult, StepStart
+from coterie.actors.service.actors.encoding.step_errors import encode_step_error
+from coterie.actors.service.actors.inside.awaiting import Awaiting
+from coterie.actors.service.actors.inside.call import ActorCall, InsideStep, Keeper, UnexpectedError, WaitControls
+from coterie.actors.service.actors.turns.asks import RUN, StepFailed, StepResult, StepStart
 from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_once
 from coterie.actors.service.calls.wrappers import layers
 from coterie.actors.state.actors.commands import Output
@@ -64,33 +67,47 @@ class StepRun:
         hint: The type of the result. `...`: as the function's annotation says.
     """
 
-    def __init__(self, keeper: Keeper, call: ActorCall, name: str, function: Callable[[], Any], hint: object) -> None:
+    def __init__(
+        self, keeper: Keeper, call: ActorCall, name: str, function: Callable[[], Any], hint: object, give_up_after: float | None = None
+    ) -> None:
         self._keeper = keeper
         self._call = call
         self._name = check_name("the name of a step", name)
         self._function = function
         self._results = results_of(function, hint, name)
         self._begun = StepStart(name)
+        self._begun.give_up_after = give_up_after
         self._stored = StepResult(self._begun)
         self._ended: LightFuture[None] = LightFuture()
+        self._has_reported = False  # how the function has ended
+        self._raised: tuple[Exception, TracebackType | None] | None = None  # by the function
+        self._unexpected: UnexpectedError | None = None
+        self._thread: asyncio.Future[object] | None = None  # while a coroutine waits for a plain function
 
     def run(self) -> Any:
+        self._call.check_caught(self._begun)
         controls = self._keeper.begin_wait(self._call, self._begun)
         try:
             if (outcome := self._begun.reply.get()) is not RUN:
                 return self._decode(outcome)
             if in_atomic_block():
                 self._warn_of_transaction()
-            with self._inside():
-                result = self._function()
-            if inspect.iscoroutine(result):
-                result.close()
-                raise InvalidRequest(never_awaited(self._call.actor_class, f"the step {self._name!r}"))
-            self._store(controls, result)
+            try:
+                with self._inside():
+                    result = self._function()
+            except Exception as error:
+                if not self._begun.reports:
+                    raise
+                self._report(controls, error, None)
+            else:
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise InvalidRequest(never_awaited(self._call.actor_class, f"the step {self._name!r}"))
+                self._store(controls, result)
         except BaseException as error:
             self._fail(controls, error)
             raise
-        return self._decode(self._stored.reply.get())
+        return self._result()
 
     async def arun(self) -> Any:
         import asyncio
@@ -98,34 +115,75 @@ class StepRun:
         await self._call.before_wait()
         begun = self._begun.arrival()
         stored = self._stored.arrival()
-        controls = self._keeper.begin_wait(self._call, self._begun)
+        awaiting = Awaiting(self._keeper, self._call, self._begun)
+        controls = awaiting.controls
         self._call.steps.append(self._ended)
-        thread = None
         try:
             await begun()
             if (outcome := self._begun.reply.get()) is not RUN:
                 self._ended.set(None)
                 return self._decode(outcome)
-            if await queries_are_in_transaction():
-                self._warn_of_transaction()
+            await self._acall(awaiting)
+            if not self._stored.reply.done or self._stored.outcome is not None:  # an unexpected error has no place in the order
+                await stored()
+            return self._result()
+        except BaseException as error:
+            awaiting.note_error(error)
+            if self._thread is not None and isinstance(error, asyncio.CancelledError):  # nothing stops a thread, so its result still counts
+                self._thread.add_done_callback(partial(self._thread_ended, controls))
+            elif not self._has_reported:
+                self._fail(controls, error)
+            if error is self._begun.error or error is self._stored.error:
+                self._call.give_lead()
+            raise
+        finally:
+            awaiting.end()
+
+    async def _acall(self, awaiting: Awaiting) -> None:
+        import asyncio
+
+        if await queries_are_in_transaction():
+            self._warn_of_transaction()
+        try:
             with self._inside():
                 if any(map(inspect.iscoroutinefunction, layers(self._function))):
                     result = self._function()
                 else:
-                    thread = asyncio.get_running_loop().run_in_executor(_NewThread(), copy_context().run, self._call_in_thread)
-                    result = await asyncio.shield(thread)
-                    thread = None
+                    self._thread = asyncio.get_running_loop().run_in_executor(_NewThread(), copy_context().run, self._call_in_thread)
+                    result = await asyncio.shield(self._thread)
+                    self._thread = None
                 if isinstance(result, Awaitable):
-                    result = await result
-            self._store(controls, result)
-        except BaseException as error:
-            if thread is not None and isinstance(error, asyncio.CancelledError):  # nothing stops a thread, so its result still counts
-                thread.add_done_callback(partial(self._thread_ended, controls))
-            else:
-                self._fail(controls, error)
+                    result = await awaiting.interruptibly(result)
+        except Exception as error:
+            self._thread = None
+            if not self._begun.reports:
+                raise
+            self._report(awaiting.controls, error, asyncio.current_task())
+        else:
+            self._store(awaiting.controls, result)
+
+    def _report(self, controls: WaitControls, error: Exception, task: object) -> None:
+        """Let the turn decide what the call sees of the function's error."""
+        outcome = encode_step_error(error) if is_deliberate(error) else None
+        if outcome is None:
+            self._unexpected = UnexpectedError(self._name, error, task)
+        self._raised = error, error.__traceback__
+        self._expect_ending()
+        controls.report(StepFailed(self._stored, error, describe(error), outcome))
+
+    def _expect_ending(self) -> None:
+        self._has_reported = True
+        self._stored.reply.on_done(lambda: self._ended.set(None))
+
+    def _result(self) -> object:
+        try:
+            return self._decode(self._stored.reply.get())
+        except Exception as error:
+            if self._unexpected is not None and error is self._unexpected.error:
+                self._call.unexpected = self._unexpected
+            if self._raised is not None and error is self._raised[0]:  # the future has dropped its traceback
+                raise error.with_traceback(self._raised[1])  # noqa: B904 - it keeps its own cause
             raise
-        await stored()
-        return self._decode(self._stored.reply.get())
 
     def _warn_of_transaction(self) -> None:
         warn_once(
@@ -169,7 +227,7 @@ class StepRun:
             )
             remedy = "" if isinstance(error, PayloadTooLarge) else advice
             raise unstorable(type(error)(f"the step {self._name!r} has run, but its result can't be stored: {error}{remedy}")) from None
-        self._stored.reply.on_done(lambda: self._ended.set(None))
+        self._expect_ending()
         controls.end_step(self._stored, output)
 
     def _fail(self, controls: WaitControls, error: BaseException) -> None:

@@ -210,6 +210,8 @@ class Instance:
         call = self._begin(work)
         before = CURRENT_CALL.set(call)
         timeout = self._definition.options.timeout
+        if self._definition.options.finish:
+            call.task = sys.modules["asyncio"].current_task()
         try:
             with self._enter_hooks(work) if self._definition.hooks else NO_HOOKS:
                 result = work.function()
@@ -364,7 +366,7 @@ async def _within(seconds: float | None, awaitable: Any, call: ActorCall | None 
 
     limit = asyncio.timeout(seconds)
     if call is not None:
-        call.has_timed_out = limit.expired
+        call.limit = limit
     try:
         async with limit:
             result = await awaitable

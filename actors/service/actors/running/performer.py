@@ -96,7 +96,11 @@ class Performer:
             assert self._instance is not None
             turn = self._turn  # a key's instance may have another one by the time that a step ends
             tenure.change(turn.ask, wait, call.has_message, self._instance.take_generated())
-        return WaitControls(partial(tenure.change, turn.stop_waiting, wait), partial(tenure.change, turn.end_step))
+        return WaitControls(
+            partial(tenure.change, turn.stop_waiting, wait),
+            partial(tenure.change, turn.end_step),
+            partial(tenure.change, turn.note_event, wait),
+        )
 
     def prepare_broadcast(self, name: str, data: bytes, message: object) -> Callable[[], object]:
         return self._tenure.engine.prepare_broadcast(name, data)
@@ -191,14 +195,15 @@ class Performer:
         if self._is_interruption(error):
             raise error
         error = self._turn.failure or error
-        if message.asks and is_answer(error):
+        is_expected = is_answer(error) if message.asks else self._turn.is_expected(error)
+        if is_expected:
             self._tenure.meter.count(message, REFUSED, began)
         else:
             self._tenure.meter.count(message, FAILED if self._turn.attempt == 1 else FAILED_AGAIN, began)
             self._tenure.warn(
                 type(error), f"failed on {message.topic or MAILBOX + self._name!r} seq {message.seq}: {describe(error)}", error
             )
-        if not message.asks:
+        if not (message.asks or is_expected):
             self._keep_for_test(error, message, began)
         turn = self._turn
         attempt = turn.attempt

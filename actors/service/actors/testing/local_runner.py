@@ -131,6 +131,7 @@ class LocalRunner:
         return WaitControls(
             give_up=partial(self._soon, self._change, turn.stop_waiting, wait),
             end_step=partial(self._soon, self._change, self._end_step, turn, call),
+            report=partial(self._soon, self._change, turn.note_event, wait),
         )
 
     def _prepare_ask(self, asked: Asked) -> None:

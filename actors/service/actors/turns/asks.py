@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from coterie.actors.errors import AlreadyApplied, Deadlock, InvalidRequest
 from coterie.actors.runtime import LightFuture
@@ -60,17 +60,18 @@ class AttemptEnded(BaseException):
 
 
 class WaitPhase(Enum):
-    """Where a wait stands. It may skip phases, and never returns to an earlier one."""
+    """Where a wait stands. It may skip phases, and never reopens once it is HELD."""
 
     NEW = auto()  # no turn has accepted it. One that a turn refuses gets an error, and stays NEW
     UNMATCHED = auto()  # an ask without an id, so nothing is sent. Other tasks may yet use the stored asks of its method
+    POSTPONED = auto()  # an earlier attempt has cancelled it. It does nothing until that happens again, or fails to
     PENDING = auto()  # it has an id, and lacks its outcome
     EARLY = auto()  # it has its outcome, but the call must first get other ones. Only coroutines have this phase
     HELD = auto()  # its outcome is due, but the call may need a slot or an admission to continue. No timeout replaces that outcome
     ENDED = auto()  # the call has its outcome, or an error
 
 
-_OPEN: Final = (WaitPhase.UNMATCHED, WaitPhase.PENDING, WaitPhase.EARLY)
+_OPEN: Final = (WaitPhase.UNMATCHED, WaitPhase.POSTPONED, WaitPhase.PENDING, WaitPhase.EARLY)
 
 
 class WaitOwner(Protocol):
@@ -89,7 +90,11 @@ class Wait:
         reply: Gives the call the `Output`, or the error to raise.
         woken: A coroutine awaits this in place of `reply`.
         task: The name of the task that waits, if the call is a coroutine.
+        mark_id, error: Those of the stored failure with which it ends, if any.
     """
+
+    mark_id = b""
+    error: BaseException | None = None
 
     def __init__(self) -> None:
         self.phase = WaitPhase.NEW
@@ -102,6 +107,11 @@ class Wait:
 
     @property
     def id(self) -> bytes:
+        """The id of the outcome for which it waits."""
+        return self.mark_id or self.entry_id
+
+    @property
+    def entry_id(self) -> bytes:
         """The same in each attempt at its message. Empty until `Replay` identifies it."""
         raise NotImplementedError
 
@@ -112,8 +122,11 @@ class Wait:
 
     @property
     def is_open(self) -> bool:
-        """Whether it is UNMATCHED, PENDING or EARLY."""
+        """Whether it is UNMATCHED, POSTPONED, PENDING or EARLY."""
         return self.phase in _OPEN
+
+    def belongs_to(self, owner: WaitOwner) -> bool:
+        return self._owner is owner
 
     def join(self, owner: WaitOwner) -> None:
         self._owner = owner
@@ -142,10 +155,32 @@ class Wait:
 
     def resolve(self, outcome: Output | BaseException) -> None:
         """Let the call continue with an outcome, or raise an error in it."""
+        if self.error is not None and isinstance(outcome, Output):
+            outcome = self.error
         self.reply.fail(outcome) if isinstance(outcome, BaseException) else self.reply.set(outcome)
 
 
-class Asked(Wait):
+class _Beginning(Wait):
+    """A wait that adds an entry to a journal. Only calls with `finish` use these attributes.
+
+    Attributes:
+        give_up_after: In seconds.
+        handled: The error that its task was handling when it began.
+        is_unwinding: Whether that is the cancellation of the task, which has yet to reach its cause.
+        on_postponed: A coroutine must report `Uncancelled` after so many seconds.
+        reports: Whether its turn wants each `WaitEvent`.
+        is_cancelled: Whether the turn has got `Cancelled`.
+    """
+
+    give_up_after: float | None = None
+    handled: BaseException | None = None
+    is_unwinding = False
+    on_postponed: Callable[[float], object] | None = None
+    reports = False
+    is_cancelled = False
+
+
+class Asked(_Beginning):
     """The wait for the reply of another actor.
 
     Args:
@@ -153,6 +188,7 @@ class Asked(Wait):
     """
 
     description: Final = "an actor's ask"
+    timeout: float | None = None  # the call keeps this time itself
 
     def __init__(self, ask: Ask, meaning: bytes = b"") -> None:
         super().__init__()
@@ -160,8 +196,12 @@ class Asked(Wait):
         self.meaning = meaning
 
     @property
-    def id(self) -> bytes:
+    def entry_id(self) -> bytes:
         return self.ask.id
+
+    @property
+    def name(self) -> str:
+        return label_in(self.ask.mail.headers)
 
     @property
     def size(self) -> int:
@@ -171,12 +211,12 @@ class Asked(Wait):
         self.ask = self.ask._replace(topic=message.topic, seq=message.seq)
 
     def resolve(self, outcome: Output | BaseException) -> None:
-        if isinstance(outcome, Output) and outcome.kind == "error":
+        if isinstance(outcome, Output) and outcome.kind == "error" and not self.mark_id:
             outcome = error_for(self.ask, outcome)
         super().resolve(outcome)
 
 
-class StepStart(Wait):
+class StepStart(_Beginning):
     """The first wait of a step. Its outcome is `RUN`, or an earlier attempt's result."""
 
     description: Final = "a step"
@@ -187,11 +227,18 @@ class StepStart(Wait):
         self.step = Step(b"", "", 0, name)  # its turn fills in the id and the message
 
     @property
-    def id(self) -> bytes:
+    def entry_id(self) -> bytes:
         return self.step.id
 
     def belong_to(self, message: Identity) -> None:
         self.step = self.step._replace(topic=message.topic, seq=message.seq)
+
+
+class Guard(StepStart):
+    """The wait of `refuse_cancel`. It always ends with a mark."""
+
+    def __init__(self) -> None:
+        super().__init__("self.node.refuse_cancel()")
 
 
 class StepResult(Wait):
@@ -202,11 +249,46 @@ class StepResult(Wait):
         self.start = start
 
     @property
-    def id(self) -> bytes:
-        return self.start.id
+    def entry_id(self) -> bytes:
+        return self.start.entry_id
 
 
-Beginning = Asked | StepStart  # the waits that add an entry to a journal
+Beginning = Asked | StepStart
+
+
+def beginning_of(wait: Wait) -> Beginning:
+    start = wait.start if isinstance(wait, StepResult) else wait
+    assert isinstance(start, Asked | StepStart)
+    return start
+
+
+class StepFailed(NamedTuple):
+    """The function of a step has raised. `wait` gets the error that the call must see."""
+
+    wait: StepResult
+    error: BaseException
+    text: str
+    outcome: Output | None  # None: the error is unexpected
+
+
+class Cancelled(NamedTuple):
+    """The call has cancelled the task that waits."""
+
+    error: BaseException
+    has_ended_task: Callable[[], bool]  # False if that task has caught it, or has turned it into a timeout
+
+
+class Uncancelled(NamedTuple):
+    """The time of a POSTPONED wait has passed."""
+
+
+class Interruptible(NamedTuple):
+    """A step awaits its coroutine. Any thread may interrupt that."""
+
+    interrupt: Callable[[], object]
+
+
+WaitEvent = StepFailed | Cancelled | Uncancelled | Interruptible
 
 
 class Answers:
@@ -237,7 +319,7 @@ class Answers:
         self._new = []
         for start in range(0, len(new), MAX_MAIL):
             part = new[start : start + MAX_MAIL]
-            wanted = [(key, wait.id, wait.ask.digest if isinstance(wait, Asked) else b"") for key, wait in part]
+            wanted = [(key, wait.id, wait.ask.digest if isinstance(wait, Asked) and not wait.mark_id else b"") for key, wait in part]
             query = pack((self._actor, wanted, READ_WAIT))
             self._ports.when_done(self._ports.ask(StateRead("answers", query, 2 * READ_WAIT, "local")), partial(self._read, part))
 

@@ -17,7 +17,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Asked, Beginning, StepStart
 from coterie.actors.service.actors.turns.changed_timers import Revision
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import Ask, Checkpoint, KeyCommits, Notes, Output, TimerChange
+from coterie.actors.state.actors.commands import OVERHEAD, Ask, Checkpoint, KeyCommits, Mark, Notes, Output, TimerChange, size_of
 from coterie.actors.state.commands import Result, decode_result
 from coterie.actors.state.messages import outcomes_of, request
 
@@ -54,6 +54,10 @@ class Batch(msgspec.Struct, eq=False):
             self.noted = Notes()
         return self.noted
 
+    def add_mark(self, mark: Mark) -> None:
+        self.notes().marks.append(mark)
+        self.size += len(mark.label) + (OVERHEAD if mark.outcome is None else size_of(mark.outcome))
+
     def seal(self) -> tuple[Ask, ...]:
         """Complete the notes, and return the asks. Call it once, when the batch leaves."""
         if not self.begun:
@@ -61,7 +65,7 @@ class Batch(msgspec.Struct, eq=False):
         # A call can time out on an ask and end while the ask still waits in this batch. The end of a message frees its journal,
         # by which the cluster recognizes the asks of earlier attempts. An ask that is stored after that would be sent a second
         # time. So only the waits that are still open leave.
-        self.begun = [wait for wait in self.begun if wait.is_open]
+        self.begun = [wait for wait in self.begun if wait.is_open and not wait.mark_id]
         asks = [wait for wait in self.begun if isinstance(wait, Asked)]
         self.notes().steps = [wait.step for wait in self.begun if isinstance(wait, StepStart)]
         self.notes().meanings = {asked.id: asked.meaning for asked in asks}

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 from itertools import count, takewhile
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.service.actors.turns.asks import Asked, Beginning, StepResult, StepStart, Wait
-from coterie.actors.state.actors.commands import Recorded, id_is_used, key_in, label_in
+from coterie.actors.service.actors.turns.asks import Asked, Beginning, StepStart, Wait, beginning_of
+from coterie.actors.state.actors.commands import JournalPage, Output, Recorded, id_is_used, key_in, label_in, mark_of
 from coterie.actors.state.tables import text_key
 
 _Kind = tuple[str, str, str]  # the callee of an ask, its key, and the method
@@ -28,6 +28,8 @@ class Replay:
         stored: By id, as of the beginning of the attempt.
         unused: Those of them that the attempt has not asked for yet.
         departure: Describes the first outcome that has overtaken an earlier one of another task.
+        age, late: As in `JournalPage`.
+        began: For each mark of the kind CLOCK, when its wait has first begun.
     """
 
     def __init__(self, call: tuple[str, ...], journal: Sequence[Recorded] = ()) -> None:
@@ -35,6 +37,10 @@ class Replay:
         self.stored = {each.id: each for each in journal}
         self.unused = dict(self.stored)
         self.departure = ""
+        self.has_marks = any(map(mark_of, journal))
+        self.age: float | None = None
+        self.late: dict[bytes, Output | None] = {}
+        self.began: dict[bytes, float] = {}
         self._unanswered = [each.id for each in journal if each.callee and not each.size]
         self._by_kind: defaultdict[bytes, list[Recorded]] = defaultdict(list)
         for each in journal:
@@ -43,6 +49,14 @@ class Replay:
         self._expected: dict[_Kind, set[bytes]] = {}  # the unused asks that may have had an effect
         self._counts: Counter[_Kind] = Counter()
         self._labels: dict[bytes, str] = {}  # the method of each id that comes from a `message_id`
+
+    @classmethod
+    def of_page(cls, call: tuple[str, ...], page: JournalPage, now: float) -> Replay:
+        replay = cls(call, page.entries or ())
+        replay.age = page.age
+        replay.late = page.late
+        replay.began = {mark_id: now - age for mark_id, age in page.ages.items()}
+        return replay
 
     def identify(self, wait: Beginning) -> bool:
         """Give an ask or a step its id. Raises InvalidRequest.
@@ -117,7 +131,7 @@ class Replay:
 
     def describe_unused(self) -> str:
         """Name the asks and steps that have had an effect, but not in this attempt."""
-        return listed(_name_of(each.callee, each.label) for each in self.unused.values() if not each.had_no_effect)
+        return listed(_name_of(each.callee, each.label) for each in self.unused.values() if not (each.had_no_effect or mark_of(each)))
 
 
 def was_got(recorded: Recorded) -> bool:
@@ -132,11 +146,8 @@ def listed(names: Iterable[str]) -> str:
 
 
 def describe_wait(wait: Wait) -> str:
-    if isinstance(wait, Asked):
-        return _name_of(wait.ask.actor, label_in(wait.ask.mail.headers))
-    start = wait.start if isinstance(wait, StepResult) else wait
-    assert isinstance(start, StepStart)
-    return _name_of("", start.name)
+    start = beginning_of(wait)
+    return _name_of(start.ask.actor if isinstance(start, Asked) else "", start.name)
 
 
 def _name_of(callee: str, label: str) -> str:

@@ -59,6 +59,9 @@ class ReplayOrder:
     def note_begun(self, wait: Wait, now: float) -> None:
         self._began[wait.id] = now
 
+    def began(self, wait: Wait) -> float:
+        return self._began[wait.entry_id]
+
     def note_progress(self, now: float) -> None:
         self._moved_at = now
 
@@ -123,13 +126,14 @@ class ReplayOrder:
 
     # -- a call that departs from the order -------------------------------------------------------------------------------------
 
-    def wake_at(self, has_unmatched: bool) -> float:
+    def wake_at(self, has_unmatched: bool, has_postponed: bool = False) -> float:
         """Return when the call has had enough time to make its next stored ask."""
         while self._limits and self._limits[0][1] not in self._early:
             heapq.heappop(self._limits)
+        still_at = math.inf if has_postponed else self._moved_at + ORDER_WAIT  # a task that expects its cancellation will go on
         if self._limits:
-            return max(self._got_at + self._least_wait, min(self._limits[0][0], self._moved_at + ORDER_WAIT))
-        return self._moved_at + ORDER_WAIT if has_unmatched else math.inf
+            return max(self._got_at + self._least_wait, min(self._limits[0][0], still_at))
+        return still_at if has_unmatched else math.inf
 
     @property
     def is_next_under_way(self) -> bool:

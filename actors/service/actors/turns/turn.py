@@ -24,12 +24,16 @@ from coterie.actors.service.actors.turns.asks import (
     Asked,
     AttemptEnded,
     Beginning,
+    Guard,
+    StepFailed,
     StepResult,
     StepStart,
+    WaitEvent,
 )
 from coterie.actors.service.actors.turns.calendar import next_plan
 from coterie.actors.service.actors.turns.changed_timers import ChangedTimers
 from coterie.actors.service.actors.turns.commits import BATCH_BYTES, BATCH_TIME, TIMEOUT, Batch
+from coterie.actors.service.actors.turns.finishing_waits import FinishingWaits
 from coterie.actors.service.actors.turns.pauses import pause_after
 from coterie.actors.service.actors.turns.replay import Replay
 from coterie.actors.service.actors.turns.suspects import Admission, Suspicion, at_once
@@ -44,17 +48,19 @@ from coterie.actors.state.actors.commands import (
     ActorRecord,
     GrantedKey,
     Identity,
+    JournalPage,
     Message,
     Output,
     StoredRetry,
     TimerChange,
     decode_journal,
+    decode_journal_page,
     has_identity,
     is_new_tick,
     label_in,
     size_of,
 )
-from coterie.actors.state.actors.findings import DEADLOCKED, REORDERED, UNUSED, explain
+from coterie.actors.state.actors.findings import CANCELLED, DEADLOCKED, FORGOTTEN, REORDERED, UNUSED, explain
 from coterie.actors.state.actors.letters import Failed, letter_for
 from coterie.actors.state.messages import DeliveryRules, StateRead
 from coterie.proto.packing import pack
@@ -82,6 +88,10 @@ class Effects(NamedTuple):
 def _broadcast(send: Callable[[], object], is_stored: bool) -> None:
     if is_stored:  # otherwise the next turn may repeat the call
         send()
+
+
+def _page_in(answer: bytes, has_pages: bool) -> JournalPage:
+    return decode_journal_page(answer) if has_pages else JournalPage(decode_journal(answer))
 
 
 class Surroundings(NamedTuple):
@@ -135,7 +145,7 @@ class Turn:
         needs_state: Whether the instance can't start before an operator gives it a state.
     """
 
-    __slots__ = ("__dict__", "__weakref__", "_fresh_until", "_sent_at")  # see `KeyTurn.__slots__`
+    __slots__ = ("__dict__", "__weakref__", "_fresh_until", "_is_cancelled", "_sent_at", "_taken_at")  # see `KeyTurn.__slots__`
 
     def __init__(self, around: Surroundings, answers: Answers, key: str, token: int, stored: ActorRecord | GrantedKey) -> None:
         self._around = around
@@ -158,6 +168,8 @@ class Turn:
         self._replay: Replay | None = None  # of the first message's journal, for one attempt
         self._lacks_journal = False  # the first message waits until that is read
         self._read_at = math.inf  # when to read it
+        self._is_cancelled = False  # the first message, perhaps since its journal was read
+        self._taken_at = 0.0  # when its latest attempt has begun
 
         self.needs_state = False
         self.call = CallPhase.IDLE
@@ -193,9 +205,20 @@ class Turn:
 
     @property
     def failure(self) -> BaseException | None:
-        """The callee's error with which the current attempt fails, however its call ends."""
+        """The hidden error with which the current attempt fails, however its call ends."""
         waits = self._waits  # the call's thread reads this without the lock
         return None if waits is None else waits.failure
+
+    @property
+    def _finishing(self) -> FinishingWaits | None:
+        waits = self._waits
+        return waits if isinstance(waits, FinishingWaits) else None
+
+    def is_expected(self, error: BaseException) -> bool:
+        """Return whether the current call's error is an answer, or its own cancellation."""
+        if self.current is not None and self.current.asks:
+            return is_answer(error)
+        return (waits := self._finishing) is not None and waits.is_own_cancel(error)
 
     def check_attempt(self) -> None:
         """Raise `AttemptEnded` if a call that has returned must roll back and fail."""
@@ -209,6 +232,7 @@ class Turn:
     def take(self) -> Message:
         """Begin the call for the first message. It needs `accepts` and `has_message`."""
         self.begin()
+        self._taken_at = self._ports.now()
         self.current = self._messages[0]
         return self.current
 
@@ -236,7 +260,7 @@ class Turn:
             return
         message = self.current
         error = self.failure or error
-        if not (message is not None and message.asks and is_answer(error)):
+        if not self.is_expected(error):
             self.note(describe(error))
         if self._waits is not None:
             self._waits.note_order(is_final=False)
@@ -335,6 +359,7 @@ class Turn:
         batch = self.batch()
         self._forget_failures()
         self._replay = None
+        self._is_cancelled = False
         self._begun.discard((message.topic, message.seq))
         if self._suspicion is not None:
             self._suspicion.clear()
@@ -373,20 +398,24 @@ class Turn:
         return _IS_FINAL if self._waits is not None and self._waits.has_final_error else ""
 
     def _fail(self, message: Message, error: BaseException) -> None:
+        waits = self._finishing
+        if waits is not None and (guessed := waits.forget_failures(error)):
+            self._report(message, FORGOTTEN + guessed)
         match self._verdict(message, error, self.attempt):
             case Verdict.ANSWER:
                 if self._replay is not None:
                     self._report_unused(message, self._replay)
-                self._report_deadlock(message, error)
+                self._report_half_done(message, error)
                 self._move_past(self._reply_for(error))
+            case Verdict.SET_ASIDE if waits is not None and waits.is_own_cancel(error) and not waits.describe_finished():
+                self._move_past()
             case Verdict.SET_ASIDE:
-                self._report_deadlock(message, error)
+                self._report_half_done(message, error)
                 self._fail_for_good(message, describe(error) + self._remark)
             case Verdict.RETRY_WITH_CALLEES:
                 self.batch().notes().retried.append(Identity.of(message)[:2])
-                if self._waits is not None:
-                    self._waits.keep_refusals()
-                    self._waits.forget_timeouts(error)
+                if waits is not None:
+                    waits.keep_refusals()
                 self.note(describe(error) + self._remark)
                 self._plan_retry(message)
             case Verdict.RETRY:
@@ -395,7 +424,7 @@ class Turn:
     def _reply_for(self, error: BaseException) -> Output:
         # With `finish`, the call may have undone its work before it refused, as by releasing the goods. If its caller's retry ran
         # it again, a failed step could succeed, and that undo would stay. The caller can't prevent that if it has already failed.
-        has_ended = self._waits is not None and self._waits.describe_effects() and is_refusal(error)
+        has_ended = self._finishing is not None and self._finishing.describe_effects() and is_refusal(error)
         return reply_for(error)._replace(target=ENDED if has_ended else "")
 
     def _plan_retry(self, message: Message) -> None:
@@ -404,6 +433,8 @@ class Turn:
         if not rules.attempts and self._waits is not None and self._waits.unstorable is not None:
             pause = UNTIL_RETRY / 1000  # each retry would repeat the effect of that step, and end in the same way
             self.note(describe(self._waits.unstorable))  # the call may have raised another error
+        if self._finishing is not None:
+            pause = min(pause, self._finishing.longest_pause)
         self._replay = None  # it lacks the steps of the attempt that has just failed, so the next one reads the journal again
         self._pause(StoredRetry(message.topic, message.seq, self.attempt, round(pause * 1000)), pause)
 
@@ -444,17 +475,21 @@ class Turn:
         # This read needs a quorum's confirmation, so it must not be "local". A node that is behind would return a journal without
         # the latest results of the previous turn, and those steps would run again. The previous turn can add none afterwards,
         # because the cluster refuses its token. `Answers` may read locally, since it only waits longer for a missing outcome.
-        read = StateRead("journal", pack((self._around.actor, self.key, identity.topic, identity.seq)), TIMEOUT)
-        self._ports.when_done(self._ports.ask(read), partial(self._take_journal, identity))
+        has_pages = self._around.has_format_13()
+        read = StateRead(
+            "journal_page" if has_pages else "journal", pack((self._around.actor, self.key, identity.topic, identity.seq)), TIMEOUT
+        )
+        self._ports.when_done(self._ports.ask(read), partial(self._take_journal, identity, has_pages=has_pages))
 
-    def _take_journal(self, identity: Identity, read: LightFuture) -> None:
+    def _take_journal(self, identity: Identity, read: LightFuture, has_pages: bool) -> None:
         if self.phase is not TurnPhase.OPEN:
             return
         if read.error is not None:
             self._read_at = self._ports.now() + RETRY_PAUSE
-        elif (journal := decode_journal(read.get())) is not None or not identity.is_kept:
+        elif (page := _page_in(read.get(), has_pages)).entries is not None or not identity.is_kept:
+            journal = page.entries
             self._lacks_journal = False
-            self._replay = Replay(self._call_of(identity), journal or ())
+            self._replay = Replay.of_page(self._call_of(identity), page, self._ports.now())
             if journal is None and not self._messages[0].topic and self._timers.has_replaced(self._messages[0]):  # a requeued tick
                 self._move_past()
                 self._skip()
@@ -479,9 +514,13 @@ class Turn:
         elif replay.departure:
             self._report(message, REORDERED + replay.departure)
 
-    def _report_deadlock(self, message: Message, error: BaseException) -> None:
-        if isinstance(meaning(error), Deadlock) and self._waits is not None and (effects := self._waits.describe_effects()):
+    def _report_half_done(self, message: Message, error: BaseException) -> None:
+        if (waits := self._finishing) is None:
+            return
+        if isinstance(meaning(error), Deadlock) and (effects := waits.describe_effects()):
             self._report(message, DEADLOCKED + effects)
+        elif waits.is_own_cancel(error) and (finished := waits.describe_finished()):
+            self._report(message, CANCELLED + finished)
 
     def _report(self, message: Message, finding: str) -> None:
         text = f"{label_in(message.headers) or 'on_receive':.200}{finding}"
@@ -507,11 +546,21 @@ class Turn:
             return
         if isinstance(wait, StepStart) and not self._around.has_format_11():
             raise VersionMismatch(f"the step {wait.name!r} has not run, because it needs version 0.8.0 on all nodes; upgrade them")
+        if wait.give_up_after is not None or isinstance(wait, Guard):
+            self._check_marks("refuse_cancel" if isinstance(wait, Guard) else "give_up_after", has_message)
         self._waits = self._waits or self._new_waits(self.current if has_message else None, wait.blocks)
         self._waits.add(wait, is_closing=self.phase is TurnPhase.CLOSING, is_limited=self._around.limits_asks, is_fresh=self._is_fresh)
         if self._suspicion is not None and isinstance(wait, Asked):  # a step runs in this process, so it can be blamed
             self._suspicion.make_way(self._waits, self.current)
         self.follow_waits()
+
+    def _check_marks(self, what: str, has_message: bool) -> None:
+        if not self._around.finish:
+            raise InvalidRequest(f"{what} needs a class that retries its messages; register {self._around.actor!r} with finish=True")
+        if not has_message:
+            raise InvalidRequest(f"{what} needs a stored message, which on_start and a message to actor_ref lack; use timeout=… there")
+        if not self._around.has_format_13():
+            raise VersionMismatch(f"{what} needs version 0.10.0 on all nodes; upgrade them")
 
     @property
     def _is_fresh(self) -> bool:
@@ -526,7 +575,29 @@ class Turn:
         if self._around.has_format_11():
             self._begun.add((message.topic, message.seq))
         identity = Identity.of(message)
-        return Waits(self, self._ports.now, identity, self._replay or Replay(self._call_of(identity)), blocks, self._around.finish)
+        replay = self._replay or Replay(self._call_of(identity))
+        if not (self._around.finish or replay.has_marks):  # stored failures count even if a deploy has removed `finish`
+            return Waits(self, self._ports.now, identity, replay, blocks)
+        waits = FinishingWaits(self, self._ports.now, identity, replay, blocks, self._taken_at, self._around.has_format_13)
+        if self._is_cancelled:
+            waits.cancel()
+        return waits
+
+    def cancel(self, topic: str, seq: int) -> None:
+        """Note that the journal of the message with this identity has a request to cancel it."""
+        if self._messages and Identity.of(self._messages[0])[:2] == (topic, seq):  # a later one has yet to read its journal
+            self._is_cancelled = True
+            if (waits := self._finishing) is not None:
+                waits.cancel()
+                self.follow_waits()
+
+    def note_event(self, wait: Beginning, event: WaitEvent) -> None:
+        """Take what has happened to a wait, unless its call has ended."""
+        if (waits := self._finishing) is not None and wait.belongs_to(waits):
+            waits.report(wait, event, is_closing=self.phase is TurnPhase.CLOSING)
+            self.follow_waits()
+        elif isinstance(event, StepFailed):
+            event.wait.resolve(event.error)
 
     def read_outcome(self, wait: Beginning) -> None:
         self._answers.expect(self.key, wait)
@@ -698,6 +769,8 @@ class Turn:
         # has the effects of all earlier messages. If a function ran before it, a crash could undo the state from which its arguments
         # came. The next attempt would then call the outside service with other arguments, such as another idempotency key.
         for wait in batch.begun:
+            if wait.mark_id:  # it has given up or was cancelled meanwhile
+                continue
             if isinstance(wait, StepStart):
                 wait.answer(RUN)
             else:

@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
-from coterie.actors.errors import AlreadyApplied, DeadlineExceeded, InvalidRequest, PayloadTooLarge
-from coterie.actors.service.actors.encoding.failures import is_deliberate, is_refusal, is_unstorable, unstorable
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge
+from coterie.actors.service.actors.encoding.failures import is_unstorable, unstorable
 from coterie.actors.service.actors.turns.asks import (
     RUN,
     Abandoned,
@@ -24,12 +24,11 @@ from coterie.actors.service.actors.turns.asks import (
     StepStart,
     Wait,
     WaitPhase,
-    error_for,
 )
 from coterie.actors.service.actors.turns.commits import BATCH_BYTES, Batch
-from coterie.actors.service.actors.turns.replay import Replay, describe_wait, listed, was_got
+from coterie.actors.service.actors.turns.replay import Replay
 from coterie.actors.service.actors.turns.replay_order import ReplayOrder
-from coterie.actors.state.actors.commands import CHANGED, MAX_ASKS, Got, Identity, Output, size_of
+from coterie.actors.state.actors.commands import CHANGED, MAX_ASKS, Got, Identity, Mark, Output, mark_of, size_of
 
 MAX_WAITING_BYTES: Final = 12 << 20  # of the asks for which one call waits. They must fit into one request
 MAX_RESULT_BYTES: Final = 64 << 20  # of the steps of one message
@@ -52,6 +51,7 @@ class _WaitTable:
         self.open: dict[Wait, None] = {}  # each of these three has the order of arrival
         self.unmatched: dict[Asked, None] = {}
         self.held: dict[Wait, None] = {}
+        self.postponed = 0
         self.open_asks = 0
         self.open_bytes = 0
         self._awaited: Counter[bytes] = Counter()  # by id. Asks with the same `message_id` share one
@@ -68,6 +68,7 @@ class _WaitTable:
             self.open_asks += change * isinstance(wait, Asked)
             self.open_bytes += change * wait.size
         self._awaited[wait.id] += (phase in _AWAITED) - (before in _AWAITED)
+        self.postponed += (phase is WaitPhase.POSTPONED) - (before is WaitPhase.POSTPONED)
         _include(self.held, wait, phase is WaitPhase.HELD)
         if isinstance(wait, Asked):
             _include(self.unmatched, wait, phase is WaitPhase.UNMATCHED)
@@ -89,22 +90,24 @@ class _Steps:
         result_bytes: Of all attempts at the message.
     """
 
-    def __init__(self, turn: Waiter, replay: Replay, stored: Callable[[StepResult, Output], object]) -> None:
+    def __init__(self, turn: Waiter, replay: Replay, stored: Callable[[Wait, Output], object]) -> None:
         self._turn = turn
         self._stored = stored
         self.started: dict[str, StepStart] = {}
         self.running: set[bytes] = set()
         self.result_bytes = sum(each.size for each in replay.stored.values() if not each.callee)
-        self._unsent: deque[tuple[StepResult, Output]] = deque()  # for which the batch has no room yet
+        self._unsent: deque[tuple[Wait, Output, Mark | None]] = deque()  # for which the batch has no room yet
+        self._filled: Batch | None = None  # the latest one that has got some
 
     def forget(self, start: StepStart) -> None:
         """Free the name of a step that has failed, so that the call can try again."""
-        self.running.discard(start.id)
+        self.running.discard(start.entry_id)
         del self.started[start.name]
 
-    def store(self, wait: StepResult, result: Output) -> None:
+    def store(self, wait: Wait, result: Output, mark: Mark | None = None) -> None:
+        """Store the result of a step, or the mark with which a wait ends."""
         self.result_bytes += size_of(result)
-        self._unsent.append((wait, result))
+        self._unsent.append((wait, result, mark))
         self._fill_batch()
 
     def drop_unsent(self) -> None:
@@ -113,15 +116,19 @@ class _Steps:
     def _fill_batch(self) -> None:
         while self._unsent:
             batch = self._turn.batch()
-            results = batch.notes().results
-            if results and batch.size >= BATCH_BYTES:  # the rest follows once these are stored
+            if batch is self._filled and batch.size >= BATCH_BYTES:  # the rest follows once these are stored
                 return
-            wait, result = self._unsent.popleft()
-            results.append((wait.start.step, result))
-            batch.size += size_of(result)
+            self._filled = batch
+            wait, result, mark = self._unsent.popleft()
+            if mark is None:
+                assert isinstance(wait, StepResult)
+                batch.notes().results.append((wait.start.step, result))
+                batch.size += size_of(result)
+            else:
+                batch.add_mark(mark)
             batch.waiters.append(partial(self._committed, wait, result))
 
-    def _committed(self, wait: StepResult, result: Output, is_stored: bool) -> None:
+    def _committed(self, wait: Wait, result: Output, is_stored: bool) -> None:
         # The call gets a result only after its commit. Otherwise it could pass the result to its next step, and die. The next
         # attempt would run this step again, and could get another result than the one on which that next step has acted.
         # So only a step whose result is not stored yet can repeat, and no later code has seen that result.
@@ -139,7 +146,9 @@ class _Outcomes:
         self._errors: deque[bytes] = deque()  # likewise, of the errors that a task has seen. Any thread appends
         self._final = {each.id for each in replay.stored.values() if each.is_final}
         self._failed: set[bytes] = set()  # the ids of all errors that the call has got
-        self._missing = set(replay.stored)  # the ids of the journal's entries whose outcome the call has not got
+        self._missing = {
+            each.id for each in replay.stored.values() if not mark_of(each)
+        }  # the ids of the journal's entries whose outcome the call has not got
         self.freed = 0  # bytes that leave the disks with the message
 
     @property
@@ -148,9 +157,6 @@ class _Outcomes:
 
     def is_final(self, wait: Wait) -> bool:
         return wait.id in self._final
-
-    def has_failed(self, wait: Wait) -> bool:
-        return wait.id in self._failed
 
     def follows_one_outcome(self, wait: Wait) -> bool:
         """Return whether a crash may lose the notes that precede a wait.
@@ -170,6 +176,9 @@ class _Outcomes:
         if isinstance(start, StepStart):
             self.freed += size_of(outcome) + len(start.name)
 
+    def note_mark(self, mark_id: bytes) -> None:
+        self._got.append(mark_id)
+
     def note_error(self, wait: Wait) -> None:
         self._failed.add(wait.id)
         self._errors.append(wait.id)
@@ -179,6 +188,9 @@ class _Outcomes:
 
     def forget_errors(self, ids: Collection[bytes]) -> None:
         self._failed.difference_update(ids)
+
+    def forget_final(self, ids: Collection[bytes]) -> None:
+        self._final.difference_update(ids)
 
     def take_notes(self, message: Identity | None, is_final: bool) -> list[Got]:
         # An ask or step that follows an error may make up for it, as a refund does for a failed deposit. If a requeue ran
@@ -200,12 +212,11 @@ class Waits:
     Args:
         message: None if the call has no stored one.
         blocks: False if the call is a coroutine, whose other tasks run while one waits.
-        finish: Whether a callee's unexpected error ends the attempt.
 
     Attributes:
         has_withheld_step: Whether a stop has kept a step from beginning, which the call could take for a timeout. Then nothing
             further begins, and the turn abandons the call once its running steps have ended.
-        failure: The callee's error that ends the attempt. Then nothing further begins, and each wait raises `AttemptEnded`
+        failure: With `finish`, the hidden error that ends the attempt. Then nothing further begins, and each wait raises `AttemptEnded`
             once the running steps have ended.
         unstorable: The error of a step that has run, but whose result can't be stored.
         has_given_up: Whether a held outcome is the call's own timeout or cancellation.
@@ -213,9 +224,7 @@ class Waits:
         held_since, released_at: When the oldest held outcome has arrived, and when the call last got some.
     """
 
-    def __init__(
-        self, turn: Waiter, now: Callable[[], float], message: Identity | None, replay: Replay, blocks: bool, finish: bool = False
-    ) -> None:
+    def __init__(self, turn: Waiter, now: Callable[[], float], message: Identity | None, replay: Replay, blocks: bool) -> None:
         self._turn = turn
         self._now = now
         self._message = message
@@ -223,14 +232,9 @@ class Waits:
         self.blocks = blocks
         self._table = _WaitTable()
         self._order = ReplayOrder(replay, self._table.is_awaited)
-        self._steps = _Steps(turn, replay, self.answered)
+        self._steps = _Steps(turn, replay, self._committed)
         self._outcomes = _Outcomes(replay)
-        self._number = len(replay.stored)  # of the message's asks and steps
-        self._finish = finish
-        self._effects: dict[bytes, str] = {}  # with `finish`, describes the steps and the asks that may have had an effect, by id
-        self._refused: list[bytes] = []  # with `finish`, the ids of the asks whose callees have refused
-        self._given_up: list[bytes] = []  # the ids of the waits that the call has last timed out or cancelled
-        self._has_gone_on = False  # whether an ask or a step has followed those
+        self._number = sum(not mark_of(each) for each in replay.stored.values())  # of the message's asks and steps
         self.failure: BaseException | None = None
         self.unstorable: BaseException | None = None
         self.has_withheld_step = False
@@ -247,7 +251,8 @@ class Waits:
 
     @property
     def is_asking(self) -> bool:
-        return self._table.open_asks > 0
+        """Whether it waits for something that may take long, and needs no slot."""
+        return self._table.open_asks > 0 or self._table.postponed > 0
 
     @property
     def runs_step(self) -> bool:
@@ -257,10 +262,6 @@ class Waits:
     def has_final_error(self) -> bool:
         """Whether the call has got an error that a requeue would get again."""
         return self._outcomes.has_final_error
-
-    def describe_effects(self) -> str:
-        """Name the asks and steps that may have had an effect. It needs `finish`."""
-        return listed(self._effects.values())
 
     # -- beginning --------------------------------------------------------------------------------------------------------------
 
@@ -279,7 +280,6 @@ class Waits:
             raise InvalidRequest(f"this call already has a step {wait.name!r}; give each step its own name, as in f'charge {{customer}}'")
         if is_limited and self._table.open_bytes + wait.size > MAX_WAITING_BYTES:
             raise PayloadTooLarge(f"the asks for which one call waits exceed {MAX_WAITING_BYTES:,} bytes; make fewer at once")
-        self._has_gone_on = True
         is_identified = self._replay.identify(wait)
         if (is_limited or isinstance(wait, StepStart)) and wait.id not in self._replay.stored:
             self._count(wait)
@@ -311,10 +311,10 @@ class Waits:
         self._order.note_begun(wait, self._now())
         if isinstance(wait, StepStart):
             self._steps.started[wait.name] = wait
-        if self.failure is not None:
-            return
-        if self._finish:
-            self._effects[wait.id] = describe_wait(wait)
+        if self.failure is None:
+            self._start(wait, is_closing, is_fresh)
+
+    def _start(self, wait: Beginning, is_closing: bool, is_fresh: bool) -> None:
         # This is why a finished step doesn't repeat. The journal has an outcome under its id, so the wait reads that outcome, and
         # joins no batch. It never gets `RUN`, and `StepRun` calls the function only after `RUN`.
         # An entry without an outcome begins again: a step may have been cut off anywhere, and the cluster knows an ask by its id.
@@ -323,8 +323,10 @@ class Waits:
             return
         if isinstance(wait, StepStart) and is_closing:  # the end of the grace period could cut it off, and it would run twice
             self.has_withheld_step = True
-        if self.has_withheld_step:
-            return
+        if not self.has_withheld_step:
+            self._send(wait, is_fresh)
+
+    def _send(self, wait: Beginning, is_fresh: bool) -> None:
         follows_result = is_fresh and len(self.open) == 1 and self._outcomes.follows_one_outcome(wait)
         self.note_order(is_final=True)
         batch = self._turn.batch()
@@ -345,22 +347,6 @@ class Waits:
         if notes := self._outcomes.take_notes(self._message, is_final):
             self._turn.batch().notes().got += notes
 
-    def keep_refusals(self) -> None:
-        """Make the callees' refusals final, so that a retry gets them again."""
-        if self._refused and self._message is not None:
-            self._turn.batch().notes().got.append(Got(self._message.topic, self._message.seq, self._refused, True))
-            self._outcomes.forget_errors(self._refused)  # they are not why the message fails
-
-    def forget_timeouts(self, error: BaseException) -> None:
-        """Keep a timeout or cancellation from coming again, if it has ended the attempt."""
-        # A replay repeats a timeout, since the call may have made up for it: its ask is final, and its outcome comes last.
-        # If the timeout has only passed through a `finally` with a step, each retry would then fail in the same way.
-        # These are the errors in which a wait's own timeout, `asyncio.timeout` and `asyncio.TaskGroup` end.
-        if self._finish and self._message is not None and isinstance(error, DeadlineExceeded | TimeoutError | BaseExceptionGroup):
-            seen = {each.id for each in self._replay.stored.values() if each.is_final and was_got(each)}.union(self._refused)
-            if ids := [each for each in dict.fromkeys(self._given_up) if each not in seen]:
-                self._turn.batch().notes().given_up.append(Got(self._message.topic, self._message.seq, ids, False))
-
     # -- the end of a step ------------------------------------------------------------------------------------------------------
 
     def has_step(self, start: StepStart) -> bool:
@@ -374,6 +360,9 @@ class Waits:
         else:
             self._open(wait, WaitPhase.PENDING)
             self._steps.store(wait, result)
+
+    def _committed(self, wait: Wait, outcome: Output) -> None:
+        self.answered(wait, outcome)
 
     # -- outcomes ---------------------------------------------------------------------------------------------------------------
 
@@ -391,35 +380,8 @@ class Waits:
         self._turn.follow_waits()
 
     def _screened(self, wait: Wait, outcome: Output) -> Output | BaseException | None:
-        """Return what the call gets for an outcome. None: it ends the attempt."""
-        if not (self._finish and isinstance(wait, Asked) and outcome.kind == "error"):
-            return outcome
-        self._effects.pop(wait.id, None)
-        error = error_for(wait.ask, outcome)
-        if is_refusal(error):
-            self._refused.append(wait.id)
-        if is_deliberate(error) or isinstance(error, AlreadyApplied):  # the latter says that the callee has handled the message
-            return outcome
-        if outcome.target == CHANGED or not self._outcomes.is_final(wait):
-            self.failure = self.failure or error
-            return None
-        # The call has acted on its own timeout, or on this error before its class had `finish`. It may have made up for the ask,
-        # so the callee never runs again. The call gets what it got then, and can take the same path.
-        stored = self._replay.stored.get(wait.id)
-        if stored is None or not stored.is_final or was_got(stored) or self._outcomes.has_failed(wait):
-            return outcome
-        self._outcomes.note_error(wait)  # a call that then asks again gets the error itself, or it could ask for ever
-        self._note_given_up(wait)
-        return DeadlineExceeded(f"an earlier attempt has stopped waiting for this ask, and then {error}")
-
-    def _note_given_up(self, wait: Wait) -> None:
-        """Note a timeout, a cancellation, or the error of a step."""
-        # If the call has gone on after earlier timeouts, only this newer error can end it. It may have made up for those.
-        if self._has_gone_on:
-            self._given_up.clear()
-            self._has_gone_on = False
-        if wait.is_open and wait.id:
-            self._given_up.append(wait.id)
+        """Return what the call gets for an outcome. None: it gets nothing for now."""
+        return outcome
 
     def _end_attempt(self) -> None:
         """After a `failure`, end all waits unless a step runs."""
@@ -434,14 +396,12 @@ class Waits:
         """End a wait with the caller's own error, unless its outcome has come."""
         if isinstance(wait, StepStart) and is_unstorable(error):
             self.unstorable = error
-        if wait.is_open or isinstance(wait, StepStart):
-            self._note_given_up(wait)
         for early in self._order.take(wait.id):
             self._hold(early)
         if wait.is_open:
             wait.outcome = error
             self._hold(wait)
-            if isinstance(wait, Asked) and wait.id and not self._table.is_awaited(wait.id):
+            if isinstance(wait, Asked) and wait.id and not wait.mark_id and not self._table.is_awaited(wait.id):
                 self._turn.batch().withdrawn.append(wait.id)  # otherwise the cluster could see a circle where nobody waits
                 self._outcomes.note_timeout(wait)
         self.has_given_up |= wait.phase is WaitPhase.HELD
@@ -484,7 +444,7 @@ class Waits:
 
     @property
     def wake_at(self) -> float:
-        return self._order.wake_at(has_unmatched=bool(self._table.unmatched))
+        return self._order.wake_at(has_unmatched=bool(self._table.unmatched), has_postponed=self._table.postponed > 0)
 
     def flush(self) -> None:
         """Stop waiting for stored asks that the call doesn't make."""
@@ -525,7 +485,7 @@ class Waits:
 
     def _note_seen(self, wait: Wait, outcome: Output) -> None:
         self._order.note_outcome(self._now())
-        if outcome.kind == "error":
+        if outcome.kind == "error" and not wait.mark_id:
             self._outcomes.note_error(wait)
 
     def end(self, error: BaseException) -> None:
