@@ -137,6 +137,8 @@ class ActorOperator(_Operator):
     def delete(self, *, key: Key | None = None, erase: bool = False, everything: bool = False) -> Document:
         """Delete the state and the timers of a key, or else the whole actor.
 
+        A key's half-done message ends too. The answer then has the fields of `skip`, which name its steps.
+
         Args:
             erase: Also remove the key's letters, its replies, and errors that quote it.
             everything: Confirms a call without a key, which deletes all states and messages. No process may have the actor.

@@ -140,11 +140,11 @@ def _erase(node: Node, document: Document) -> Procedure[Document]:
 def _erase_key(node: Node, name: str, key: str) -> Procedure[Document]:
     # This step changes nothing, but nodes of 0.7.0 make it fail before the key is gone.
     yield from node.step(ChangeLetters(name, "erase", 0, key=key))
-    deleted = revision_of((yield node.send(request(ChangeKey(name, key))))) > 0
+    deleted = actors_api.deleted_key_document((yield node.send(request(ChangeKey(name, key)))))
     letters = yield from _all_steps(node, ChangeLetters(name, "erase", MAX_SEQ, key=key, most=DISCARD_STEP))
     yield from _all_steps(node, EraseTraces(name, key, letters=node.letter_topic))
     head = decode_key((yield node.read(StateRead("key", pack((name, key, False)))))).head
-    return {"deleted": deleted, "letters": letters, "waiting": 0 if head is None else head.waiting}
+    return deleted | {"letters": letters, "waiting": 0 if head is None else head.waiting}
 
 
 def _all_steps(node: Node, command: ChangeLetters | EraseTraces) -> Procedure[int]:
@@ -252,8 +252,7 @@ def _skip_first(node: Node, command: SkipMessage) -> Procedure[Document]:
         if time.monotonic() > until:
             raise Overloaded("nothing was skipped: no message waits, but the actor keeps sending; pause it, skip again, and resume it")
         yield 0.01
-    answer: Document = {"skipped": next(iter(step.counts), None), "method": step.text.removesuffix(METHOD) or None}
-    return answer | actors_api.progress_document(step.progress) if step.counts else answer
+    return actors_api.skip_document(step)
 
 
 def _pause(is_paused: bool, node: Node, document: Document) -> Procedure[Document]:

@@ -17,6 +17,7 @@ from coterie.actors.runtime.arguments import switch
 from coterie.actors.state.actors.commands import (
     MAX_DATA,
     MAX_KEY,
+    METHOD,
     NO_STATE,
     ChangeKey,
     DeleteActor,
@@ -30,7 +31,7 @@ from coterie.actors.state.actors.commands import (
 from coterie.actors.state.actors.key_queries import MAX_PAGE, Activity, KeyReport, Outcome, decode_key_details, decode_key_page, needs_retry
 from coterie.actors.state.actors.repairs import CorrectState, id_of_message, revision_of_state
 from coterie.actors.state.actors.timers import Timer
-from coterie.actors.state.commands import Conflict, Counted, Progress, decode_result
+from coterie.actors.state.commands import Conflict, Counted, Progress, Stepped, decode_result
 from coterie.actors.state.messages import StateCommand, StateRead, request
 from coterie.actors.state.tasks.warnings import pid_of
 from coterie.proto.packing import pack
@@ -271,6 +272,17 @@ def _state(document: Document) -> bytes:
     return state
 
 
+def skip_document(step: Stepped) -> Document:
+    answer: Document = {"skipped": next(iter(step.counts), None), "method": step.text.removesuffix(METHOD) or None}
+    return answer | progress_document(step.progress) if step.counts else answer
+
+
+def deleted_key_document(applied: Applied) -> Document:
+    if isinstance(result := decode_result(applied.result), Stepped):
+        return {"deleted": True, **skip_document(result)}
+    return {"deleted": revision_of(applied) > 0}
+
+
 def _deleted(applied: Applied) -> Document:
     if isinstance(result := decode_result(applied.result), Counted):
         return {"deleted": False, "left": result.count}
@@ -282,5 +294,5 @@ ACTOR_OPERATIONS: Final[dict[str, Operation]] = {
     "delete-actor": Operation(Role.OPERATE, lambda document: request(DeleteActor(actor_name(document))), _deleted, refusal_document),
     "replace-key": Operation(Role.OPERATE, _replace_key, _replaced, refusal_document),
     "import-keys": Operation(Role.OPERATE, _import, import_document, refusal_document),
-    "delete-key": Operation(Role.OPERATE, _delete_key, lambda applied: {"deleted": revision_of(applied) > 0}, refusal_document),
+    "delete-key": Operation(Role.OPERATE, _delete_key, deleted_key_document, refusal_document),
 }

@@ -182,14 +182,20 @@ def delete_actor(
 
     On a single host, this also works while no node runs. The node's next start then begins with an empty cache.
 
-    With --key, it deletes only the state and the timers of that key, while the application runs. Its waiting messages stay.
+    With --key, it deletes only the state and the timers of that key, while the application runs.
+    A half-done message ends as with `skip`, and other waiting messages stay.
     """
     from coterie.actors.management import actor_calls
 
     if key is not None or erase:
         answer = _run(choice.target(), name, actor_calls.delete(key, erase))
         outcome = "key erased" if erase else "key deleted" if answer["deleted"] else "it has no such key"
-        print_result(answer, f"{name}: {outcome}", output)
+        if answer.get("skipped"):
+            outcome += f", and its half-done message ({answer['method'] or 'on_receive'}) has ended"
+        steps = _steps_in(answer)
+        print_result(answer, f"{name}: {outcome}" + (f"; {steps}" if steps else ""), output)
+        if answer.get("skipped"):
+            print_note("the effects of its steps stay, and the next step may have run too, so check them")
         if answer.get("waiting"):
             print_note(f"its waiting messages stay ({answer['waiting']:,}); let them run or skip them, and erase the key again")
         return

@@ -42,6 +42,7 @@ OVERHEAD: Final = 128  # bytes that a message or an output counts besides its da
 
 NO_STATE: Final = b"\0lost"  # `coterie recover` stores this for a lost state. It is no JSON, so no class can read it
 STATE_IS_LOST: Final = "damage on a disk has destroyed the state; replace or delete this key"
+ERROR_DETAILS: Final = "\x1fe"  # the header of an error with its JSON
 SKIPPED: Final = "an operator has skipped the message"
 SAME_NAMES: Final = "keep the keys, the methods and the names of steps the same in each attempt, as with self.node.uuid"
 
@@ -591,7 +592,10 @@ class ExpireRows(NamedTuple):
 
 @declare("change_key", since=FORMAT_10, role=Role.OPERATE, effect=Effect.MAINTAINS)
 class ChangeKey(NamedTuple):
-    """Replace the state of a key, or delete the key. Returns Done or Refused."""
+    """Replace the state of a key, or delete the key. Returns Done or Refused.
+
+    From format 13 on, a deletion ends a half-done message, and then returns Stepped like a skip.
+    """
 
     actor: Name
     key: Key

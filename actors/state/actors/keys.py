@@ -341,6 +341,8 @@ class Keys:
         party = Party(self.record.name, head.key)
         self._stop(head)
         handled = self._pop(head, effects, self.record.letters)
+        if effects.ending == "delete":
+            self._erase(head)
         self._release(head)
         self._post.send_effects(party, effects, handled, self.record.letters, self.record.keeps_outcomes)
         self._post.forget_asks(party, 0, {})

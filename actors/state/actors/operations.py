@@ -13,6 +13,8 @@ from typing import Any, Final
 from coterie.actors.state.actors import repairs, requeues
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import (
+    ENDED,
+    ERROR_DETAILS,
     SKIPPED,
     ActorRecord,
     ChangeKey,
@@ -35,11 +37,14 @@ from coterie.actors.state.actors.receipts import owner_of
 from coterie.actors.state.actors.table import ActorTable, is_topic
 from coterie.actors.state.commands import NOTHING, Conflict, Declined, Done, Progress, Refused, Result, Stepped
 from coterie.proto.erasure import erasure_headers
-from coterie.proto.formats import FORMAT_10, FORMAT_12
+from coterie.proto.formats import FORMAT_10, FORMAT_12, FORMAT_13
 from coterie.proto.record_batch import UNPLANNED_HEADER
 
 AWAITS_OUTBOX: Final = 1 << 52  # `EraseTraces.after` is this plus a row of the outbox while that row is not published
 MAX_NAMES: Final = 50  # in each list of a `Progress`, since sessions store results
+DELETED: Final = "an operator has deleted the key while this message was half done"
+# After an unexpected error, an asking actor would retry, and so run the message again on the first state.
+_DELETED_REPLY: Final = Output("error", ENDED, DELETED.encode(), {ERROR_DETAILS: '{"deliberate":true}'})
 ERASED: Final = "an operator has erased the key that this error was about"
 
 
@@ -89,8 +94,24 @@ def change_key(table: ActorTable, command: ChangeKey, index: int) -> Result:
         keys.timers.forget_failed(command.key)
         return NOTHING
     _interrupt(table, keys, head)
+    if command.state is None and table.format >= FORMAT_13:
+        party = Party(name, command.key)
+        first = table.first_mail(party)
+        if first is not None and table.journals.find(party, *Identity.of(first)[:2]) is not None:
+            return _delete_half_done(table, party, head, first, index)
     keys.replace(head, command.state)
     return Done(index)
+
+
+def _delete_half_done(table: ActorTable, party: Party, head: Head, first: Message, index: int) -> Result:
+    """Delete a key with its first message, which must not continue on another state."""
+    progress = progress_of_first(table, party)
+    effects = _skipping(table, party, first, DELETED)
+    if first.asks:
+        effects.replies[first.seq] = _DELETED_REPLY
+    table[party.actor].fenced = index
+    table.keyed[party.actor].skip(head, effects._replace(ending="delete"))
+    return Stepped({"ask" if first.asks else "letter": 1}, None, label_in(first.headers), progress)
 
 
 def _interrupt(table: ActorTable, keys: Keys, head: Head) -> None:
@@ -282,16 +303,16 @@ def progress_of_first(table: ActorTable, party: Party) -> Progress | None:
     return Progress(tuple(finished[:MAX_NAMES]), tuple(unfinished[:MAX_NAMES]), unlisted)
 
 
-def _skipping(table: ActorTable, party: Party, message: Message) -> KeyCommit:
+def _skipping(table: ActorTable, party: Party, message: Message, reason: str = SKIPPED) -> KeyCommit:
     """Return the effects of a call that would have rejected this message."""
     actor = table[party.actor]
     effects = KeyCommit(party.key, 0, 0, 1, None, {}, [])
     if message.asks:
-        effects.replies[message.seq] = Output("error", "", SKIPPED.encode())
+        effects.replies[message.seq] = Output("error", "", reason.encode())
     elif message.data is not None:
         # Without outcomes, a process of 0.7.0 should be able to handle the requeue.
         with_identity = actor.keeps_outcomes or table.journals.find(party, *Identity.of(message)[:2]) is not None
-        effects.outputs.append(letter_for(message, Failed(*party, actor.node, 1, SKIPPED), actor.letters, with_identity))
+        effects.outputs.append(letter_for(message, Failed(*party, actor.node, 1, reason), actor.letters, with_identity))
     return effects
 
 

@@ -34,10 +34,10 @@ from coterie.actors.service.actors.encoding.error_forms import (
 )
 from coterie.actors.service.actors.encoding.error_values import Forms, imported, path_of, read_value, write_values
 from coterie.actors.service.calls.actor_call import warn_once
-from coterie.actors.state.actors.commands import Output
+from coterie.actors.state.actors.commands import ERROR_DETAILS, Output
 from coterie.transport.interruptions import ignoring_errors
 
-DETAILS: Final = "\x1fe"  # the header of a reply with `_Details`
+DETAILS: Final = ERROR_DETAILS  # the header of a reply with `_Details`
 MAX_TRACEBACK: Final = 16_000  # characters
 MAX_ATTRIBUTES: Final = 16  # that callers before 0.10.0 get
 _UNSTORABLE: Final = "_coterie_unstorable"
