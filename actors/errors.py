@@ -192,6 +192,13 @@ class CallCancelled(HandlerFailed):
     """
 
 
+class StateFull(HandlerFailed):
+    """A message can begin no step or ask, because its actor's state is over the limit.
+
+    Nothing has run or was sent. Shrink the state, or delete the key.
+    """
+
+
 class Retry(CoterieError):
     """Raise this in a task to run it again later, without using a retry.
 

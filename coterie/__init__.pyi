@@ -27,6 +27,7 @@ from coterie.actors.errors import Retry as Retry
 from coterie.actors.errors import RevisionConflict as RevisionConflict
 from coterie.actors.errors import RunLost as RunLost
 from coterie.actors.errors import SessionExpired as SessionExpired
+from coterie.actors.errors import StateFull as StateFull
 from coterie.actors.errors import StorageError as StorageError
 from coterie.actors.errors import TaskCancelled as TaskCancelled
 from coterie.actors.errors import TaskFailed as TaskFailed

@@ -45,6 +45,7 @@ from coterie.actors.messages import (
     TransferLeadership,
     Write,
 )
+from coterie.actors.messages.fields import Unfit
 from coterie.actors.runtime import LightFuture, gather, run_in_thread
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.service.actors.calling.naming import AsyncNaming
@@ -212,6 +213,7 @@ class AsyncCluster(AsyncNaming, ClusterBase):
         grace: Duration | None = None,
         concurrency: int | None = None,
         finish: bool = False,
+        unfit: Unfit = "wait",
         retries: float | None = None,
         backoff: Duration | None = None,
         max_backoff: Duration | None = None,
@@ -236,6 +238,7 @@ class AsyncCluster(AsyncNaming, ClusterBase):
                 grace=grace,
                 concurrency=concurrency,
                 finish=finish,
+                unfit=unfit,
                 retries=retries,
                 backoff=backoff,
                 max_backoff=max_backoff,

@@ -43,6 +43,7 @@ from coterie.actors.messages import (
     TransferLeadership,
     Write,
 )
+from coterie.actors.messages.fields import Unfit
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.service.actors.calling.naming import Naming
 from coterie.actors.service.base import ClusterBase
@@ -169,6 +170,7 @@ class Cluster(Naming, ClusterBase):
         grace: Duration | None = None,
         concurrency: int | None = None,
         finish: bool = False,
+        unfit: Unfit = "wait",
         retries: float | None = None,
         backoff: Duration | None = None,
         max_backoff: Duration | None = None,
@@ -196,6 +198,7 @@ class Cluster(Naming, ClusterBase):
                 grace=grace,
                 concurrency=concurrency,
                 finish=finish,
+                unfit=unfit,
                 retries=retries,
                 backoff=backoff,
                 max_backoff=max_backoff,

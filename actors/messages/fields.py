@@ -21,6 +21,7 @@ Acks = Literal["quorum", "leader", "all"]
 Consistency = Literal["linearizable", "lease", "local"]
 Each = Literal["node", "process"]
 StartAt = Literal["now", "oldest"]
+Unfit = Literal["wait", "letter"]
 
 
 def as_listed(data: Any) -> Any:

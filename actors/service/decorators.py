@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Each, RegisterHandler, StartAt
-from coterie.actors.messages.fields import either
+from coterie.actors.messages.fields import Unfit, either
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.service.functions import Functions
 from coterie.actors.service.link import Link
@@ -255,6 +255,7 @@ class Decorators:
         args: Sequence[object] = (),
         kwargs: Mapping[str, object] | None = None,
         finish: bool = False,
+        unfit: Unfit = "wait",
         retries: float | None = None,
         backoff: Duration | None = None,
         max_backoff: Duration | None = None,
@@ -292,6 +293,7 @@ class Decorators:
                 grace=grace,
                 concurrency=concurrency,
                 finish=finish,
+                unfit=unfit,
                 retries=retries,
                 backoff=backoff,
                 max_backoff=max_backoff,

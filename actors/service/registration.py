@@ -440,6 +440,8 @@ def check_arguments(message: RegisterHandler) -> None:
         raise InvalidRequest("args and kwargs are for the constructor of a class; register the class, or pass them to its start()")
     if message.each == "key" and not is_actor_class(message.ref):
         raise InvalidRequest('with each="key", the cluster starts an instance for each key; register the class of a ClusterActor')
+    if message.unfit != "wait" and not is_actor_class(message.ref):
+        raise InvalidRequest("unfit is an option of a class, whose messages the cluster stores; register the class, or leave it out")
     if message.finish is not False and not is_actor_class(message.ref):
         raise InvalidRequest("finish is an option of a class, whose messages the cluster stores; register the class, or leave it out")
     for option in ("retries", "backoff", "max_backoff", "timeout", "concurrency"):

@@ -14,6 +14,7 @@ import pykka
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.host_process.annotations import written_signature
 from coterie.actors.messages import RegisterHandler, StartAt
+from coterie.actors.messages.fields import Unfit
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.service.actors.actor import AsyncClusterActor, StatefulActor
 from coterie.actors.service.actors.encoding.codec import ANY_JSON, Classes
@@ -42,6 +43,11 @@ class CallOptions(NamedTuple):
     timeout: float | None = None
     finish: bool = False
     max_backoff: float | None = None
+    unfit: Unfit = "wait"
+
+    def waits_if_unfit(self, is_record: bool) -> bool:
+        """Return whether a new tell or record that doesn't fit waits for a deploy."""
+        return self.unfit == "wait" and (self.finish or (self.retries == math.inf and not is_record))
 
     def applied_to(self, rules: DeliveryRules) -> DeliveryRules:
         if self.finish or self.retries == math.inf:
@@ -156,6 +162,8 @@ def _call_options(message: RegisterHandler) -> CallOptions:
         raise InvalidRequest(f"finish={message.finish!r:.80}: give True or False")
     if message.finish and retries is not None and not is_endless:
         raise InvalidRequest(f"retries={retries}: with finish=True, a message runs again without a limit; leave out one of the two")
+    if message.unfit not in get_args(Unfit):
+        raise InvalidRequest(f"unfit={message.unfit!r:.80}: use 'wait' or 'letter'")
     timeout = _seconds("timeout", message.timeout)
     if timeout == 0:
         raise InvalidRequest("timeout=0: give a time above zero, or None for no limit")
@@ -165,7 +173,7 @@ def _call_options(message: RegisterHandler) -> CallOptions:
     max_backoff = _seconds("max_backoff", message.max_backoff)
     if max_backoff is not None and max_backoff < SHORTEST_PAUSE:
         raise InvalidRequest(f"max_backoff={max_backoff:g}: give at least 1 ms, or None for ten minutes")
-    return CallOptions(message.retries, _seconds("backoff", message.backoff), timeout, message.finish, max_backoff=max_backoff)
+    return CallOptions(message.retries, _seconds("backoff", message.backoff), timeout, message.finish, max_backoff, message.unfit)
 
 
 def _concurrency(message: RegisterHandler) -> int:

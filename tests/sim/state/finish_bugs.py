@@ -7,6 +7,7 @@ from itertools import count
 from typing import Any
 
 from coterie.actors.errors import HandlerFailed
+from coterie.actors.messages.fields import Unfit
 from coterie.actors.service.actors.encoding import failures, outputs
 from coterie.actors.service.actors.running.instance import Instance
 from coterie.actors.service.actors.turns import turn, waits
@@ -19,9 +20,9 @@ def _changed_verdict(applies: Callable[[FailedAttempt], bool], ends: bool) -> Pa
     """Let some failed messages of classes with `finish` end, or run again."""
     original = turn.verdict_for
 
-    def verdict_for(failed: FailedAttempt, attempts: int, retries: float | None, finish: bool) -> Verdict:
+    def verdict_for(failed: FailedAttempt, attempts: int, retries: float | None, finish: bool, unfit: Unfit) -> Verdict:
         if not (finish and applies(failed)):
-            return original(failed, attempts, retries, finish)
+            return original(failed, attempts, retries, finish, unfit)
         if ends:
             return Verdict.ANSWER if failed.is_ask else Verdict.SET_ASIDE
         return Verdict.RETRY_WITH_CALLEES

@@ -15,14 +15,14 @@ from typing import Any, Final, NamedTuple
 
 import pykka
 
-from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload, describe
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, RejectRecord, StateFull, UndecodablePayload, describe
 from coterie.actors.handler import Record
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime.futures import gather
 from coterie.actors.service.actors.actor import StatefulActor
 from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.encoding.codec import Classes
-from coterie.actors.service.actors.encoding.failures import unstorable
+from coterie.actors.service.actors.encoding.failures import is_unfit, unfit, unstorable
 from coterie.actors.service.actors.encoding.methods import MethodCall, never_awaited
 from coterie.actors.service.actors.encoding.outputs import Sent
 from coterie.actors.service.actors.encoding.state import StateCodec, StateMemory
@@ -30,12 +30,15 @@ from coterie.actors.service.actors.inside.call import ActorCall, Keeper, current
 from coterie.actors.service.actors.inside.node import ActorNode, AsyncActorNode
 from coterie.actors.service.actors.inside.timers import Timers
 from coterie.actors.service.actors.running.hooks import NO_HOOKS, ActorRun, enter
+from coterie.actors.service.actors.running.state_room import WorkPhase, ceiling_for, limit_for
 from coterie.actors.service.actors.turns.asks import Abandoned, AttemptEnded
 from coterie.actors.service.actors.turns.turn import Effects
 from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change, warn_of_lost_context
 from coterie.actors.service.link import Link
 from coterie.actors.state.actors.commands import MAX_DATA, MAX_GROWN_STATE, Output, TimerChange, size_of
+from coterie.transport.interruptions import ignoring_errors
 
+MAX_UNFIT: Final = 350  # characters of the cause, so that the status still shows the remedy
 MAX_SENT: Final = 12 << 20  # bytes that one call may send. With the rest of its checkpoint, they must fit into one request
 
 
@@ -88,6 +91,7 @@ class Instance:
         self._stored = stored  # it may lack what loading has generated
         self._memory = memory or StateMemory()
         self._in_call = False
+        self._work = WorkPhase.NONE  # of the current call
         self._was_read_late = False  # by a task that has outlived its call, and not checked since
         self._lacks_state = False  # since a rollback could not decode it
         name = definition.cls.__name__
@@ -132,16 +136,18 @@ class Instance:
         self._state, actor.state = codec.encode(state, self._memory, self._memory.cap)
 
     def _room(self) -> int:
-        """Return the bytes that the state may have after the current call.
+        """Return the bytes that the state may have after a call without begun work.
 
-        A deploy can take a stored state over the limit while it loads. It may then keep its size.
+        Begun work or a deploy can take a stored state over the limit. It may then keep its size.
         """
         return MAX_DATA if len(self._state) <= MAX_DATA or self._stored is None else min(len(self._state), self._memory.cap)
 
     def _too_large(self, state: bytes) -> PayloadTooLarge:
         limit = f"{MAX_DATA:,}"
-        if self._stored is not None and len(self._state) > MAX_DATA:
-            limit += f" (a state that a deploy has enlarged may keep its size, up to {MAX_GROWN_STATE:,} with version 0.8.0 on all nodes)"
+        if self._work is WorkPhase.BEGUN and (ceiling := ceiling_for(len(self._state), self._memory.cap)) > MAX_DATA:
+            limit += f" ({ceiling:,} after a step or an ask)"
+        elif self._stored is not None and len(self._state) > MAX_DATA:
+            limit += f" (a state that a deploy or begun work has enlarged may keep its size, up to {MAX_GROWN_STATE:,} with version 0.8.0 on all nodes)"
         remedy = 'remove old items in the same call, or divide the data among more keys, with each="key"'
         return PayloadTooLarge(f"the state has {len(state):,} bytes, and the limit is {limit}; {remedy}")
 
@@ -151,6 +157,32 @@ class Instance:
         if call is None and self._in_call and not self._key:  # a key refuses it
             warn_of_lost_context(self._definition.cls)
         return call is not None and call.add(outputs)
+
+    def admit_work(self, call: ActorCall, has_begun: bool) -> None:
+        """Let a call begin a step or an ask, or raise StateFull.
+
+        Args:
+            has_begun: Whether any attempt at its message has begun one.
+        """
+        if not call.has_message:  # a start must succeed, or no message could shrink the state
+            return
+        size = len(self._state)
+        limit = limit_for(size, self._memory.cap)
+        if self._work is WorkPhase.NONE:
+            is_full = self._stored is not None and limit < size <= self._memory.cap  # `take_generated` refuses a larger one
+            may_begin = has_begun or not is_full or call.deletes or self._has_shrunk_to(limit)
+            self._work = WorkPhase.BEGUN if may_begin else WorkPhase.REFUSED
+        if self._work is WorkPhase.REFUSED:
+            raise StateFull(
+                f"the state of {self._definition.cls.__name__} has {size:,} bytes, and over {limit:,} no message may begin a step or "
+                "an ask; remove old items before the first one or in another message, or delete the key"
+            )
+
+    def _has_shrunk_to(self, limit: int) -> bool:
+        assert self._codec is not None
+        with ignoring_errors():  # the call may be halfway through a change
+            return len(self._codec.encode(vars(self.actor)["state"], self._memory, self._room())[0]) <= limit
+        return False
 
     def take_generated(self) -> bytes | None:
         """Return the state before the current call, if a repeat could find another one.
@@ -172,7 +204,13 @@ class Instance:
 
     def work_for(self, data: bytes, headers: dict[str, str] | None, from_topic: bool, record: Record, asks: bool) -> Work:
         """Return the call that handles a message. Raises RejectRecord."""
-        content, replies, unknown = self._definition.reader.read(data, headers, from_topic, asks)
+        try:
+            content, replies, unknown = self._definition.reader.read(data, headers, from_topic, asks)
+        except RejectRecord as error:
+            if asks or not is_unfit(error) or not self._definition.options.waits_if_unfit(from_topic):
+                raise
+            remedy = 'deploy a class that takes it, or register the class with unfit="letter" to set such messages aside'
+            raise unfit(f"{str(error)[:MAX_UNFIT]}; {remedy}") from error
         if isinstance(content, MethodCall):
             return Work(partial(content.method, self.actor, *content.args, **content.kwargs), record, replies, unknown, content.method)
         return Work(partial(self.actor.on_receive, content), record, replies, unknown)
@@ -268,6 +306,7 @@ class Instance:
             self._check_unchanged()
         self.actor.record = work.record
         self._in_call = True
+        self._work = WorkPhase.NONE
         return ActorCall(self._definition.cls, self.actor.actor_inbox, self._key, work.record is not None, self._note_late_read)
 
     def _note_late_read(self, state: object) -> None:
@@ -306,9 +345,11 @@ class Instance:
         if not self._definition.hooks:  # their exits may still send
             call.close()
         room = self._room()
+        ceiling = ceiling_for(len(self._state), self._memory.cap) if self._work is WorkPhase.BEGUN else room
         try:
             reply = reply or _reply(work, result)
             state, self.actor.state = self._codec.encode(self.actor.state, self._memory, room)
+            room = max(room, min(len(state), ceiling))
             fits = len(state) <= room
             # A start that changes nothing must succeed, or no message could shrink the state.
             if not fits and not call.deletes and not (self._stored and state == self._state and work == self.start):

@@ -95,6 +95,7 @@ class Performer:
             call.check_open(wait.description)  # under the mutex, so the turn is still at this call
             assert self._instance is not None
             turn = self._turn  # a key's instance may have another one by the time that a step ends
+            self._instance.admit_work(call, turn.has_begun_work)
             tenure.change(turn.ask, wait, call.has_message, self._instance.take_generated())
         return WaitControls(
             partial(tenure.change, turn.stop_waiting, wait),

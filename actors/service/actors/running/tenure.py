@@ -65,6 +65,7 @@ class Tenure(abc.ABC):
             retries=definition.options.retries,
             timeout=definition.options.timeout or 0.0,
             finish=definition.options.finish,
+            unfit=definition.options.unfit,
         )
         self._repeats = Repeats(FAILURES_EVERY)
         self.mutex = threading.RLock()

@@ -13,6 +13,7 @@ import pykka
 
 from coterie.actors.errors import AlreadyApplied, InvalidRequest
 from coterie.actors.messages import Publish, RegisterHandler, StartAt
+from coterie.actors.messages.fields import Unfit
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.runtime.futures import refused, succeeded
@@ -101,6 +102,7 @@ class LocalActors:
         grace: Duration | None = None,
         concurrency: int | None = None,
         finish: bool = False,
+        unfit: Unfit = "wait",
         retries: float | None = None,
         backoff: Duration | None = None,
         max_backoff: Duration | None = None,
@@ -123,6 +125,7 @@ class LocalActors:
                 grace=grace,
                 concurrency=concurrency,
                 finish=finish,
+                unfit=unfit,
                 retries=retries,
                 backoff=backoff,
                 max_backoff=max_backoff,

@@ -72,7 +72,15 @@ class LocalRunner:
         finish = definition.options.finish
         rules = definition.options.applied_to(RULES) if finish else RULES
         self._around = Surroundings(
-            party.actor, NAME, rules, ports, alert=self._alert, limits_asks=False, finish=finish, has_format_13=lambda: True
+            party.actor,
+            NAME,
+            rules,
+            ports,
+            alert=self._alert,
+            limits_asks=False,
+            finish=finish,
+            unfit=definition.options.unfit,
+            has_format_13=lambda: True,
         )
         self._answers = Answers(party.actor, self._around.ports)  # of a key
         self._has_batch = False  # likewise
@@ -127,6 +135,8 @@ class LocalRunner:
         turn = self.turn  # before the check, so that it is the turn of this call
         call.check_open(wait.description)
         assert turn is not None
+        assert self.instance is not None
+        self.instance.admit_work(call, turn.has_begun_work)
         self._soon(self._change, self._begin_wait, turn, call, wait)
         return WaitControls(
             give_up=partial(self._soon, self._change, turn.stop_waiting, wait),

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from coterie.actors.errors import Deadlock, InvalidRequest, VersionMismatch, describe, meaning
+from coterie.actors.messages.fields import Unfit
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.encoding.failures import is_answer, is_refusal, reply_for
 from coterie.actors.service.actors.turns.asks import (
@@ -108,6 +109,7 @@ class Surroundings(NamedTuple):
     timeout: float = 0.0  # of the class's calls, if it has one
     limits_asks: bool = True  # False in the test helpers
     finish: bool = False  # the option of the class
+    unfit: Unfit = "wait"  # likewise
     has_format_12: Callable[[], bool] = lambda: False  # True: the rules know `Notes.started`
     has_format_13: Callable[[], bool] = lambda: False  # True: no node of 0.9.0 remains
     max_backoff: float | None = None  # the option of the class
@@ -346,6 +348,11 @@ class Turn:
             return self._has_begun(message)
         return bool(self._replay.stored) or (message.topic, message.seq) in self._begun
 
+    @property
+    def has_begun_work(self) -> bool:
+        """Whether any attempt at the current message has begun an ask or a step."""
+        return self.current is not None and self._has_journal(self.current)
+
     def _needs_no_call(self, message: Message) -> bool:
         """Return whether a message is lost, or its timer is gone."""
         if message.headers and UNPLANNED_HEADER in message.headers:  # `_move_past` does its work
@@ -391,7 +398,7 @@ class Turn:
 
     def _verdict(self, message: Message, error: BaseException | None, number: int) -> Verdict:
         failed = FailedAttempt(error, number, is_ask=message.asks, is_record=bool(message.topic), has_begun=self._has_journal(message))
-        return verdict_for(failed, self._around.rules.attempts, self._around.retries, self._around.finish)
+        return verdict_for(failed, self._around.rules.attempts, self._around.retries, self._around.finish, self._around.unfit)
 
     @property
     def _remark(self) -> str:

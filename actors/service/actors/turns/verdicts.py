@@ -7,6 +7,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from coterie.actors.errors import Deadlock, RejectRecord, meaning
+from coterie.actors.messages.fields import Unfit
 from coterie.actors.service.actors.encoding.failures import is_answer, is_deliberate, is_over_limit, is_unfit, is_unstorable
 
 DEATHS: Final = 5  # turns that must end at one message before it fails. Fewer could be bad luck
@@ -31,14 +32,16 @@ class FailedAttempt(NamedTuple):
     has_begun: bool = False  # this attempt or an earlier one may have begun an ask or a step
 
 
-def verdict_for(failed: FailedAttempt, attempts: int, retries: float | None, finish: bool = False) -> Verdict:
+def verdict_for(failed: FailedAttempt, attempts: int, retries: float | None, finish: bool = False, unfit: Unfit = "wait") -> Verdict:
     """Return the verdict of the first row whose condition holds.
 
     Args:
         attempts: The most that a message gets, by the class or else by the node. 0: no limit.
         retries: The option of the class. None: it has not chosen any.
-        finish: The option of the class.
+        finish, unfit: The options of the class.
     """
+    if unfit == "letter" and failed.error is not None and is_unfit(failed.error) and not (failed.is_ask or failed.has_begun):
+        return Verdict.SET_ASIDE
     rows = _rows_with_finish(failed) if finish else _rows(failed, attempts, retries)
     return next(verdict for holds, verdict in rows if holds)
 

@@ -53,3 +53,10 @@ TABLE = {
 def test_each_failure_has_its_verdict_under_each_policy(row):
     failed, verdicts = TABLE[row]
     assert {name: verdict_for(failed, *policy) for name, policy in POLICIES.items()} == dict(zip(POLICIES, verdicts, strict=True))
+
+
+@pytest.mark.parametrize("finish", [False, True])
+def test_an_unfit_message_becomes_a_letter_only_if_it_has_begun_nothing(finish):
+    attempts = [FailedAttempt(UNFIT, 1), FailedAttempt(UNFIT, 1, has_begun=True), FailedAttempt(UNFIT, 1, is_ask=True)]
+    verdicts = [verdict_for(each, 0, math.inf, finish, "letter") for each in attempts]
+    assert verdicts == [Verdict.SET_ASIDE, Verdict.RETRY_WITH_CALLEES, Verdict.ANSWER]
