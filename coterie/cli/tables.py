@@ -280,7 +280,9 @@ def _outcome_lines(document: Document) -> list[RenderableType]:
     for each in document["outcomes"]:
         message = f"{each['topic'] or 'mailbox'} {each['seq']}"
         callee = (each["actor"] or "") + (f", key {each['key']}" if each["key"] else "")
-        table.add_row(*map(Text, (message, each["keptBy"], each["kind"], each["name"] or "-", callee, each["condition"])))
+        table.add_row(
+            *map(Text, (message, each["keptBy"], each["kind"], each["name"] or "-", callee, each.get("failure", each["condition"])))
+        )
     return [Text(), table, *([Text("further outcomes are not shown")] if document["moreOutcomes"] else [])]
 
 

@@ -15,7 +15,7 @@ from coterie.actors.maintenance.salvage.letters import OldLetters
 from coterie.actors.maintenance.salvage.losses import Loss
 from coterie.actors.maintenance.salvage.part import Remains
 from coterie.actors.state.actors.asks import KEPT, Answer, Origin, Party
-from coterie.actors.state.actors.commands import TICKS, Ask, Identity, Output, size_of
+from coterie.actors.state.actors.commands import TICKS, Ask, Identity, MarkKind, Output, mark_of, size_of
 from coterie.actors.state.actors.journals import ENTRIES, JOURNALS, LETTERS, ORPHANS, Entry, Journal, journal_key
 from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.tables import END, Kind, Table, number_key, text_key
@@ -92,7 +92,8 @@ class OldJournals:
             origin, digest, reply = KEPT.decode(body)
             row = key[:_DIGEST] + text_key(origin.topic) + number_key(origin.seq)
             self._ensure(name, row, origin.topic)
-            entry = Entry(key[_DIGEST:], digest, size=size_of(reply))
+            kind = reply.target if reply.target in list(MarkKind) else ""  # the outcome of a mark repeats its kind
+            entry = Entry(key[_DIGEST:], digest, kind.encode(), size=size_of(reply))
             if entries.get(row + entry.id) is None:
                 entries.add(row + entry.id, entry)
                 self._losses[name, row + entry.id] = (
@@ -121,7 +122,14 @@ class OldJournals:
                 self._untraced[name] += not entry.size
             elif entry.size and kept.get(row[:_DIGEST] + entry.id) is None:
                 self._untraced[name] -= 1
-                if entry.callee is None and entry.label:
+                if (kind := mark_of(entry)) is not None:
+                    outcome = Output(
+                        "reply" if kind is MarkKind.GUARD else "error", kind.value, b"damage on a disk has destroyed this error"
+                    )
+                    kept.add(row[:_DIGEST] + entry.id, Answer(Origin(journal.topic, journal.seq, 0), b"", outcome))
+                    effect = "so its message is stuck until you skip it" if kind is MarkKind.RAISED else "but that failure stays"
+                    self._losses[name, key] = f"the error of {entry.label!r} is lost, {effect}"
+                elif entry.callee is None and entry.label:
                     entry.size = entry.arrived = entry.got = 0
                     self._losses[name, key] = f"the result of the step {entry.label!r} is lost, so that step runs again with its message"
                 else:

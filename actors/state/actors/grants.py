@@ -80,10 +80,12 @@ class Grants(dict[str, Grant]):
         changed: Callable[[KeysGranted], object],
         is_awaited: Callable[[str], bool],
         needs_format_11: Callable[[Head], bool],
+        has_marks: Callable[[Head], bool],
     ) -> None:
         super().__init__()
         self._is_awaited = is_awaited
         self._needs_format_11 = needs_format_11
+        self._has_marks = has_marks
         self._record = record
         self._rows = rows
         self._clock = clock
@@ -123,9 +125,14 @@ class Grants(dict[str, Grant]):
 
     def fit_for(self, head: Head) -> Collection[Worker]:
         """Return the workers that would find all outcomes of a key's first message."""
+        if self._needs_format_13(head):
+            return [worker for worker in self.workers.values() if worker.reads]
         if self._earlier and self._clock.format >= FORMAT_11 and self._needs_format_11(head):
             return [worker for worker in self.workers.values() if worker.keeps_outcomes]
         return self.workers.values()
+
+    def _needs_format_13(self, head: Head) -> bool:
+        return self._clock.format >= FORMAT_13 and not all(worker.reads for worker in self.workers.values()) and self._has_marks(head)
 
     def unpark(self) -> None:
         """Give the parked keys a new try. Their line becomes one for any worker."""
@@ -239,9 +246,12 @@ class Grants(dict[str, Grant]):
     def _grant_or_pass_on(self, head: Head, willing: list[Worker]) -> bool:
         """Grant a key, or return False if it must wait for another worker."""
         if not (fit := list(self.fit_for(head))):
-            self._rows.set_error(
-                head, "its message has a cron timer or stored outcomes that version 0.7.0 can't read; start a process of a later version"
+            content = (
+                "stored failures that version 0.9.0"
+                if self._needs_format_13(head)
+                else "a cron timer or stored outcomes that version 0.7.0"
             )
+            self._rows.set_error(head, f"its message has {content} can't read; start a process of a later version")
             self._rows.join(head, self._rows.counters.parked)
             return False
         able = [worker for worker in fit if worker.line not in head.declined] or fit

@@ -12,7 +12,7 @@ import msgspec
 
 from coterie.actors.state.actors import ask_queues, stuck_callees
 from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import OVERHEAD, UNTIL_RETRY, Message, size_of, unknown_actor, wrong_address
+from coterie.actors.state.actors.commands import OVERHEAD, UNTIL_RETRY, Message, mark_of, size_of, unknown_actor, wrong_address
 from coterie.actors.state.actors.grants import Grant
 from coterie.actors.state.actors.key_rows import Head, row_key
 from coterie.actors.state.actors.keys import Keys
@@ -70,6 +70,7 @@ class Outcome(NamedTuple):
     callee: Party | None  # None: a step, or an answer of format 10, which has no label either
     label: str
     size: int  # 0: it has no result
+    failure: str = ""  # the kind of its latest stored failure
 
 
 class Activity(NamedTuple):
@@ -213,7 +214,12 @@ def _outcomes(table: ActorTable, name: str, key: str) -> Iterator[Outcome]:
     prefix = text_key(key)
     # The latest message comes first, so that old letters don't push it beyond the limit.
     for row, journal in table.journals[name].journals.items(prefix, prefix + END, reverse=True):
-        for entry in table.journals.entries(name, row):
+        entries = list(table.journals.entries(name, row))
+        marks = sorted((each for each in entries if each.size and mark_of(each)), key=lambda each: each.begun)
+        failures = {each.digest: each.meaning.decode() for each in marks}
+        for entry in entries:
+            if mark_of(entry):
+                continue
             yield Outcome(
                 topic=journal.topic,
                 seq=journal.seq,
@@ -222,6 +228,7 @@ def _outcomes(table: ActorTable, name: str, key: str) -> Iterator[Outcome]:
                 callee=entry.callee,
                 label=entry.label,
                 size=entry.size,
+                failure=failures.get(entry.id, ""),
             )
 
 

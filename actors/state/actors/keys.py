@@ -75,7 +75,13 @@ class Keys:
         self.rows = KeyRows(tables, record.name, counters)
         self.timers = timers
         self.grants = Grants(
-            record, self.rows, post.clock, changed, lambda key: post.asks.is_awaited(Party(record.name, key)), self._needs_format_11
+            record,
+            self.rows,
+            post.clock,
+            changed,
+            lambda key: post.asks.is_awaited(Party(record.name, key)),
+            self._needs_format_11,
+            self._has_marks,
         )
         self._post = post
         self._clock = post.clock
@@ -128,6 +134,10 @@ class Keys:
 
     def _needs_format_11(self, head: Head) -> bool:
         return self._post.journals.needs_format_11(Party(self.record.name, head.key), next(self.rows.messages(head)).message)
+
+    def _has_marks(self, head: Head) -> bool:
+        identity = Identity.of(next(self.rows.messages(head)).message)
+        return self._post.journals.has_marks(Party(self.record.name, head.key), identity.topic, identity.seq)
 
     # -- mail -------------------------------------------------------------------------------------------------------------------
 
@@ -200,6 +210,8 @@ class Keys:
         grants.offer(worker, command.slots)
         if command.keeps_outcomes and not worker.keeps_outcomes:
             grants.note_new(worker)
+        if command.reads > worker.reads:
+            grants.unpark()
         worker.reads = self.record.reads = command.reads
         self.record.finish = command.finish
         self.record.timeout = command.timeout

@@ -115,7 +115,7 @@ class Engine(Actor[Alarm]):
             # A node of 0.6.0 refuses the query.
             if read.error is not None and not isinstance(read.error, InvalidRequest) and not self.has_format_10:
                 known.fail(read.error)
-            elif FORMAT_9 <= form < FORMAT_11:  # in a new cluster, the leader may be slower than the first call
+            elif FORMAT_9 <= form < NEWEST_FORMAT:  # in a new or upgraded cluster, the leader may be slower than the first call
                 begin(NEWEST_FORMAT)
             else:
                 known.set(None)
