@@ -104,6 +104,7 @@ nav:
           - Keys and timers in detail: reference/key-details.md
           - Asks and steps in detail: reference/ask-details.md
           - Failed messages of actors: reference/letter-details.md
+          - Stored failures: reference/stored-failures.md
           - Recipes for histories: reference/histories.md
           - The supervisor in detail: reference/supervisor-details.md
           - Topics in detail: reference/topic-details.md

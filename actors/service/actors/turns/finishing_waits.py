@@ -174,7 +174,7 @@ class FinishingWaits(Waits):
         failure = self._failures.remove(wait)
         self._replay.unused.pop(failure.id, None)
         self._replay.stored.pop(failure.id, None)
-        self._try_again([failure])
+        self._note_marks([self._failures.mark_for(failure, None)])  # an ask stays final, so a failed callee stays failed
         self._table.move(wait, WaitPhase.PENDING)
         self._start_anew(wait, is_closing)
 
@@ -391,9 +391,9 @@ class FinishingWaits(Waits):
         if stored is None or not stored.is_final or was_got(stored) or self._failures.has_failed_before(wait):
             return outcome
         self._outcomes.note_error(wait)
-        return self._add(
-            wait, MarkKind.TIMED_OUT, DeadlineExceeded(f"an earlier attempt has stopped waiting for this ask, and then {error}")
-        ).error
+        late = DeadlineExceeded(f"an earlier attempt has stopped waiting for this ask, and then {error}")
+        self._store_later(self._add(wait, MarkKind.TIMED_OUT, late), str(late), self._now())
+        return late
 
     # -- the end of an attempt that has failed ----------------------------------------------------------------------------------
 
@@ -423,5 +423,4 @@ class FinishingWaits(Waits):
             if entry_id not in self._refused and not (stored is not None and stored.is_final and was_got(stored)):
                 ids.append(entry_id)
         if ids:
-            self._outcomes.forget_final(ids)
             self._turn.batch().notes().given_up.append(Got(*self._place, ids, False))

@@ -189,9 +189,6 @@ class _Outcomes:
     def forget_errors(self, ids: Collection[bytes]) -> None:
         self._failed.difference_update(ids)
 
-    def forget_final(self, ids: Collection[bytes]) -> None:
-        self._final.difference_update(ids)
-
     def take_notes(self, message: Identity | None, is_final: bool) -> list[Got]:
         # An ask or step that follows an error may make up for it, as a refund does for a failed deposit. If a requeue ran
         # that deposit again, the customer would have both. So such an error becomes final, and each later attempt gets it again.

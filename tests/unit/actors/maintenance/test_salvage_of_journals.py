@@ -7,8 +7,10 @@ import pytest
 from coterie.actors.maintenance.check import inspect
 from coterie.actors.maintenance.salvage.losses import Unsalvageable
 from coterie.actors.state.actors.asks import Party
+from coterie.actors.state.actors.commands import BEGIN_FORMAT, Mark, MarkKind, Notes, Output, mark_of
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import text_key
+from coterie.proto.formats import FORMAT_13
 from tests.support.cores.journals import ADA, BOB, TILL, Calls, left_in
 from tests.support.cores.keys import Carts
 from tests.support.cores.salvaging import History, damage, remove, salvaged, state_in
@@ -128,3 +130,24 @@ def test_a_later_ask_that_depends_on_a_lost_entry_refuses_the_salvage(shop, tmp_
     remove(path, letters)
     with pytest.raises(Unsalvageable, match="later asks of the actor 'cart'"):
         salvaged(path)
+
+
+class ShopThatGaveUp(Shop):
+    def before_commit(self):
+        super().before_commit()
+        self.do(BEGIN_FORMAT[FORMAT_13]())
+        mark = Mark(text_key("mark"), *self.calls.place(JOE), MarkKind.GAVE_UP, text_key("ship"), "ship", Output("error", "", b"no route"))
+        self.calls.commit(JOE, notes=Notes(marks=[mark]))
+
+
+@pytest.mark.parametrize("letter", [b"V", b"Z"])
+def test_a_stored_failure_outlasts_the_loss_of_either_of_its_rows(tmp_path, letter):
+    shop = ShopThatGaveUp()
+    path = shop.store(tmp_path / "n1")
+    assert not inspect(path).damage
+    damage(path, letter, b"gave up")
+    assert [loss[:2] for loss in shop.recover(path)] == [JOE]
+    journal = shop.state.actors.journals.read(JOE, *shop.calls.place(JOE))
+    assert [mark_of(each) for each in journal if each.id == text_key("mark") and each.size] == [MarkKind.GAVE_UP]
+    assert shop.state.actors.asks.outcome(JOE, text_key("mark"), b"").target == MarkKind.GAVE_UP
+    shop.end_all()
