@@ -42,8 +42,7 @@ class Calls:
         self.options = {"keeps_outcomes": True} | options
         carts.do(RegisterActor("till"))
         carts.do(Acquire("coterie.on/till", "n1", "p", 9, 10))
-        carts.join("w", 1000)
-        carts.work("w", **self.options)
+        carts.join("w", 1000, **self.options)
         self.commit(TILL)
 
     @property
@@ -68,7 +67,7 @@ class Calls:
         record = self.actors[party.actor]
         token = self.actors.holder(party.actor).token
         checkpoint = Checkpoint(party.actor, token, record.revision, None, record.handled + handled, {}, {}, [], "letters")
-        return self.carts.do(checkpoint._replace(**fields, **self.options))
+        return self.carts.do(checkpoint._replace(**fields, **self.carts.abilities | self.options))
 
     def step(self, party, name, result=None):
         step = Step(text_key(name), *self.place(party), name)

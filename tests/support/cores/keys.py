@@ -10,6 +10,7 @@ import msgspec
 from coterie.actors.buffer.storage import MemoryStorage
 from coterie.actors.state.actors import key_queries
 from coterie.actors.state.actors.commands import (
+    BEGIN_FORMAT,
     KEYS,
     FireTimers,
     GrantedKey,
@@ -25,9 +26,11 @@ from coterie.actors.state.actors.keys import Keys
 from coterie.actors.state.commands import Acquire, BreakLock, Command, decode_result, encode
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.state import SharedState
+from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.record_batch import KEY_HEADER
 
 START = 1_700_000_000_000  # milliseconds
+OF_0_7: dict[str, Any] = {"keeps_outcomes": False, "reads": 0}  # what a process of that version says
 
 
 def timer(name: str, data: bytes = b"ring", **when: Any) -> TimerChange:
@@ -46,6 +49,11 @@ class Carts:
     def keys(self) -> Keys:
         return self._state().actors.keyed["cart"]
 
+    @property
+    def abilities(self) -> dict[str, Any]:
+        """The fields with which a process of this version says what it reads."""
+        return {"keeps_outcomes": True, "reads": NEWEST_FORMAT} if self._state().format == NEWEST_FORMAT else {}
+
     def head(self, key: str) -> Head | None:
         return self.keys.rows.find(key)
 
@@ -60,9 +68,9 @@ class Carts:
     def send(self, *keys: str, data: bytes = b"m", ticket: bytes = b"", **limits: int) -> Any:
         return self.do(SendMail("cart", [Mail(data, {KEY_HEADER: key}, ticket, 600, bool(ticket)) for key in keys], **limits))
 
-    def join(self, worker: str, slots: int = 8) -> None:
+    def join(self, worker: str, slots: int = 8, **options: Any) -> None:
         self.do(Acquire(KEYS + worker, "n1", worker, 1, 10))
-        self.work(worker, slots=slots)
+        self.work(worker, slots=slots, **options)
 
     def leave(self, worker: str) -> None:
         self.do(BreakLock(KEYS + worker))
@@ -76,7 +84,8 @@ class Carts:
 
     def steps(self, worker: str, *steps: KeyCommit, slots: int | None = None, **limits: int) -> KeyCommits:
         slots = self.keys.grants.workers[KEYS + worker].slots if slots is None else slots
-        return KeyCommits("cart", KEYS + worker, self._state().locks.holder(KEYS + worker).token, slots, list(steps), "letters", **limits)
+        token = self._state().locks.holder(KEYS + worker).token
+        return KeyCommits("cart", KEYS + worker, token, slots, list(steps), "letters", **self.abilities | limits)
 
     def work(self, worker: str, *steps: KeyCommit, **options: Any) -> Any:
         return self.do(self.steps(worker, *steps, **options))
@@ -98,13 +107,14 @@ class Carts:
 class Replica(Carts):
     """Each command is one entry. `rows` says what happens to the state after it."""
 
-    def __init__(self, rows="overlay"):
+    def __init__(self, rows="overlay", form=NEWEST_FORMAT):
         self.state = SharedState()
         self.now = START
         self._rows = rows
         self._storage = MemoryStorage()
         self._apply(SetLimits())
         super().__init__(lambda: self.state, self._apply)
+        self.do(BEGIN_FORMAT[form]())
 
     def _apply(self, command):
         state = self.state

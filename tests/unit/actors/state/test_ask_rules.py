@@ -97,7 +97,7 @@ def test_the_budget_for_replies_drops_no_answer(carts):
     for callee in ("bob", "eve", "joe"):
         carts.ask("ada", callee)
         carts.reply(callee, callee.encode(), reply_bytes=0)
-    assert len(carts.state.actors.receipts.replies) <= 1
+    assert len(carts.state.actors.receipts.replies) + len(carts.state.actors.receipts.plain) <= 1
     assert [carts.outcome("ada", callee).data for callee in ("bob", "eve", "joe")] == [b"bob", b"eve", b"joe"]
 
 

@@ -13,7 +13,7 @@ from coterie.actors.state.jobs import schedules
 from coterie.proto.record_batch import CRON_HEADER, PLAN_HEADER, UNPLANNED_HEADER
 from coterie.testing import LocalActor
 from tests.support.cores.journals import ADA
-from tests.support.cores.keys import Replica
+from tests.support.cores.keys import OF_0_7, Replica
 
 MONTHLY = "cron 0 9 1 * * Europe/Berlin"
 
@@ -149,7 +149,7 @@ def test_a_tick_is_kept_while_no_process_can_plan_it():
 def test_a_process_of_0_7_gets_no_tick():
     billing = Billing()
     billing.leave("w")
-    billing.join("old")
+    billing.join("old", **OF_0_7)
     billing.reach_tick()
     assert (billing.held("old"), billing.waiting("ada")) == ({}, [b"bill"])
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from coterie.actors.state.actors.calls import MAX_COUNTED, ReportCalls, Tally
-from coterie.actors.state.actors.commands import KEYS, BeginFormat11, ChangeKey, ReviewActors, TimerChange
+from coterie.actors.state.actors.commands import BEGIN_FORMAT, KEYS, ChangeKey, ReviewActors, TimerChange
 from coterie.actors.state.actors.repairs import PauseActor
 from coterie.actors.state.actors.reports import ActorMonitor, backlog_of, facts_of
+from coterie.proto.formats import FORMAT_10, NEWEST_FORMAT
 from coterie.proto.record_batch import CLASS_HEADER
 from tests.support.cores.keys import Replica
 
@@ -22,11 +23,11 @@ def list_methods(carts: Replica, worker: str, *methods: str) -> None:
 
 @pytest.mark.parametrize("rows", ["overlay", "snapshot", "restart"])
 def test_timers_of_format_10_are_counted_while_they_change(rows):
-    carts = Replica(rows)
+    carts = Replica(rows, FORMAT_10)
     carts.join("old")
     for key in "abcdefghij":
         carts.store(key, b"1", calling("bill"))
-    carts.do(BeginFormat11())
+    carts.do(BEGIN_FORMAT[NEWEST_FORMAT]())
     for renamed, deleted in ("ab", "cd", "ef"):
         carts.do(ReviewActors(2))
         carts.store(renamed, b"1", calling("charge"))

@@ -2,20 +2,19 @@
 
 import pytest
 
-from coterie.actors.state.actors.commands import BEGIN_FORMAT, Mail, Output, ReviewActors, SendMail
+from coterie.actors.state.actors.commands import Mail, Output, ReviewActors, SendMail
 from coterie.actors.state.actors.journals import DISMISSED_TIME
 from coterie.actors.state.actors.receipts import ID_KEEP
 from coterie.actors.state.actors.repairs import ChangeLetters
-from coterie.proto.formats import FORMAT_11, FORMAT_12
+from coterie.proto.formats import FORMAT_11, NEWEST_FORMAT
 from coterie.proto.record_batch import KEY_HEADER
 from tests.support.cores.journals import ADA, TILL, Calls, left_in
 from tests.support.cores.keys import Replica
 from tests.support.cores.upkeep import Leader
 
 
-def working(form=FORMAT_12, rows="overlay"):
-    carts = Replica(rows)
-    carts.do(BEGIN_FORMAT[form]())
+def working(form=NEWEST_FORMAT, rows="overlay"):
+    carts = Replica(rows, form)
     carts.join("w")
     return carts
 
@@ -123,7 +122,6 @@ def test_a_review_of_format_11_keeps_tickets():
 def test_the_outcomes_of_a_dismissed_letter_go_without_a_further_message(party):
     calls = Calls(Replica())
     carts = calls.carts
-    carts.do(BEGIN_FORMAT[FORMAT_12]())
     leader = Leader(carts)
     calls.send(party)
     calls.step(party, "charge", b"paid")

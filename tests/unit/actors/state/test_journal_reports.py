@@ -11,7 +11,7 @@ from coterie.actors.state.actors.reports import ActorMonitor, backlog_of, facts_
 from coterie.actors.state.tables import pack
 from coterie.transport.tokens import Role
 from tests.support.cores.journals import ADA, BOB, TILL, Calls
-from tests.support.cores.keys import START, Replica
+from tests.support.cores.keys import OF_0_7, START, Replica
 
 
 def warnings(calls, after):
@@ -81,7 +81,7 @@ def test_a_named_actor_says_that_it_waits_for_a_newer_process(is_requeued):
         calls.give_up(TILL)
         calls.carts.do(ChangeLetters("till", "requeue", 1))
     assert warnings(calls, 1) == ()
-    calls.options = {}
+    calls.options = OF_0_7
     calls.commit(TILL)
     assert calls.actors.mail("till", 0).messages == []
     (warning,) = warnings(calls, 60)

@@ -7,8 +7,8 @@ import pytest
 from coterie.actors.handler_messages import FOR_HANDLER
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import (
+    BEGIN_FORMAT,
     Ask,
-    BeginFormat11,
     ChangeKey,
     DeleteActor,
     DismissLetters,
@@ -25,15 +25,17 @@ from coterie.actors.state.actors.repairs import ChangeLetters, EraseTraces, Retr
 from coterie.actors.state.commands import BreakLock, Counted
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import text_key
+from coterie.proto.formats import FORMAT_10, NEWEST_FORMAT
 from coterie.proto.record_batch import IDENTITY_HEADER
 from tests.support.cores.journals import ADA, BOB, TILL, Calls, left_in, mail_for
-from tests.support.cores.keys import Replica
+from tests.support.cores.keys import OF_0_7, Replica
 
 EVE = Party("cart", "eve")
+ROWS = ["overlay", "restart", "snapshot"]
 CALLERS = pytest.mark.parametrize("caller", [ADA, TILL], ids=["key", "named"])
 
 
-@pytest.fixture(params=["overlay", "restart", "snapshot"])
+@pytest.fixture(params=ROWS)
 def carts(request):
     return Replica(request.param)
 
@@ -51,14 +53,16 @@ def delete(carts, name):
 
 
 @CALLERS
-def test_format_11_adopts_the_answers_and_open_asks_of_format_10(carts, caller):
+@pytest.mark.parametrize("rows", ROWS)
+def test_journals_adopt_the_answers_and_open_asks_of_format_10(rows, caller):
+    carts = Replica(rows, FORMAT_10)
     calls = Calls(carts, keeps_outcomes=False)
     calls.send(caller)
     calls.ask(caller, BOB)
     calls.reply(BOB, data=b"before")
     calls.ask(caller, EVE)
     assert calls.actors.format == 10
-    carts.do(BeginFormat11())
+    carts.do(BEGIN_FORMAT[NEWEST_FORMAT]())
     journal = calls.actors.journals.read(caller, *calls.place(caller))
     assert [(each.id, bool(each.size)) for each in journal] == [(text_key(*BOB), True), (text_key(*EVE), False)]
     calls.ask(caller, BOB)
@@ -151,7 +155,7 @@ def test_a_worker_of_0_7_gets_a_key_with_asks_but_none_with_steps(calls, carts):
     calls.send(ADA)
     calls.ask(ADA, BOB)
     calls.step(BOB, "charge", b"paid")
-    carts.join("old")
+    carts.join("old", **OF_0_7)
     carts.leave("w")
     assert list(carts.held("old")) == ["ada"]
     assert "start a process of a later version" in carts.head("bob").error
@@ -164,7 +168,7 @@ class OddCalls(Calls):
     """Sends well-formed commands whose ids and places collide or mean nothing."""
 
     def __init__(self, seed):
-        super().__init__(Replica("mixed"), keeps_outcomes=False)
+        super().__init__(Replica("mixed", FORMAT_10), keeps_outcomes=False)
         self.rng = random.Random(seed)
 
     def some(self, make):
@@ -229,6 +233,8 @@ class OddCalls(Calls):
 def test_no_well_formed_command_makes_the_rules_raise_or_miscount(seed):
     calls = OddCalls(seed)
     for number in range(50):
+        if number == 16:
+            calls.carts.do(BEGIN_FORMAT[NEWEST_FORMAT]())
         calls.play(is_new=number >= 8)
         left_in(calls.actors)
     state = calls.carts.state

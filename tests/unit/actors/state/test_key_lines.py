@@ -2,11 +2,11 @@
 
 import pytest
 
-from coterie.actors.state.actors.commands import BEGIN_FORMAT, Ask, BeginFormat11, Mail, SendMail
+from coterie.actors.state.actors.commands import BEGIN_FORMAT, Ask, Mail, SendMail
 from coterie.actors.state.actors.grants import MAX_PASSED
 from coterie.actors.state.actors.key_rows import HEADS
 from coterie.actors.state.tables import text_key, unpack
-from coterie.proto.formats import FORMAT_12, FORMAT_13
+from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13, NEWEST_FORMAT
 from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER
 from tests.support.cores.keys import Replica, timer
 
@@ -15,15 +15,14 @@ AT_LIMIT = {"only_awaited": True, "waiting_methods": ("buy()",)}
 
 @pytest.fixture(params=["overlay", "restart", "snapshot"])
 def old(request):
-    carts = Replica(request.param)
-    carts.do(BeginFormat11())
+    carts = Replica(request.param, FORMAT_11)
     carts.join("w", slots=0)
     return carts
 
 
 @pytest.fixture
 def carts(old):
-    old.do(BEGIN_FORMAT[FORMAT_12]())
+    old.do(BEGIN_FORMAT[NEWEST_FORMAT]())
     return old
 
 
@@ -137,7 +136,7 @@ def test_keys_that_wait_from_format_11_keep_their_order(old):
     ask(old, "cd")
     assert len(unpack(HEADS.encode(old.head("c")))) == 16
     assert len(unpack(old.keys.row())[0]) == 8
-    old.do(BEGIN_FORMAT[FORMAT_12]())
+    old.do(BEGIN_FORMAT[NEWEST_FORMAT]())
     ask(old, "Xd")
     assert work_off(old) == "Xadbcd"
     assert old.rows == 0

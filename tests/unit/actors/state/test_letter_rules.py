@@ -5,7 +5,6 @@ import pytest
 
 from coterie.actors.handler_messages import FOR_HANDLER
 from coterie.actors.state.actors.commands import (
-    BEGIN_FORMAT,
     MAILBOX,
     ChangeKey,
     DeleteActor,
@@ -31,10 +30,10 @@ from coterie.actors.state.actors.repairs import (
 from coterie.actors.state.commands import Conflict, Counted, Declined, Progress, Refused, encode, encode_result
 from coterie.proto.dead_letter import LETTER_ID, letter_headers
 from coterie.proto.erasure import erasure_headers, owners_of
-from coterie.proto.formats import FORMAT_12
+from coterie.proto.formats import FORMAT_11
 from coterie.proto.record_batch import ERASES_HEADER, KEY_HEADER
 from tests.support.cores.journals import ADA, BOB, TILL, Calls, left_in
-from tests.support.cores.keys import Replica, timer
+from tests.support.cores.keys import OF_0_7, Replica, timer
 
 PARTIES = pytest.mark.parametrize("party", [ADA, TILL], ids=["key", "named"])
 ALL = 1 << 62
@@ -225,7 +224,6 @@ def test_a_skipped_call_stores_nothing_and_fails_its_caller(calls):
 
 @PARTIES
 def test_a_skip_names_the_steps_and_asks_that_may_have_had_an_effect(calls, party):
-    calls.carts.do(BEGIN_FORMAT[FORMAT_12]())
     calls.send(party)
     calls.step(party, "charge", b"receipt")
     for key, kind, has_step in (("paid", "reply", False), ("refused", "error", False), ("half", "error", True)):
@@ -242,7 +240,8 @@ def test_a_skip_names_the_steps_and_asks_that_may_have_had_an_effect(calls, part
     assert "the first message is" in calls.carts.do(skip).text
 
 
-def test_a_skip_in_format_11_keeps_the_bytes_of_its_command_and_its_result(calls):
+def test_a_skip_in_format_11_keeps_the_bytes_of_its_command_and_its_result():
+    calls = Calls(Replica("snapshot", FORMAT_11))
     calls.send(ADA)
     calls.step(ADA, "charge", b"receipt")
     assert msgspec.msgpack.decode(encode(SkipMessage(*ADA))[1]) == [7, msgspec.msgpack.encode(ADA)]
@@ -288,7 +287,7 @@ def test_erasing_a_key_leaves_the_replies_of_others_and_its_tickets(calls):
     calls.commit(ADA, 1, error="no insulin")
     calls.carts.do(EraseTraces(*ADA))
     receipts = calls.actors.receipts
-    assert ([reply.data for _, reply in receipts.replies], receipts.knows(b"ada")) == ([b"for bob"], True)
+    assert ([reply.data for _, reply in (*receipts.replies, *receipts.plain)], receipts.knows(b"ada")) == ([b"for bob"], True)
     assert "insulin" not in calls.actors["cart"].error
 
 
@@ -324,7 +323,7 @@ def test_a_correction_waits_for_a_call_that_has_begun_a_step(calls, party):
 
 @pytest.mark.parametrize("command", [PauseActor("till", True), SkipMessage("till")])
 def test_a_named_actor_in_a_process_of_0_7_is_refused_what_it_would_ignore(calls, command):
-    calls.options = {}
+    calls.options = OF_0_7
     calls.commit(TILL)
     assert "0.8.0" in calls.carts.do(command).text
 
@@ -333,7 +332,7 @@ def test_after_a_rollback_to_0_7_a_letter_without_outcomes_runs(calls):
     calls.send(ADA)
     set_aside(calls, ADA)
     calls.carts.leave("w")
-    calls.carts.join("old")
+    calls.carts.join("old", **OF_0_7)
     change(calls, ADA)
     assert [each.data for each in calls.carts.held("old")["ada"].messages] == [b"for ada"]
 

@@ -8,7 +8,7 @@ import pytest
 from coterie.actors.state.actors.commands import BEGIN_FORMAT, ID_MARGIN, ID_TIME, ExpireRows, Mail, Output, SendMail
 from coterie.actors.state.actors.repairs import EraseTraces
 from coterie.actors.state.limit_warnings import evicted_replies
-from coterie.proto.formats import FORMAT_11, FORMAT_12
+from coterie.proto.formats import FORMAT_11, NEWEST_FORMAT
 from coterie.proto.record_batch import KEY_HEADER
 from tests.support.cores.keys import Replica
 
@@ -19,8 +19,7 @@ BUDGET = 2500  # the fourth reply evicts the first
 
 class Shop(Replica):
     def __init__(self, rows: str, form: int) -> None:
-        super().__init__(rows)
-        self.do(BEGIN_FORMAT[form]())
+        super().__init__(rows, form)
         self.join("w")
 
     def answer(self, tickets: str, keep: int, key: str = "ada") -> None:
@@ -44,14 +43,14 @@ def rows(request: pytest.FixtureRequest) -> str:
 
 
 def test_replies_without_an_id_evict_only_each_other(rows: str) -> None:
-    shop = Shop(rows, FORMAT_12)
+    shop = Shop(rows, NEWEST_FORMAT)
     shop.answer("A", WITH_ID)
     shop.answer("abcde", WITHOUT_ID)
     assert (shop.stored, shop.warnings()) == ("Acde", [])
 
 
 def test_an_evicted_reply_with_an_id_warns_for_ten_minutes(rows: str) -> None:
-    shop = Shop(rows, FORMAT_12)
+    shop = Shop(rows, NEWEST_FORMAT)
     shop.answer("a", WITHOUT_ID)
     shop.answer("ABC", WITH_ID)
     assert shop.warnings() == []
@@ -62,7 +61,7 @@ def test_an_evicted_reply_with_an_id_warns_for_ten_minutes(rows: str) -> None:
 
 
 def test_a_reply_that_has_had_its_time_on_a_quiet_cluster_goes_silently(rows: str) -> None:
-    shop = Shop(rows, FORMAT_12)
+    shop = Shop(rows, NEWEST_FORMAT)
     shop.answer("ABC", WITH_ID)
     shop.now += 660_000
     shop.answer("DE", WITH_ID)
@@ -81,7 +80,7 @@ def test_a_reply_of_format_11_outlasts_new_ones_without_an_id(rows: str) -> None
     shop = Shop(rows, FORMAT_11)
     shop.answer("a", WITHOUT_ID)
     shop.answer("AB", WITH_ID)
-    shop.do(BEGIN_FORMAT[FORMAT_12]())
+    shop.do(BEGIN_FORMAT[NEWEST_FORMAT]())
     shop.answer("bcde", WITHOUT_ID)
     assert shop.stored == "ABacde"
     shop.answer("C", WITH_ID)
@@ -91,7 +90,7 @@ def test_a_reply_of_format_11_outlasts_new_ones_without_an_id(rows: str) -> None
 
 
 def test_both_kinds_expire_and_free_their_budgets() -> None:
-    shop = Shop("mixed", FORMAT_12)
+    shop = Shop("mixed", NEWEST_FORMAT)
     shop.answer("A", WITH_ID)
     shop.answer("a", WITHOUT_ID)
     for _ in range(WITH_ID // 5):
@@ -102,7 +101,7 @@ def test_both_kinds_expire_and_free_their_budgets() -> None:
 
 
 def test_an_erasure_finds_both_kinds_in_small_steps(rows: str) -> None:
-    shop = Shop(rows, FORMAT_12)
+    shop = Shop(rows, NEWEST_FORMAT)
     for ticket, key in zip("aAbBcC", ["ada", "ada", "bob", "bob", "ada", "ada"], strict=True):
         shop.answer(ticket, WITH_ID if ticket.isupper() else WITHOUT_ID, key)
     after = 0

@@ -6,10 +6,10 @@ import pytest
 
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import (
+    BEGIN_FORMAT,
     LARGE_STATE,
     REFUSED,
     Ask,
-    BeginFormat11,
     ChangeKey,
     Mail,
     Output,
@@ -23,6 +23,7 @@ from coterie.actors.state.commands import Acquire, Declined, Done, encode, encod
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.tables import text_key, unpack
 from coterie.proto.command import encode_command
+from coterie.proto.formats import FORMAT_10, NEWEST_FORMAT
 from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER
 from tests.support.cores.keys import START, Carts, Replica, timer
 from tests.support.cores.state_cores import Driven
@@ -33,14 +34,14 @@ AT_LIMIT = {"only_awaited": True, "waiting_methods": ("buy()",)}
 
 @pytest.fixture(params=["overlay", "restart", "snapshot"])
 def old(request):
-    carts = Replica(request.param)
+    carts = Replica(request.param, FORMAT_10)
     carts.join("w")
     return carts
 
 
 @pytest.fixture
 def carts(old):
-    old.do(BeginFormat11())
+    old.do(BEGIN_FORMAT[NEWEST_FORMAT]())
     return old
 
 
@@ -82,7 +83,7 @@ def test_another_method_cannot_use_a_ticket(carts, is_handled):
 
 def test_a_ticket_of_format_10_matches_any_method(old):
     send(old, mail("ada", "count()", b"t"))
-    old.do(BeginFormat11())
+    old.do(BEGIN_FORMAT[NEWEST_FORMAT]())
     old.handle("ada")
     assert isinstance(send(old, mail("ada", "buy()", b"t", True)), Done)
     assert old.waiting("ada") == []
@@ -160,7 +161,7 @@ def test_a_timer_that_format_10_has_silenced_ticks_again(old):
     old.now += DAY
     old.store("ada", b"1", timer("poll", every=500))
     old.now = START
-    old.do(BeginFormat11())
+    old.do(BEGIN_FORMAT[NEWEST_FORMAT]())
     review(old)
     assert old.due("ada") == {"poll": 500}
 

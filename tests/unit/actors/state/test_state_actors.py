@@ -7,12 +7,13 @@ from coterie.actors.buffer.storage import MemoryStorage
 from coterie.actors.errors import InvalidRequest, NoQuorum, VersionMismatch
 from coterie.actors.replication.messages import Topology
 from coterie.actors.state.actors.commands import (
+    BEGIN_FORMAT,
     MAX_DATA,
     MAX_MAIL,
-    BeginFormat10,
     BeginFormat11,
     Checkpoint,
     DeleteActor,
+    ExpireRows,
     KeyCommit,
     KeyCommits,
     Mail,
@@ -45,7 +46,7 @@ from coterie.actors.state.messages import request
 from coterie.actors.state.positions import NEXT, PREFIX
 from coterie.actors.state.state import SharedState
 from coterie.proto.command import STATE_TOPIC, UnknownCommand
-from coterie.proto.formats import NEWEST_FORMAT, VERSIONS
+from coterie.proto.formats import FORMAT_9, FORMAT_12, NEWEST_FORMAT, VERSIONS
 from coterie.proto.record_batch import CLASS_HEADER
 from tests.support.cores.state_cores import Driven
 
@@ -56,11 +57,13 @@ RECORD = Output("publish", "totals", b"1")
 class Replica:
     """A state with the actor "a", whose turn a process has. Each command is one entry."""
 
-    def __init__(self):
+    def __init__(self, form=NEWEST_FORMAT):
         self.state = SharedState()
         self.time = 1_700_000_000.0
         self.do(SetLimits())
         self.do(RegisterActor("a"))
+        if form > FORMAT_9:
+            self.do(BEGIN_FORMAT[form]())
         self.take_turn()
 
     @property
@@ -99,7 +102,11 @@ class Replica:
     def work_for(self, seconds):
         for _ in range(seconds):
             self.time += 1
-            self.store()
+            self.move_clock()
+
+    def move_clock(self):
+        """Let the clock of tickets follow the time."""
+        self.do(ExpireRows() if self.state.format >= FORMAT_12 else self.checkpoint())
 
     def reload_snapshot(self):
         self.state = SharedState.restored(self.state.snapshot())
@@ -111,9 +118,9 @@ class Replica:
         self.state = SharedState.restored(chunks, storage)
 
 
-@pytest.fixture
-def replica():
-    return Replica()
+@pytest.fixture(params=[FORMAT_9, NEWEST_FORMAT], ids=["format 9", "newest"])  # no recorded stream stays in format 9
+def replica(request):
+    return Replica(request.param)
 
 
 # -- mailboxes
@@ -151,16 +158,17 @@ def test_the_limit_of_actors_refuses_only_new_names(replica):
 
 @pytest.mark.parametrize(("step", "lasts"), [(0, 60), (86_400, 55), (-86_400, 60)])
 def test_a_step_of_the_clock_costs_a_ticket_at_most_five_seconds(replica, step, lasts):
+    replica.move_clock()
     replica.ask(b"1")
     replica.store(handled=1, replies={1: REPLY})
     replica.time += step
-    replica.store()
+    replica.move_clock()
     replica.work_for(lasts - 1)
     replica.ask(b"1")
     assert replica.waiting() == []
     assert replica.actors.receipts.reply(b"1").data == b"42"
     replica.work_for(1)
-    assert len(replica.actors.receipts.replies) == 0
+    assert len(replica.actors.receipts.replies) == len(replica.actors.receipts.plain) == 0
     replica.ask(b"1")
     assert replica.waiting() == [b"1"]
 
@@ -202,8 +210,11 @@ def test_the_state_of_an_actor_that_gave_up_is_replaced(replica, condition):
 
 
 def test_a_starting_instance_does_not_overwrite_a_replaced_state(replica):
+    replica.store(state=b"0")
+    replica.end_turn()
+    replica.take_turn()
     first = replica.checkpoint(state=b"1")
-    replica.do(ReplaceState("a", b"2"))
+    assert isinstance(replica.do(ReplaceState("a", b"2")), Done)
     assert isinstance(replica.do(first), Taken)
     assert replica.actors.state_of("a") == b"2"
 
@@ -425,9 +436,9 @@ def test_only_a_class_that_needs_a_first_state_gets_one(replica):
 # -- snapshots
 
 
-def busy_replica(message=b"m", state=b"1", reply=REPLY, record=RECORD):
+def busy_replica(message=b"m", state=b"1", reply=REPLY, record=RECORD, form=NEWEST_FORMAT):
     """Return a replica with rows in each table."""
-    replica = Replica()
+    replica = Replica(form)
     replica.ask(b"1", b"2")
     replica.do(SendMail("a", [Mail(message)]))
     replica.store(handled=1, replies={1: reply}, state=state)
@@ -436,11 +447,12 @@ def busy_replica(message=b"m", state=b"1", reply=REPLY, record=RECORD):
 
 
 @pytest.mark.parametrize("reload", [Replica.reload_snapshot, Replica.reload_commit])
-def test_a_loaded_state_continues_like_the_original(reload):
-    original = busy_replica()
-    loaded = busy_replica()
+@pytest.mark.parametrize("form", [FORMAT_9, NEWEST_FORMAT])
+def test_a_loaded_state_continues_like_the_original(reload, form):
+    original = busy_replica(form=form)
+    loaded = busy_replica(form=form)
     reload(loaded)
-    assert (loaded.state.format, loaded.state.digest()) == (9, original.state.digest())
+    assert (loaded.state.format, loaded.state.digest()) == (form, original.state.digest())
     for replica in (original, loaded):
         replica.ask(b"1", b"2")
         replica.do(SentOutbox(3, 1, 1))
@@ -451,10 +463,10 @@ def test_a_loaded_state_continues_like_the_original(reload):
 
 
 @pytest.mark.parametrize("reload", [Replica.reload_snapshot, Replica.reload_commit])
-@pytest.mark.parametrize(("begin", "form"), [(BeginFormat10(), 10), (BeginFormat11(), 11)])
-def test_a_loaded_state_keeps_its_format(reload, begin, form):
-    replica = busy_replica()
-    replica.do(begin)
+@pytest.mark.parametrize("form", BEGIN_FORMAT)
+def test_a_loaded_state_keeps_its_format(reload, form):
+    replica = busy_replica(form=FORMAT_9)
+    replica.do(BEGIN_FORMAT[form]())
     digest = replica.state.digest()
     reload(replica)
     assert (replica.state.format, replica.state.digest()) == (form, digest)

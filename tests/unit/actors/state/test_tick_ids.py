@@ -17,7 +17,7 @@ from coterie.actors.state.actors.commands import (
 )
 from coterie.actors.state.actors.repairs import ChangeLetters, ImportedKey, ImportKeys, RingTimers
 from coterie.actors.state.state import SharedState
-from coterie.proto.formats import FORMAT_12
+from coterie.proto.formats import FORMAT_11, NEWEST_FORMAT
 from coterie.proto.record_batch import CRON_HEADER, PLAN_HEADER
 from tests.support.cores.journals import ADA, TILL, Calls, left_in
 from tests.support.cores.keys import START, Replica, timer
@@ -37,13 +37,13 @@ each_kind = pytest.mark.parametrize("kind", TIMERS)
 class Billing:
     def __init__(self, party, is_upgraded=True, **options):
         self.party = party
-        self.replica = Replica("snapshot")
+        self.replica = Replica("snapshot", FORMAT_11)
         self.calls = Calls(self.replica, **options)
         if is_upgraded:
             self.upgrade()
 
     def upgrade(self):
-        self.replica.do(BEGIN_FORMAT[FORMAT_12]())
+        self.replica.do(BEGIN_FORMAT[NEWEST_FORMAT]())
 
     def backup(self):
         """Returns a function that restores it."""
@@ -190,7 +190,6 @@ def test_a_worker_of_0_7_0_gets_the_ticks_after_a_canary_has_gone():
 
 def test_an_import_has_ids_of_its_own_although_it_ticks_before_any_worker_runs():
     def ticks_of(replica):
-        replica.do(BEGIN_FORMAT[FORMAT_12]())
         replica.do(ImportKeys("cart", [ImportedKey("ada", b"1", (timer("bill", at=START + HOUR, every=HOUR),))]))
         replica.fire(HOUR)
         calls = Calls(replica)

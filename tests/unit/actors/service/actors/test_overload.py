@@ -13,13 +13,13 @@ from coterie.actors.service.actors.calling.mailer import Call, Mailer
 from coterie.actors.service.actors.encoding.outputs import mail_of
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors import ask_queues
-from coterie.actors.state.actors.commands import BEGIN_FORMAT, AskLimit, Mail, Output, SendMail
+from coterie.actors.state.actors.commands import AskLimit, Mail, Output, SendMail
 from coterie.actors.state.actors.key_queries import KeyReport
 from coterie.actors.state.actors.wire import decode_for_actor, format_for_actor
 from coterie.actors.state.commands import Declined, Done, encode_result
 from coterie.actors.state.messages import AppliedBatch, StateRead
 from coterie.actors.state.tables import pack
-from coterie.proto.formats import FORMAT_11, FORMAT_12
+from coterie.proto.formats import FORMAT_11, FORMAT_12, NEWEST_FORMAT
 from coterie.proto.record_batch import KEY_HEADER
 from tests.support.cores.keys import Replica
 
@@ -31,9 +31,8 @@ CAPACITY = 40  # calls a second
 class Site:
     """A class with keys, its worker, and the mailers of some processes."""
 
-    def __init__(self, senders=1, form=FORMAT_12, steps=1):
-        self.carts = Replica()
-        self.carts.do(BEGIN_FORMAT[form]())
+    def __init__(self, senders=1, form=NEWEST_FORMAT, steps=1):
+        self.carts = Replica(form=form)
         self.carts.join("w", SLOTS)
         self.now = 0.0
         self.halted = set()  # the keys whose call doesn't return
