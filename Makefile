@@ -20,7 +20,9 @@ INTEGRATION := tests/features/upgrades/test_upgrade.py tests/features/upgrades/t
 # Of those, `make long` runs these instead. CI has the releases before and after them.
 UPGRADE := tests/features/upgrades/test_upgrade_tasks.py::test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs
 EXAMPLE := tests/features/upgrades/test_earlier_examples.py::test_an_earlier_example_runs
-MIDDLE_RELEASES := '$(UPGRADE)[0.3.0]' '$(UPGRADE)[0.4.0]' '$(UPGRADE)[0.6.0]' '$(UPGRADE)[0.7.0]' '$(EXAMPLE)[demo.py-3150772]' '$(EXAMPLE)[demo.py-14081bf0]'
+MIDDLE_RELEASES := '$(UPGRADE)[0.3.0]' '$(UPGRADE)[0.4.0]' '$(UPGRADE)[0.6.0]' '$(UPGRADE)[0.7.0]' '$(UPGRADE)[0.8.0]' \
+	'$(EXAMPLE)[demo.py-3150772]' '$(EXAMPLE)[demo.py-14081bf0]' '$(EXAMPLE)[shop/test_app.py-1fee51b4]' \
+	'$(EXAMPLE)[chat/test_app.py-1fee51b4]' '$(EXAMPLE)[saga/test_app.py-1fee51b4]' '$(EXAMPLE)[subscriptions/test_app.py-1fee51b4]'
 # The quick tests that `make lowest` leaves out: simulators, pages, and rules that use dependencies only as other tests do.
 OWN_RULES := sim histories scenarios guides features/broadcasts/test_channels.py features/django/test_django.py \
 	features/node/test_isolation.py unit/actors/delivery/test_command_delivery.py unit/actors/delivery/test_dead_letters.py \

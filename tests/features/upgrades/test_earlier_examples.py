@@ -23,7 +23,7 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
-RELEASES = ("45ca5a3", "b4580e9", "3150772", "0cf8f4b3", "d521e642", "14081bf0", "852ee6f4", "838e38c6", "1fee51b4")
+RELEASES = ("45ca5a3", "b4580e9", "3150772", "0cf8f4b3", "d521e642", "14081bf0", "852ee6f4", "838e38c6", "1fee51b4", "f6d49fc6")
 SUBSCRIPTIONS = ("test_app", "bank", "models", "settings", "tasks", "views", "wsgi", "migrations/0001_initial")
 TIMEOUT = 120.0
 

@@ -37,7 +37,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("commit", ["852ee6f4", "838e38c6", "1fee51b4"], ids=["0.6.0", "0.7.0", "0.8.0"])
+@pytest.mark.parametrize("commit", ["852ee6f4", "838e38c6", "1fee51b4", "f6d49fc6"], ids=["0.6.0", "0.7.0", "0.8.0", "0.9.0"])
 def test_a_worker_of_an_earlier_release_runs_tasks_in_children_of_this_version(tmp_path: Path, commit: str) -> None:
     checkout(commit, tmp_path)
     (tmp_path / "program.py").write_text(PROGRAM)

@@ -23,7 +23,7 @@ from tests.support.releases import WITH_TASKS, checkout
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
-# Their logs have the formats 5 to 11.
+# Their logs have the formats 5 to 12.
 RELEASES = {
     "0.2.0": WITH_TASKS,
     "0.3.0": "0cf8f4b3",
@@ -32,8 +32,10 @@ RELEASES = {
     "0.6.0": "852ee6f4",
     "0.7.0": "838e38c6",
     "0.8.0": "1fee51b4",
+    "0.9.0": "f6d49fc6",
 }
 BEFORE_STORES = ("0.2.0", "0.3.0")
+WITH_KEYS = ("0.7.0", "0.8.0", "0.9.0")
 TASKS = 600  # at least
 STEP = 50  # tasks between two steps
 
@@ -140,7 +142,7 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
     """Each version leads while the other follows. A new worker uses an old node, and at the end an old worker uses a new one."""
     old = with_current_clients(checkout(RELEASES[release], tmp_path / "old"))
     # A short log and frequent states, so that the versions exchange snapshots with tasks.
-    kind = {"0.6.0": ClusterWithActors, "0.7.0": ClusterWithKeys, "0.8.0": ClusterWithKeys}.get(release, BusyCluster)
+    kind = ClusterWithKeys if release in WITH_KEYS else ClusterWithActors if release == "0.6.0" else BusyCluster
     cluster = kind(tmp_path, 3, None, 1.0, trailing_entries=10, command_snapshot_every=100)
     campaign = BusyCampaign(cluster, random.Random(0), print, ())
     first, second, third = cluster.nodes
