@@ -55,6 +55,7 @@ _NAMES = {
     "coterie.actors.service.actors.calling.address": "ActorAddress AsyncActorAddress",
     "coterie.actors.service.actors.running.hooks": "ActorRun",
     "coterie.actors.service.supervisor": "ClusterSupervisor SupervisorRef",
+    "coterie.actors.state.actors.repairs": "CancelOutcome",
     "coterie.aio": "AsyncCluster",
     "coterie.cluster": "Cluster",
     "coterie.actors.service.calls.run": "Run current_run",

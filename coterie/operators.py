@@ -13,7 +13,7 @@ from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.management import actor_calls
 from coterie.actors.management.actor_calls import Call, Calls, Document, Progress
-from coterie.actors.messages.fields import as_handler_name
+from coterie.actors.messages.fields import as_handler_name, as_id
 from coterie.actors.messages.requests import Operate
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.service.actors.encoding.names import check_key
@@ -114,6 +114,17 @@ class ActorOperator(_Operator):
         """
         return self._run(actor_calls.skip(_key(key), message))
 
+    def cancel(self, *, key: Key | None = None, message_id: str | UUID | None = None, message: str | None = None) -> Document:
+        """Cancel a message of a class with `finish=True`. A repeat is safe.
+
+        The answer has the `outcome`: "removed", "requested", "too_late" or "unknown". See `ActorAddress.cancel`.
+
+        Args:
+            message_id: The id with which it was sent.
+            message: Or else its `id` from `show`, which ticks and all other waiting messages have.
+        """
+        return self._run(actor_calls.call("cancel-message", key=_key(key), messageId=as_id(message_id), message=message))
+
     def pause(self) -> Document:
         """Let no further call begin. Messages and due timers wait."""
         return self._run(actor_calls.call("pause-actor"))
@@ -185,6 +196,10 @@ class AsyncActorOperator(_Operator):
     async def skip(self, *, key: Key | None = None, message: str | None = None) -> Document:
         """Set the first message aside as a letter, even while it runs."""
         return await self._run(actor_calls.skip(_key(key), message))
+
+    async def cancel(self, *, key: Key | None = None, message_id: str | UUID | None = None, message: str | None = None) -> Document:
+        """Cancel a message of a class with `finish=True`. A repeat is safe."""
+        return await self._run(actor_calls.call("cancel-message", key=_key(key), messageId=as_id(message_id), message=message))
 
     async def pause(self) -> Document:
         """Let no further call begin. Messages and due timers wait."""

@@ -21,14 +21,14 @@ from coterie.actors.management.shown_letters import MAX_LETTERS, MAX_SEQ, letter
 from coterie.actors.management.state_api import revision_of
 from coterie.actors.messages import Applied
 from coterie.actors.messages.requests import Operate
-from coterie.actors.replication.publish_checks import check_timeout
+from coterie.actors.replication.publish_checks import check_name, check_timeout
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import switch
 from coterie.actors.runtime.procedures import Procedure
-from coterie.actors.state.actors.commands import METHOD, ChangeKey, DismissLetters
+from coterie.actors.state.actors.commands import METHOD, ChangeKey, DismissLetters, ticket_of
 from coterie.actors.state.actors.key_queries import decode_key
 from coterie.actors.state.actors.letter_queries import LetterList, decode_letters
-from coterie.actors.state.actors.repairs import ChangeLetters, EraseTraces, PauseActor, RetryActor, SkipMessage
+from coterie.actors.state.actors.repairs import CancelMessage, ChangeLetters, EraseTraces, PauseActor, RetryActor, SkipMessage
 from coterie.actors.state.commands import Command, Refused, Stepped, decode_result
 from coterie.actors.state.messages import StateCommand, StateRead, request
 from coterie.proto.packing import pack
@@ -238,10 +238,14 @@ def _skip(node: Node, document: Document) -> Procedure[Document]:
 
 def _skip_named(node: Node, document: Document) -> Procedure[Document]:
     fields = _fields(document, "key", "message")
+    return _skip_first(node, SkipMessage(name_of(fields), key_of(fields), _shown_id(fields)))
+
+
+def _shown_id(fields: Document) -> str:
     message = fields.get("message")
     if not (isinstance(message, str) and MESSAGE_ID.fullmatch(message)):
         raise InvalidRequest(f"message={shown(message)}: give the id that `coterie actors show` prints, such as '7-120'")
-    return _skip_first(node, SkipMessage(name_of(fields), key_of(fields), message))
+    return message
 
 
 def _skip_first(node: Node, command: SkipMessage) -> Procedure[Document]:
@@ -253,6 +257,20 @@ def _skip_first(node: Node, command: SkipMessage) -> Procedure[Document]:
             raise Overloaded("nothing was skipped: no message waits, but the actor keeps sending; pause it, skip again, and resume it")
         yield 0.01
     return actors_api.skip_document(step)
+
+
+def _cancel(node: Node, document: Document) -> Procedure[Document]:
+    fields = _fields(document, "key", "message", "messageId")
+    command = CancelMessage(name_of(fields), key_of(fields))
+    if (fields.get("message") is None) == (fields.get("messageId") is None):
+        raise InvalidRequest("name the message once: by the message id of its sender, or by the id that `coterie actors show` prints")
+    if fields.get("message") is None:
+        command = command._replace(ticket=ticket_of(command.actor, check_name("messageId", fields["messageId"]), command.key))
+    else:
+        command = command._replace(message=_shown_id(fields))
+    while (step := (yield from node.step(command))).next is not None:
+        command = command._replace(after=int(step.next))
+    return {"outcome": step.text}
 
 
 def _pause(is_paused: bool, node: Node, document: Document) -> Procedure[Document]:
@@ -272,6 +290,7 @@ CHANGES: Final[dict[str, Route]] = {
     "retry-actor": _retry,
     "skip-message": _skip,
     "skip-named-message": _skip_named,
+    "cancel-message": _cancel,
     "pause-actor": partial(_pause, True),
     "resume-actor": partial(_pause, False),
 }

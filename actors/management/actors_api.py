@@ -31,6 +31,7 @@ from coterie.actors.state.actors.commands import (
 from coterie.actors.state.actors.key_queries import MAX_PAGE, Activity, KeyReport, Outcome, decode_key_details, decode_key_page, needs_retry
 from coterie.actors.state.actors.repairs import CorrectState, id_of_message, revision_of_state
 from coterie.actors.state.actors.timers import Timer
+from coterie.actors.state.actors.tombstones import removed_at
 from coterie.actors.state.commands import Conflict, Counted, Progress, Stepped, decode_result
 from coterie.actors.state.messages import StateCommand, StateRead, request
 from coterie.actors.state.tasks.warnings import pid_of
@@ -107,7 +108,9 @@ def key_document(answer: bytes) -> Document:
 
 def _activity(activity: Activity) -> Document:
     messages = [
-        {"id": id_of_message(each), "time": each.time, "ask": each.asks} | _call(each.data or b"", each.headers)
+        {"id": id_of_message(each), "time": each.time, "ask": each.asks}
+        | _call(each.data or b"", each.headers)
+        | ({"cancelled": True} if removed_at(each) else {})
         for each in activity.messages
     ]
     return {

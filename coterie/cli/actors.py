@@ -384,6 +384,35 @@ def _steps_in(answer: Document) -> str:
     return "; ".join(parts) + (f"; and {answer['unlistedSteps']:,} more" if answer.get("unlistedSteps") else "")
 
 
+@actors.command("cancel", epilog=examples("actors cancel", "cart --key ada --message-id order-7", "billing --message 7-120"))
+@NAME
+@KEY
+@flag("message-id", "The message_id with which it was sent.", variable=False, metavar="TEXT")
+@flag("message", "Or else its id from `show`.", variable=False, metavar="ID")
+@target_options("15s")
+@OUTPUT
+def cancel(target: Target, name: str, key: str | None, message_id: str | None, message: str | None, output: str | None) -> None:
+    """Cancel a message of a class with finish=True.
+
+    One that has begun nothing is removed. Any other gets CallCancelled, so that its method can undo its work. A repeat is safe.
+    Exit code 1: it is too late, or the message is unknown.
+    """
+    from coterie.actors.management import actor_calls
+
+    if (message_id is None) == (message is None):
+        raise click.UsageError("name the message once; give either --message-id, or --message with an id from `coterie actors show`")
+    answer = _run(target, name, actor_calls.call("cancel-message", key=key, messageId=message_id, message=message))
+    outcomes = {
+        "removed": "the message is removed, and had begun nothing",
+        "requested": "the cancel is requested; the message has begun, so its next wait without an outcome raises CallCancelled",
+        "too_late": "it is too late, since the message has ended, has a stored failure, or refuses cancels",
+        "unknown": "the message is unknown",
+    }
+    print_result(answer, f"{name}: {outcomes[answer['outcome']]}", output)
+    if answer["outcome"] not in ("removed", "requested"):
+        raise CommandError("nothing was cancelled; `coterie actors show` lists the waiting messages and their steps", REFUSED)
+
+
 @actors.command("pause", epilog=examples("actors pause", "cart"))
 @NAME
 @target_options("15s")

@@ -13,7 +13,16 @@ from coterie.actors.maintenance.salvage.losses import Unsalvageable
 from coterie.actors.maintenance.salvage.part import Remains
 from coterie.actors.state.actors.commands import NO_STATE
 from coterie.actors.state.actors.letters import place_of
-from coterie.actors.state.actors.repairs import ChangeLetters, CorrectState, EraseTraces, ImportKeys, RequeueLetter, RetryActor, SkipMessage
+from coterie.actors.state.actors.repairs import (
+    CancelMessage,
+    ChangeLetters,
+    CorrectState,
+    EraseTraces,
+    ImportKeys,
+    RequeueLetter,
+    RetryActor,
+    SkipMessage,
+)
 from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.commands import Command
 from coterie.actors.state.tables import text_key
@@ -42,6 +51,8 @@ class LaterRepairs:
                 return self._is_doubtful_requeue(command)
             case SkipMessage():
                 return self._has_lost(command.actor, "FHKMNU") or self._missing(b"O") > 0
+            case CancelMessage():  # a removal also decides which later commits count
+                return self._has_lost(command.actor, "HKMNUV") or self._missing(b"O") > 0
             case EraseTraces():  # these rows decide which of its steps adds a record to the outbox
                 return self._missing(b"R") + self._missing(b"P") > 0 or self._has_lost(command.actor, "U")
             case RetryActor():

@@ -430,6 +430,9 @@ class ActorRecord(msgspec.Struct, array_like=True):
     # From format 13 on, as in the latest `Checkpoint` or `KeyCommits`:
     reads: int = 0
     finish: bool = False
+    # From format 13 on, for a named actor:
+    last_cancelled: int = 0  # no later message of its mailbox is cancelled
+    spares_pause: bool = False  # a cancel has come since its latest pause began, so the current attempt may not know of it
 
 
 @declare("register_actor", since=FORMAT_9, role=Role.OPERATE, effect=Effect.MAINTAINS)

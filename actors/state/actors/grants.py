@@ -47,6 +47,7 @@ class Grant(msgspec.Struct, array_like=True):
     since: float
     last: bool  # all other workers have declined the key
     commit: int = 0  # the number of the latest one
+    cancelled_at: int = 0  # from format 13 on, the revision of the latest cancel in its key's mailbox
 
 
 class KeysGranted(NamedTuple):

@@ -199,6 +199,17 @@ class KeyRows:
         for position in range(head.handled + 1, head.received + 1):
             yield self.mail[mail_key(head.key, position)]
 
+    def mail_after(self, head: Head, after: int) -> Iterator[tuple[int, Waiting]]:
+        for position in range(max(after, head.handled) + 1, head.received + 1):
+            yield position, self.mail[mail_key(head.key, position)]
+
+    def replace_mail(self, head: Head, position: int, waiting: Waiting) -> None:
+        row = mail_key(head.key, position)
+        before = self.mail[row].message
+        self.mail.replace(row, waiting)
+        self._count(head, size_of(waiting.message) - size_of(before))
+        head.asks = max(0, head.asks + waiting.message.asks - before.asks)
+
     def append(self, head: Head, waiting: Waiting) -> None:
         if not head.waiting:
             head.since = waiting.message.time

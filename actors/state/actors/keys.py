@@ -37,6 +37,7 @@ from coterie.actors.state.actors.key_rows import Counters, Head, KeyRows
 from coterie.actors.state.actors.receipts import owner_of
 from coterie.actors.state.actors.schedule import Schedule
 from coterie.actors.state.actors.timers import Due, Timers
+from coterie.actors.state.actors.tombstones import has_run_removed, removed_at
 from coterie.actors.state.locks import LockRequest
 from coterie.actors.state.tables import Tables, pack, text_key
 from coterie.proto.formats import FORMAT_11, FORMAT_12
@@ -213,7 +214,8 @@ class Keys:
         if command.reads > worker.reads:
             grants.unpark()
         worker.reads = self.record.reads = command.reads
-        self.record.finish = command.finish
+        if command.reads:  # a worker of 0.9.0 doesn't say, and may run beside newer ones
+            self.record.finish = command.finish
         self.record.timeout = command.timeout
         self.record.keeps_outcomes = command.keeps_outcomes
         if self._clock.format >= FORMAT_11:  # earlier snapshots lack it
@@ -233,10 +235,25 @@ class Keys:
             # of the grant's latest commit.
             if grant is None or grant.number != commit.grant:
                 refused.append(place)
+            elif grant.cancelled_at and commit.number > grant.commit and self._has_run_removed(grant, commit):
+                refused.append(place)
+                grants.end(commit.key)
+                self._release(self.rows.head(commit.key))
             elif commit.number > grant.commit:  # otherwise it is a repeat
                 grant.commit = commit.number
                 self._commit(worker, grant, commit, command)
         return refused
+
+    def _has_run_removed(self, grant: Grant, commit: KeyCommit) -> bool:
+        mailbox = (each.message for each in self.rows.messages(self.rows.head(commit.key)))
+        return has_run_removed(commit, commit.handled, mailbox, grant.token)
+
+    def _spare_pause(self, party: Party) -> None:
+        """End a new pause if the attempt before it has missed the cancel of its message."""
+        if (head := self.rows.find(party.key)) is not None and head.waiting:
+            first = next(self.rows.messages(head)).message
+            if removed_at(first) or self._post.journals.is_cancel_pending(party, Identity.of(first)):
+                self.retry(head)
 
     def _commit(self, worker: Worker, grant: Grant, commit: KeyCommit, command: KeyCommits) -> None:
         rows = self.rows
@@ -263,6 +280,8 @@ class Keys:
             if handled or commit.number == 1:
                 self._post.forget_asks(caller, handled[-1].message.seq if handled else 0, {})
             self._post.change_asks(caller, commit, command.letters)
+        if grant.cancelled_at:  # the next grant lacks this mark, so a method that keeps failing pauses again
+            self._spare_pause(caller)
 
     def _pop(self, head: Head, commit: KeyCommit, letters: str) -> list[Waiting]:
         handled = [self.rows.pop(head) for _ in range(min(commit.handled, head.waiting))]
@@ -398,7 +417,11 @@ class Keys:
 
     def row(self) -> bytes:
         """Return all that is not in tables."""
-        grants = [grant for held in self.grants.held.values() for grant in held.values()]
+        grants = [
+            fields_in(self._clock.format, grant, "", first_of_13="cancelled_at")
+            for held in self.grants.held.values()
+            for grant in held.values()
+        ]
         workers = [fields_in(self._clock.format, worker, "waiting_methods", first_of_13="reads") for worker in self.grants.workers.values()]
         counters = fields_in(self._clock.format, self.rows.counters, "large", "asks_yield")
         return pack((counters, sorted(self.rows.lines), workers, grants))

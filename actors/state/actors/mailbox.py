@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterator
 from typing import Final
 
 import msgspec
@@ -46,6 +46,15 @@ class Mailbox:
         identity = Identity.of(message)
         # Once it has begun an ask or a step, the message of a timer has arrived.
         return message if identity.is_kept or identity[:2] in self._actor.begun else self._timers.checked("", message)
+
+    def after(self, after: int) -> Iterator[tuple[int, Waiting]]:
+        for seq in range(max(after, self._actor.handled) + 1, self._actor.received + 1):
+            yield seq, self.rows[number_key(seq)]
+
+    def replace(self, waiting: Waiting) -> None:
+        row = number_key(waiting.message.seq)
+        self._actor.mail_bytes += size_of(waiting.message) - size_of(self.rows[row].message)
+        self.rows.replace(row, waiting)
 
     def append(self, mail: Mail, order: int, limits: SendMail | None) -> bool:
         """Add a message, unless that exceeds the limits of an outside sender."""

@@ -30,6 +30,7 @@ from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.actors import key_queries, letter_queries, pending
 from coterie.actors.state.actors.asks import Party
+from coterie.actors.state.actors.cancels import cancels_for
 from coterie.actors.state.actors.commands import MAX_MAIL, GrantedKey, GrantPage, Number, Output, SentOutbox, Ticket, size_of
 from coterie.actors.state.actors.grants import KeysGranted
 from coterie.actors.state.actors.key_rows import AWAITED
@@ -199,10 +200,11 @@ class ActorReads:
         record = self._state.actors.get(name)
         if record is None or record.ordered <= after:
             return Orders(None), False
+        cancels = cancels_for(self._state.actors, name, lock, after)
         keys = self._state.actors.keyed.get(name)
         if keys is None or (worker := keys.grants.workers.get(lock)) is None:
-            return Orders(record), True
-        return Orders(record, worker.granted, [grant.number for grant in keys.grants.held[lock].values()]), True
+            return Orders(record, cancels=cancels), True
+        return Orders(record, worker.granted, [grant.number for grant in keys.grants.held[lock].values()], cancels), True
 
     def _grants(self, name: str, lock: str, after: int) -> tuple[object, bool]:
         keys = self._state.actors.keyed.get(name)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final
 
-from coterie.actors.state.actors import repairs, requeues
+from coterie.actors.state.actors import cancels, repairs, requeues
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import (
     ENDED,
@@ -343,6 +343,7 @@ OPERATIONS: Final[dict[type, Callable[[ActorTable, Any, int], Result]]] = {
     repairs.PauseActor: pause_actor,
     repairs.RetryActor: retry_actor,
     repairs.SkipMessage: skip_message,
+    repairs.CancelMessage: cancels.cancel_message,
     repairs.ChangeLetters: requeues.change_letters,
     repairs.RequeueLetter: requeues.requeue_letter,
     repairs.NumberLetters: requeues.number_letters,

@@ -1,19 +1,20 @@
-"""The commands with which an operator repairs actors. They need format 11.
+"""The commands with which an operator repairs actors. They need format 11 or later.
 
 `operations` applies them. One that returns `Stepped` does a limited part of its work, and says where the next one continues.
 """
 
 from __future__ import annotations
 
+from enum import StrEnum
 from hashlib import blake2b
 from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta
 
-from coterie.actors.state.actors.commands import MAX_KEY, ActorRecord, Key, Message, Name, Number, State, Text, TimerChange
+from coterie.actors.state.actors.commands import MAX_KEY, ActorRecord, Key, Message, Name, Number, State, Text, Ticket, TimerChange
 from coterie.actors.state.declarations import Effect, declare
-from coterie.proto.formats import FORMAT_11
+from coterie.proto.formats import FORMAT_11, FORMAT_13
 from coterie.transport.tokens import Role
 
 MAX_STEP: Final = 4096  # rows that one command may look at
@@ -80,6 +81,37 @@ class SkipMessage(NamedTuple):
     message: Text = ""  # from format 12 on: refuse unless this is the `id_of_message` of the first one
 
 
+class CancelOutcome(StrEnum):
+    """The answer of `cancel`. Each member equals its name in lower case.
+
+    Attributes:
+        REMOVED: The message had begun no step or ask, and never will. None of its effects is stored.
+        REQUESTED: It has begun. Its first wait without an outcome raises `CallCancelled`, unless the message gets past its last one.
+        TOO_LATE: It has ended, has a stored failure, or has called `refuse_cancel`.
+        UNKNOWN: No such message has arrived, or the cluster has forgotten its id.
+    """
+
+    REMOVED = "removed"
+    REQUESTED = "requested"
+    TOO_LATE = "too_late"
+    UNKNOWN = "unknown"
+
+
+@declare("cancel_message", since=FORMAT_13, role=Role.OPERATE, effect=Effect.MAINTAINS)
+class CancelMessage(NamedTuple):
+    """Look for a message, and cancel it. Returns Stepped or Refused.
+
+    The text of the last step is a `CancelOutcome`.
+    """
+
+    actor: Name
+    key: AnyKey = ""
+    ticket: Ticket = b""
+    message: Text = ""  # its `id_of_message`, in place of a ticket
+    after: Number = 0  # a position in the mailbox
+    most: Rows = 1024
+
+
 @declare("pause_actor", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
 class PauseActor(NamedTuple):
     """Pause or resume an actor, or all keys of a class. Returns Done or Refused."""
@@ -132,12 +164,22 @@ class RingTimers(NamedTuple):
     timers: Annotated[list[tuple[AnyKey, Name]], Meta(max_length=MAX_STEP)]  # the key and the name of each
 
 
+class Cancels(msgspec.Struct, array_like=True):
+    """The cancelled messages that one turn may have fetched."""
+
+    key: str
+    grant: int  # its number. 0: the actor has no keys
+    removed: list[int]  # the seq of each tombstone
+    requested: list[tuple[str, int]]  # identities
+
+
 class Orders(msgspec.Struct, array_like=True):
     """The answer to the read with which a process follows operators' commands."""
 
     record: ActorRecord | None
     granted: int = 0  # the number of its worker's latest grant
     held: list[int] = []  # the numbers of those that have not ended
+    cancels: list[Cancels] = []
 
 
 decode_orders: Final = msgspec.msgpack.Decoder(Orders).decode

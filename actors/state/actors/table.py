@@ -29,6 +29,7 @@ from coterie.actors.state.actors.commands import (
     EndedInstance,
     ExpireRows,
     FireTimers,
+    Identity,
     KeyCommit,
     KeyCommits,
     Mail,
@@ -60,6 +61,7 @@ from coterie.actors.state.actors.receipts import Counters, Receipts, Settled, ow
 from coterie.actors.state.actors.repairs import RingTimers
 from coterie.actors.state.actors.schedule import Schedule
 from coterie.actors.state.actors.timers import Due, Timer, TimerCounts, Timers, due_row, timer_key, timer_row
+from coterie.actors.state.actors.tombstones import RAN_REMOVED, has_run_removed, removed_at
 from coterie.actors.state.commands import NOTHING, Counted, Declined, Delete, Done, MovePositions, PutKey, Refused, Result, Taken
 from coterie.actors.state.locks import LockRequest, LockTable
 from coterie.actors.state.maps import MapTable
@@ -231,6 +233,9 @@ class ActorTable(dict[str, ActorRecord]):
 
     def state_of(self, name: str) -> bytes | None:
         return self._states[text_key(name)] if name in self and self[name].state_bytes is not None else None
+
+    def mailbox(self, name: str) -> Mailbox:
+        return self._mailboxes[name]
 
     def oldest_mail(self, name: str) -> float | None:
         """Return when the first message of a named actor's mailbox has arrived."""
@@ -422,6 +427,10 @@ class ActorTable(dict[str, ActorRecord]):
             return Taken()
         if command.handled > actor.received or not _are_valid([command], command.letters):
             return Refused("the checkpoint has an unknown message or an invalid output")
+        has_cancels = actor.last_cancelled > actor.handled
+        if has_cancels and self._has_run_removed(actor, command):
+            return Refused(RAN_REMOVED)
+        changes_pause = command.retry != actor.retry
         ends_calls = command.handled > actor.handled or bool(command.positions) or command.token != actor.token
         positions.move(self._maps, self._locks, MovePositions(PREFIX + actor.name, command.token, command.positions), index)
         self._note(actor, command, index)
@@ -435,7 +444,26 @@ class ActorTable(dict[str, ActorRecord]):
         if ends_calls:
             self.forget_asks(Party(actor.name, ""), actor.handled, command.positions)
         self.change_asks(Party(actor.name, ""), command, command.letters)
+        if has_cancels and changes_pause:
+            self._spare_pause(actor)
         return Done(index)
+
+    def _has_run_removed(self, actor: ActorRecord, command: Checkpoint) -> bool:
+        mailbox = (waiting.message for _, waiting in self._mailboxes[actor.name].after(0))
+        return has_run_removed(command, command.handled - actor.handled, mailbox, 0 if command.reads else command.token)
+
+    def _spare_pause(self, actor: ActorRecord) -> None:
+        """End a new pause if the attempt before it has missed the cancel of its message."""
+        party = Party(actor.name, "")
+        first = self.first_mail(party)
+        if first is None or actor.retry is None or actor.retry[:2] != ("", first.seq):
+            return
+        if removed_at(first) and not actor.reads:  # a process of 0.9.0 would keep trying the message that it has fetched
+            self.fence(actor)
+        elif removed_at(first) or (actor.spares_pause and self.journals.is_cancel_pending(party, Identity.of(first))):
+            actor.retry_at = 0.0
+            self.notify(actor)
+        actor.spares_pause = False  # so a method that keeps failing pauses again
 
     def end_mail(self, actor: ActorRecord, effects: Checkpoint | KeyCommit, count: int, letters: str, is_new: bool) -> None:
         """Remove the first messages of a named actor, and send their effects."""
@@ -663,9 +691,7 @@ class ActorTable(dict[str, ActorRecord]):
 
     def _answer(self, actor: ActorRecord, waiting: Waiting, reply: Output | None, letters: str, owner: str | None) -> None:
         """Settle a message that an actor has handled."""
-        if waiting.message.asks and self.clock.format >= FORMAT_12:
-            actor.asks_answered += 1
-            actor.asks_waiting = max(0, actor.asks_waiting - 1)
+        self._count_answer(actor, waiting)
         if waiting.message.headers and TIMER_HEADER in waiting.message.headers:  # a periodic one is filed again
             self.schedule.expect(self.clock.milliseconds, fired_at=waiting.message.time)
         if waiting.ticket and reply is not None:
@@ -677,6 +703,16 @@ class ActorTable(dict[str, ActorRecord]):
             )
         else:
             self._settle(waiting.ticket, waiting.keep, None)
+
+    def _count_answer(self, actor: ActorRecord, waiting: Waiting) -> None:
+        if waiting.message.asks and self.clock.format >= FORMAT_12:
+            actor.asks_answered += 1
+            actor.asks_waiting = max(0, actor.asks_waiting - 1)
+
+    def answer_at_once(self, actor: ActorRecord, waiting: Waiting, reply: Output) -> None:
+        """Settle a message that never runs. No output must precede its reply."""
+        self._count_answer(actor, waiting)
+        self._settle(waiting.ticket, waiting.keep, reply._replace(ticket=waiting.ticket, keep=waiting.keep))
 
     def discard(self, waiting: Waiting) -> None:
         """Settle a message of an actor that is being deleted."""

@@ -66,7 +66,10 @@ HTTP = {
     "GET /actor-key": OPERATE,
     "GET /actor-letters": OPERATE,
     **{f"POST /{action}-actor": OPERATE for action in ("retry", "pause", "resume")},
-    **{f"POST /{route}": OPERATE for route in ("requeue-letters", "skip-message", "skip-named-message", "import-keys", "erase-key")},
+    **{
+        f"POST /{route}": OPERATE
+        for route in ("requeue-letters", "skip-message", "skip-named-message", "cancel-message", "import-keys", "erase-key")
+    },
     "POST /replace-key": OPERATE,
     "POST /delete-key": OPERATE,
     "POST /dismiss-letters": OPERATE,

@@ -13,8 +13,8 @@ import pykka
 from opentelemetry.context import get_current
 
 from coterie.actors.errors import DeadlineExceeded, InvalidRequest, UndecodablePayload
-from coterie.actors.messages.fields import to_seconds
-from coterie.actors.replication.publish_checks import check_timeout
+from coterie.actors.messages.fields import as_id, to_seconds
+from coterie.actors.replication.publish_checks import check_name, check_timeout
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.futures import gather, succeeded, then
@@ -32,9 +32,21 @@ from coterie.actors.service.actors.hints import AddressOf, Awaited, Keeps, Key, 
 from coterie.actors.service.calls.actor_call import warn_of_bypass, warn_once
 from coterie.actors.service.link import Link, first_call
 from coterie.actors.service.tasks import deferred
-from coterie.actors.state.actors.commands import ID_MARGIN, ID_TIME, Mail, Output, decode_actor, label_in, lost_to_damage, unknown_actor
+from coterie.actors.state.actors.commands import (
+    ID_MARGIN,
+    ID_TIME,
+    Mail,
+    Output,
+    decode_actor,
+    label_in,
+    lost_to_damage,
+    ticket_of,
+    unknown_actor,
+)
 from coterie.actors.state.actors.key_queries import MAX_PAGE, decode_key, decode_key_page
-from coterie.actors.state.messages import StateRead
+from coterie.actors.state.actors.repairs import CancelMessage, CancelOutcome
+from coterie.actors.state.commands import Refused, Stepped, decode_result
+from coterie.actors.state.messages import StateRead, request
 from coterie.actors.tracing import TRACING
 from coterie.proto.packing import pack
 
@@ -126,6 +138,33 @@ class _Address(Generic[M_contra, R_co, S_co]):
         call = Call(self.name, mail, clock.now() + seconds, LightFuture(), self._waits)
         submit(link, call)
         return call.reply
+
+    def _ticket_to_cancel(self, message_id: str | UUID | None) -> bytes:
+        message_id = self._message_id if message_id is None else message_id
+        if message_id is None:
+            raise InvalidRequest(
+                "cancel has no message_id; pass the one with which the message was sent, as in cancel(message_id='order-7')"
+            )
+        return ticket_of(self.name, check_name("message_id", as_id(message_id)), self.key)
+
+    def _cancelling(self, message_id: str | UUID | None, found: list[CancelOutcome]) -> deferred.Steps:
+        """Add the outcome to a list."""
+        command = CancelMessage(self.name, self.key, self._ticket_to_cancel(message_id))
+        if self._on_commit and (is_open := held.TRANSACTIONS.is_open) is not None and is_open():
+            raise InvalidRequest("cancel can't wait for the commit; call it after the atomic block, or choose using(on_commit=False)")
+        link = first_call.within(self._timeout, self._link)
+        while not found:
+            yield (applied := link.ask(request(command, self._timeout), block=False))
+            match decode_result(applied.get().result):
+                case Stepped(next=int(after)):
+                    command = command._replace(after=after)
+                case Stepped(text=outcome):
+                    found.append(CancelOutcome(outcome))
+                case refusal:
+                    assert isinstance(refusal, Refused)
+                    if not (refusal.text == unknown_actor(self.name) and is_declared(link, self.name)):
+                        raise InvalidRequest(refusal.text)
+                    found.append(CancelOutcome.UNKNOWN)
 
     def _reading(self, found: list[bytes | None]) -> deferred.Steps:
         """Add the stored state to a list."""
@@ -244,6 +283,24 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         decode = reply_decoder(self.name, self._cls, content)
         return then(self._for_futures()._begin(content, True), decode)
 
+    def cancel(self, *, message_id: str | UUID | None = None) -> CancelOutcome:
+        """Cancel a message of a class with `finish=True`. A repeat is safe.
+
+        A message that has begun no step or ask is removed. In any other, the first wait without an outcome raises `CallCancelled`.
+        This call waits neither for that nor for the mailbox, and needs no running instance.
+
+        Args:
+            message_id: The id with which the message was sent. The default is that of `using`.
+
+        Raises:
+            InvalidRequest: The actor is unknown, lacks `finish=True`, or runs in processes before 0.10.0.
+            NoQuorum, Overloaded, VersionMismatch: Nothing was cancelled.
+            Indeterminate: The message may be cancelled. Repeat the call.
+        """
+        found: list[CancelOutcome] = []
+        deferred.run(self._cancelling(message_id, found))
+        return found[0]
+
     @overload
     def state(self: AddressOf[Never]) -> S_co: ...
     @overload
@@ -308,6 +365,12 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
         content, options = read_call(args, kwargs, ("timeout", "message_id"))
         decode = reply_decoder(self.name, self._cls, content)
         return decode(await self._begin(content, True, **options))
+
+    async def cancel(self, *, message_id: str | UUID | None = None) -> CancelOutcome:
+        """Cancel a message of a class with `finish=True`. See `ActorAddress.cancel`."""
+        found: list[CancelOutcome] = []
+        await deferred.arun(self._cancelling(message_id, found))
+        return found[0]
 
     @overload
     async def state(self: AddressOf[Never]) -> S_co: ...

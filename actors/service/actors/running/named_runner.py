@@ -88,6 +88,8 @@ class NamedRunner(Tenure, Performer):
 
     def _obey(self, orders: Orders) -> None:
         assert orders.record is not None
+        for cancels in orders.cancels:
+            self._turn.take_cancels(cancels)
         self._turn.obey(orders.record)
 
     def end_call(self, turn: Turn, effects: Effects) -> None:

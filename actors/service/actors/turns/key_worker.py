@@ -32,7 +32,7 @@ from coterie.actors.state.actors.commands import (
     label_in,
 )
 from coterie.actors.state.actors.key_queries import decode_key
-from coterie.actors.state.actors.repairs import Orders
+from coterie.actors.state.actors.repairs import Cancels, Orders
 from coterie.actors.state.commands import Declined, Done, Refused, Result
 from coterie.actors.state.messages import StateRead
 from coterie.proto.formats import NEWEST_FORMAT
@@ -220,6 +220,17 @@ class KeyWorker:
             if self._phases.get(turn) in _IN_CALL and orders.record.fenced > turn.token:
                 self._move(turn, KeyPhase.DETACHED)
                 self._returns = 0
+        for cancels in orders.cancels:
+            self._pass_on(cancels)
+
+    def _pass_on(self, cancels: Cancels) -> None:
+        turn = self.turns.get(cancels.key)
+        if turn is None or turn.grant != cancels.grant:
+            return
+        if self._phases[turn] in _IN_CALL:
+            turn.take_cancels(cancels)
+        else:  # its next grant has the tombstones, and reads the journal again
+            self._give_back(turn)
 
     def lose(self, why: str) -> None:
         """Store nothing further. The cluster takes the keys back when the lock ends."""

@@ -25,6 +25,7 @@ from coterie.actors.state.actors.commands import (
     decode_page,
     has_identity,
 )
+from coterie.actors.state.actors.repairs import Cancels
 from coterie.actors.state.commands import Done, Refused, Result
 from coterie.actors.state.messages import FetchMessages, StateRead
 from coterie.proto.formats import NEWEST_FORMAT
@@ -91,6 +92,11 @@ class NamedTurn(Turn):
             self.lose("an operator has skipped its message, or replaced its state")
         elif record.retry == self._retry and not record.retry_at:
             self._paused_until = None
+
+    def take_cancels(self, cancels: Cancels) -> None:
+        super().take_cancels(cancels)
+        if self.call is CallPhase.IDLE and self.phase is TurnPhase.OPEN:
+            self._skip()
 
     def begin(self) -> None:
         super().begin()

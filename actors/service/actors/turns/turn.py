@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from enum import Enum, auto
 from functools import partial
 from typing import Final, NamedTuple
@@ -63,6 +63,8 @@ from coterie.actors.state.actors.commands import (
 )
 from coterie.actors.state.actors.findings import CANCELLED, DEADLOCKED, FORGOTTEN, REORDERED, UNUSED, explain
 from coterie.actors.state.actors.letters import Failed, letter_for
+from coterie.actors.state.actors.repairs import Cancels
+from coterie.actors.state.actors.tombstones import PASSED, removed_at
 from coterie.actors.state.messages import DeliveryRules, StateRead
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import CRON_HEADER, UNPLANNED_HEADER
@@ -147,7 +149,7 @@ class Turn:
         needs_state: Whether the instance can't start before an operator gives it a state.
     """
 
-    __slots__ = ("__dict__", "__weakref__", "_fresh_until", "_is_cancelled", "_sent_at", "_taken_at")  # see `KeyTurn.__slots__`
+    __slots__ = ("__dict__", "__weakref__", "_fresh_until", "_is_cancelled", "_removed", "_sent_at", "_taken_at")  # see `KeyTurn.__slots__`
 
     def __init__(self, around: Surroundings, answers: Answers, key: str, token: int, stored: ActorRecord | GrantedKey) -> None:
         self._around = around
@@ -160,6 +162,7 @@ class Turn:
         self._closed_at = 0.0  # valid while it is CLOSING
 
         self._messages: deque[Message] = deque()  # the first one stays until it is handled
+        self._removed: Container[int] = ()  # the seq of those that a cancel has removed since they were fetched
         self.attempt = 1
         self._retry: StoredRetry | None = None  # the latest failure of the first message. It is stored, so it outlasts this turn
         self._paused_until: float | None = None  # the end of the pause after that failure
@@ -353,9 +356,20 @@ class Turn:
         """Whether any attempt at the current message has begun an ask or a step."""
         return self.current is not None and self._has_journal(self.current)
 
+    def take_cancels(self, cancels: Cancels) -> None:
+        """Follow the cancels of its messages. The cluster refuses a removed one's work."""
+        self._removed = frozenset(cancels.removed)
+        for topic, seq in cancels.requested:
+            self.cancel(topic, seq)
+
+    def _is_removed(self, message: Message) -> bool:
+        return not message.topic and (message.seq in self._removed or bool(removed_at(message)))
+
     def _needs_no_call(self, message: Message) -> bool:
-        """Return whether a message is lost, or its timer is gone."""
+        """Return whether a message is lost or removed, or its timer is gone."""
         if message.headers and UNPLANNED_HEADER in message.headers:  # `_move_past` does its work
+            return True
+        if self._removed and self._is_removed(message) and not self._lacks_journal:  # a read under way needs its message
             return True
         is_replaced = bool(self._timers) and not message.topic and self._timers.has_replaced(message)
         return message.data is None or (is_replaced and not self._has_begun(message))  # half of its work may be done
@@ -379,6 +393,8 @@ class Turn:
             batch.growth -= size_of(message)
             if message.headers and CRON_HEADER in message.headers:
                 self._plan_tick(message)
+        if self.current is None and self._is_removed(message):
+            reply = PASSED
         if reply is not None:
             batch.replies[message.seq] = reply
             batch.size += size_of(reply)
@@ -497,7 +513,9 @@ class Turn:
             journal = page.entries
             self._lacks_journal = False
             self._replay = Replay.of_page(self._call_of(identity), page, self._ports.now())
-            if journal is None and not self._messages[0].topic and self._timers.has_replaced(self._messages[0]):  # a requeued tick
+            if self._is_removed(self._messages[0]):
+                self._skip()
+            elif journal is None and not self._messages[0].topic and self._timers.has_replaced(self._messages[0]):  # a requeued tick
                 self._move_past()
                 self._skip()
             elif journal is None and self._around.finish and self._suspicion is not None and self._suspicion.deaths:
