@@ -105,6 +105,7 @@ nav:
           - Asks and steps in detail: reference/ask-details.md
           - Failed messages of actors: reference/letter-details.md
           - Stored failures: reference/stored-failures.md
+          - Cancelling a message: reference/cancelling.md
           - Recipes for histories: reference/histories.md
           - The supervisor in detail: reference/supervisor-details.md
           - Topics in detail: reference/topic-details.md

@@ -99,6 +99,7 @@ from coterie.actors.service.calls.run import Run as Run
 from coterie.actors.service.calls.run import current_run as current_run
 from coterie.actors.service.supervisor import ClusterSupervisor as ClusterSupervisor
 from coterie.actors.service.supervisor import SupervisorRef as SupervisorRef
+from coterie.actors.state.actors.repairs import CancelOutcome as CancelOutcome
 from coterie.aio import AsyncCluster as AsyncCluster
 from coterie.cluster import Cluster as Cluster
 from coterie.operators import ActorOperator as ActorOperator

@@ -268,7 +268,8 @@ def _message_lines(document: Document) -> list[RenderableType]:
         return []
     table = _table("id", "arrived", "kind", "message")
     for each in document["messages"]:
-        table.add_row(*map(Text, (each.get("id", "-"), _moment(each["time"]), "ask" if each["ask"] else "tell", _call(each))))
+        kind = "cancelled" if each.get("cancelled") else "ask" if each["ask"] else "tell"
+        table.add_row(*map(Text, (each.get("id", "-"), _moment(each["time"]), kind, _call(each))))
     more = document["waiting"] - len(document["messages"])
     return [Text(), table, *([Text(f"and {more:,} more", "dim")] if more else [])]
 

@@ -11,7 +11,7 @@ from typing import Final
 from coterie.actors.maintenance.salvage.letters import OldLetters
 from coterie.actors.maintenance.salvage.losses import Unsalvageable
 from coterie.actors.maintenance.salvage.part import Remains
-from coterie.actors.state.actors.commands import NO_STATE
+from coterie.actors.state.actors.commands import NO_STATE, Checkpoint, KeyCommits
 from coterie.actors.state.actors.letters import place_of
 from coterie.actors.state.actors.repairs import (
     CancelMessage,
@@ -53,6 +53,8 @@ class LaterRepairs:
                 return self._has_lost(command.actor, "FHKMNU") or self._missing(b"O") > 0
             case CancelMessage():  # a removal also decides which later commits count
                 return self._has_lost(command.actor, "HKMNUV") or self._missing(b"O") > 0
+            case Checkpoint() | KeyCommits():  # a lost tombstone may have refused it
+                return self._follows_cancel(command) and self._has_lost(command.actor, "HKMUV")
             case EraseTraces():  # these rows decide which of its steps adds a record to the outbox
                 return self._missing(b"R") + self._missing(b"P") > 0 or self._has_lost(command.actor, "U")
             case RetryActor():
@@ -62,6 +64,13 @@ class LaterRepairs:
             case CorrectState():
                 return self._has_lost(command.actor, "H") or self._state_of(command.actor, command.key) == NO_STATE
         return False
+
+    def _follows_cancel(self, command: Checkpoint | KeyCommits) -> bool:
+        if isinstance(command, Checkpoint):
+            actor = self._actors.get(command.actor)
+            return actor is not None and actor.last_cancelled > actor.handled
+        keys = self._actors.keyed.get(command.actor)
+        return keys is not None and any(keys.grants[each.key].cancelled_at for each in command.commits if each.key in keys.grants)
 
     def _is_doubtful_requeue(self, command: RequeueLetter) -> bool:
         if command.headers is None:

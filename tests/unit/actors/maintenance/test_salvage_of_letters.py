@@ -10,12 +10,14 @@ from coterie.actors.maintenance.check import inspect
 from coterie.actors.maintenance.salvage.losses import Unsalvageable
 from coterie.actors.state.actors import repairs
 from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import FireTimers, Output, TimerChange
+from coterie.actors.state.actors.commands import FireTimers, Output, SendMail, TimerChange
 from coterie.actors.state.actors.letters import Fate
+from coterie.actors.state.actors.tombstones import PASSED
 from coterie.actors.state.state import SharedState
 from coterie.cli import maintenance
 from coterie.proto.dead_letter import LETTER_ID
-from tests.support.cores.journals import ADA, BOB, TILL, Calls
+from coterie.proto.formats import FORMAT_13
+from tests.support.cores.journals import ADA, BOB, TILL, Calls, mail_for
 from tests.support.cores.keys import Carts
 from tests.support.cores.salvaging import LATER, History, remove, salvaged, state_in
 
@@ -32,7 +34,7 @@ class Shop(History):
     """The letters of "ada" and of the timer of "eve" are open. That of "bob" is requeued."""
 
     def before_commit(self):
-        calls = self.calls = Calls(Carts(lambda: self.state, self.do))
+        calls = self.calls = Calls(Carts(lambda: self.state, self.do), reads=FORMAT_13, finish=True)
         calls.send(ADA)
         calls.step(ADA, "charge", b"paid")
         calls.give_up(ADA)
@@ -94,6 +96,7 @@ def test_a_dismissed_letter_keeps_its_outcomes(tmp_path, tables):
         (b"F", REQUEUE_ALL),
         (b"C", None),
         (b"K", repairs.SkipMessage(*BOB)),
+        (b"K", repairs.CancelMessage(*BOB, b"ticket")),
         (b"I", repairs.CorrectState(*EVE, b"2", repairs.revision_of_state(b"1"))),
         (b"HI", with_timer("eve", LATER)),
     ],
@@ -103,6 +106,23 @@ def test_a_later_repair_that_depends_on_a_lost_row_refuses_the_salvage(tmp_path,
     shop.do(command or shop.copies["bob"])
     with pytest.raises(Unsalvageable, match="later command of an operator"):
         shop.recover(tmp_path, tables)
+
+
+@pytest.mark.parametrize(("party", "mailbox"), [(ADA, b"K"), (TILL, b"M")])
+def test_a_salvage_needs_the_tombstone_that_has_decided_a_later_commit(tmp_path, party, mailbox):
+    class Cancelled(Shop):
+        def before_commit(self):
+            self.calls = Calls(Carts(lambda: self.state, self.do), reads=FORMAT_13, finish=True)
+            self.do(SendMail(party.actor, [mail_for(party)._replace(ticket=b"7", keep=660, asks=True)]))
+            self.do(repairs.CancelMessage(*party, b"7"))
+
+    intact, damaged = Cancelled(), Cancelled()
+    for shop in (intact, damaged):
+        shop.calls.commit(party, 1, replies={shop.calls.first(party).seq: PASSED})
+    digest = intact.state.digest()
+    assert (intact.recover(tmp_path / "intact", b""), intact.state.digest()) == ([], digest)
+    with pytest.raises(Unsalvageable, match="later command"):
+        damaged.recover(tmp_path / "damaged", mailbox)
 
 
 class Misaddressed(Shop):

@@ -1,0 +1,230 @@
+"""`cancel` removes a message that has begun nothing, and interrupts any other."""
+
+import asyncio
+import threading
+
+import pytest
+
+from coterie import AsyncCluster, CallCancelled, CancelOutcome, InvalidRequest
+from tests.support.processes.commands import clusterctl
+from tests.support.scenes import KEYS, Account, Plain, Scene
+from tests.support.waiting import TIMEOUT, eventually
+
+FINISH = {"finish": True, "backoff": "9m"}
+
+
+@pytest.fixture
+def scene(cluster, run, request):
+    return Scene(cluster, run, request.node.name.replace("[", "-").rstrip("]"))
+
+
+class Gate:
+    """A function that returns once the test has opened it."""
+
+    def __init__(self):
+        self.calls = 0
+        self._opened = threading.Event()
+        self.open = self._opened.set
+
+    def __call__(self, *args):
+        self.calls += 1
+        assert self._opened.wait(TIMEOUT)
+        return "passed"
+
+    def reached(self):
+        eventually(lambda: self.calls)
+
+
+def order(scene, message_id="7"):
+    """Store an ask, and return the future of its reply."""
+    before = shown(scene)["waiting"]
+    reply = scene.address.using(message_id=message_id).submit(scene.cls.play)
+    eventually(lambda: shown(scene)["waiting"] > before)
+    return reply
+
+
+def operator(scene):
+    return scene.cluster.actor_operator(scene.name)
+
+
+def shown(scene):
+    return operator(scene).show(key=scene.address.key or None)
+
+
+def wait_for_failure(scene):
+    eventually(lambda: [each for each in scene.cluster.status().actors if each.name == scene.name and "is down" in each.last_error])
+
+
+def outage():
+    raise ConnectionError("the courier is down")
+
+
+def refunding(ship):
+    def script(actor):
+        try:
+            return ship(actor)
+        except CallCancelled:
+            return actor.node.step("refund", str, "refunded")
+
+    return script
+
+
+@KEYS
+def test_a_fetched_message_is_removed_while_an_earlier_step_goes_on(scene, key):
+    charge = Gate()
+    scene.start(lambda actor: actor.node.step("charge", charge), key, **FINISH)
+    operator(scene).pause()  # so that one turn fetches all three
+    first, second, third = (order(scene, each) for each in "678")
+    operator(scene).resume()
+    charge.reached()
+    assert scene.address.cancel(message_id="7") is CancelOutcome.REMOVED
+    with pytest.raises(CallCancelled, match="before it had begun"):
+        second.get()
+    charge.open()
+    assert (first.get(), third.get(), charge.calls) == ("passed", "passed", 2)
+    with pytest.raises(CallCancelled):
+        scene.address.using(message_id="7").ask(Plain.play)
+    assert [scene.address.cancel(message_id=each) for each in "789"] == ["removed", "too_late", "unknown"]
+
+
+@KEYS
+@pytest.mark.parametrize("has_step", [False, True])
+def test_a_message_that_is_removed_while_it_runs_has_no_effect(scene, key, has_step):
+    def script(actor):
+        gate()
+        if has_step:
+            actor.node.step("charge", charges.append, gate.calls)
+        return gate.calls
+
+    gate, charges = Gate(), []
+    scene.start(script, key, **FINISH)
+    scene.address.using(message_id="7").tell(Plain.play)
+    gate.reached()
+    assert scene.address.cancel(message_id="7") == "removed"
+    gate.open()
+    scene.address.ask(Plain.play)
+    assert (scene.results(), charges, operator(scene).letters()["total"]) == (["2"], [2] * has_step, 0)
+    assert [each for each in scene.cluster.status().warnings if scene.name in each] == []
+
+
+@KEYS
+def test_an_operator_removes_a_failing_message_without_a_message_id(scene, key):
+    def run(*words):
+        address = scene.cluster.ref.addresses()["http"]
+        return clusterctl("actors", *words, scene.name, *(["--key", key] if key else []), "--addr", address, "--output", "table")
+
+    scene.start(lambda actor: outage(), key, **FINISH)
+    scene.tell()
+    wait_for_failure(scene)
+    order(scene)
+    assert operator(scene).cancel(key=key, message_id="7") == {"outcome": "removed"}
+    assert "cancelled" in run("show").stdout
+    assert "is removed" in run("cancel", "--message", shown(scene)["messages"][0]["id"]).stdout
+    eventually(lambda: not shown(scene)["waiting"])
+    assert run("cancel", "--message-id", "8").returncode == 1
+
+
+@KEYS
+def test_a_cancel_ends_the_pause_of_a_half_done_message(scene, key):
+    scene.start(refunding(lambda actor: actor.node.step("ship", outage)), key, **FINISH)
+    reply = order(scene)
+    wait_for_failure(scene)
+    assert (scene.address.cancel(message_id="7"), reply.get()) == ("requested", "refunded")
+
+
+@KEYS
+def test_a_plain_step_finishes_and_the_next_one_never_begins(scene, key):
+    def ship(actor):
+        actor.state.results.append(actor.node.step("charge", charge))
+        actor.node.step("ship", parcels.append, "book")
+
+    charge, parcels = Gate(), []
+    scene.start(refunding(ship), key, **FINISH)
+    order(scene)
+    charge.reached()
+    assert scene.address.cancel(message_id="7") == "requested"
+    charge.open()
+    assert (scene.results(), charge.calls, parcels) == (["passed", "refunded"], 1, [])
+
+
+@KEYS
+def test_the_step_of_a_coroutine_is_interrupted_but_its_refund_is_not(scene, key, config):
+    async def ship():
+        began.set()
+        await asyncio.Event().wait()
+
+    async def script(actor):
+        try:
+            await actor.node.step("ship", ship)
+        except CallCancelled:
+            return await actor.node.step("refund", asyncio.to_thread, refund)
+
+    async def cancel():
+        async with AsyncCluster(config) as other:
+            return await other.actor_named(scene.name, key=key).cancel(message_id="7")
+
+    began, refund = threading.Event(), Gate()
+    scene.start(script, key, **FINISH)
+    reply = order(scene)
+    assert began.wait(TIMEOUT)
+    assert asyncio.run(cancel()) == "requested"
+    refund.reached()
+    assert scene.address.using(message_id="7").cancel() == "requested"
+    refund.open()
+    assert (reply.get(), refund.calls) == ("passed", 1)
+
+
+@KEYS
+def test_an_ask_is_interrupted_and_its_callee_continues(scene, key):
+    bank = Gate()
+    scene.open_bank(bank)
+    scene.start(refunding(lambda actor: scene.account(actor, "a").ask(Account.add, 5)), key, **FINISH)
+    reply = order(scene)
+    bank.reached()
+    assert (scene.address.cancel(message_id="7"), reply.get()) == ("requested", "refunded")
+    bank.open()
+    eventually(lambda: scene.books("a") == [5])
+
+
+@KEYS
+def test_the_next_process_meets_cancels_that_came_while_none_ran(scene, key):
+    script = refunding(lambda actor: actor.node.step("ship", outage))
+    process = scene.start(script, key, **FINISH)
+    reply = order(scene)
+    order(scene, "8")
+    wait_for_failure(scene)
+    process.stop()
+    assert [scene.address.cancel(message_id=each) for each in "78"] == ["requested", "removed"]
+    scene.start(script, key, **FINISH)
+    assert reply.get() == "refunded"
+    eventually(lambda: not shown(scene)["waiting"])
+    assert scene.results() == ["refunded"]
+
+
+def test_a_method_can_refuse_cancels(scene):
+    def ship(actor):
+        actor.node.refuse_cancel()
+        return actor.node.step("ship", courier)
+
+    courier = Gate()
+    scene.start(refunding(ship), **FINISH)
+    reply = order(scene)
+    courier.reached()
+    assert scene.address.cancel(message_id="7") == "too_late"
+    courier.open()
+    assert reply.get() == "passed"
+
+
+def test_a_wrong_cancel_says_what_to_do(scene):
+    scene.start(str)
+    scene.address.ask(Plain.play)
+    for cancel, remedy in [
+        (lambda: scene.address.cancel(message_id="7"), "finish=True"),
+        (scene.address.cancel, "pass the one with which"),
+        (lambda: scene.cluster.actor_named(scene.name).cancel(message_id="7"), "pass key="),
+        (lambda: scene.cluster.actor_named("nobody").cancel(message_id="7"), "check the name"),
+        (lambda: operator(scene).cancel(key="k"), "name the message once"),
+        (lambda: operator(scene).cancel(key="k", message="order-7"), "coterie actors show"),
+    ]:
+        with pytest.raises(InvalidRequest, match=remedy):
+            cancel()
