@@ -88,12 +88,15 @@ def test_a_fetched_message_is_removed_while_an_earlier_step_goes_on(scene, key):
 
 
 @KEYS
-@pytest.mark.parametrize("has_step", [False, True])
-def test_a_message_that_is_removed_while_it_runs_has_no_effect(scene, key, has_step):
+@pytest.mark.parametrize("work", ["none", "step", "refuse_cancel"])
+def test_a_message_that_is_removed_while_it_runs_has_no_effect(scene, key, work):
     def script(actor):
         gate()
-        if has_step:
+        if work == "step":
             actor.node.step("charge", charges.append, gate.calls)
+        elif work == "refuse_cancel":
+            actor.node.refuse_cancel()
+            charges.append(gate.calls)
         return gate.calls
 
     gate, charges = Gate(), []
@@ -103,7 +106,7 @@ def test_a_message_that_is_removed_while_it_runs_has_no_effect(scene, key, has_s
     assert scene.address.cancel(message_id="7") == "removed"
     gate.open()
     scene.address.ask(Plain.play)
-    assert (scene.results(), charges, operator(scene).letters()["total"]) == (["2"], [2] * has_step, 0)
+    assert (scene.results(), charges, operator(scene).letters()["total"]) == (["2"], [] if work == "none" else [2], 0)
     assert [each for each in scene.cluster.status().warnings if scene.name in each] == []
 
 
