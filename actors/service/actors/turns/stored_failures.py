@@ -33,6 +33,7 @@ class Failure(msgspec.Struct, eq=False):
     is_binding: bool  # an ask or a step may have followed it
     error: BaseException | None = None  # the object that the call has got
     stand_in: BaseException | None = None  # the error that the cancellation of a parent task has become
+    has_ended_task: bool = False  # it is a cancellation, perhaps by a task group after the failure of another wait
 
 
 class StoredFailures:
@@ -123,6 +124,7 @@ class StoredFailures:
                 claimed.stand_in = None
         for failure, event in self._cancelled.items():
             if event.has_ended_task():
+                failure.has_ended_task = True
                 failure.stand_in = next((each for each in causes if type(each) is type(event.error)), None)
                 self._claimed[id(failure.error)] = failure
         self._cancelled.clear()
@@ -153,8 +155,14 @@ class StoredFailures:
         # a bug after its refund. No program of an earlier version has a final failure.
         has_final = any(mark_of(each) in FINAL for each in self._replay.stored.values())
         if self.has_only_replayed and not (has_final or is_deliberate(error) or is_unstorable(error)):
+            if any(self._awaits_callee(each.wait) for each in older):
+                # That failure stays for now. Each attempt would begin the tasks that it cancels, so none would only replay again.
+                older = [each for each in older if not each.has_ended_task]
             return [each for each in older if each.is_binding and self._may_end_otherwise(each.wait)], True
         return [], False
+
+    def _awaits_callee(self, wait: Beginning) -> bool:
+        return wait.entry_id in self._replay.late and self._replay.late[wait.entry_id] is None
 
     def _may_end_otherwise(self, wait: Beginning) -> bool:
         """Return False for an ask whose callee has failed, or has yet to answer."""
