@@ -1,0 +1,44 @@
+"""Run the small programs, and print the first run of each that breaks a rule.
+
+After a change of the programs, record which of them end on version 0.9.0:
+
+    git worktree add ../old f6d49fc6
+    cp -r tests/sim/programs ../old/tests/sim/
+    (cd ../old && python -m tests.sim.programs --record)
+    cp ../old/tests/data/program_endings.json tests/data/
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import sys
+from collections import Counter
+
+from tests.sim.programs.check import IS_0_9, record, released_programs, runs_of
+from tests.sim.programs.grammar import programs
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("ids", nargs="*", default=[""], help="run only the programs whose ids begin like this")
+    parser.add_argument("--record", action="store_true", help="write tests/data/program_endings.json")
+    parser.add_argument("--stride", type=int, default=1, help="try only one of so many faults")
+    options = parser.parse_args()
+    logging.disable()
+    if options.record:
+        record()
+        return 0
+    chosen = [each for each in (released_programs() if IS_0_9 else programs()) if each.id.startswith(tuple(options.ids))]
+    counts: Counter[str] = Counter()
+    for program in chosen:
+        runs = list(runs_of(program, options.stride))
+        counts.update(run.violation.partition(":")[0] or "passed" for run in runs)
+        if failed := [run for run in runs if run.violation]:
+            print(failed[0], end="\n\n", flush=True)
+    print(f"{len(chosen):,} programs, {counts.total():,} runs: {dict(counts)}")
+    return int(counts.total() != counts["passed"])
+
+
+if __name__ == "__main__":
+    sys.exit(main())

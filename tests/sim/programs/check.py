@@ -1,0 +1,84 @@
+"""Runs a program with each fault, and compares its endings with those of version 0.9.0."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from coterie.proto.formats import NEWEST_FORMAT
+from tests.sim.programs.grammar import Program, programs
+from tests.sim.programs.oracle import violations
+from tests.sim.programs.world import Fault, World
+
+RECORDING: Final = Path(__file__).parents[2] / "data" / "program_endings.json"
+MAX_POINTS: Final = 10  # commits. Only endless retries have many more
+IS_0_9: Final = NEWEST_FORMAT == 12
+
+
+class Run(NamedTuple):
+    world: World
+    violation: str  # the first one, or ""
+
+    def again(self) -> Run:
+        return _judged(World(self.world.program, self.world.fault).run())
+
+    def __str__(self) -> str:
+        world = self.world
+        attempts = (f"{number}. {attempt}" for number, attempt in enumerate(world.attempts, 1))
+        return "\n".join([f"program {world.program.id} with {world.fault}: {self.violation}", world.program.source, *attempts])
+
+
+def released_programs() -> list[Program]:
+    return [program for program in programs() if not program.gives_up]
+
+
+def _digest() -> str:
+    return hashlib.sha256("".join(program.id for program in released_programs()).encode()).hexdigest()[:16]
+
+
+def record() -> None:
+    assert IS_0_9, "only version 0.9.0 may write the recording; see `python -m tests.sim.programs --help`"
+    endless = [program.id for program in released_programs() if not World(program, Fault()).run().endings]
+    RECORDING.write_text(json.dumps({"programs": _digest(), "endless": endless}) + "\n")
+
+
+@cache
+def _ending_on_0_9() -> set[str]:
+    recording = json.loads(RECORDING.read_text())
+    assert recording["programs"] == _digest(), "the programs have changed; see `python -m tests.sim.programs --help`"
+    return {program.id for program in released_programs()} - set(recording["endless"])
+
+
+def runs_of(program: Program, stride: int = 1) -> Iterator[Run]:
+    """Run it without a fault, and then with one of every `stride` faults."""
+    first = World(program, Fault()).run()
+    yield _judged(first)
+    kinds = ["crash", "loss", "stop"]
+    if not IS_0_9:
+        kinds += ["cancel", "cancel and crash"] if program.gives_up else ["cancel", "cancel and crash", "upgrade"]
+    faults = [Fault(kind, number + 1) for kind in kinds for number in range(min(first.commits, MAX_POINTS))]
+    if program.is_async:
+        faults += [Fault("timeout", 8), Fault("timeout", 11)]
+    for fault in [Fault("bug", 1), Fault("bug", 2), *faults][int(program.id, 16) % stride :: stride]:
+        yield _judged(World(program, fault).run())
+
+
+def _judged(world: World) -> Run:
+    found = list(violations(world.attempts))
+    if not world.endings and _must_end(world):
+        found.append("no end: the message is retried for ever, or hangs")
+    return Run(world, found[0] if found else "")
+
+
+def _must_end(world: World) -> bool:
+    program = world.program
+    if program.gives_up or world.fault.kind.startswith("cancel"):
+        # These failures always stay, so a method that turns them into unexpected errors is retried for ever.
+        return "Error" not in program.text
+    if 'ask("a", "hangs and breaks"' in program.text and "raise TimeoutError" in program.text:
+        return False  # a failed callee stays failed. Version 0.9.0 ran it again, because of the class of that error
+    return program.id in _ending_on_0_9()

@@ -1,0 +1,57 @@
+"""The attempts of one run, as the method and the outside services have seen them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+
+@dataclass(eq=False)
+class Span:
+    """A wait, or a block around waits. Its times count the events of the run."""
+
+    kind: str  # "step", "ask", "guard" or "block"
+    name: str
+    occurrence: int  # of that name in its attempt
+    parent: Span | None
+    began: int
+    ended: int | None = None  # None: the method has got no outcome
+    service: str = ""
+    result: object = None
+    error: BaseException | None = None
+    has_worked: bool = False  # this attempt has called the step's function, or has sent the ask to its callee
+
+    @property
+    def place(self) -> tuple[str, str, int]:
+        return self.kind, self.name, self.occurrence
+
+    @property
+    def outcome(self) -> str:
+        if self.ended is None:
+            return "nothing"
+        return repr(self.result) if self.error is None else type(self.error).__name__
+
+    def enclosing(self) -> list[Span]:
+        """Return the blocks around it, from the inside out."""
+        return [] if self.parent is None else [self.parent, *self.parent.enclosing()]
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name!r}"
+
+
+@dataclass(eq=False)
+class Attempt:
+    is_before_upgrade: bool
+    spans: list[Span] = field(default_factory=list)
+    error: BaseException | None = None
+    ending: str = "interrupted"  # as the cluster has stored it. The others are "retry", "letter" and "done"
+    alerts: list[str] = field(default_factory=list)
+    cancelled_at: int | None = None  # when the cluster has accepted a `cancel`
+
+    @property
+    def waits(self) -> list[Span]:
+        return [span for span in self.spans if span.kind != "block"]
+
+    def __str__(self) -> str:
+        spans = sorted(self.spans, key=lambda span: span.ended or span.began)
+        seen = ", ".join(f"{span}{' runs and' * span.has_worked} gives {span.outcome}" for span in spans)
+        return f"{seen}: {self.ending}" + (f" with {self.error!r:.80}" if self.error else "") + " (reported)" * bool(self.alerts)

@@ -1,0 +1,389 @@
+"""Runs one program until its message has ended, with at most one fault."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from contextvars import ContextVar
+from functools import cache
+from types import CodeType
+from typing import Any, ClassVar, Final, NamedTuple
+from unittest import mock
+
+from coterie import AsyncClusterActor, ClusterActor, HandlerFailed
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.definition import ActorClass, CallOptions
+from coterie.actors.service.actors.encoding.outputs import mail_of
+from coterie.actors.service.actors.testing.local_node import RULES, LocalNode
+from coterie.actors.service.actors.turns import asks
+from coterie.actors.state.actors.asks import Party
+from coterie.actors.state.actors.commands import BEGIN_FORMAT, KEYS, Identity, KeyCommit, KeyCommits, RegisterActor, decode_grants
+from coterie.actors.state.actors.repairs import ChangeLetters, RetryActor
+from coterie.actors.state.limits import SetLimits
+from coterie.proto.formats import NEWEST_FORMAT
+from tests.sim.programs.grammar import LATENCY, LIMIT, SERVICES, SLOW, Program, Service
+from tests.sim.programs.history import Attempt, Span
+from tests.sim.programs.loop import VirtualLoop
+from tests.sim.programs.process import Process
+
+ORDER: Final = Party("order", "1")
+CALLEE: Final = "callee"
+MAX_ATTEMPTS: Final = 12  # after which a message counts as endless
+HORIZON: Final = 1000.0  # the same in seconds
+EPOCH: Final = 1_800_000_000
+PAUSE: Final = 1.0  # before the first retry. Later ones wait longer
+_BLOCK: Final[ContextVar[Span | None]] = ContextVar("block", default=None)
+
+
+class Fault(NamedTuple):
+    """Happens at the commit of the method's key with this number.
+
+    - crash: the process dies after the commit, and another one continues at once.
+    - loss: it dies before the commit, and another one continues when all callees have answered.
+    - upgrade: like a crash, but the cluster has had format 12 until then.
+    - stop: the process begins to stop.
+    - cancel: somebody cancels the message. With "cancel and crash", the process dies two commits later.
+    - timeout: the class has a `timeout`, which is the number.
+    - bug: the method raises at its end, outside any wait. Here the number says how often.
+    """
+
+    kind: str = "none"
+    number: int = 0
+
+
+class Refused(HandlerFailed):
+    """The deliberate error."""
+
+
+class Plain(ClusterActor[int]):
+    state = 0
+
+    def on_receive(self, message: str) -> None:
+        with Calls(World.current, self.node).attempting() as method:
+            method()
+
+
+class Async(AsyncClusterActor[int]):
+    state = 0
+
+    async def on_receive(self, message: str) -> None:
+        with AsyncCalls(World.current, self.node).attempting() as method:
+            await method()
+
+
+class Callee(AsyncClusterActor[int]):
+    state = 0
+
+    async def on_receive(self, message: str) -> int:
+        return await World.current.aserve(self.key, message)
+
+
+@cache
+def _definition(cls: Any, timeout: float | None) -> ActorClass:
+    return ActorClass(cls, options=CallOptions(finish=True, timeout=timeout))
+
+
+@cache
+def _compiled(program: Program) -> CodeType:
+    return compile(program.source, "<program>", "exec")
+
+
+class _Reply(LightFuture[Any]):
+    """Lets the world go on while a plain method waits."""
+
+    def get(self, *, timeout: float | None = None) -> Any:
+        if not self.done:
+            World.current.loop.run_until(lambda: self.done, timeout)
+        return super().get(timeout=0)
+
+
+class Calls:
+    """The functions that a plain program uses in one attempt."""
+
+    def __init__(self, world: World, node: Any) -> None:
+        self._world = world
+        self._node = node
+        self._turn = world.process.turn
+        self._attempt = world.attempts[-1]
+        self._is_over = False
+
+    @contextlib.contextmanager
+    def attempting(self) -> Iterator[Callable[[], Any]]:
+        names = {name: getattr(self, name) for name in dir(self) if name[0] != "_"} | {"LIMIT": LIMIT, "Refused": Refused}
+        exec(_compiled(self._world.program), names)
+        try:
+            yield names["method"]
+            self._world.meet_bug()
+        except BaseException as error:
+            self._attempt.error = error
+            raise
+        finally:
+            self._is_over = True
+
+    @contextlib.contextmanager
+    def watch(self, name: str, kind: str = "block", service: str = "") -> Iterator[Span]:
+        spans = self._attempt.spans
+        span = Span(kind, name, sum(each.place[:2] == (kind, name) for each in spans), _BLOCK.get(), next(self._world.events))
+        span.service = service
+        if not (self._is_over or self._turn.lost):
+            spans.append(span)
+        _BLOCK.set(span)
+        try:
+            yield span
+        except BaseException as error:
+            span.error = error
+            raise
+        finally:
+            _BLOCK.set(span.parent)
+            if not (self._is_over or self._turn.lost or isinstance(span.error, asks.Aborted | asks.AttemptEnded)):
+                span.ended = next(self._world.events)
+
+    def refuse_cancel(self) -> None:
+        with self.watch("refuse_cancel", "guard"):
+            self._node.refuse_cancel()
+
+    def step(self, name: str, service: str, **options: float) -> Any:
+        with self.watch(name, "step", service) as span:
+            span.result = self._using(options).step(name, self._serve, span, service)
+
+    def ask(self, name: str, service: str, **options: float) -> Any:
+        with self.watch(name, "ask", service) as span:
+            span.result = self._ask(span, service, options)
+
+    def _ask(self, span: Span, service: str, options: dict[str, float]) -> Any:
+        self._world.asked[span.name] = span
+        return self._node.actor_named(CALLEE, Callee, key=span.name).using(**options).ask(service)
+
+    def _using(self, options: dict[str, float]) -> Any:
+        return self._node.using(**options) if options else self._node
+
+    def _serve(self, span: Span, service: str) -> int:
+        span.has_worked = True
+        run, behaviour = self._world.begin_run(span.name, service)
+        self._world.loop.block(behaviour.seconds, lambda: self._turn.lost)
+        return _result_of(run, behaviour)
+
+
+class AsyncCalls(Calls):
+    """The same for a coroutine."""
+
+    async def step(self, name: str, service: str, **options: float) -> None:
+        with self.watch(name, "step", service) as span:
+            span.result = await self._using(options).step(name, self._aserve, span, service)
+
+    async def refuse_cancel(self) -> None:
+        with self.watch("refuse_cancel", "guard"):
+            await self._node.refuse_cancel()
+
+    async def thread(self, name: str, service: str) -> None:
+        with self.watch(name, "step", service) as span:
+            span.result = await self._node.step(name, self._serve, span, service)
+
+    async def ask(self, name: str, service: str, **options: float) -> None:
+        with self.watch(name, "ask", service) as span:
+            span.result = await self._ask(span, service, options)
+
+    async def _aserve(self, span: Span, service: str) -> int:
+        span.has_worked = True
+        return await self._world.aserve(span.name, service)
+
+    @contextlib.asynccontextmanager
+    async def timeout(self, name: str, seconds: float = LIMIT) -> AsyncIterator[None]:
+        with self.watch(f"timeout of {name}"):
+            async with asyncio.timeout(seconds):
+                yield
+
+    async def wait_for(self, wait: Awaitable[None]) -> None:
+        with self.watch("wait_for"):
+            await asyncio.wait_for(wait, LIMIT)
+
+    async def gather(self, *waits: Awaitable[None]) -> None:
+        with self.watch("gather"):
+            await asyncio.gather(*waits)
+
+    async def group(self, *waits: Coroutine[None, None, None]) -> None:
+        with self.watch("group"):
+            async with asyncio.TaskGroup() as tasks:
+                for wait in waits:
+                    tasks.create_task(wait)
+
+
+def _result_of(run: int, behaviour: Service) -> int:
+    if behaviour.error:
+        raise Refused("no") if behaviour.error == "Refused" else ConnectionError("down")
+    return run
+
+
+class World:
+    """One run. An operator requeues its first dead letter.
+
+    Attributes:
+        commits: How many the method's key has sent.
+        endings: Of the message: "done" or "letter", and after a letter that of the requeue.
+    """
+
+    current: ClassVar[World]
+
+    def __init__(self, program: Program, fault: Fault) -> None:
+        self.program = program
+        self.fault = fault
+        self.format = 12 if fault.kind == "upgrade" else NEWEST_FORMAT
+        self.loop = VirtualLoop()
+        self.node = LocalNode()
+        self.node.clock.now = self.node.clock.began = EPOCH * 1000
+        self.node._reads._ports.wall = lambda: EPOCH + self.loop.time()
+        self.events = itertools.count(1)
+        self.attempts: list[Attempt] = []
+        self.endings: list[str] = []
+        self.commits = 0
+        self.asked: dict[str, Span] = {}  # the latest ask to each callee
+        self.blocking: list[Callable[[], None]] = []  # plain calls, which must begin outside the loop
+        self.tasks: list[asyncio.Task[None]] = []
+        self.mistakes: list[BaseException] = []
+        self._processes: list[Process] = []
+        self._runs: Counter[str] = Counter()
+        self._granted: Counter[str] = Counter()
+        self._bugs = fault.number if fault.kind == "bug" else 0
+        self._is_over = False
+
+    def run(self) -> World:
+        World.current = self
+        self.loop.set_exception_handler(self._note_mistake)
+        with contextlib.closing(self.loop), mock.patch.object(asks, "LightFuture", _Reply):
+            self._begin()
+            while not self._is_over:
+                self.loop.run_until(lambda: self._is_over or self.blocking)
+                while self.blocking:
+                    self.blocking.pop()()
+            while tasks := asyncio.all_tasks(self.loop):
+                for task in tasks:
+                    task.cancel()
+                self.loop.run_until(lambda: True)
+        self.mistakes += filter(None, (task.exception() for task in self.tasks if not task.cancelled()))
+        if self.mistakes:
+            raise AssertionError(f"{self.program.id} with {self.fault}:\n{self.program.source}") from self.mistakes[0]
+        return self
+
+    def _note_mistake(self, loop: object, context: dict[str, Any]) -> None:
+        if "handle" in context:  # the others are errors of tasks that a program has left behind
+            self.mistakes.append(context["exception"])
+
+    def _begin(self) -> None:
+        self.node.do(SetLimits())
+        self.node.do(BEGIN_FORMAT[self.format]())
+        for name in (ORDER.actor, CALLEE):
+            self.node.do(RegisterActor(name, most=2, keyed=True))
+            self._start_worker(name)
+        self.node.send(ORDER.actor, mail_of(ORDER.actor, "go", "order-1", Plain, ORDER.key))
+        self._take_grants()
+        self.loop.after(HORIZON, self._end)
+
+    def _end(self) -> None:
+        self._is_over = True
+        for process in self._processes:
+            process.crash()
+
+    # -- for the programs -------------------------------------------------------------------------------------------------------
+
+    def begin_run(self, name: str, service: str) -> tuple[int, Service]:
+        self._runs[name] += 1
+        return self._runs[name], SERVICES[service if self._runs[name] <= SERVICES[service].runs else "works"]
+
+    async def aserve(self, name: str, service: str) -> int:
+        run, behaviour = self.begin_run(name, service)
+        await asyncio.sleep(behaviour.seconds)
+        return _result_of(run, behaviour)
+
+    def meet_bug(self) -> None:
+        if self._bugs:
+            self._bugs -= 1
+            raise ZeroDivisionError
+
+    def note_error(self, process: Process, error: BaseException | None) -> None:
+        if isinstance(error, AssertionError | AttributeError | LookupError | NameError | TypeError):  # no program raises these
+            self.mistakes.append(error)
+        elif process is self.process and error is not None:  # a hidden error or the class's timeout may replace the method's
+            self.attempts[-1].error = error
+
+    def alert(self, text: str) -> None:
+        self.attempts[-1].alerts.append(text)
+
+    # -- the node ---------------------------------------------------------------------------------------------------------------
+
+    def _do(self, command: Any) -> None:
+        self.node.clock.now = self.node.clock.began + round(self.loop.time() * 1000)
+        self.node.entry += 1
+        self.node.do(command)
+        self._take_grants()
+
+    def _start_worker(self, name: str) -> None:
+        self.node.lock(name, KEYS)
+        self._granted[name] = 0
+        self._store(name)
+
+    def _store(self, name: str, *commits: KeyCommit) -> None:
+        command = KeyCommits(name, KEYS + name, self.node.tokens[name], 10, list(commits), RULES.letters, keeps_outcomes=True)
+        self._do(command._replace(reads=self.format, finish=True) if self.format > 12 else command)
+
+    def _take_grants(self) -> None:
+        for name in () if self._is_over else self.node.tokens:
+            for granted in decode_grants(self.node.query("grants", name, KEYS + name, self._granted[name], 0)).grants:
+                self._granted[name] = granted.grant
+                cls = Callee if name == CALLEE else Async if self.program.is_async else Plain
+                timeout = self.fault.number if self.fault.kind == "timeout" and cls is Async else None
+                self._processes.append(Process(self, name, _definition(cls, timeout), granted))
+                if name == CALLEE:
+                    self.asked[granted.key].has_worked = True
+                else:
+                    self._identity = Identity.of(granted.messages[0])
+                    self.process = self._processes[-1]
+                    self.attempts.append(Attempt(self.format < NEWEST_FORMAT))
+
+    def commit(self, process: Process, commit: KeyCommit) -> None:
+        if process.name == CALLEE:
+            self._store(CALLEE, commit)
+            return
+        self.commits += 1
+        fault = self.fault.kind if self.commits == self.fault.number else ""
+        if fault == "loss":
+            self._crash(2 * SLOW)
+            return
+        attempt = self.attempts[-1]
+        self._store(ORDER.actor, commit)
+        if commit.handled:
+            attempt.ending = "letter" if commit.outputs else "done"
+            self._message_ended(attempt.ending)
+        elif commit.ending == "retry":
+            attempt.ending = "retry"
+            self.loop.after(PAUSE * len(self.attempts), self._do, RetryActor(*ORDER))
+        if len(self.attempts) >= MAX_ATTEMPTS and commit.ending:
+            self._end()
+        if fault == "upgrade":
+            self.format = NEWEST_FORMAT
+            self._do(BEGIN_FORMAT[self.format]())
+        if fault in ("crash", "upgrade") or self.fault == ("cancel and crash", self.commits - 2):
+            self._crash(LATENCY)
+        elif fault == "stop":
+            process.stop()
+        elif fault.startswith("cancel"):
+            self._cancel()
+
+    def _message_ended(self, ending: str) -> None:
+        self.endings.append(ending)
+        if self.endings == ["letter"]:
+            self.loop.after(PAUSE, self._do, ChangeLetters(ORDER.actor, "requeue", 1 << 30))
+        else:
+            self._end()
+
+    def _cancel(self) -> None:
+        journals = self.node.table.journals
+        if not self.endings and journals.find(ORDER, *self._identity[:2]) and journals.request_cancel(ORDER, self._identity):
+            self.loop.after(LATENCY / 2, self.process.change, self.process.turn.cancel, *self._identity[:2])
+            self.attempts[-1].cancelled_at = next(self.events)
+
+    def _crash(self, takeover: float) -> None:
+        self.process.crash()
+        self.loop.after(takeover, self._start_worker, ORDER.actor)
