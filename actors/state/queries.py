@@ -133,6 +133,7 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
     "maps": lambda node, of_classes=True: _maps(node.state, of_classes),
     "locks": lambda node, of_classes=True, timeouts=False: _locks(node.state, of_classes, timeouts),
     "lock": lambda node, name: holder.token if (holder := node.state.locks.holder(name)) else 0,
+    "contested": lambda node, name: len(node.state.locks.get(name, ())) > 1,
     "jobs": lambda node, now, names=None: {
         name: job_document(job, now) for name, job in node.state.jobs.items() if names is None or name in names
     },

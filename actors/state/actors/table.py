@@ -70,7 +70,7 @@ from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, t
 from coterie.proto.command import UnknownCommand
 from coterie.proto.dead_letter import LETTER_TICKET, PARTIAL, letter_headers
 from coterie.proto.dead_letter import PREFIX as LETTER
-from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, NEWEST_FORMAT
+from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, NEWEST_FORMAT
 from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER, RESERVED_TOPICS, TIMER_HEADER, is_name
 
 ACTOR_ROWS: Final = frozenset(
@@ -498,6 +498,8 @@ class ActorTable(dict[str, ActorRecord]):
         actor.reads = command.reads
         actor.finish = command.finish
         if command.retry != actor.retry:  # a new turn repeats it, which must not prolong the pause
+            if self.format >= FORMAT_13 and command.finish:  # its process has survived the attempt, and may pass the turn on
+                actor.fruitless = 0
             actor.retry = command.retry
             actor.retry_at = self.time + command.retry.pause / 1000 if command.retry else 0.0
         actor.revision = index

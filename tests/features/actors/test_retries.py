@@ -1,11 +1,12 @@
 """Retries get through, and those that wait for them don't block new work."""
 
+import asyncio
 import threading
 
 import pytest
 
-from coterie import ClusterActor, InvalidRequest
-from coterie.actors.service.actors.running import key_runner
+from coterie import AsyncClusterActor, ClusterActor, InvalidRequest
+from coterie.actors.service.actors.running import key_runner, named_runner
 from coterie.actors.service.actors.turns import key_worker
 from tests.support.waiting import TIMEOUT, eventually
 
@@ -100,3 +101,34 @@ def test_the_retries_of_a_key_find_the_one_healthy_process(cluster, run, method)
     first = name if method is Reporting.bill else f"before-{name}"
     asked = [cluster.actor_named(first, Reporting, key=key).using(timeout=TIMEOUT).submit(method, name) for key in range(15)]
     assert max(each.get() for each in asked) <= 3
+
+
+class AsyncReporting(AsyncClusterActor[None]):
+    def __init__(self, is_up):
+        super().__init__()
+        self.is_up = is_up
+
+    async def bill(self, name: str) -> int:
+        await self.node.step("charge", asyncio.to_thread, Payment._charge, self)
+        return self.record.attempt
+
+
+@pytest.mark.parametrize("cls", [Reporting, AsyncReporting])
+def test_a_named_actor_that_keeps_failing_moves_only_if_another_process_waits(cluster, run, monkeypatch, cls):
+    class Counted(cls):
+        def on_start(self):
+            starts.append(self.is_up)
+
+    monkeypatch.setattr(named_runner, "MOVE_AFTER", 0.0)
+    name = f"moving-{cls.__name__}"
+    starts = []
+    failures = []
+    options = {"finish": True, "max_backoff": "50ms"}
+    run(Counted, name, args=(lambda: failures.append(1),), **options)
+    asked = cluster.actor_named(name, cls).using(timeout=TIMEOUT).submit(cls.bill, name)
+    eventually(lambda: len(failures) > 8)
+    assert len(starts) == 1
+    run(Counted, name, args=(bool,), **options)
+    eventually(lambda: len(starts) >= 3)  # the first process still offers the class
+    run(Counted, name, args=(lambda: True,), **options)
+    assert asked.get() > len(failures)

@@ -18,6 +18,7 @@ from pykka.messages import _ActorStop
 from coterie.actors.errors import HandlerFailed, Indeterminate, describe
 from coterie.actors.host_process import forks
 from coterie.actors.orm.databases import FreshConnections
+from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.service.actors.definition import ActorClass, Offer
 from coterie.actors.service.actors.encoding.outputs import Sent
 from coterie.actors.service.actors.encoding.state import NoFirstState, StateMemory
@@ -27,12 +28,18 @@ from coterie.actors.service.actors.running.instance import Instance, Work
 from coterie.actors.service.actors.running.performer import Performer
 from coterie.actors.service.actors.running.tenure import LOG, Tenure
 from coterie.actors.service.actors.turns.asks import Abandoned
+from coterie.actors.service.actors.turns.commits import TIMEOUT
 from coterie.actors.service.actors.turns.named_turn import NamedTurn
 from coterie.actors.service.actors.turns.turn import Effects, Turn, TurnPhase
 from coterie.actors.service.shared.keeper import TaskLock
 from coterie.actors.state.actors.commands import ActorRecord, Condition, Message
 from coterie.actors.state.actors.repairs import Orders
-from coterie.actors.state.messages import DeliveryRules
+from coterie.actors.state.messages import DeliveryRules, StateRead
+from coterie.proto.packing import pack, unpack
+
+# With `finish`, the actor moves to another process once a message has failed here
+MOVE_AFTER_FAILURES: Final = 3  # so many times,
+MOVE_AFTER: Final = 2.0  # and for so many seconds. A move costs a new instance, so a brief fault causes none
 
 
 class GrantedTurn(NamedTuple):
@@ -60,6 +67,10 @@ class NamedRunner(Tenure, Performer):
         self._local: deque[Envelope] = deque()  # from the inbox
         self._after_stored = True  # whether the latest call had a stored message
         self._idle = False  # whether the instance waits for its inbox
+        self._attempt = self._turn.attempt  # as of the latest flush
+        self._failures = 0  # of the first message, in this turn
+        self._failing_since = 0.0  # valid while there are any
+        self._should_move = False  # in the next pause
 
     # -- any thread -------------------------------------------------------------------------------------------------------------
 
@@ -105,6 +116,7 @@ class NamedRunner(Tenure, Performer):
 
     def _follow(self) -> None:
         turn = self._turn
+        self._follow_failures()
         turn.flush()
         self.interrupt()
         # The last replica to stop may just have got the turn, and has no quorum that could confirm this.
@@ -122,6 +134,27 @@ class NamedRunner(Tenure, Performer):
             self.over.set(None)
         else:
             self._wake_by(turn.wake_at)
+
+    def _follow_failures(self) -> None:
+        """Leave a message that keeps failing to a standby, since the fault may lie here."""
+        before = self._attempt
+        self._attempt = self._turn.attempt
+        if self._attempt < before:
+            self._failures = 0
+            self._should_move = False
+        elif self._attempt > before and self._around.finish and self._around.has_format_13():
+            if not self._failures:
+                self._failing_since = clock.now()
+            self._failures += 1
+            if self._failures >= MOVE_AFTER_FAILURES and clock.now() >= self._failing_since + MOVE_AFTER:
+                read = StateRead("contested", pack([self._lock.name]), TIMEOUT, "local")
+                self._when_done(self._around.ports.ask(read), self._note_standby)
+        if self._should_move and self._turn.is_pausing and not self._local:
+            self.warn("move", "keeps failing on a message in this process, so another process takes over")
+            self.leave()
+
+    def _note_standby(self, answer: LightFuture) -> None:
+        self._should_move = self._failures >= MOVE_AFTER_FAILURES and answer.error is None and bool(unpack(answer.get(), "the answer"))
 
     def _send(self, sent: Sent) -> None:
         instance = self._instance

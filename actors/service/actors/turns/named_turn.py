@@ -85,6 +85,11 @@ class NamedTurn(Turn):
         """Whether the effects of `on_start` may not be stored yet."""
         return not self.lost and (self._starting or not self.settled)
 
+    @property
+    def is_pausing(self) -> bool:
+        """Whether no call runs, and its first message waits for a retry."""
+        return self._paused_until is not None and self.accepts
+
     def obey(self, record: ActorRecord) -> None:
         """Follow the commands of operators."""
         self._paused_at = record.paused_at
