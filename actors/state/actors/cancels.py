@@ -40,7 +40,7 @@ def cancel_message(table: ActorTable, command: CancelMessage, index: int) -> Res
         return _answer(_outcome_of_ended(table, command.ticket))
     party = Party(command.actor, command.key)
     size = 0
-    for seen, (position, waiting) in enumerate(_mailbox(table, party, command.after), 1):
+    for seen, (position, waiting) in enumerate(mailbox_of(table, party, command.after), 1):
         if waiting.ticket == command.ticket if command.ticket else id_of_message(waiting.message) == command.message:
             return _cancel(table, party, position, waiting)
         size += size_of(waiting.message)
@@ -71,7 +71,7 @@ def _outcome_of_ended(table: ActorTable, ticket: bytes) -> CancelOutcome:
     return CancelOutcome.REMOVED if reply is not None and reply.headers == REMOVAL.headers else CancelOutcome.TOO_LATE
 
 
-def _mailbox(table: ActorTable, party: Party, after: int = 0) -> Iterator[tuple[int, Waiting]]:
+def mailbox_of(table: ActorTable, party: Party, after: int = 0) -> Iterator[tuple[int, Waiting]]:
     """Yield the rows of a mailbox whose positions are above `after`, with those."""
     if not party.key:
         return table.mailbox(party.actor).after(after)
@@ -153,7 +153,7 @@ def cancels_for(table: ActorTable, name: str, lock: str, after: int) -> list[Can
 def _cancels_in(table: ActorTable, party: Party, grant: int, count: int) -> Cancels:
     messages: list[Message] = []
     size = 0
-    for _, waiting in islice(_mailbox(table, party), count):
+    for _, waiting in islice(mailbox_of(table, party), count):
         messages.append(waiting.message)
         size += size_of(waiting.message)
         if size >= 2 * PAGE_BYTES:

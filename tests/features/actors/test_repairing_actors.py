@@ -295,6 +295,20 @@ def test_a_missing_or_empty_filter_is_refused_instead_of_meaning_all(node: Clust
             mistake()
 
 
+def test_a_client_cancels_the_last_message_of_a_large_mailbox(node: Cluster, config: Config) -> None:
+    bank = Bank(node, "large", finish=True)
+    bank["ada"].tell(Account.transfer, 1)
+    for number in range(4):
+        bank["ada"].using(message_id=str(number)).tell(Account.bill, "x" * 600_000)
+    with Cluster(hosts=f"127.0.0.1:{int(config.client_addr.rpartition(':')[2]) - 4}", request_timeout=TIMEOUT) as client:
+        assert client.actor_named("large", key="ada").cancel(message_id="3") == "removed"
+        assert client.actor_operator("large").cancel(key="ada", message_id="2") == {"outcome": "removed"}
+    for number in "01":
+        bank["ada"].cancel(message_id=number)
+    bank.operator.cancel(key="ada", message=bank.operator.show(key="ada")["messages"][0]["id"])
+    assert bank.balance("ada") == 0
+
+
 def test_a_client_with_coroutines_leaves_audit_lines_without_keys(node: Cluster, config: Config, caplog: pytest.LogCaptureFixture) -> None:
     async def repair() -> None:
         first_port = int(config.client_addr.rpartition(":")[2]) - 4

@@ -26,7 +26,9 @@ from coterie.actors.service.actors.testing.local_node import LocalNode
 from coterie.actors.service.actors.testing.local_runner import LocalRunner, awaited
 from coterie.actors.service.calls.loop import EventLoop
 from coterie.actors.state.actors.asks import Party
+from coterie.actors.state.actors.cancels import mailbox_of
 from coterie.actors.state.actors.commands import Output, cron_in
+from coterie.actors.state.actors.repairs import CancelMessage, CancelOutcome, id_of_message
 from coterie.actors.state.actors.timers import Timer
 
 
@@ -99,7 +101,7 @@ class LocalActor(Generic[S]):
         stored = None if state is None else encode_given(self._definition.state, state)
         self._party = Party(cls.__name__, check_key(key))
         self._node = LocalNode()
-        self._node.register(cls.__name__, bool(self._party.key), "*")
+        self._node.register(cls.__name__, bool(self._party.key), "*", finish)
         self.broadcasts = self._node.broadcasts
         self._runner = LocalRunner(self._node, self._party, self._definition, self._show)
         self._unhandled = 0  # messages. Between the test's calls, a stuck one and those behind it
@@ -161,10 +163,56 @@ class LocalActor(Generic[S]):
         self._handle()
 
     def advance(self, duration: Duration) -> None:
-        """Let time pass for the timers, and handle the messages of those that become due."""
-        self._catch_up()
-        for _ in self._node.advance(seconds(duration)):
-            self._handle()
+        """Let time pass for timers and `give_up_after`, and handle what is due."""
+        end = self._node.after(seconds(duration))
+        deadline = self._try_to_catch_up()
+        while True:
+            stop = min(end, deadline or end)
+            for _ in self._node.advance_to(stop):
+                self._unhandled += 1
+                if deadline is None and (deadline := self._try_to_catch_up()) is not None:
+                    break
+            else:
+                if deadline != stop:
+                    break
+                deadline = self._try_to_catch_up()
+        if deadline is not None and self._runner.stuck is not None:
+            raise self._runner.stuck
+
+    def _try_to_catch_up(self) -> int | None:
+        """Handle all messages. Returns when the first one gives up, if it is stuck."""
+        try:
+            self._catch_up()
+        except Exception as error:
+            if error is not self._runner.stuck or self._runner.gives_up_at is None or self._runner.needs_operator:
+                raise
+            return self._runner.gives_up_at
+        return None
+
+    def cancel(self, number: int = 1) -> CancelOutcome:
+        """Cancel the stuck message, or one behind it, and handle all that can then run.
+
+        Args:
+            number: Its place among the waiting messages, from 1. The outcome is "unknown" if fewer wait.
+        """
+        if type(number) is not int or number < 1:
+            raise InvalidRequest(f"cancel has got {number!r:.80}; pass the place of a waiting message, from 1")
+        if not self._definition.options.finish:
+            raise InvalidRequest("only a class with finish=True can cancel messages; pass that option to LocalActor")
+        waiting = [each.message for _, each in mailbox_of(self._node.table, self._party) if each.message.data is not None]
+        if number > len(waiting):
+            return CancelOutcome.UNKNOWN
+        outcome, is_freed = self._runner.cancel(CancelMessage(*self._party, message=id_of_message(waiting[number - 1])))
+        if is_freed:
+            self._catch_up()
+        return outcome
+
+    def cancel_after(self, point: str | int) -> AbstractContextManager[None]:
+        """Cancel a message of the `with` block, after a step with this name or number.
+
+        See `LocalActors.cancel_after`.
+        """
+        return self._node.cancels.after(point)
 
     def repeat_after(self, point: str | int) -> AbstractContextManager[None]:
         """Run a message of the `with` block again, after a step with this name or number.
@@ -221,7 +269,8 @@ class LocalActor(Generic[S]):
             if self._runner.needs_operator and self._runner.stuck is not None:
                 raise self._runner.stuck
             self._unhandled -= 1
-            result = self._handle_first()
+            if (message := self._runner.take(self._node.entry)) is not None:  # otherwise it was removed, or its timer replaced
+                result = self._run(partial(self._runner.work_for, message))
         return result
 
     def _handle_first(self) -> object:
@@ -236,10 +285,13 @@ class LocalActor(Generic[S]):
             result, effects = self._where_it_runs(partial(self._runner.call, work))
         except BaseException as error:
             if not self._runner.must_repeat or isinstance(error, KeyboardInterrupt):
-                if self._runner.fail(error):
+                failure = error if isinstance(error, KeyboardInterrupt) else self._runner.failure_for(error)
+                if self._runner.fail(failure):
                     self._unhandled += 1
                     if self._runner.stuck is None:
                         return None  # `_catch_up` runs it again
+                if failure is not error:  # a step with `give_up_after` has hidden it from the call
+                    raise failure from failure.__cause__
                 raise
         if self._runner.must_repeat:
             self._runner.hand_over()

@@ -32,6 +32,7 @@ from coterie.actors.service.calls.actor_call import CURRENT_CALL
 from coterie.actors.service.calls.loop import EventLoop
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import Mail, Output, decode_outcomes
+from coterie.actors.state.actors.repairs import CancelMessage, CancelOutcome
 from coterie.actors.state.tables import number_key, pack
 
 if TYPE_CHECKING:
@@ -175,7 +176,7 @@ class LocalActors:
         self._do(send)
 
     def advance(self, duration: Duration) -> None:
-        """Let time pass for all timers, and handle those that become due, in order."""
+        """Let time pass for timers and `give_up_after`, and handle what is due, in order."""
         self._do(partial(self._scheduler.advance, seconds(duration)))
 
     def repeat_after(self, point: str | int | Callable[..., object]) -> AbstractContextManager[None]:
@@ -192,6 +193,19 @@ class LocalActors:
             AssertionError: At the end of the block, if no message has reached the point, or if the repeat has left an outcome unused.
         """
         return self._node.repeats.after(point)
+
+    def cancel_after(self, point: str | int | Callable[..., object]) -> AbstractContextManager[None]:
+        """Cancel the first message of the `with` block that completes a step or an ask.
+
+        Its next wait raises `CallCancelled`, unless that is too late.
+
+        Args:
+            point: As in `repeat_after`, but only classes with `finish=True` count.
+
+        Raises:
+            AssertionError: At the end of the block, if no message has reached the point.
+        """
+        return self._node.cancels.after(point)
 
     def stop(self) -> None:
         """Call each `on_stop`, and end the threads."""
@@ -270,10 +284,14 @@ class _LocalAddress(ActorAddress[M_contra, R_co, S_co]):
         await scheduler.settle()
         if mail.asks and not outcomes.done:
             party = Party(self.name, self.key)
-            causes = set(map(id, scheduler.stuck.values()))  # it may wait for several stuck callees
-            node.errors = [error for error in node.errors if id(error) not in causes]
+            scheduler.forget_stuck_errors()  # it may wait for several stuck callees
             return refused(too_late(party, scheduler.stuck[party]))
         return outcomes
+
+    def cancel(self, *, message_id: str | UUID | None = None) -> CancelOutcome:
+        command = CancelMessage(self.name, self.key, self._ticket_to_cancel(message_id))
+        outcome: CancelOutcome = self._actors._do(partial(self._actors._scheduler.cancel, command))
+        return outcome
 
     def state(self) -> S_co:
         return cast(S_co, read_state(self._cls, self._actors._do(partial(self._actors._node.state_of, Party(self.name, self.key)))))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import sys
-import time
 from collections import Counter, deque
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
@@ -16,14 +15,14 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.running.tenure import LOG
 from coterie.actors.service.actors.testing.local_clock import LocalClock, Origin
-from coterie.actors.service.actors.testing.repeats import Repeats
+from coterie.actors.service.actors.testing.repeats import Points
 from coterie.actors.state import commands
 from coterie.actors.state.actors import commands as actors
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.key_queries import decode_key
 from coterie.actors.state.actors.node import ActorReads
 from coterie.actors.state.actors.receipts import MAX_STEP
-from coterie.actors.state.actors.repairs import RingTimers
+from coterie.actors.state.actors.repairs import CancelMessage, CancelOutcome, RingTimers
 from coterie.actors.state.actors.schedule import Schedule
 from coterie.actors.state.actors.timers import Due, due_key, timer_key
 from coterie.actors.state.limits import SetLimits
@@ -63,24 +62,29 @@ class LocalNode:
         self._state = SharedState()
         self.table = self._state.actors
         self._schedule = self.table.schedule = _ChosenTimer(self.table.timers, self.table.clock)
-        ports: Any = SimpleNamespace(now=lambda: 0.0, wall=time.time, log=LOG)  # no read ever times out
+        self.clock = LocalClock()
+        ports: Any = SimpleNamespace(now=lambda: 0.0, wall=self._wall, log=LOG)  # no read ever times out
         self._reads = ActorReads(NAME, self._state, ports, CommandProgress(0.0), lambda *_: LightFuture())
         self.entry = 0  # of the log. Each sender begins a new one, so that it orders the messages of all actors
         self.broadcasts: list[tuple[str, Any]] = []
         self.errors: list[BaseException] = []  # that no caller gets
-        self.repeats = Repeats()
-        self.clock = LocalClock()
+        self.repeats = Points("repeat_after", "none ran again")
+        self.cancels = Points("cancel_after", "none was cancelled (only classes with finish=True count, and no records of topics)")
         self.table.receipts.follow(self.clock.now / 1000)
         self.passed = 0  # nanoseconds, by `advance`
         self.origins: dict[tuple[str, str, str], Origin] = {}  # of the timers, by actor, key and name
         self.ranks: dict[tuple[str, str, str], int] = {}  # by actor, key and name. They order the timers that are due together
         self.numbers = itertools.count(1)
         self.tokens: dict[str, int] = {}  # of each actor's lock
+        self._finishes: dict[str, bool] = {}  # the option of each class
         self._topics: dict[str, str] = {}  # the pattern of each actor that has one
         self._seqs: Counter[str] = Counter()  # by topic
         self.records: dict[str, deque[actors.Message]] = {}  # that each actor has yet to handle
         self._granted: Counter[str] = Counter()  # the number of each class's latest grant
         self._grants: dict[Party, actors.GrantedKey] = {}  # whose turns have not begun
+
+    def _wall(self) -> float:
+        return (self.clock.now + 0.5) / 1000  # after the time of commands, so that no rounding delays a `give_up_after`
 
     def apply(self, op: str, data: bytes) -> bytes:
         """Apply an encoded command, answer the reads that wait, and empty the outbox."""
@@ -123,7 +127,8 @@ class LocalNode:
 
     # -- turns ------------------------------------------------------------------------------------------------------------------
 
-    def register(self, name: str, keyed: bool, topics: str) -> None:
+    def register(self, name: str, keyed: bool, topics: str, finish: bool) -> None:
+        self._finishes[name] = finish
         self.lock(name, actors.KEYS if keyed else PREFIX)
         self.do(SetLimits())  # after the lock, so that the first token is 1
         self.do(actors.BEGIN_FORMAT[NEWEST_FORMAT]())
@@ -143,7 +148,7 @@ class LocalNode:
 
     def store_keys(self, name: str, *steps: actors.KeyCommit) -> None:
         command = actors.KeyCommits(name, actors.KEYS + name, self.tokens[name], UNLIMITED, list(steps), RULES.letters)
-        self.do(command._replace(keeps_outcomes=True, reads=NEWEST_FORMAT))
+        self.do(command._replace(keeps_outcomes=True, reads=NEWEST_FORMAT, finish=self._finishes[name]))
 
     def take_grant(self, party: Party) -> actors.GrantedKey | None:
         name = party.actor
@@ -166,6 +171,19 @@ class LocalNode:
                 raise InvalidRequest(result.reused[0])
             LOG.warning("a tell was dropped: %s", result.reused[0])
 
+    def cancel(self, command: CancelMessage) -> CancelOutcome:
+        """Raises InvalidRequest."""
+        while True:
+            step = self.do(command)
+            assert isinstance(step, commands.Stepped)
+            if step.next is None:
+                break
+            command = command._replace(after=int(step.next))
+        name = command.actor
+        if (granted := self._grants.get(party := Party(name, command.key))) is not None:  # it may have the removed message
+            self._grants[party] = next(self.table.keyed[name].granted_keys(actors.KEYS + name, granted.grant - 1))
+        return CancelOutcome(step.text)
+
     def subscribers(self, topic: str) -> list[str]:
         return [name for name, pattern in self._topics.items() if fnmatchcase(topic, pattern)]
 
@@ -184,9 +202,12 @@ class LocalNode:
 
     # -- time -------------------------------------------------------------------------------------------------------------------
 
-    def advance(self, seconds: float) -> Iterator[tuple[Party, str]]:
+    def after(self, seconds: float) -> int:
+        """Return the value that `passed` will have so much later."""
+        return self.passed + round(seconds * 1e9)
+
+    def advance_to(self, end: int) -> Iterator[tuple[Party, str]]:
         """Fire each due timer, and yield its actor and its name. Handle its message then."""
-        end = self.passed + round(seconds * 1e9)
         yield from self._fire_until(end)
         while missed := sorted(filter(None, (self._just_missed(*each) for each, origin in self.origins.items() if origin.slack))):
             for due, rank, party, name in missed:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import inspect
+import math
 import threading
 import time
 from collections import deque
@@ -37,14 +38,17 @@ from coterie.actors.service.actors.turns.replay_order import ORDER_WAIT
 from coterie.actors.service.actors.turns.turn import CallPhase, Effects, Surroundings, Turn
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import MAILBOX, UNTIL_RETRY, Identity, Message, Output, decode_actor
+from coterie.actors.state.actors.cancels import cancels_for
+from coterie.actors.state.actors.commands import KEYS, MAILBOX, UNTIL_RETRY, Identity, Message, Output, decode_actor
 from coterie.actors.state.actors.key_queries import needs_retry
-from coterie.actors.state.actors.repairs import RetryActor
+from coterie.actors.state.actors.repairs import CancelMessage, CancelOutcome, RetryActor, id_of_message
+from coterie.actors.state.actors.tombstones import removed_at
 from coterie.actors.state.messages import FetchMessages, StateRead
 from coterie.proto.record_batch import visible
 from coterie.transport.interruptions import ignoring_errors
 
 MAX_ATTEMPTS: Final = 10  # at one message with `finish`, after which the test gets its error
+ROUNDING: Final = 1e-6  # seconds by which a sum of times may fall short
 REPEAT_SLACK: Final = 0.1  # seconds that a repeat may pause, beyond twice the time of its first attempt
 
 
@@ -67,7 +71,7 @@ class LocalRunner:
         self.turn: Turn | None = None  # a key has one only while it has mail
         self._context = Context()
         self._values: dict[int, object] = {}  # for `route`, by the id of each output of the current call
-        self._now = 0.0  # the clock of its turns
+        self._skipped = 0.0  # seconds by which the clock of its turns is ahead of `advance`
         ports = HolderPorts(lambda: self._now, self._request, self._when_done)
         finish = definition.options.finish
         rules = definition.options.applied_to(RULES) if finish else RULES
@@ -94,8 +98,13 @@ class LocalRunner:
         self._takeovers = 0
         self.must_repeat = False  # `hand_over` must end the call, since it has passed the point of `repeat_after`, or its callee is stuck
         self.stuck: BaseException | None = None  # the error of the latest attempt, if no further one follows at once
+        self.gives_up_at: int | None = None  # the `LocalNode.passed` at which a wait of its stuck message raises `GaveUp`
         self.needs_operator = False  # its first message must never run again
         self.stored: bytes | None = None  # the state. The node lacks the one with which a `LocalActor` starts
+
+    @property
+    def _now(self) -> float:
+        return self._skipped + self._node.passed / 1e9
 
     # -- where the actor runs ---------------------------------------------------------------------------------------------------
 
@@ -114,6 +123,7 @@ class LocalRunner:
     def call(self, work: Work) -> object:
         assert self.instance is not None
         self._values.clear()
+        self.gives_up_at = None
         self._began = time.monotonic()
         return self._acall(self.instance, work) if self.definition.is_async else self.instance.call(work, self._check_attempt)
 
@@ -218,10 +228,46 @@ class LocalRunner:
     def _completed(self, call: ActorCall, wait: Beginning) -> None:
         if call.has_message and self._is_calling and self._node.repeats.is_point(wait):
             self.must_repeat = True
+        message = self.turn.current if self.turn is not None and call.has_message else None
+        if message is not None and not message.topic and self._around.finish and self._node.cancels.is_point(wait):
+            self._callbacks.append(partial(self._cancel_call, message))  # the turn is in the middle of a change
+
+    def _cancel_call(self, message: Message) -> None:
+        self._node.cancel(CancelMessage(*self.party, message=id_of_message(message)))
+        self._pass_on_cancels()
+
+    def _pass_on_cancels(self) -> None:
+        name, key = self.party
+        for cancels in cancels_for(self._node.table, name, KEYS + name, 0):
+            if cancels.key == key and self.turn is not None:
+                self.turn.take_cancels(cancels)
+
+    def cancel(self, command: CancelMessage) -> tuple[CancelOutcome, bool]:
+        """Cancel a message between two calls. Also returns whether it was holding up all."""
+        table = self._node.table
+        with self._lock:
+            outcome = self._node.cancel(command)
+            first = table.first_mail(self.party)
+            is_freed = first is not None and (bool(removed_at(first)) or table.journals.is_cancel_pending(self.party, Identity.of(first)))
+            if is_freed:
+                self.needs_operator = False
+                self.stuck = self.gives_up_at = None
+            if isinstance(self.turn, KeyTurn):
+                self.turn.give_back()
+            self._pass_on_cancels()
+            self.flush()
+        return outcome, is_freed
+
+    def _note_deadline(self, turn: Turn) -> None:
+        """Call this before an attempt ends without ending its message."""
+        if turn.longest_pause < math.inf:
+            milliseconds = math.ceil(round(turn.longest_pause * 1000, 1))
+            self.gives_up_at = self._node.passed + max(1, milliseconds) * 1_000_000
 
     def _lose(self, turn: Turn) -> None:
         if (task := self._task) is not None and not turn.lost:  # as in a cluster. The call may end before that
             task.get_loop().call_soon_threadsafe(lambda: self._task is task and task.cancel())
+        self._note_deadline(turn)
         turn.lose("the test runs its message again")
 
     def _plan_wake(self) -> None:
@@ -229,8 +275,16 @@ class LocalRunner:
         if self._waking is not None:
             self._waking.cancel()
             self._waking = None
-        if self._task is not None and self.turn is not None and self.turn.wake_at <= self._now + ORDER_WAIT:
-            self._waking = asyncio.create_task(self._wake(self.turn.wake_at), context=Context())
+        if self._task is None or self.turn is None or (moment := self.turn.wake_at) == math.inf:
+            return
+        if moment == self.turn.give_up_at:
+            self._waking = asyncio.create_task(self._give_up(moment), context=Context())
+        elif moment <= self._now + ORDER_WAIT:
+            self._waking = asyncio.create_task(self._wake(moment), context=Context())
+
+    async def _give_up(self, moment: float) -> None:
+        await asyncio.sleep(moment - self._now)  # in real seconds, since the test can't call `advance` during a call
+        self._skip_to(moment)
 
     async def _wake(self, moment: float) -> None:
         cancelled = threading.Event()
@@ -238,8 +292,11 @@ class LocalRunner:
             await asyncio.to_thread(cancelled.wait, self._patience)  # the test may have frozen the clock of the event loop
         finally:
             cancelled.set()
+        self._skip_to(moment)
+
+    def _skip_to(self, moment: float) -> None:
         with self._lock:
-            self._now = max(self._now, moment)
+            self._skipped += max(0.0, moment - self._now) + ROUNDING
             self.flush()
 
     # -- calls ------------------------------------------------------------------------------------------------------------------
@@ -260,12 +317,12 @@ class LocalRunner:
 
     def take(self, entry: int) -> Message | None:
         """Begin the call for the first message, unless that is later than this entry."""
-        if self.turn is None and (granted := self._node.take_grant(self.party)):
+        while self.turn is None and (granted := self._node.take_grant(self.party)):
             self.turn = KeyTurn(self._around, self._answers, granted, self)
             if self.instance is not None:
                 self.instance.actor.token = granted.token
-            self.flush()  # it may have to read a journal
-        elif isinstance(self.turn, NamedTurn) and not self.turn.has_message:
+            self.flush()  # it may have to read a journal, or end because it has only removed messages
+        if isinstance(self.turn, NamedTurn) and not self.turn.has_message:
             self._fetch.set(self._node.fetch(self.party.actor))
             self.flush()
         if self.turn is not None and self.turn.has_message and self.turn.take().entry > entry:
@@ -328,6 +385,7 @@ class LocalRunner:
             attempt = turn.attempt
             known = len(self._node.errors)
             self._node.entry += 1
+            self._note_deadline(turn)
             turn.failed(error)
             keeps_place = turn.attempt > attempt
             if message.topic and not keeps_place:
@@ -354,6 +412,7 @@ class LocalRunner:
             text = "in a cluster, its message would wait for `coterie actors retry`, since the result of a step can't be stored"
         else:
             text = f"its message has failed {attempts} times, and keeps its place; remove the cause, and call advance(0)"
+            text += "" if self.gives_up_at is None else ", or advance to the end of its give_up_after"
         with ignoring_errors():  # its class may be frozen
             error.add_note(f"the actor {self.party} has finish=True, and is stuck: {text}")
         return error
@@ -368,8 +427,8 @@ class LocalRunner:
 
     def _store(self) -> None:
         turn = self.turn
-        if isinstance(turn, NamedTurn) and not self._is_calling:
-            self._now += BATCH_TIME  # so that no batch waits for further messages
+        if isinstance(turn, NamedTurn) and not self._is_calling and self._now < turn.store_at < math.inf:
+            self._skipped += BATCH_TIME + ROUNDING  # so that no batch waits for further messages
         if turn is not None:
             turn.flush()
         while isinstance(turn, KeyTurn) and self._has_batch:

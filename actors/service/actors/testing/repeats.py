@@ -1,4 +1,4 @@
-"""Chooses the message that a test runs again, and judges its second attempt."""
+"""Chooses the message that a test runs again or cancels, and judges the result."""
 
 from __future__ import annotations
 
@@ -13,10 +13,17 @@ from coterie.actors.state.actors.findings import UNUSED
 Point = str | int | Callable[..., object]
 
 
-class Repeats:
-    """Follows the asks and steps of all actors during a block of `repeat_after`."""
+class Points:
+    """Follows the asks and steps of all actors during a `with` block.
 
-    def __init__(self) -> None:
+    Args:
+        method: The name of the helper's method that begins the block.
+        missed: The consequence if no message reaches the point.
+    """
+
+    def __init__(self, method: str, missed: str) -> None:
+        self._method = method
+        self._missed = missed
         self._point: str | int | None = None  # None outside a block
         self._seen: list[str] = []  # up to the point
         self._is_reached = False
@@ -25,7 +32,7 @@ class Repeats:
     @contextlib.contextmanager
     def after(self, point: Point) -> Iterator[None]:
         if self._point is not None:
-            raise InvalidRequest("blocks of repeat_after can't be nested; use one for each message")
+            raise InvalidRequest(f"blocks of {self._method} can't be nested; use one for each message")
         if isinstance(point, str):
             self._point = f"the step {point!r}"
         elif type(point) is int and point > 0:
@@ -33,7 +40,7 @@ class Repeats:
         elif callable(point) and hasattr(point, "__name__") and not isinstance(point, type):
             self._point = f"an ask of {point.__name__}"
         else:
-            raise InvalidRequest(f"repeat_after has got {point!r:.80}; pass the name of a step, a method, or a number from 1")
+            raise InvalidRequest(f"{self._method} has got {point!r:.80}; pass the name of a step, a method, or a number from 1")
         self._seen = []
         self._is_reached = False
         self.faults = []
@@ -50,12 +57,12 @@ class Repeats:
     def _check(self) -> None:
         if not self._is_reached:
             point = f"ask or step number {self._point}" if isinstance(self._point, int) else self._point
-            raise AssertionError(f"no message has completed {point}, so none ran again; completed: {', '.join(self._seen) or 'none':.1000}")
+            raise AssertionError(f"no message has completed {point}, so {self._missed}; completed: {', '.join(self._seen) or 'none':.1000}")
         if self.faults:
             raise AssertionError(self.faults[0] + (". The arguments of an ask must stay the same too" if UNUSED in self.faults[0] else ""))
 
     def is_point(self, wait: Beginning) -> bool:
-        """Note a completed ask or step. Returns whether its message must run again."""
+        """Note a completed ask or step. Returns whether it is the point."""
         if self._point is None or self._is_reached:
             return False
         if isinstance(wait, StepStart):

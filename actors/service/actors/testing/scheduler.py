@@ -30,6 +30,7 @@ from coterie.actors.service.actors.turns.named_turn import NamedTurn
 from coterie.actors.service.actors.turns.turn import CallPhase, Effects, Turn
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import Output, key_in
+from coterie.actors.state.actors.repairs import CancelMessage, CancelOutcome
 
 Job = Callable[[], Coroutine[Any, Any, None]]
 
@@ -61,7 +62,7 @@ class Scheduler:
         if offer.name in self._classes:
             raise InvalidRequest(f"an actor with the name {offer.name!r} is registered already; pass another name=…")
         self._classes[offer.name] = definition
-        self.node.register(offer.name, bool(offer.concurrency), offer.topics)
+        self.node.register(offer.name, bool(offer.concurrency), offer.topics, definition.options.finish)
         if not offer.concurrency:
             self.runner(Party(offer.name, "")).post(None)
 
@@ -99,15 +100,52 @@ class Scheduler:
 
     async def advance(self, seconds: float) -> None:
         """Fire the due timers. After an error, the clock stays at the time of its timer."""
+        end = self.node.after(seconds)
+        await self._try_again()
+        while await self._fire_timers(end):
+            await self._try_again()
+
+    async def _try_again(self) -> None:
+        """Give the stuck actors further attempts. The test gets only their new errors."""
+        self.forget_stuck_errors()
+        self.stuck.clear()
         self.jobs.extend(runner.catch_up for runner in self._runners.values() if runner.is_behind)
         await self.settle()
+
+    def forget_stuck_errors(self) -> None:
+        causes = set(map(id, self.stuck.values()))
+        self.node.errors = [error for error in self.node.errors if id(error) not in causes]
+
+    def _next_give_up(self, end: int) -> int | None:
+        moments = (self._runners[party].gives_up_at for party in self.stuck)
+        return min((each for each in moments if each is not None and self.node.passed < each <= end), default=None)
+
+    async def _fire_timers(self, end: int) -> bool:
+        """Move the clock. Returns True if it has stopped for a `give_up_after`."""
         known = len(self.node.errors)  # an actor that is still stuck doesn't stop the clock
-        for party, name in self.node.advance(seconds):
+        stop = self._next_give_up(end)
+        for party, name in self.node.advance_to(stop or end):
             self.node.ranks[*party, name] = next(self.node.numbers)  # its next tick follows the timers that are set by now
             self.expect(*party)
             await self.settle()
-            if len(self.node.errors) > known:
-                return
+            passing = {id(error) for each, error in self.stuck.items() if self._runners[each].gives_up_at is not None}
+            if not passing.issuperset(map(id, self.node.errors[known:])):
+                return False
+            if self._next_give_up(end) != stop:
+                return True
+        return stop is not None
+
+    def cancel(self, command: CancelMessage) -> CancelOutcome:
+        party = Party(command.actor, command.key)
+        if party not in self._runners:  # it has never had a message
+            return self.node.cancel(command)
+        callers = [ask.caller for ask in self.node.table.asks.waiting_for(command.ticket)]
+        outcome, is_freed = self._runners[party].cancel(command)
+        if is_freed:
+            self.jobs.append(self._runners[party].catch_up)
+        if outcome is CancelOutcome.REMOVED:
+            self.jobs.extend(self._runners[caller].catch_up for caller in callers)
+        return outcome
 
     async def close(self) -> None:
         for runner in list(self._runners.values()):

@@ -331,7 +331,11 @@ class FinishingWaits(Waits):
 
     @property
     def wake_at(self) -> float:
-        return min(super().wake_at, math.inf if self._is_ending else self._deadlines.wake_at)
+        return min(super().wake_at, self.give_up_at)
+
+    @property
+    def give_up_at(self) -> float:
+        return math.inf if self._is_ending else self._deadlines.wake_at
 
     def flush(self) -> None:
         for wait in self._deadlines.take_due(self._now()):

@@ -219,6 +219,16 @@ class Turn:
         waits = self._waits
         return waits if isinstance(waits, FinishingWaits) else None
 
+    @property
+    def give_up_at(self) -> float:
+        """When a wait of the current call may have to give up."""
+        return math.inf if (waits := self._finishing) is None else waits.give_up_at
+
+    @property
+    def longest_pause(self) -> float:
+        """The seconds within which another attempt must follow the current one."""
+        return math.inf if (waits := self._finishing) is None else waits.longest_pause
+
     def is_expected(self, error: BaseException) -> bool:
         """Return whether the current call's error is an answer, or its own cancellation."""
         if self.current is not None and self.current.asks:
@@ -456,8 +466,7 @@ class Turn:
         if not rules.attempts and self._waits is not None and self._waits.unstorable is not None:
             pause = UNTIL_RETRY / 1000  # each retry would repeat the effect of that step, and end in the same way
             self.note(describe(self._waits.unstorable))  # the call may have raised another error
-        if self._finishing is not None:
-            pause = min(pause, self._finishing.longest_pause)
+        pause = min(pause, self.longest_pause)
         self._replay = None  # it lacks the steps of the attempt that has just failed, so the next one reads the journal again
         self._pause(StoredRetry(message.topic, message.seq, self.attempt, round(pause * 1000)), pause)
 
