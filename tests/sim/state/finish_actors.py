@@ -13,6 +13,7 @@ from typing import Any
 
 from coterie.actors.errors import Deadlock, HandlerFailed, RejectRecord
 from coterie.actors.service.actors.actor import AsyncClusterActor, ClusterActor
+from coterie.actors.service.actors.running.state_room import MARGIN
 from coterie.actors.state.actors.commands import MAX_DATA
 from tests.sim.state import blocking
 from tests.sim.state.actor_hosts import PlannedError
@@ -84,7 +85,7 @@ class _Trader:
         self._change_timer(job)
         if self._is_due(job, "state"):
             self._kernel.seen["states refused"] += 1
-            self.state.junk = self._kernel.random.choice((object(), "x" * MAX_DATA))
+            self.state.junk = self._kernel.random.choice((object(), "x" * (MAX_DATA + MARGIN)))
         elif job.is_ask and self._is_due(job, "reply"):
             self._kernel.seen["replies refused"] += 1
             return object()

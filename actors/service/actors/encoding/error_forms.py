@@ -116,7 +116,8 @@ def build(cls: type[E], text: str, values: dict[str, object], members: Sequence[
         str(error)
         return error
     with ignoring_errors():  # a class that refuses subclasses still keeps its `except` clauses
-        return _filled(_with_stored_text(cast(type, cls)), text, values | {_TEXT: text}, members)
+        stand_in: type[E] = _with_stored_text(cast(type, cls))
+        return _filled(stand_in, text, values | {_TEXT: text}, members)
     return error
 
 

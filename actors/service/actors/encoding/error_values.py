@@ -62,7 +62,7 @@ def write_values(values: dict[str, object], forms: Forms, room: int = sys.maxsiz
 
 
 def _write(value: Any, forms: Forms) -> object:
-    kind = type(value)
+    kind: Any = type(value)
     if kind in _AS_JSON:
         return value
     if forms >= Forms.ZONED and kind in (datetime, time):
