@@ -23,6 +23,7 @@ from coterie.actors.service.shared.lock_requests import LockItem
 from coterie.actors.state.actors.commands import RegisterActor, decode_actor
 from coterie.actors.state.messages import StateRead, outcomes_of
 from coterie.actors.state.positions import PREFIX
+from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13
 from coterie.proto.packing import pack
 from tests.sim.state.actor_rules import RULES, Decision
 from tests.sim.state.machine import Thread
@@ -129,9 +130,16 @@ class Host:
         process.working[item] = None
         record, state = decode_actor(answer.get())
         ports = HolderPorts(clock.now, process.ask, self.thread.when_done)
-        turn = self._turn = NamedTurn(
-            Surroundings(self._name, process.node.id, RULES, ports), record, item.token, self._world.patterns[self._name]
+        around = Surroundings(
+            self._name,
+            process.node.id,
+            RULES,
+            ports,
+            has_format_11=lambda: self._world.truth.state.format >= FORMAT_11,
+            has_format_12=lambda: self._world.truth.state.format >= FORMAT_12,
+            has_format_13=lambda: self._world.truth.state.format >= FORMAT_13,
         )
+        turn = self._turn = NamedTurn(around, record, item.token, self._world.patterns[self._name])
         self.thread.when_done(item.gone, lambda _: turn.lose(item.why))
         definition = self._world.classes[self._name]
         self._instance = Instance(definition, state, item.token, lambda: process, lambda sent: self._instance.send(outputs_of(sent, RULES)))

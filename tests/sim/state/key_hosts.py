@@ -24,6 +24,7 @@ from coterie.actors.service.shared.lock_requests import LockItem
 from coterie.actors.state.actors.commands import KEYS, AskLimit, RegisterActor
 from coterie.actors.state.messages import outcomes_of
 from coterie.actors.state.positions import PREFIX
+from coterie.proto.formats import FORMAT_12, FORMAT_13
 from tests.sim.state.actor_hosts import PAUSE, Host, PlannedError
 from tests.sim.state.actor_rules import RULES
 from tests.sim.state.key_rules import KEYED, NAMED, Decision, Place, Setting
@@ -123,7 +124,6 @@ class KeyHost:
     """
 
     has_format_10 = has_format_11 = True
-    has_format_12 = False
     admit = staticmethod(at_once)
 
     def __init__(self, process: KeyProcess, name: str = KEYED) -> None:
@@ -137,6 +137,14 @@ class KeyHost:
         self._item: Any = None
         # No test waits for the errors of these actors, so their log ends at once.
         self.link = SimpleNamespace(node=process.node.id, ask=process.ask, link=self, ended=succeeded())
+
+    @property
+    def has_format_12(self) -> bool:
+        return self._world.truth.state.format >= FORMAT_12
+
+    @property
+    def has_format_13(self) -> bool:
+        return self._world.truth.state.format >= FORMAT_13
 
     def register(self) -> None:
         def registered(answer: LightFuture) -> None:

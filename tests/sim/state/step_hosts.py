@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from coterie.actors.service.actors.definition import ActorClass
-from coterie.proto.formats import FORMAT_12
 from tests.sim.state.ask_hosts import AskHost, AskProcess
 from tests.sim.state.event_loop import Loop
 
@@ -12,10 +11,6 @@ class StepHost(AskHost):
     @property
     def has_format_11(self) -> bool:
         return not self._world.is_upgrading
-
-    @property
-    def has_format_12(self) -> bool:
-        return self._world.truth.state.format >= FORMAT_12
 
     def _definition(self) -> ActorClass:
         return ActorClass(self._world.classes[self._name][self._process.is_new], (self._process, self._name), options=self._world.options)
