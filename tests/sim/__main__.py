@@ -4,7 +4,8 @@ Each seed runs in these worlds: `raft` (elections, replication, quorum changes, 
 `publish` (the replicated state machine and its publishers on top of Raft), `state` (maps, locks, jobs and tasks on top of Raft),
 `clients` (the same with processes that move between the nodes), `tasks` (tasks that misbehave, and workers that differ),
 `actors` (actors that the cluster runs, with their turns, mailboxes and outbox), `keys` (an actor for each key, and timers),
-`asks` (actors that wait for each other), `steps` (messages that run again), `finish` (orders that must end), `membership` (gossip),
+`asks` (actors that wait for each other), `steps` (messages that run again), `finish` (orders that must end),
+`refunds` (orders that undo their work, give up or are cancelled), `membership` (gossip),
 `founding` (identical replicas with partial DNS answers), `joining` (their replacement) and `cache`.
 A failing seed prints the end of its trace and the command that repeats it; `--smaller` removes faults as long as the seed still fails.
 At the end, a campaign counts how often each feature occurred, and fails if one never did in 1000 seeds.
@@ -32,7 +33,7 @@ from tests.sim.membership_world import run_membership
 from tests.sim.raft_world import RaftWorld, size_of
 from tests.sim.registers import Registers
 from tests.sim.smaller import smaller
-from tests.sim.state import actor_world, ask_world, finish_world, key_world, step_world, task_world
+from tests.sim.state import actor_world, ask_world, finish_world, key_world, refund_world, step_world, task_world
 from tests.sim.state import world as state
 from tests.sim.state.clients import ClientWorld
 
@@ -46,6 +47,7 @@ ON_RAFT = {
     "asks": ask_world.AskWorld,
     "steps": step_world.StepWorld,
     "finish": finish_world.FinishWorld,
+    "refunds": refund_world.RefundWorld,
     "joining": joining_world.JoiningWorld,
 }
 WORLDS = (
@@ -59,6 +61,7 @@ WORLDS = (
     "asks",
     "steps",
     "finish",
+    "refunds",
     "membership",
     "founding",
     "joining",
@@ -70,6 +73,7 @@ SIZES = {
     "asks": key_world.size_of,
     "steps": key_world.size_of,
     "finish": key_world.size_of,
+    "refunds": key_world.size_of,
     "tasks": task_world.size_of,
     "cache": cache_world.size_of,
     "state": state.size_of,
@@ -78,7 +82,7 @@ SIZES = {
     "joining": joining_world.size_of,
 }
 # Among all worlds, these run only some seeds: others share most of their code.
-EVERY = {"clients": 5, "joining": 9, "tasks": 3, "actors": 3, "keys": 3, "asks": 7, "steps": 7, "finish": 7}
+EVERY = {"clients": 5, "joining": 9, "tasks": 3, "actors": 3, "keys": 3, "asks": 7, "steps": 7, "finish": 7, "refunds": 7}
 REPORT_EVERY = 15.0  # seconds
 
 

@@ -318,6 +318,23 @@ FINISH = {
     "callers": ("ids repeated after a timeout", "replies after a retry", "payments that the bank has recognized"),
     "faults": ("stops", "processes killed", "processes paused", "locks broken", "leaderships lost"),
 }
+FAILURES = ("GaveUp", "CallCancelled", "Refused", "DeadlineExceeded", "TimeoutError")
+REFUNDS = {
+    "orders": (*FINISH["orders"], "orders shipped", "orders refunded"),
+    "actors": FINISH["actors"],
+    "refunds": tuple(f"refunds after {error}" for error in FAILURES),
+    "replays": (*(f"replays of {error}" for error in FAILURES), "failures passed on", "forgotten failures reported"),
+    "services": ("lost answers of ship", "lost answers of refund", "successes after an undo", "parcels beyond recall"),
+    "giving up": ("steps given up", "asks given up", "long pauses in an outage"),
+    "answers": tuple(f"cancels {outcome}" for outcome in ("removed", "requested", "too_late", "unknown")),
+    "cancels": (
+        *(f"cancels at {point}" for point in ("charge", "guard", "ship")),
+        "cancels during an undo",
+        "callers of removed messages",
+        "half-done cancels reported",
+    ),
+    "faults": (*FINISH["faults"], "calls timed out", "processes killed by a call"),
+}
 ACTORS = {
     "turns": ("turns begun", "turns lost", "turns handed over", "failed starts", "checkpoints stored", "checkpoints without the turn"),
     "calls": ("messages handled", "records handled", "timers fired", "calls failed", "calls discarded"),
@@ -336,6 +353,7 @@ def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
         "tasks": TASKS,
         "steps": STEPS,
         "finish": FINISH,
+        "refunds": REFUNDS,
         "actors": ACTORS,
         "keys": KEYS,
         "asks": ASKS,

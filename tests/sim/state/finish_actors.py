@@ -48,11 +48,11 @@ def _deliberate(job: Job) -> Exception:
     return (Refused, RejectRecord, Opaque)[job.value % 3](f"{job.fate} {MEANT}")
 
 
-async def _awaited(result: Any) -> Any:
+async def awaited(result: Any) -> Any:
     return await result if isinstance(result, Coroutine) else result
 
 
-class _Trader:
+class Trader:
     """Follows the fate and the faults of each job. In a thread, its coroutines never suspend."""
 
     def __init__(self, process: Any, name: str) -> None:
@@ -176,7 +176,7 @@ class _Trader:
         order.has_called = True
         name, key = job.place
         try:
-            await _awaited(self.node.actor_named(name, key=key or None).ask(AsyncTrader.handle, job.value))
+            await awaited(self.node.actor_named(name, key=key or None).ask(AsyncTrader.handle, job.value))
         except Exception as error:
             is_expected = isinstance(error, Deadlock) if job is order else MEANT in str(error)
             if not is_expected and not self._turn.lost:
@@ -189,7 +189,7 @@ class _Trader:
         job.has_called = True
         answer = partial(self._answer, job, name, str(self.node.uuid(name)), self.record.attempt)
         begin = partial(self._truth.run_step, job, name, self.record.attempt)
-        return await _awaited(self.node.step_as(bool, name, self._service(), begin, answer))
+        return await awaited(self.node.step_as(bool, name, self._service(), begin, answer))
 
     def _service(self) -> Any:
         return self._request
@@ -218,7 +218,7 @@ class _Trader:
         return is_done
 
 
-class OldAsyncTrader(_Trader, AsyncClusterActor[Books]):
+class OldAsyncTrader(Trader, AsyncClusterActor[Books]):
     _sleep = staticmethod(asyncio.sleep)
 
     async def on_receive(self, message: int) -> None:
@@ -252,7 +252,7 @@ class AsyncTrader(OldAsyncTrader):
         return await self._handle(self._truth.jobs[value])
 
 
-class OldBlockingTrader(_Trader, ClusterActor[Books]):
+class OldBlockingTrader(Trader, ClusterActor[Books]):
     def on_receive(self, message: int) -> None:
         self._run(self._tick())
 

@@ -125,16 +125,19 @@ class FinishTruth(StepTruth):
                 self._failed(job, errors[-1])
         if commit.state is not None:
             self._book(place, json.loads(commit.state)["jobs"])
-        report = commit.notes.unused if commit.notes else ""
-        has_deadlock = any(error.startswith("Deadlock") for error in errors)
-        kernel.require(bool(report) or not has_deadlock, f"report: in {place}, a deadlock ends half-done work in silence")
-        # A callee without `finish` may fail before it has used the outcomes of its earlier run.
-        kernel.require(not report or has_deadlock or not self._world.finishes(place), f"report: in {place}, {report}")
+        self._check_report(place, commit.notes.unused if commit.notes else "", errors)
         for job in self._open(place) if commit.error else ():
             kernel.seen["begun messages without their method"] += "has no method" in commit.error
             if job.spoiled_in and "has run, but its result can't be stored" in commit.error:
                 kernel.seen["messages parked"] += 1
                 job.is_parked = True
+
+    def _check_report(self, place: Place, report: str, errors: list[str]) -> None:
+        kernel = self._kernel
+        has_deadlock = any(error.startswith("Deadlock") for error in errors)
+        kernel.require(bool(report) or not has_deadlock, f"report: in {place}, a deadlock ends half-done work in silence")
+        # A callee without `finish` may fail before it has used the outcomes of its earlier run.
+        kernel.require(not report or has_deadlock or not self._world.finishes(place), f"report: in {place}, {report}")
 
     def _failed(self, job: Job, error: str) -> None:
         kernel = self._kernel

@@ -15,7 +15,7 @@ from coterie.actors.commands.sessions import StateSessions
 from coterie.actors.errors import DiskFull, StorageError
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.service.holder import Item
-from coterie.actors.state.commands import ACQUIRING, decode, decode_result
+from coterie.actors.state.commands import ACQUIRING, Command, Result, decode, decode_result
 from coterie.actors.state.locks import LockGranted
 from coterie.actors.state.maps import KeyChanged
 from coterie.actors.state.messages import StateCommand
@@ -93,6 +93,7 @@ class Truth:
         state.actors.clock.entry, state.actors.clock.time = self.stamps[-1]
         result = decode_result(state.apply(self.commands, command.op, command.data))
         kernel.note("log", command.op, (state.revision, decoded, tuple(state.changes)))
+        self._applied(decoded, result)
         for change in state.changes:
             if isinstance(change, KeyChanged):
                 self._key_changed(change)
@@ -120,6 +121,9 @@ class Truth:
         self._kernel.seen["grants after a restore"] += self.epoch > 0
         self._highest[name] = token
         self._protected.add((name, token))
+
+    def _applied(self, command: Command, result: Result) -> None:
+        """Let a subclass check the result of a command."""
 
     def _key_changed(self, change: KeyChanged) -> None:
         now = self._kernel.now

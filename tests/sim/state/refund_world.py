@@ -1,0 +1,136 @@
+"""The `refunds` world: orders with `finish=True` that charge, ship, and undo both after a failure.
+
+It has the runners, the callers and the faults of `finish`. Steps or callees ship and refund. Shipping ends by `give_up_after`, by a step's
+deliberate error, by an ask's timeout, or by `asyncio.timeout`, also around `gather` and a task group. The courier may succeed afterwards,
+and the answers of refunds get lost. Some orders pass their failure on, and rely on another try. Customers cancel at any time, also twice.
+
+For some orders the courier stays down, so only giving up or a cancel can end them. In some seeds, a pause outlasts the run. An operator
+then ends all pauses except theirs.
+
+`refund_rules` counts the money and the parcels, and checks each answer of `cancel`. No attempt may leave a branch that has begun work.
+`refund_bugs.py` has the deliberate bugs.
+
+Processes of 0.9.0, requeues, loops and cancels of ticks are not covered. `make sim` runs this world for every seventh seed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
+
+from coterie.actors.service.actors.encoding.outputs import ticket_of
+from coterie.actors.state.actors.repairs import CancelMessage, RetryActor
+from tests.sim.state.finish_world import ASYNC, FinishWorld
+from tests.sim.state.key_rules import Place
+from tests.sim.state.key_world import size_of
+from tests.sim.state.refund_actors import AsyncSeller, BlockingSeller, OldAsyncSeller, OldBlockingSeller
+from tests.sim.state.refund_rules import OUTAGE, Errand, Limit, Order, Reaction, RefundTruth
+
+LONG_BACKOFF = 600.0  # seconds
+OF_UNDOS = ("before revoke", "after revoke", "before refund", "after refund", "death")
+OF_ORDERS = ("start", "charged", "caught", "before charge", "after charge", "before ship", "after ship", *OF_UNDOS, *OF_UNDOS)
+# Only `GaveUp` and `CallCancelled` outlast an error of an attempt that has only replayed.
+AFTER_THE_END = ("end", "end", "hang", "state", "reply", "caught")
+
+
+class RefundWorld(FinishWorld):
+    """One run."""
+
+    def __init__(self, seed: int, nodes: int = 3, faults: Collection[str] = ()) -> None:
+        super().__init__(seed, nodes, faults)
+        shop = self._shops[0][0]
+        self._is_async = self.classes[shop] is ASYNC
+        self.classes = {
+            name: (OldAsyncSeller, AsyncSeller) if versions is ASYNC else (OldBlockingSeller, BlockingSeller)
+            for name, versions in self.classes.items()
+        }
+        self._has_long_pauses = self.kernel.chance(0.25)
+        if self._has_long_pauses:
+            self.options[shop] = self.options[shop]._replace(backoff=LONG_BACKOFF)
+        self.truth: RefundTruth = RefundTruth(self)
+
+    def _begin(self) -> None:
+        super()._begin()
+        if self._has_long_pauses:
+            self._end_pauses()
+
+    def _command(self, command: CancelMessage | RetryActor) -> None:
+        if processes := self.processes():
+            self.kernel.random.choice(processes).command(command)
+
+    def _end_pauses(self) -> None:
+        self.kernel.after(0.3, self._end_pauses)
+        actors = self.truth.state.actors
+        for name, key in self.truth.failing_places():
+            if OUTAGE in (actors.keyed[name].rows.head(key) if key else actors[name]).error:
+                self.kernel.seen["long pauses in an outage"] += 1
+            else:
+                self._command(RetryActor(name, key))
+
+    # -- orders -------------------------------------------------------------------------------------------------------------------
+
+    def _new_order(self, place: Place, source: str) -> Order:
+        kernel = self.kernel
+        choice = kernel.random.choice
+        limit = choice([each for each in (*Limit, Limit.GIVE_UP) if self._is_async or each is not Limit.SCOPE])
+        order = Order(self.number(), place, source, limit=limit, has_guard=kernel.chance(0.25))
+        if limit is Limit.TIMEOUT or (limit is not Limit.REFUSAL and kernel.chance(0.4)):
+            order.shipping = self._errand(order, "ship")
+        if kernel.chance(0.25):
+            order.refunding = self._errand(order, "refund")
+        if limit in (Limit.NONE, Limit.GIVE_UP):
+            self._plan_final_failure(order)
+        else:
+            self._plan_older_failure(order)
+        if source != "tick" and (_needs_cancel(order) or kernel.chance(0.4)):
+            self._plan_cancel(order)
+        return order
+
+    def _errand(self, order: Order, service: str) -> Errand:
+        errand = Errand(self.number(), self.kernel.random.choice(self._stocks), "order", order=order, service=service)
+        return self._add(errand, ("start", "end", "end", "hang"), ())
+
+    def _plan_final_failure(self, order: Order) -> None:
+        kernel = self.kernel
+        order.seconds = kernel.random.choice((0.01, 0.2, 0.6, 2.0))
+        can_end = order.limit is Limit.GIVE_UP or not (order.has_guard or order.source == "tick")
+        if can_end and kernel.chance(0.5):
+            order.outage = "hangs" if self._is_async and order.shipping is None and kernel.chance(0.4) else "fails"
+        if order.limit is Limit.NONE and kernel.chance(0.2):
+            order.reaction = Reaction.NONE
+        self._add(order, OF_ORDERS + AFTER_THE_END, ())
+
+    def _plan_older_failure(self, order: Order) -> None:
+        choice = self.kernel.random.choice
+        # After a replaced error, a failed callee stays failed. So an order with one might never end.
+        order.reaction = choice((*[Reaction.UNDO] * 4, Reaction.PASS_ON, Reaction.PASS_ON if order.shipping else Reaction.REPLACE))
+        order.seconds = choice((0.003, 0.01, 0.05, 0.3)) if order.reaction is Reaction.UNDO else 0.3
+        order.faults["refusal"] = choice((1, 2)) if order.limit is Limit.REFUSAL else 0
+        self._add(order, OF_ORDERS, ())
+
+    def _plan_cancel(self, order: Order) -> None:
+        self.kernel.after(self.kernel.between(0.0, self.kernel.random.choice((0.02, 0.2, 1.0, 3.0))), partial(self._cancel, order))
+
+    def _cancel(self, order: Order) -> None:
+        name, key = order.place
+        ticket = ticket_of(name, str(order.value), key)
+        self.truth.by_ticket[ticket] = order
+        is_stuck = _needs_cancel(order) and not (order.is_requested or order.is_removed or order.has_ended)
+        is_repeated = not self.healing and self.kernel.chance(0.4)
+        if not self.healing or (order.attempts and not order.has_ended and not order.is_requested):
+            self._command(CancelMessage(name, key, ticket))
+        if is_repeated and self.kernel.chance(0.3):  # the id of a removed message must stay known
+            self.repeat(order)
+        if is_stuck or is_repeated:
+            self._plan_cancel(order)
+
+
+def _needs_cancel(order: Order) -> bool:
+    return bool(order.outage) and order.limit is Limit.NONE
+
+
+def run(seed: int, nodes: int = 0, faults: Collection[str] = ()) -> RefundWorld:
+    """Run one seed; raises InvariantViolated if a guarantee is violated."""
+    world = RefundWorld(seed, nodes or size_of(seed), faults)
+    world.run()
+    return world
