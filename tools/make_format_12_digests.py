@@ -10,6 +10,9 @@ from __future__ import annotations
 import json
 import sys
 from pathlib import Path
+from typing import Any
+
+import msgspec
 
 from coterie.actors.handler_messages import FOR_HANDLER
 from coterie.actors.state.actors import commands as actors
@@ -24,6 +27,7 @@ from tools import make_format_10_digests as format_10
 
 HERE = format_10.HERE.with_name("format_12_rules.json")
 SEEDS = range(8)
+FIELDS_OF_NOTES = 11  # in the logs of 0.9.0, which ignores further ones
 # {number of commands so far: the format that then begins}
 UPGRADES = ({30: FORMAT_11}, {0: FORMAT_12}, {90: FORMAT_12}, {0: FORMAT_11, 300: FORMAT_12})
 
@@ -35,7 +39,7 @@ class JournalStream(format_10.ActorStream):
         super().__init__(seed)
         self._upgrades = UPGRADES[seed % len(UPGRADES)]
         self._commands = 0
-        self._notes: actors.Notes | None = None  # of the latest `_step`
+        self._notes: Any = None  # of the latest `_step`
 
     def _apply(self, command: Command) -> None:
         super()._apply(command)
@@ -81,7 +85,7 @@ class JournalStream(format_10.ActorStream):
         if self._pick((False, True)):  # so that more calls stay half done
             commit = commit._replace(handled=0, replies={}, ending="")
         topic, seq = actors.Identity.of(messages[min(commit.handled, len(messages) - 1)])[:2]
-        self._notes = self._journal(key, topic, seq)
+        self._notes = msgspec.structs.astuple(self._journal(key, topic, seq))[:FIELDS_OF_NOTES]
         letters = [self._letter(key, message) for message in messages[: commit.handled] if self._few()]
         return commit._replace(
             replies={asked: self._outcome() for asked in commit.replies},

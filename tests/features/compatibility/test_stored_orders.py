@@ -21,11 +21,10 @@ VERSIONS = {"waiting": SHIPPED, "tick": SHIPPED, "refunded": REFUNDED, "till": R
 @pytest.mark.parametrize("source", ["data directory", "backup"])
 def test_half_done_orders_end_in_the_branch_that_they_have_begun(source: str, directory: Path) -> None:
     with cluster_from(HERE, source, directory) as cluster:
-        register(cluster)
-        eventually(lambda: order(cluster, "refunded").state() and order(cluster, "till").state(), within=WAIT)
         cluster.register(Courier, name="courier", each="key")
         couriers = [cluster.actor_named("courier", Courier, key=key) for key in VERSIONS]
-        eventually(lambda: all(courier.state() for courier in couriers), within=WAIT)
+        eventually(lambda: all(courier.state() for courier in couriers), "the refunded orders have late answers too", within=WAIT)
+        register(cluster)
         for key, expected in VERSIONS.items():
             stamps = eventually(order(cluster, key).state, within=WAIT)
             assert {step: stamp.split()[0] for step, stamp in stamps.items()} == expected, key

@@ -25,7 +25,7 @@ from coterie.actors.state.actors.repairs import ChangeLetters, EraseTraces, Retr
 from coterie.actors.state.commands import BreakLock, Counted
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import text_key
-from coterie.proto.formats import FORMAT_10, NEWEST_FORMAT
+from coterie.proto.formats import FORMAT_10, FORMAT_12, NEWEST_FORMAT
 from coterie.proto.record_batch import IDENTITY_HEADER
 from tests.support.cores.journals import ADA, BOB, TILL, Calls, left_in, mail_for
 from tests.support.cores.keys import OF_0_7, Replica
@@ -142,7 +142,9 @@ def test_a_deleted_actor_leaves_no_outcomes_in_itself_or_its_callees(calls, call
     assert left_in(calls.actors) == []
 
 
-def test_the_message_of_a_deleted_key_keeps_its_outcomes(calls):
+@pytest.mark.parametrize("rows", ROWS)
+def test_the_message_of_a_deleted_key_keeps_its_outcomes_in_format_12(rows):
+    calls = Calls(Replica(rows, FORMAT_12))
     calls.send(ADA)
     calls.step(ADA, "charge", b"paid")
     calls.carts.do(ChangeKey(*ADA))

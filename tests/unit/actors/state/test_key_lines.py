@@ -143,7 +143,8 @@ def test_keys_that_wait_from_format_11_keep_their_order(old):
 
 
 @pytest.mark.parametrize(("form", "tried"), [(FORMAT_12, 1), (FORMAT_13, 3)])
-def test_retries_rotate_through_the_free_workers_from_format_13_on(carts, form, tried):
+def test_retries_rotate_through_the_free_workers_from_format_13_on(old, form, tried):
+    carts = old
     carts.do(BEGIN_FORMAT[form]())
     for worker in "xyz":
         carts.join(worker)
