@@ -28,6 +28,7 @@ from tests.sim.state.ask_bugs import ASK_BUGS
 from tests.sim.state.bugs import STATE_BUGS, Patch
 from tests.sim.state.finish_bugs import FINISH_BUGS
 from tests.sim.state.key_bugs import KEY_BUGS
+from tests.sim.state.refund_bugs import REFUND_BUGS
 from tests.sim.state.step_bugs import STEP_BUGS
 from tests.sim.state.task_bugs import TASK_BUGS
 
@@ -400,7 +401,18 @@ BUGS: dict[str, Callable[[], Patch]] = {
 
 
 ALL_BUGS = (
-    BUGS | STATE_BUGS | TASK_BUGS | ACTOR_BUGS | KEY_BUGS | ASK_BUGS | STEP_BUGS | FINISH_BUGS | FOUNDING_BUGS | JOINING_BUGS | CACHE_BUGS
+    BUGS
+    | STATE_BUGS
+    | TASK_BUGS
+    | ACTOR_BUGS
+    | KEY_BUGS
+    | ASK_BUGS
+    | STEP_BUGS
+    | FINISH_BUGS
+    | REFUND_BUGS
+    | FOUNDING_BUGS
+    | JOINING_BUGS
+    | CACHE_BUGS
 )
 
 

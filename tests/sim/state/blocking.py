@@ -80,6 +80,17 @@ def sleep(seconds: float) -> None:
     passed.get()
 
 
+def _done_or_late(future: LightFuture, seconds: float) -> LightFuture:
+    def end() -> None:
+        if not first.done:
+            first.set(None)
+
+    first = LightFuture()
+    future.on_done(end)
+    _current().simulated.after(seconds, end)
+    return first
+
+
 @contextmanager
 def blocking() -> Iterator[None]:
     """Let a thread that waits for a future or an inbox yield to the simulator."""
@@ -88,9 +99,8 @@ def blocking() -> Iterator[None]:
 
     def result(future: LightFuture, *, timeout: float | None = None) -> Any:
         if not future.done:
-            assert timeout is None, "timeouts of threads are not simulated"
-            _current().wait_for(future)
-        return get_result(future)
+            _current().wait_for(future if timeout is None else _done_or_late(future, timeout))
+        return get_result(future, timeout=0)
 
     def envelope(inbox: Inbox) -> Any:
         if inbox.empty():

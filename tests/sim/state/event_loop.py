@@ -58,12 +58,15 @@ class Loop(asyncio.AbstractEventLoop):
     call_soon_threadsafe = call_soon
 
     def call_later(self, delay: float, callback: Callable[..., object], *args: object, context: Context | None = None) -> Any:
-        handle = asyncio.Handle(callback, args, self, context)
+        handle = asyncio.TimerHandle(self.time() + delay, callback, args, self, context)
         self._thread.after(max(0.0, delay), partial(self._run, handle))
         return handle
 
     def call_at(self, when: float, callback: Callable[..., object], *args: object, context: Context | None = None) -> Any:
         return self.call_later(when - self.time(), callback, *args, context=context)
+
+    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
+        """Do nothing, since `_run` skips it."""
 
     def _run(self, handle: asyncio.Handle) -> None:
         if not handle.cancelled():

@@ -10,7 +10,7 @@ from coterie.actors.errors import HandlerFailed
 from coterie.actors.messages.fields import Unfit
 from coterie.actors.service.actors.encoding import failures, outputs
 from coterie.actors.service.actors.running.instance import Instance
-from coterie.actors.service.actors.turns import turn, waits
+from coterie.actors.service.actors.turns import finishing_waits, turn, waits
 from coterie.actors.service.actors.turns.verdicts import DEATHS, FailedAttempt, Verdict
 from coterie.actors.state.actors.journals import Journal
 from tests.sim.state.bugs import Patch
@@ -74,7 +74,7 @@ def ask_is_retried_before_it_begins() -> Patch:
 
 def call_sees_the_error_of_a_callee() -> Patch:
     """An ask raises its callee's unexpected error."""
-    return waits, "is_deliberate", lambda error: True
+    return finishing_waits, "is_seen_by_caller", lambda error: True
 
 
 def reply_forgets_its_intent() -> Patch:
@@ -103,7 +103,7 @@ def deliberate_error_keeps_the_state() -> Patch:
 
 def deadlock_is_silent() -> Patch:
     """Nothing reports a `Deadlock` that ends half-done work."""
-    return turn.Turn, "_report_deadlock", lambda self, message, error: None
+    return turn.Turn, "_report_half_done", lambda self, message, error: None
 
 
 def unstorable_state_steps_aside() -> Patch:

@@ -36,6 +36,8 @@ AFTER_THE_END = ("end", "end", "hang", "state", "reply", "caught")
 class RefundWorld(FinishWorld):
     """One run."""
 
+    healing_time = 60.0
+
     def __init__(self, seed: int, nodes: int = 3, faults: Collection[str] = ()) -> None:
         super().__init__(seed, nodes, faults)
         shop = self._shops[0][0]
