@@ -69,7 +69,7 @@ def _write(value: Any, forms: Forms) -> object:
         return ["zoned", _TIMES.unchecked(value).decode()]
     if kind is dict:
         return ["dict", [[_write(key, forms), _write(each, forms)] for key, each in value.items()]]
-    if _CONTAINERS.get(kind.__name__) is kind:
+    if kind in _CONTAINERS.values():
         return [kind.__name__, [_write(each, forms) for each in value]]
     if forms >= Forms.TYPED and isinstance(value, enum.Enum):
         # A name outlasts a deploy that renumbers `auto()`. Combined flags have none.
