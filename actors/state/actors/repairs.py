@@ -1,4 +1,4 @@
-"""The commands with which an operator repairs actors. They need format 11 or later.
+"""The commands with which an operator repairs actors, from format 11 on.
 
 `operations` applies them. One that returns `Stepped` does a limited part of its work, and says where the next one continues.
 """
