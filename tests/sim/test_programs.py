@@ -39,6 +39,13 @@ def test_further_programs_keep_their_branches_and_end() -> None:
     check(programs()[40:300], stride=17)
 
 
+@pytest.mark.ci
+def test_an_ask_that_is_no_longer_cancelled_gets_no_timeout_from_its_past() -> None:
+    words = ('group(ask("a", "hangs", timeout=LIMIT), step("b", "refuses later"))\nfinally', '"works"')
+    (program,) = (each for each in programs() if all(word in each.text for word in words))
+    check([program], stride=1)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("part", range(PARTS))
 def test_all_programs_keep_their_branches_and_end(part: int) -> None:

@@ -81,4 +81,7 @@ def _must_end(world: World) -> bool:
         return "Error" not in program.text
     if 'ask("a", "hangs and breaks"' in program.text and "raise TimeoutError" in program.text:
         return False  # a failed callee stays failed. Version 0.9.0 ran it again, because of the class of that error
+    has_refusal = any((span.kind, span.outcome) == ("ask", "Refused") for span in world.attempts[-1].waits)
+    if has_refusal and "Error" in program.text and world.fault != Fault():
+        return False  # the recording has no faults. One can let the method see a refusal, which is final in version 0.9.0 too
     return program.id in _ending_on_0_9()

@@ -45,15 +45,18 @@ def _departures(attempts: list[Attempt]) -> Iterator[str]:
         owed |= {span.place: span for span in attempt.waits if span.has_worked}
         has_final |= any(span.outcome in FINAL for span in attempt.waits)
         freed = [span for span in attempt.waits if _is_unexpected(span) or _is_passed_on(span, attempt)]
-        freed += [span for span in attempt.waits if _is_lost_in_upgrade(span, attempt, attempts[number:])]
+        freed += [span for span in attempt.waits if _is_lost_in_upgrade(span, attempt, attempts)]
         forgotten |= {span.place for span in attempt.waits if span.kind == "step" and _is_passed_on(span, attempt)}
         if _has_only_replayed(attempt) and not has_final:
             older = [span for span in bound.values() if _is_older_failure(span)]
             if attempt.alerts or NEWEST_FORMAT < 13:  # it must be reported, and failed callees stay failed
                 freed += [span for span in older if (span.kind, span.service) != ("ask", "hangs and breaks")]
         for span in freed:
-            for each in (span, *span.enclosing()):
+            last = [span, *(each for each in attempt.waits if each.place == span.place)][-1]  # a loop may have tried it again
+            for each in (*span.enclosing(), *last.enclosing()):
                 bound.pop(each.place, None)
+            if last in freed or span not in attempt.spans:
+                bound.pop(span.place, None)
             owed.clear()
 
 
@@ -101,12 +104,13 @@ def _is_unexpected(span: Span) -> bool:
     return any(isinstance(each, ConnectionError | InvalidRequest) for each in _passed_on(_error_for(span)))
 
 
-def _is_lost_in_upgrade(span: Span, attempt: Attempt, later: list[Attempt]) -> bool:
+def _is_lost_in_upgrade(span: Span, attempt: Attempt, attempts: list[Attempt]) -> bool:
     """Format 12 only notes that the call has left an ask, and its attempts ignore that."""
     if not (attempt.is_before_upgrade and _is_older_failure(span)):
         return False
+    has_replayed = any(each.is_before_upgrade for each in attempts[1:])
     causes = list(_passed_on(_error_for(span)))
-    return span.kind == "step" or any(isinstance(each, HandlerFailed) for each in causes) or any(each.is_before_upgrade for each in later)
+    return span.kind == "step" or any(isinstance(each, HandlerFailed) for each in causes) or has_replayed
 
 
 def _error_for(span: Span) -> BaseException | None:

@@ -126,7 +126,9 @@ class Calls:
     @contextlib.contextmanager
     def watch(self, name: str, kind: str = "block", service: str = "") -> Iterator[Span]:
         spans = self._attempt.spans
-        span = Span(kind, name, sum(each.place[:2] == (kind, name) for each in spans), _BLOCK.get(), next(self._world.events))
+        # A step's unexpected error isn't stored, so the next use of its name takes its place.
+        occurrence = sum(each.place[:2] == (kind, name) and each.outcome != "ConnectionError" for each in spans)
+        span = Span(kind, name, occurrence, _BLOCK.get(), next(self._world.events))
         span.service = service
         if not (self._is_over or self._turn.lost):
             spans.append(span)

@@ -134,6 +134,10 @@ class FinishingWaits(Waits):
     def _meet(self, wait: Beginning, mark: Recorded, is_closing: bool) -> None:
         kind = mark_of(mark)
         assert kind is not None
+        if not mark.size:  # see `_proceed`
+            self._replay.unused.pop(mark.id, None)
+            self._start_anew(wait, is_closing)
+            return
         self._failures.add(wait, kind, is_replayed=True)
         if kind is MarkKind.INTERRUPTED:
             self._postpone(wait, mark.took, is_closing)
@@ -174,7 +178,9 @@ class FinishingWaits(Waits):
         failure = self._failures.remove(wait)
         self._replay.unused.pop(failure.id, None)
         self._replay.stored.pop(failure.id, None)
-        self._note_marks([self._failures.mark_for(failure, None)])  # an ask stays final, so a failed callee stays failed
+        # An ask stays final, so a failed callee stays failed. It keeps a mark without an outcome, or `_was_left` would hold for it.
+        mark = self._failures.mark_for(failure, None)
+        self._note_marks([mark._replace(kind=MarkKind.INTERRUPTED) if isinstance(wait, Asked) else mark])
         self._table.move(wait, WaitPhase.PENDING)
         self._start_anew(wait, is_closing)
 
