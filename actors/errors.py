@@ -193,7 +193,7 @@ class CallCancelled(HandlerFailed):
 
 
 class StateFull(HandlerFailed):
-    """A message can begin no step or ask, because its actor's state is over the limit.
+    """A message can begin no step or ask, because its actor's state is full.
 
     Nothing has run or was sent. Shrink the state, or delete the key.
     """

@@ -252,7 +252,7 @@ class MarkedAsk(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """A fact about an ask or a step, such as its failure. It replaces one with its id."""
+    """A fact about a wait, such as its failure. It replaces one with its id."""
 
     id: Id
     topic: Text

@@ -117,7 +117,7 @@ def required(base: type[T], module: str, name: str) -> type[T]:
 
 
 def imported(base: type[T], module: str, name: str) -> type[T] | None:
-    """Return the class that a module has under this name, or else the latest such class."""
+    """Return a module's class with this name, or else the latest such class."""
     found: object = sys.modules.get(module)
     for part in name.split("."):
         found = getattr(found, "__dict__", {}).get(part)  # a module's `__getattr__` could import

@@ -60,7 +60,7 @@ class Awaiting:
                 self.on_proceed()
 
     async def interruptibly(self, awaitable: Awaitable[object]) -> object:
-        """Await the coroutine of a step, which raises TimeoutError if the turn interrupts it."""
+        """Await a step's coroutine. Raises TimeoutError if the turn interrupts it."""
         import asyncio
 
         if not self._wait.reports:

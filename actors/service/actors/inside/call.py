@@ -193,7 +193,7 @@ class ActorCall:
         return lead
 
     def extend_timeout(self, until: float) -> None:
-        """Keep the time in which a wait expects its cancellation out of the class's timeout.
+        """Keep the time of a postponed wait out of the class's timeout.
 
         Otherwise no attempt might have time for the work that follows.
         """

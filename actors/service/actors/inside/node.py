@@ -63,7 +63,7 @@ class _Node:
         self._give_up_after: float | None = None
 
     def using(self, *, give_up_after: Duration | None = None) -> Self:
-        """Return this node with an option for its steps, and for the asks of its addresses.
+        """Return this node with an option for its steps and its addresses' asks.
 
         Args:
             give_up_after: Hides the unexpected errors of a step, and retries the message. So long after the step has first begun,
@@ -233,7 +233,7 @@ class ActorNode(_Node):
 
 
 class AsyncActorNode(_Node):
-    """`AsyncClusterActor.node`. Only its asks, steps and `refuse_cancel` are coroutines."""
+    """`AsyncClusterActor.node`. Only the methods that wait are coroutines."""
 
     async def ask(self, message: Request[R]) -> R:
         """Make a request at once. It is repeated if the current message is."""

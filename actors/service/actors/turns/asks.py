@@ -161,7 +161,7 @@ class Wait:
 
 
 class _Beginning(Wait):
-    """A wait that adds an entry to a journal. Only calls with `finish` use these attributes.
+    """A wait that adds an entry to a journal. Its attributes serve `finish`.
 
     Attributes:
         give_up_after: In seconds.
@@ -263,7 +263,7 @@ def beginning_of(wait: Wait) -> Beginning:
 
 
 class StepFailed(NamedTuple):
-    """The function of a step has raised. `wait` gets the error that the call must see."""
+    """The function of a step has raised. `wait` gets the error for the call."""
 
     wait: StepResult
     error: BaseException

@@ -1,4 +1,4 @@
-"""How a call with `finish` waits: it stores failures, gives up, and can be cancelled.
+"""How a call with `finish` stores failures, gives up, and is cancelled.
 
 Pure code. A failure has its own entry in the journal, a *mark*. A wait that ends with one takes the id of that mark, so `Waits` reads and
 orders the failure like any outcome. A timeout or a cancellation can't wait for a commit, so its mark commits with the next ask or step.
@@ -82,7 +82,7 @@ class FinishingWaits(Waits):
         return listed(self._effects.values())
 
     def describe_finished(self) -> str:
-        """Name those that have succeeded, also if only an earlier attempt has reached them."""
+        """Name those that have succeeded, in this attempt or an earlier one."""
         return listed(text for each, text in self._effects.items() if each in self._finished) or self._replay.describe_unused()
 
     def is_own_cancel(self, error: BaseException) -> bool:
@@ -156,7 +156,7 @@ class FinishingWaits(Waits):
         return not self._failures.has_failed_before(wait) and (wait.timeout is not None or not self.blocks)
 
     def _meet_unmarked(self, wait: Asked) -> None:
-        """Let a wait time out or be cancelled again. The journal doesn't say which it was."""
+        """Let a wait time out or be cancelled again. The journal doesn't say which."""
         self._failures.add(wait, MarkKind.TIMED_OUT, is_replayed=True)
         if self.blocks:
             self._table.move(wait, WaitPhase.POSTPONED)
@@ -278,7 +278,7 @@ class FinishingWaits(Waits):
         self._outcomes.note_mark(failure.id)
 
     def _note_cancelled(self, wait: Beginning, event: Cancelled) -> None:
-        """Note a cancellation, even of a wait whose outcome has come too late for its task."""
+        """Note a cancellation, even if an outcome has come too late for its task."""
         wait.is_cancelled = True
         if not wait.reports:
             return

@@ -1,4 +1,4 @@
-"""Finds the stored failures of a call's waits, and decides which ones stay. Pure code.
+"""Finds the stored failures of a call, and decides which stay. Pure code.
 
 A call may have undone its work after a failure, so each later attempt must meet that failure again.
 `StoredFailures.forget` has the exceptions, on which programs of earlier versions rely.
@@ -132,7 +132,7 @@ class StoredFailures:
     # -- the end of the attempt -------------------------------------------------------------------------------------------------
 
     def is_own_cancel(self, error: BaseException) -> bool:
-        """Return whether an error is the `CallCancelled` of this message, and no callee's."""
+        """Return whether an error is this message's own `CallCancelled`."""
         while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
             error = error.exceptions[0]
         return any(each.kind is MarkKind.CANCELLED and each.error is error for each in list(self._met.values()))

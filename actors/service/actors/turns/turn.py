@@ -618,7 +618,7 @@ class Turn:
         return waits
 
     def cancel(self, topic: str, seq: int) -> None:
-        """Note that the journal of the message with this identity has a request to cancel it."""
+        """Note a stored request to cancel the message with this identity."""
         if self._messages and Identity.of(self._messages[0])[:2] == (topic, seq):  # a later one has yet to read its journal
             self._is_cancelled = True
             if (waits := self._finishing) is not None:
