@@ -1,18 +1,20 @@
-"""A saga from order to payment to shipping. An order that isn't shipped in time is refunded.
+"""A saga from order to payment to shipping. An order that takes too long, or is cancelled, is refunded.
 
-`python -m examples.saga.app` places two orders. `coterie worker examples.saga.app:cluster` runs only the actors.
+`python -m examples.saga.app` places three orders. `coterie worker examples.saga.app:cluster` runs only the actors.
 """
 
-import queue
+import time
 import uuid
 from dataclasses import dataclass
 from typing import Literal
 
-from coterie import Cluster, ClusterActor, Publish
+from coterie import CallCancelled, Cluster, ClusterActor, GaveUp, Publish
 
-from . import bank
+from . import bank, courier
 
 cluster = Cluster.from_env()
+
+Status = Literal["new", "declined", "shipped", "refunded"]
 
 
 @dataclass
@@ -22,18 +24,12 @@ class Balance:
 
 
 @dataclass
-class Parcel:
-    status: Literal["unknown", "waiting", "dispatched", "cancelled"] = "unknown"
-
-
-@dataclass
 class Progress:
-    status: Literal["new", "declined", "paid", "shipped", "refunded"] = "new"
-    cents: int = 0
+    status: Status = "new"
 
 
-# All three actors have the order's id as their key.
-@cluster.actor(name="payment", each="key", finish=True)
+# Both actors have the order's id as their key.
+@cluster.actor(name="payment", each="key", finish=True, max_backoff="10s")
 class Payment(ClusterActor[Balance]):
     """If the bank raises, the message runs again. Its idempotency key comes from the order, so the bank acts once."""
 
@@ -41,82 +37,55 @@ class Payment(ClusterActor[Balance]):
         """Return whether the bank has accepted the card."""
         is_paid = self.node.step("charge", bank.charge, self.key, cents, idempotency_key=f"charge {self.key}")
         if is_paid:
-            self.state.charged += cents
+            self.state.charged = cents
         return is_paid
 
-    def refund(self, cents: int) -> None:
-        self.node.step("refund", bank.refund, self.key, cents, idempotency_key=f"refund {self.key}")
-        self.state.refunded += cents
+    def refund(self) -> None:
+        """Pay back the charge, if there is one. A charge that is still being retried comes first in the mailbox."""
+        if self.state.charged:
+            self.node.step("refund", bank.refund, self.key, self.state.charged, idempotency_key=f"refund {self.key}")
+            self.state.refunded = self.state.charged
 
 
-@cluster.actor(name="shipment", each="key", finish=True)
-class Shipment(ClusterActor[Parcel]):
-    """It handles one message at a time, so it decides whether the warehouse or the timeout comes first."""
-
-    def prepare(self) -> None:
-        self.state.status = "waiting"
-
-    def dispatch(self) -> bool:
-        """Return whether the warehouse may send the parcel."""
-        if self.state.status == "waiting":
-            self.state.status = "dispatched"
-            self.node.actor_named("order", Order, key=self.key).tell(Order.mark_shipped)
-        return self.state.status == "dispatched"
-
-    def cancel(self) -> bool:
-        """Return whether the parcel stays in the warehouse."""
-        if self.state.status == "waiting":
-            self.state.status = "cancelled"
-        return self.state.status == "cancelled"
-
-
-@cluster.actor(name="order", each="key", finish=True)
+@cluster.actor(name="order", each="key", finish=True, max_backoff="10s")
 class Order(ClusterActor[Progress]):
-    def place(self, cents: int, ship_within: float) -> bool:
-        """Return whether the order was accepted. A repeat gets the same answer."""
-        if self.state.status != "new":
-            return self.state.status != "declined"
-        # This comes before the ask, so a wrong time fails at once, and blocks no order.
-        self.timers.set("deadline", Order.time_out, after=ship_within)
-        # If this host dies after the charge, the next one runs the call again, and the ask charges nothing more.
-        if not self.node.actor_named("payment", Payment, key=self.key).ask(Payment.charge, cents):
-            self.timers.cancel("deadline")
-            self.state.status = "declined"
-            return False
-        self.state = Progress("paid", cents)
-        self.node.actor_named("shipment", Shipment, key=self.key).tell(Shipment.prepare)
-        return True
+    def place(self, article: str, cents: int, patience: float) -> Status:
+        """Give the bank and the courier `patience` seconds each. A repeat gets the same answer."""
+        if self.state.status == "new":
+            self.state.status = self._buy(article, cents, patience)
+            self.node.tell(Publish("outcomes", {self.key: self.state.status}))
+        return self.state.status
 
-    def mark_shipped(self) -> None:
-        self.timers.cancel("deadline")
-        self._end("shipped")
-
-    def time_out(self) -> None:
-        # If the parcel has just left, `mark_shipped` is already in the mailbox.
-        if self.node.actor_named("shipment", Shipment, key=self.key).ask(Shipment.cancel):
-            self.node.actor_named("payment", Payment, key=self.key).ask(Payment.refund, self.state.cents)
-            self._end("refunded")
-
-    def _end(self, status: Literal["shipped", "refunded"]) -> None:
-        self.state.status = status
-        self.node.tell(Publish("outcomes", {self.key: status}))
+    def _buy(self, article: str, cents: int, patience: float) -> Status:
+        payment = self.node.actor_named("payment", Payment, key=self.key)
+        try:
+            if not payment.using(give_up_after=patience).ask(Payment.charge, cents):
+                return "declined"
+            self.node.using(give_up_after=patience).step("ship", courier.ship, self.key, article)
+        except (GaveUp, CallCancelled):
+            # Each later attempt gets here too, and no cancel interrupts the refund.
+            # The courier's answer may have been lost, so only the courier knows whether the parcel has left.
+            if self.node.step("revoke", courier.revoke, self.key):
+                payment.ask(Payment.refund)
+                return "refunded"
+        return "shipped"
 
 
 def main() -> None:
-    outcomes: queue.SimpleQueue[dict[str, str]] = queue.SimpleQueue()
-
-    @cluster.on("outcomes", each="process")
-    def collect(outcome: dict[str, str]) -> None:
-        outcomes.put(outcome)
-
-    book = uuid.uuid4()
-    piano = uuid.uuid4()
     with cluster:
-        cluster.actor_named("order", Order, key=book).ask(Order.place, 1200, ship_within=3600)
-        cluster.actor_named("shipment", Shipment, key=book).ask(Shipment.dispatch)
-        print("the book is", outcomes.get()[str(book)])
-        cluster.actor_named("order", Order, key=piano).ask(Order.place, 90_000, ship_within=1)
-        print("the piano is", outcomes.get()[str(piano)])
+        book = cluster.actor_named("order", Order, key=uuid.uuid4()).using(timeout=60)
+        print("the book is", book.ask(Order.place, "book", 1200, patience=3600.0))
+
+        piano = cluster.actor_named("order", Order, key=uuid.uuid4()).using(timeout=60)
+        print("the piano is", piano.ask(Order.place, "piano", 90_000, patience=1.0))
+
+        key = uuid.uuid4()
+        sofa = cluster.actor_named("order", Order, key=key).using(timeout=60)
+        status = sofa.using(message_id="place").submit(Order.place, "sofa", 40_000, patience=3600.0)
+        while not cluster.actor_named("payment", Payment, key=key).state().charged:
+            time.sleep(0.1)  # an earlier cancel would leave nothing to refund
+        sofa.cancel(message_id="place")
+        print("the sofa is cancelled and", status.get())
 
 
 if __name__ == "__main__":

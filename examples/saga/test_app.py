@@ -1,49 +1,59 @@
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
 from coterie.testing import LocalActors, in_memory
 
-from . import bank
-from .app import Balance, Order, Payment, Progress, Shipment, cluster
+from . import bank, courier
+from .app import Balance, Order, Payment, cluster
 
 
 @pytest.fixture
 def actors() -> Iterator[LocalActors]:
-    with LocalActors() as actors:
-        actors.register(Order, name="order", each="key", finish=True)
-        actors.register(Payment, name="payment", each="key", finish=True)
-        actors.register(Shipment, name="shipment", each="key", finish=True)
+    with LocalActors(cluster) as actors:
         yield actors
 
 
-def place(actors: LocalActors, cents: int) -> bool:
-    return actors.actor_named("order", Order, key=7).ask(Order.place, cents, ship_within=3600)
+def place(actors: LocalActors, article: str = "book", cents: int = 1200) -> None:
+    actors.actor_named("order", Order, key=7).tell(Order.place, article, cents, patience=3600.0)
+
+
+def check(actors: LocalActors, status: str, balance: Balance) -> None:
+    assert actors.published == [("outcomes", {"7": status})]
+    assert actors.actor_named("payment", Payment, key=7).state() == balance
 
 
 def test_an_order_is_charged_once_and_shipped(actors: LocalActors) -> None:
-    assert place(actors, 1200)
-    assert place(actors, 1200)
-    assert actors.actor_named("shipment", Shipment, key=7).ask(Shipment.dispatch)
-    actors.advance("2h")
-    assert actors.published == [("outcomes", {"7": "shipped"})]
-    assert actors.actor_named("payment", Payment, key=7).state() == Balance(charged=1200)
+    place(actors)
+    place(actors)
+    check(actors, "shipped", Balance(charged=1200))
 
 
-def test_a_late_order_is_refunded_and_never_shipped(actors: LocalActors) -> None:
-    place(actors, 1200)
+def test_a_declined_card_ends_the_order(actors: LocalActors) -> None:
+    place(actors, cents=200_000)
+    check(actors, "declined", Balance())
+
+
+def test_an_order_gives_up_on_the_courier_and_is_refunded(actors: LocalActors) -> None:
+    with pytest.raises(ConnectionError):
+        place(actors, "piano")
     actors.advance("1h")
-    assert not actors.actor_named("shipment", Shipment, key=7).ask(Shipment.dispatch)
-    assert actors.published == [("outcomes", {"7": "refunded"})]
-    assert actors.actor_named("payment", Payment, key=7).state() == Balance(charged=1200, refunded=1200)
+    check(actors, "refunded", Balance(charged=1200, refunded=1200))
 
 
-def test_a_declined_payment_places_no_order(actors: LocalActors) -> None:
-    assert not place(actors, 200_000)
-    assert not place(actors, 200_000)
-    assert actors.actor_named("payment", Payment, key=7).state() == Balance()
-    assert actors.actor_named("order", Order, key=7).state() == Progress("declined")
-    assert not actors.actor_named("shipment", Shipment, key=7).ask(Shipment.dispatch)
+def test_a_parcel_that_has_left_is_not_refunded(actors: LocalActors, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(courier, "revoke", Mock(return_value=False))
+    with pytest.raises(ConnectionError):
+        place(actors, "piano")
+    actors.advance("1h")
+    check(actors, "shipped", Balance(charged=1200))
+
+
+def test_a_cancelled_order_is_refunded_through_a_takeover(actors: LocalActors) -> None:
+    with actors.cancel_after(Payment.charge), actors.repeat_after("revoke"):
+        place(actors)
+    check(actors, "refunded", Balance(charged=1200, refunded=1200))
 
 
 def test_a_lost_reply_of_the_bank_is_retried_with_the_same_key(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -57,6 +67,6 @@ def test_a_lost_reply_of_the_bank_is_retried_with_the_same_key(monkeypatch: pyte
 
     monkeypatch.setattr(bank, "charge", charge)
     with in_memory(cluster), cluster:
-        assert cluster.actor_named("order", Order, key=7).using(timeout=60).ask(Order.place, 1200, ship_within=3600.0)
+        assert cluster.actor_named("order", Order, key=7).using(timeout=60).ask(Order.place, "book", 1200, patience=3600.0) == "shipped"
         assert cluster.actor_named("payment", Payment, key=7).state() == Balance(charged=1200)
     assert keys == ["charge 7"] * 2

@@ -2,15 +2,16 @@
 
 import pytest
 
-from examples.saga.app import Balance, Progress
 from examples.shop.app import Shelf
-from tests.chaos.examples.checks import check_chat, check_fleet, check_saga, check_shop, check_steps
+from tests.chaos.examples.books import Account
+from tests.chaos.examples.checks import check_books, check_chat, check_fleet, check_saga, check_shop, check_steps
 from tests.chaos.examples.flaky import Run
 
 ORDER = {"customer": "ada", "articles": {"book": 2}}
 EXCHANGE = {"number": 1, "question": "Why?", "answer": "Process 7 has read “Why?”. It depends."}
 UNFINISHED = EXCHANGE | {"answer": "Process 7 has read “Why?”. It"}
-SHIPPED = Progress("shipped", 5), Balance(5)
+SHIPPED = Account(5, is_shipped=True)
+STATUSES = {"1": "shipped", "2": "refunded"}
 FAILED = Run("charge", "1", "a", 1, "failed", 2, "key")
 AT_KILL = Run("charge", "1", "a", 98, "returned", 99, "key")
 LAST = Run("charge", "1", "b", 110, "returned", 111, "key")
@@ -19,10 +20,10 @@ RIGHT = {
     check_shop: {"delivered": {"book": 5}, "receipts": [ORDER], "shelves": {"book": Shelf(3, {}, 2)}, "orders": [ORDER]},
     check_chat: {"asked": {"a": ["Why?"]}, "seen": [("a", EXCHANGE)], "histories": {"a": [EXCHANGE]}, "records": [{"a": EXCHANGE}]},
     check_fleet: {"silent": {"1"}, "late": {"2"}, "alarms": [{"device": "1"}, {"device": "2"}]},
+    check_books: {"placed": {"1": 5, "2": 7}, "statuses": STATUSES, "accounts": {"1": SHIPPED, "2": Account(7, 7)}},
     check_saga: {
-        "placed": {"1": 5, "2": 7},
-        "dispatched": {"1"},
-        "states": {"1": SHIPPED, "2": (Progress("refunded", 7), Balance(7, 7))},
+        "allowed": {"1": {"shipped"}, "2": {"refunded"}},
+        "statuses": STATUSES,
         "outcomes": [{"1": "shipped"}, {"2": "refunded"}],
     },
 }
@@ -42,8 +43,12 @@ WRONG = {
     "have no alarm": (check_fleet, {"alarms": []}),
     "punctual devices": (check_fleet, {"late": set()}),
     "repeated alarms": (check_fleet, {"alarms": [{"device": "1"}] * 2}),
-    "the outcomes lack": (check_saga, {"dispatched": {"1", "2"}}),
-    "the order 2": (check_saga, {"states": {"1": SHIPPED, "2": (Progress("refunded", 7), Balance(7, 14))}}),
+    "the outcomes lack": (check_saga, {"outcomes": [{"1": "shipped"}]}),
+    "the order 2 has ended": (check_saga, {"allowed": {"1": {"shipped"}, "2": {"shipped"}}}),
+    "refunded=14": (check_books, {"accounts": {"1": SHIPPED, "2": Account(7, 14)}}),
+    "refunded=0, is_shipped=False": (check_books, {"accounts": {"1": SHIPPED, "2": Account(7)}}),
+    "refunded=7, is_shipped=True": (check_books, {"accounts": {"1": SHIPPED, "2": Account(7, 7, True)}}),
+    "the order 1 is shipped": (check_books, {"accounts": {"1": Account(5, 5, True), "2": Account()}}),
 }
 
 

@@ -7,8 +7,9 @@ Run it with `python -m tests.chaos.examples [--only PROGRAM] [--devices N]`. The
 leader's host, replaces it, and deploys all three.
 
 Stock must be conserved, and histories must be exact. Of 10,000 devices, only the silent ones may have an alarm, and each has exactly one.
-Each order must end shipped or refunded. Every sixth call of the model, its tool and the bank fails. Any other step may run again only if
-it was running at the kill.
+By the books of the bank and the courier, each order must end paid and shipped, or else cost nothing and stay. Both services have outages,
+and customers cancel. Every sixth call of an outside service loses its answer. A step that has not failed may run again only if it was
+running at the kill.
 
 `--only fleet --devices 500` runs a part.
 """
@@ -36,7 +37,7 @@ from tests.chaos.examples.hosts import PATIENCE, Hosts, install
 from tests.chaos.examples.loads import Chat, Fleet, Load, Saga, Shop, insist
 from tests.support.waiting import eventually
 
-ACTORS: Final = {"shop": ("cart", "stock"), "chat": ("conversation",), "fleet": ("device",), "saga": ("order", "payment", "shipment")}
+ACTORS: Final = {"shop": ("cart", "stock"), "chat": ("conversation",), "fleet": ("device",), "saga": ("order", "payment")}
 ROUNDS: Final = 5  # the loss, the replacement, and three deploys
 
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
+from collections.abc import Collection
 from typing import Any, Final
 
 from examples.chat.app import KEPT
 from examples.chat.model import VERDICTS
-from examples.saga.app import Balance, Progress
 from examples.shop.app import Shelf
+from tests.chaos.examples.books import Account
 from tests.chaos.examples.flaky import Run
 
 Json = dict[str, Any]
@@ -55,30 +56,43 @@ def check_fleet(silent: set[str], late: set[str], alarms: list[Json]) -> None:
     assert not (repeated := [device for device, count in counts.items() if count > 1]), f"repeated alarms: {repeated[:10]}"
 
 
-def check_saga(placed: dict[str, int], dispatched: set[str], states: dict[str, tuple[Progress, Balance]], outcomes: list[Json]) -> None:
-    """Each order is charged once. It is shipped if the warehouse was allowed to send it, and otherwise refunded once."""
-    expected = {order: "shipped" if order in dispatched else "refunded" for order in placed}
-    published = Counter(pair for outcome in outcomes for pair in outcome.items())
-    wanted = Counter(expected.items())
-    assert published == wanted, f"the outcomes lack {wanted - published}, and have {published - wanted} too many"
+def check_books(placed: dict[str, int], statuses: dict[str, str], accounts: dict[str, Account]) -> None:
+    """Each order is paid once and shipped, or else has cost nothing and stays. Its status says which."""
     for order, cents in placed.items():
-        balance = Balance(cents, 0 if order in dispatched else cents)
-        assert states[order] == (Progress(expected[order], cents), balance), f"the order {order} has ended as {states[order]}"
+        allowed = {
+            "shipped": [Account(cents, is_shipped=True)],
+            "refunded": [Account(cents, cents), Account()],
+            "declined": [Account()],
+            "new": [Account()],  # a cancel has removed its message
+        }
+        assert accounts[order] in allowed[statuses[order]], f"the order {order} is {statuses[order]}, with {accounts[order]}"
 
 
-def check_steps(wanted: set[tuple[str, str]], runs: list[Run], kills: dict[str, float]) -> dict[str, int]:
+def check_saga(allowed: dict[str, set[str]], statuses: dict[str, str], outcomes: list[Json]) -> None:
+    """Each order has a status that its faults allow, and has published it once."""
+    for order, status in statuses.items():
+        assert status in allowed[order], f"the order {order} has ended as {status}, not as one of {allowed[order]}"
+    published = Counter(pair for outcome in outcomes for pair in outcome.items())
+    wanted = Counter((order, status) for order, status in statuses.items() if status != "new")
+    assert published == wanted, f"the outcomes lack {wanted - published}, and have {published - wanted} too many"
+
+
+def check_steps(
+    wanted: set[tuple[str, str]], runs: list[Run], kills: dict[str, float], abandoned: Collection[tuple[str, str]] = ()
+) -> dict[str, int]:
     """A step runs again only if it has failed, or was running at a kill. Returns the figures.
 
     Args:
         wanted: The function and the subject of each step that must have run.
         kills: When each killed host died.
+        abandoned: The steps that need no result, because their call has given up or was cancelled.
     """
     steps = defaultdict(list)
     for run in sorted(runs, key=lambda run: run.began):
         steps[run.function, run.subject].append(run)
     assert set(steps) == wanted, f"the steps lack {wanted - set(steps)}, and have {set(steps) - wanted} too many"
     for step, its_runs in steps.items():
-        assert its_runs[-1].ending == "returned", f"the last run of {step} has no result: {its_runs}"
+        assert its_runs[-1].ending == "returned" or step in abandoned, f"the last run of {step} has no result: {its_runs}"
         assert len({run.idempotency_key for run in its_runs}) == 1, f"the idempotency key of {step} has changed: {its_runs}"
         for run in its_runs[:-1]:
             assert run.ending == "failed" or _was_running_at_kill(run, runs, kills), f"{step} has run again without a cause: {its_runs}"
@@ -86,7 +100,8 @@ def check_steps(wanted: set[tuple[str, str]], runs: list[Run], kills: dict[str, 
     assert len(keys) == len(set(keys)), "two steps share an idempotency key"
     failures = Counter(run.function for run in runs if run.ending == "failed")
     assert set(failures) == {function for function, _ in wanted}, f"a stand-in has never failed: {failures}"
-    return {"steps": len(steps), "failed runs": failures.total(), "runs that a kill repeated": len(runs) - len(steps) - failures.total()}
+    repeated = sum(run.ending != "failed" for its_runs in steps.values() for run in its_runs[:-1])
+    return {"steps": len(steps), "failed runs": failures.total(), "runs that a kill repeated": repeated}
 
 
 def _was_running_at_kill(run: Run, runs: list[Run], kills: dict[str, float]) -> bool:

@@ -1,6 +1,6 @@
 """Lets the stand-ins for outside services fail now and then, and records their runs.
 
-The hosts import a copy of this file, so it needs only the standard library.
+The hosts import a copy of this file, so it needs only `books` and the standard library.
 """
 
 from __future__ import annotations
@@ -18,9 +18,13 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
 
-STAND_INS: Final = {"chat": ("model.py", ("plan", "search", "generate")), "saga": ("bank.py", ("charge", "refund"))}
+from .books import FAILURE
+
+STAND_INS: Final = {
+    "chat": {"model.py": ("plan", "search", "generate")},
+    "saga": {"bank.py": ("charge", "refund"), "courier.py": ("ship", "revoke")},
+}
 FAILS_EVERY: Final = 6  # runs of a function in one process, beginning with the first
-FAILURE: Final = "a planned failure of a stand-in"
 
 
 class Run(NamedTuple):
@@ -37,18 +41,21 @@ class Run(NamedTuple):
 
 def make_flaky(directory: Path) -> None:
     """Wrap the stand-ins in the copy of the examples that this directory has."""
-    shutil.copy(__file__, directory / "flaky.py")
-    for program, (module, functions) in STAND_INS.items():
-        with (directory / "examples" / program / module).open("a") as source:
-            source.write("import flaky\n")
-            source.writelines(f"{name} = flaky.wrap({name})\n" for name in functions)
+    for name in ("flaky.py", "books.py"):
+        shutil.copy(Path(__file__).with_name(name), directory / "examples")
+    for program, modules in STAND_INS.items():
+        owner = f"books.Books(pathlib.Path({str(directory / 'books')!r}))." if program == "saga" else ""
+        for module, functions in modules.items():
+            with (directory / "examples" / program / module).open("a") as source:
+                source.write("import pathlib\nfrom examples import books, flaky\n")
+                source.writelines(f"{name} = flaky.wrap({owner}{name})\n" for name in functions)
 
 
 def read_runs(directory: Path, program: str) -> list[Run]:
     # A kill may have cut the last line of a file.
-    lines = (line for path in directory.glob("*.runs") for line in path.read_text().split("\n")[:-1])
+    lines = (line for path in directory.glob("examples/*.runs") for line in path.read_text().split("\n")[:-1])
     runs = (Run(*fields) for fields in dict(map(json.loads, lines)).values())  # an ending replaces its beginning
-    return [run for run in runs if run.function in STAND_INS[program][1]]
+    return [run for run in runs if any(run.function in functions for functions in STAND_INS[program].values())]
 
 
 def _write(run_id: str, run: Run) -> None:
@@ -64,11 +71,14 @@ def wrap(function: Callable[..., Any]) -> Callable[..., Any]:
         run_id = uuid.uuid4().hex
         run = Run(function.__name__, subject, os.environ["COTERIE_ID"], time.time(), idempotency_key=idempotency_key)
         _write(run_id, run)
-        yield
-        fails = next(numbers) % FAILS_EVERY == 0  # after its work, as when a reply is lost
-        _write(run_id, run._replace(ending="failed" if fails else "returned", ended=time.time()))
-        if fails:
-            raise ConnectionError(FAILURE)
+        try:
+            yield
+            if next(numbers) % FAILS_EVERY == 0:  # after its work, as when a reply is lost
+                raise ConnectionError(FAILURE)
+        except ConnectionError:
+            _write(run_id, run._replace(ending="failed", ended=time.time()))
+            raise
+        _write(run_id, run._replace(ending="returned", ended=time.time()))
 
     def plain(*args: Any, **kwargs: Any) -> object:
         with recorded(args[0], **kwargs):

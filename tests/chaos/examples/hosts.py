@@ -19,7 +19,8 @@ from typing import Any, Final
 
 from benchmarks.hosts import kill_node
 from coterie.transport.secret import new_secret
-from tests.chaos.examples.flaky import FAILURE, make_flaky
+from tests.chaos.examples.books import FAILURE
+from tests.chaos.examples.flaky import make_flaky
 from tests.support.ports import free_entry, free_port
 from tests.support.processes.commands import ROOT
 from tests.support.processes.nodes import node_of
@@ -27,7 +28,9 @@ from tests.support.waiting import eventually
 
 PATIENCE: Final = 240.0  # seconds. On a busy machine, a host can take a minute just to start
 SERVERS: Final = ("shop", "chat")  # the other programs run under `coterie worker`
-PLANNED_TRACEBACK: Final = re.compile(rf"Traceback.*\n(?: (?!.*Traceback).*\n)+? *ConnectionError: {FAILURE}\n")
+# A planned failure during a refund has the reason for that refund as its context.
+PLANNED_ERROR: Final = rf"ConnectionError: {FAILURE}|coterie\.actors\.errors\.(?:GaveUp|CallCancelled): .*\s+During handling.*"
+PLANNED_TRACEBACK: Final = re.compile(rf"Traceback.*\n(?: (?!.*Traceback).*\n)+? *(?:{PLANNED_ERROR})\n")
 
 
 def outside_the_clone() -> dict[str, str]:

@@ -9,16 +9,17 @@ import queue
 import random
 import threading
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from coterie import Cluster, Indeterminate, NoQuorum, Overloaded, Record
 from examples.fleet.app import Device, Health
-from examples.saga.app import Order, Payment, Shipment
+from examples.saga.app import Balance, Order, Payment
 from examples.shop.app import Shelf
-from tests.chaos.examples.checks import Json, check_chat, check_fleet, check_saga, check_shop, check_steps
+from tests.chaos.examples.books import ALL, CARD_LIMIT, EXPRESS, Books, Fault
+from tests.chaos.examples.checks import Json, check_books, check_chat, check_fleet, check_saga, check_shop, check_steps
 from tests.chaos.examples.flaky import read_runs
 from tests.chaos.examples.hosts import PATIENCE, Hosts
 from tests.support.waiting import eventually
@@ -301,36 +302,96 @@ class Fleet(Load):
         return {"devices": self.devices, "silent": len(self.silent), "alarms": len(alarms), "reports that may be late": len(self.late)}
 
 
+class Plan(NamedTuple):
+    """The faults of one order. That of the courier lasts until the order is revoked."""
+
+    statuses: set[str]  # in which it may end
+    bank: Fault | None = None
+    courier: Fault | None = None
+    article: str = "book"
+    patience: float = DAY
+    cancels: bool = False
+
+
+PLANS: Final = {
+    "plain": Plan({"shipped"}),
+    "declined": Plan({"declined"}),
+    "patient": Plan({"shipped"}, bank="down"),
+    "bank-down": Plan({"shipped", "refunded"}, bank="down", patience=2.0),
+    "charge-lost": Plan({"shipped", "refunded"}, bank="lost", patience=2.0),
+    "courier-down": Plan({"refunded"}, courier="down", patience=3.0),
+    "ship-lost": Plan({"refunded"}, courier="lost", patience=3.0),
+    "express-lost": Plan({"shipped", "refunded"}, courier="lost", article=EXPRESS, patience=3.0),
+    "cancel-racing": Plan({"shipped", "refunded"}, cancels=True),
+    "cancel-charge": Plan({"refunded"}, bank="lost", courier="down", cancels=True),
+    "cancel-ship": Plan({"refunded"}, courier="lost", cancels=True),
+    "cancel-express": Plan({"shipped", "refunded"}, courier="lost", article=EXPRESS, cancels=True),
+    "cancel-refund": Plan({"refunded"}, courier="down", patience=0.3, cancels=True),
+}
+
+
 class Saga(Load):
-    """The warehouse has time for a third of the orders, races with the deadline of another third, and forgets the rest."""
+    """The orders follow `PLANS` in turn. All refunds fail while a host is killed or deployed, so each such fault hits half-done ones."""
 
     def __init__(self, hosts: Hosts, client: Cluster, seed: int) -> None:
         super().__init__(hosts, client, seed)
+        self.books = Books(hosts.directory / "books")
         self.placed: dict[str, int] = {}
-        self.dispatched: set[str] = set()
+        self.allowed: dict[str, set[str]] = {}
+        self.cancels: dict[str, str] = {}  # their answers
+        self._refund_faults = itertools.cycle(("lost", "down"))
+
+    def begin_round(self, share: float) -> int:
+        self.books.fail(ALL, "refund", next(self._refund_faults))
+        return len(self.visits) + 2 * len(PLANS)
+
+    def end_of_round(self) -> int:
+        self.books.mend(ALL, "refund")
+        return len(self.visits) + 2 * len(PLANS)
 
     def visit(self, user: int, number: int, rng: random.Random) -> None:
-        key = str(number)
-        warehouse = ("punctual", "racing", "forgetful")[number % 3]
-        self.placed[key] = rng.randint(1, 10_000)
-        order = self.client.actor_named("order", Order, key=key)
-        assert insist(order.ask, Order.place, self.placed[key], DAY if warehouse == "punctual" else 1.0)
-        time.sleep(rng.uniform(0.7, 1.3))
-        if warehouse != "forgetful" and insist(self.client.actor_named("shipment", Shipment, key=key).ask, Shipment.dispatch):
-            self.dispatched.add(key)
+        name, plan = list(PLANS.items())[number % len(PLANS)]
+        key = f"{number}-{name}"
+        self.placed[key] = rng.randint(1, 10_000) + (CARD_LIMIT if name == "declined" else 0)
+        self.allowed[key] = plan.statuses
+        if plan.bank:
+            self.books.fail(key, "charge", plan.bank, seconds=rng.uniform(0, 5))
+        if plan.courier:
+            self.books.fail(key, "ship", plan.courier)
+        order = self.client.actor_named("order", Order, key=key).using(message_id="place")
+        insist(order.tell, Order.place, plan.article, self.placed[key], plan.patience)
+        if plan.cancels:
+            time.sleep(rng.choice((0, 0.05, 1.5)) * rng.random())
+            self.cancels[key] = insist(order.cancel)
+            assert self.cancels[key] != "unknown", f"cancel has not found the order {key}"
+            if self.cancels[key] == "removed":
+                self.allowed[key] = {"new"}
+        time.sleep(rng.uniform(0.5, 1.0))
 
     def check(self) -> dict[str, int]:
-        def read(key: str) -> tuple[Any, Any]:
-            order = self.client.actor_named("order", Order, key=key)
-            progress = eventually(lambda: (state := order.state()).status != "paid" and state, f"the order {key} ends", PATIENCE)
-            return progress, self.client.actor_named("payment", Payment, key=key).state()
+        def have_ended() -> bool:
+            return [each.waiting for each in insist(self.client.status).actors if each.name in ("order", "payment")] == [0, 0]
 
-        states = read_all(read, list(self.placed))
-        check_saga(self.placed, self.dispatched, states, self.records("outcomes"))
-        steps = {("charge", key) for key in self.placed} | {("refund", key) for key in self.placed if key not in self.dispatched}
+        eventually(have_ended, "all orders end", PATIENCE)
+        keys = list(self.placed)
+        statuses = read_all(lambda key: self.client.actor_named("order", Order, key=key).state().status, keys)
+        accounts = {key: self.books.account(key) for key in keys}
+        check_books(self.placed, statuses, accounts)
+        check_saga(self.allowed, statuses, self.records("outcomes"))
+        balances = read_all(lambda key: self.client.actor_named("payment", Payment, key=key).state(), keys)
+        assert balances == {key: Balance(each.charged, each.refunded) for key, each in accounts.items()}, "the bank has other balances"
+
+        runs = read_runs(self.hosts.directory, "saga")
+        revoked = {key for key in keys if self.books.count(key, "revoke")}
+        abandoned = {("ship", run.subject) for run in runs if run.function == "ship" and run.subject in revoked}
+        steps = {(each.action, key) for key in keys for each in self.books.requests(key)} | abandoned
         return {
-            "orders": len(self.placed),
-            "shipped": len(self.dispatched),
-            "refunded": len(self.placed) - len(self.dispatched),
-            **check_steps(steps, read_runs(self.hosts.directory, "saga"), self.hosts.kills),
+            "orders": len(keys),
+            "paid and shipped": sum(each.is_shipped for each in accounts.values()),
+            "refunded": sum(each.refunded > 0 for each in accounts.values()),
+            "never charged": sum(each.charged == 0 for each in accounts.values()),
+            "given up": sum(self.cancels.get(key) != "requested" for key in revoked),
+            "revoked too late": sum(accounts[key].is_shipped for key in revoked),
+            **Counter(f"cancel {answer}" for answer in self.cancels.values()),
+            **check_steps(steps, runs, self.hosts.kills, abandoned),
         }
