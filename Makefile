@@ -51,7 +51,7 @@ help:
 	@echo "make sim        deterministic simulation of clusters with faults (SEEDS=2000)"
 	@echo "make chaos      faults of processes, disks and the network on real nodes under load (ROUNDS=100)"
 	@echo "make chaos-actors  three actors, and then 10,000 keys, pass money while their hosts fail; then a bad deploy is undone (needs root and Prometheus)"
-	@echo "make chaos-examples  the examples run from a wheel, through the loss of a host, a deploy, an outage of PostgreSQL and a restore"
+	@echo "make chaos-examples  the examples run from a wheel, through the loss of a host, a deploy, an outage of PostgreSQL, a restore and an upgrade"
 	@echo "make chaos-tasks  20,000 tasks while workers, nodes and hosts are killed and paused"
 	@echo "make chaos-celery  10,000 tasks of Celery while workers and nodes are killed; then full disks, no quorum and one sick host (needs root)"
 	@echo "make chaos-full  three nodes with a million messages lose their leader and a disk; full nodes of 0.4.0 to 0.6.0 are upgraded"
@@ -180,6 +180,7 @@ chaos-examples: install
 	$(BIN)/python -m tests.chaos.examples
 	$(BIN)/python -m tests.chaos.examples.subscriptions
 	$(BIN)/python -m tests.chaos.examples.restore
+	$(BIN)/python -m pytest -m long -s tests/features/upgrades/test_upgrade_refunds.py
 
 chaos-tasks: install
 	$(BIN)/python -m tests.chaos.tasks

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
-import subprocess
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -13,59 +10,18 @@ import pytest
 
 from coterie import Cluster, __version__
 from coterie.proto.formats import NEWEST_FORMAT
-from coterie.transport.secret import new_secret
 from tests.chaos.upgrades import stored_format
 from tests.features.upgrades import half_done
 from tests.features.upgrades.half_done import STAGES, Ledger, Meter, Order
-from tests.support.ports import free_entry
-from tests.support.processes.nodes import Node, node_of
-from tests.support.processes.programs import running
+from tests.features.upgrades.hosts import HOSTS, WAIT, Hosts
 from tests.support.releases import checkout
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
-WAIT = 60
-HOSTS = ("a", "b", "c")
 METERS = ("gas", "power", "water")
 # The actor of each kind of call. A failed call of `patient` pauses for a retry, and one of `hasty` becomes a letter.
 CALLS = {"tell": "patient", "after": "patient", "every": "patient", "letter": "hasty", "timer-letter": "hasty", "ask": "hasty"}
 LETTERS = ("letter", "timer-letter")
-
-
-class Hosts:
-    """Three hosts, each with one process of `half_done` and its node."""
-
-    def __init__(self, home: Path, stack: contextlib.ExitStack) -> None:
-        self.home = home
-        self.stacks = {host: stack.enter_context(contextlib.ExitStack()) for host in HOSTS}
-        self.entries = ",".join(free_entry() for _ in HOSTS)
-        self.secret = new_secret()
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
-
-    def launch(self, host: str, source: Path, *arguments: str) -> None:
-        directory = self.home / host
-        directory.mkdir(exist_ok=True)
-        program = shutil.copy(half_done.__file__, directory)
-        settings = {"COTERIE_HOSTS": self.entries, "COTERIE_SECRET": self.secret, "COTERIE_ID": host, "COTERIE_DATA": "data"}
-        process = running(directory, sys.executable, program, *arguments, PYTHONPATH=str(source), **settings)
-        self.processes[host] = self.stacks[host].enter_context(process)
-
-    def wait_ready(self, host: str) -> None:
-        eventually(lambda: "registered all" in (self.home / host / "output").read_text(), within=WAIT)
-        probe = sys.executable, "-m", "coterie", "probe", "ready", "--wait", f"{WAIT}s", "--data", str(self.home / host / "data")
-        subprocess.run(probe, check=True, stdout=subprocess.DEVNULL)
-
-    def stop(self, host: str) -> None:
-        self.processes[host].terminate()
-        assert self.processes[host].wait(WAIT) == 0
-        eventually(lambda: not node_of(self.home / host / "data"), within=WAIT)
-        self.stacks[host].close()
-
-    def deploy(self, host: str, *arguments: str) -> None:
-        """Replace the process and its node by those of this version."""
-        self.stop(host)
-        self.launch(host, Node.source, *arguments)
-        self.wait_ready(host)
 
 
 class Shop:
@@ -154,7 +110,7 @@ def test_half_done_calls_pay_once_through_a_rolling_upgrade_and_a_deploy_with_fi
     old = checkout("1fee51b4", tmp_path / "old")
     (tmp_path / "bank").mkdir()
     with contextlib.ExitStack() as stack:
-        hosts = Hosts(tmp_path, stack)
+        hosts = Hosts(tmp_path, stack, half_done)
         for host in HOSTS:
             hosts.launch(host, old)
         for host in HOSTS:

@@ -45,7 +45,7 @@ def _departures(attempts: list[Attempt]) -> Iterator[str]:
         owed |= {span.place: span for span in attempt.waits if span.has_worked}
         has_final |= any(span.outcome in FINAL for span in attempt.waits)
         freed = [span for span in attempt.waits if _is_unexpected(span) or _is_passed_on(span, attempt)]
-        freed += [span for span in attempt.waits if _is_lost_in_upgrade(span, attempt, attempts)]
+        freed += [span for span in attempt.waits if _is_lost_in_upgrade(span, attempt)]
         forgotten |= {span.place for span in attempt.waits if span.kind == "step" and _is_passed_on(span, attempt)}
         if _has_only_replayed(attempt) and not has_final:
             older = [span for span in bound.values() if _is_older_failure(span)]
@@ -104,13 +104,12 @@ def _is_unexpected(span: Span) -> bool:
     return any(isinstance(each, ConnectionError | InvalidRequest) for each in _passed_on(_error_for(span)))
 
 
-def _is_lost_in_upgrade(span: Span, attempt: Attempt, attempts: list[Attempt]) -> bool:
-    """Format 12 only notes that the call has left an ask, and its attempts ignore that."""
+def _is_lost_in_upgrade(span: Span, attempt: Attempt) -> bool:
+    """Format 12 only notes that the call has left an ask."""
     if not (attempt.is_before_upgrade and _is_older_failure(span)):
         return False
-    has_replayed = any(each.is_before_upgrade for each in attempts[1:])
     causes = list(_passed_on(_error_for(span)))
-    return span.kind == "step" or any(isinstance(each, HandlerFailed) for each in causes) or has_replayed
+    return span.kind == "step" or any(isinstance(each, HandlerFailed) for each in causes)
 
 
 def _error_for(span: Span) -> BaseException | None:

@@ -37,6 +37,7 @@ from coterie.actors.state.actors.commands import CHANGED, Got, Identity, Mark, M
 
 CANCEL_MARGIN: Final = 2.0  # seconds that a wait expects its stored cancellation, beyond the time for which that attempt had run
 LONGEST_GUESS: Final = 600.0  # seconds that stand for that time at most, if version 0.9.0 has stored none
+BLIND_GUESS: Final = 60.0  # likewise while nodes of 0.9.0 remain, which don't report the age of a journal
 
 
 class FinishingWaits(Waits):
@@ -151,7 +152,7 @@ class FinishingWaits(Waits):
     def _was_left(self, wait: Asked) -> bool:
         """Return whether an attempt in format 12 has gone on without this answer."""
         stored = self._replay.stored.get(wait.id)
-        if stored is None or not stored.is_final or was_got(stored) or self._replay.age is None:
+        if stored is None or not stored.is_final or was_got(stored):
             return False
         return not self._failures.has_failed_before(wait) and (wait.timeout is not None or not self.blocks)
 
@@ -162,7 +163,8 @@ class FinishingWaits(Waits):
             self._table.move(wait, WaitPhase.POSTPONED)
             self.give_up(wait, DeadlineExceeded("an earlier attempt has stopped waiting for this ask"))
         else:
-            self._postpone(wait, wait.timeout or min(self._replay.age or 0.0, LONGEST_GUESS), False)
+            guess = BLIND_GUESS if self._replay.age is None else min(self._replay.age, LONGEST_GUESS)
+            self._postpone(wait, wait.timeout or guess, False)
 
     def _postpone(self, wait: Beginning, seconds: float, is_closing: bool) -> None:
         """Wait, so that `asyncio.timeout` or a task group can raise its own error again."""

@@ -53,8 +53,11 @@ class Replay:
     @classmethod
     def of_page(cls, call: tuple[str, ...], page: JournalPage, now: float) -> Replay:
         replay = cls(call, page.entries or ())
-        replay.age = page.age
-        replay.late = page.late
+        if page.age is None:  # format 12 doesn't say which callees have failed, so no late answer counts until the upgrade ends
+            replay.late = {each.id: None for each in replay.stored.values() if each.is_final}
+        else:
+            replay.age = page.age
+            replay.late = page.late
         replay.began = {mark_id: now - age for mark_id, age in page.ages.items()}
         return replay
 

@@ -1,0 +1,56 @@
+"""Three hosts whose program and node a test upgrades one by one."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from types import ModuleType
+
+from coterie.transport.secret import new_secret
+from tests.support.ports import free_entry
+from tests.support.processes.nodes import Node, node_of
+from tests.support.processes.programs import running
+from tests.support.waiting import eventually
+
+WAIT = 60
+HOSTS = ("a", "b", "c")
+
+
+class Hosts:
+    """Three hosts, each with one process of a program and its node."""
+
+    def __init__(self, home: Path, stack: contextlib.ExitStack, program: ModuleType) -> None:
+        self.program = program
+        self.home = home
+        self.stacks = {host: stack.enter_context(contextlib.ExitStack()) for host in HOSTS}
+        self.entries = ",".join(free_entry() for _ in HOSTS)
+        self.secret = new_secret()
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+
+    def launch(self, host: str, source: Path, *arguments: str) -> None:
+        directory = self.home / host
+        directory.mkdir(exist_ok=True)
+        program = shutil.copy(self.program.__file__, directory)
+        settings = {"COTERIE_HOSTS": self.entries, "COTERIE_SECRET": self.secret, "COTERIE_ID": host, "COTERIE_DATA": "data"}
+        process = running(directory, sys.executable, program, *arguments, PYTHONPATH=str(source), **settings)
+        self.processes[host] = self.stacks[host].enter_context(process)
+
+    def wait_ready(self, host: str) -> None:
+        eventually(lambda: "registered all" in (self.home / host / "output").read_text(), within=WAIT)
+        probe = sys.executable, "-m", "coterie", "probe", "ready", "--wait", f"{WAIT}s", "--data", str(self.home / host / "data")
+        subprocess.run(probe, check=True, stdout=subprocess.DEVNULL)
+
+    def stop(self, host: str) -> None:
+        self.processes[host].terminate()
+        assert self.processes[host].wait(WAIT) == 0
+        eventually(lambda: not node_of(self.home / host / "data"), within=WAIT)
+        self.stacks[host].close()
+
+    def deploy(self, host: str, *arguments: str) -> None:
+        """Replace the process and its node by those of this version."""
+        self.stop(host)
+        self.launch(host, Node.source, *arguments)
+        self.wait_ready(host)

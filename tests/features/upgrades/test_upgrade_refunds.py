@@ -1,0 +1,164 @@
+"""Orders that 0.9.0 has left half done end paid and shipped, or refunded and not shipped, through a rolling upgrade."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import shutil
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from coterie import Cluster
+from tests.chaos.examples import books
+from tests.chaos.examples.checks import check_books
+from tests.features.upgrades import refunding
+from tests.features.upgrades.hosts import HOSTS, WAIT, Hosts
+from tests.features.upgrades.refunding import CLASSES, PRICE, STAGES, Warehouse
+from tests.support.processes.nodes import Node
+from tests.support.processes.programs import running
+from tests.support.releases import checkout
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+FAULTS = (("charge", "lost"), ("ship", "lost"), ("refund", "lost"), ("refund", "down"))
+
+
+@contextlib.contextmanager
+def worker(hosts: Hosts, name: str, source: Path) -> Iterator[None]:
+    directory = hosts.home / name
+    directory.mkdir()
+    program = shutil.copy(refunding.__file__, directory)
+    settings = {"COTERIE_HOSTS": hosts.entries, "COTERIE_SECRET": hosts.secret}
+    with running(directory, sys.executable, program, PYTHONPATH=str(source), **settings) as process:
+        eventually(lambda: "registered all" in (directory / "output").read_text(), within=WAIT)
+        yield
+        process.terminate()
+        assert process.wait(WAIT) == 0
+
+
+class Shop:
+    """Each stage has an order for each class and fault. The saga of 0.9.0 has one amid its charge, and one amid its refund."""
+
+    def __init__(self, home: Path, client: Cluster, saga: ModuleType) -> None:
+        self.books = books.Books(home / "accounts")
+        self.client = client
+        self.saga = saga
+        self.statuses: dict[str, str] = {}
+
+    def orders(self, stage: str) -> list[tuple[str, str, str, str]]:
+        return [(name, f"{stage}-{name}-{action}-{fault}", action, fault) for name in CLASSES for action, fault in FAULTS]
+
+    def order(self, name: str, key: str):
+        return self.client.actor_named(name, CLASSES[name], key=key)
+
+    def begin(self, stage: str) -> None:
+        self.client.actor_operator(stage).pause()
+        for name, key, action, fault in self.orders(stage):
+            self.books.fail(key, action, fault)
+            self.order(name, key).tell(CLASSES[name].buy, stage if action == "refund" else "")
+        for action, ship_within in (("charge", 3600.0), ("refund", 0.1)):
+            key = f"{stage}-saga-{action}"
+            self.books.fail(key, action, "lost")
+            self.client.actor_named("order", self.saga.Order, key=key).tell(self.saga.Order.place, PRICE, ship_within)
+            self.wait_stuck("payment", key)
+        for name, key, _, _ in self.orders(stage):
+            self.wait_stuck(name, key)
+
+    def wait_stuck(self, name: str, key: str, reason: str = books.FAILURE) -> None:
+        operator = self.client.actor_operator(name)
+        eventually(lambda: reason in (operator.show(key=key).get("reason") or ""), f"{key} is stuck", within=WAIT)
+
+    def answer_late(self, stage: str) -> None:
+        """Let the asks succeed whose timeouts have caused the refunds."""
+        self.client.actor_operator(stage).resume()
+        eventually(lambda: self.client.actor_named(stage, Warehouse).state() == 2 * len(CLASSES), within=WAIT)
+
+    def retry(self, stage: str) -> None:
+        for name, key, action, _ in self.orders(stage):
+            self.books.mend(key, action)
+            self.client.actor_operator(name).retry(key=key)
+
+    def wait_ended(self, stage: str, *actions: str) -> None:
+        for name, key, action, _ in self.orders(stage):
+            if action in actions:
+                self.statuses[key] = eventually(self.order(name, key).state, f"{key} ends", within=WAIT)
+                assert self.statuses[key] == ("refunded" if action == "refund" else "shipped"), f"{key}: {self.books.account(key)}"
+
+    def finish(self, stage: str) -> None:
+        self.retry(stage)
+        self.wait_ended(stage, "charge", "ship", "refund")
+        self.finish_saga(stage)
+
+    def finish_saga(self, stage: str) -> None:
+        def has(key: str, status: str) -> bool:
+            self.client.actor_operator("payment").retry(key=key)  # the pauses have grown long
+            return self.client.actor_named("order", self.saga.Order, key=key).state().status == status
+
+        for action, before, after in (("charge", "paid", "shipped"), ("refund", "refunded", "refunded")):
+            key = f"{stage}-saga-{action}"
+            self.books.mend(key, action)
+            eventually(lambda key=key, before=before: has(key, before), f"{key} is {before}", within=WAIT)
+            if self.client.actor_named("shipment", self.saga.Shipment, key=key).ask(self.saga.Shipment.dispatch):
+                self.books.ship(key, "book")
+            eventually(lambda key=key, after=after: has(key, after), f"{key} is {after}", within=WAIT)
+            self.statuses[key] = after
+
+
+def test_half_done_orders_keep_exact_books_through_a_rolling_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    old = checkout("f6d49fc6", tmp_path / "old")
+    shutil.copy(books.__file__, tmp_path)
+    shutil.copytree(old / "examples" / "saga", tmp_path / "old_saga")
+    monkeypatch.syspath_prepend(tmp_path)
+    with contextlib.ExitStack() as stack:
+        hosts = Hosts(tmp_path, stack, refunding)
+        for host in HOSTS:
+            hosts.launch(host, old)
+        for host in HOSTS:
+            hosts.wait_ready(host)
+        client = stack.enter_context(Cluster(hosts=hosts.entries, secret=hosts.secret, request_timeout=WAIT))
+        eventually(lambda: client.status().may_fail == 1, within=WAIT)
+        shop = Shop(tmp_path, client, importlib.import_module("old_saga.app"))
+
+        with worker(hosts, "old-1", old):
+            for stage in STAGES[:-1]:
+                shop.begin(stage)
+            # A worker of 0.9.0 would take a late answer, and ship. So only the stages without one get such answers.
+            shop.answer_late("new-worker")
+            shop.answer_late("upgraded")
+            hosts.deploy("a")
+        with worker(hosts, "new-1", Node.source):
+            shop.finish("new-worker")
+        with worker(hosts, "old-2", old):
+            with worker(hosts, "new-2", Node.source):
+                hosts.deploy("b")
+                shop.finish("both-workers")
+            hosts.deploy("c")
+            shop.finish("old-worker")
+        with worker(hosts, "new-3", Node.source):
+            shop.finish("upgraded")
+            shop.begin("stored")
+            shop.answer_late("stored")
+
+        # The refunds now have stored failures, which only a new worker can read.
+        with worker(hosts, "old-3", old):
+            shop.retry("stored")
+            shop.wait_ended("stored", "charge", "ship")
+            shop.finish_saga("stored")
+            for name, key, action, _ in shop.orders("stored"):
+                if action == "refund":
+                    shop.wait_stuck(name, key, "stored failures that version 0.9.0 can't read")
+            with worker(hosts, "new-4", Node.source):
+                shop.wait_ended("stored", "refund")
+        assert not client.dead_letters().letters
+
+    assert len(shop.statuses) == len(STAGES) * (len(CLASSES) * len(FAULTS) + 2)
+    accounts = {key: shop.books.account(key) for key in shop.statuses}
+    check_books(dict.fromkeys(accounts, PRICE), shop.statuses, accounts)
+    assert {each.charged for each in accounts.values()} == {PRICE}
+    assert {shop.books.count(key, "charge") for key in accounts if "charge" not in key} == {1}, "a finished step has run again"
+    print(dict(Counter(shop.statuses.values())), "in", sum(len(shop.books.requests(key)) for key in accounts), "requests")
