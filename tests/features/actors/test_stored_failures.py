@@ -6,7 +6,7 @@ import traceback
 
 import pytest
 
-from coterie import DeadlineExceeded, GaveUp, HandlerFailed
+from coterie import CallCancelled, DeadlineExceeded, GaveUp, HandlerFailed
 from tests.support.scenes import KEYS, Account, Scene
 from tests.support.waiting import TIMEOUT, eventually
 
@@ -70,6 +70,32 @@ def test_giving_up_interrupts_a_coroutine(scene):
     refund = failing(ConnectionError())
     scene.start(script, **FINISH)
     assert (play(scene), refund.calls) == ("done", 2)
+
+
+@pytest.mark.parametrize(
+    ("limits", "expected"), [(("1h", 1), GaveUp), ((1, "1h"), GaveUp), (("1h", "1h"), CallCancelled)], ids=["hanging", "failing", "cancel"]
+)
+def test_a_coroutine_that_hangs_beside_a_failed_step_holds_up_no_refund(scene, limits, expected):
+    async def book():
+        has_failed.set()
+        raise ConnectionError
+
+    async def script(actor):
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(actor.node.using(give_up_after=limits[1]).step("flight", asyncio.sleep, 3600))
+                group.create_task(actor.node.using(give_up_after=limits[0]).step("hotel", book))
+        except* expected:
+            result = await actor.node.step("refund", failing())
+        return result
+
+    has_failed = threading.Event()
+    scene.start(script, finish=True, backoff="1h")
+    scene.address.using(message_id="trip").tell(scene.cls.play)
+    if expected is CallCancelled:
+        assert has_failed.wait(TIMEOUT)
+        assert scene.address.cancel(message_id="trip") == "requested"
+    assert scene.results() == ["done"]
 
 
 @pytest.mark.parametrize("option", ["timeout", "give_up_after"])

@@ -306,6 +306,14 @@ class FinishingWaits(Waits):
     def _must_cancel(self) -> bool:
         return self._is_cancelled and not self._is_too_late and MarkKind.CANCELLED not in self._interrupted.values()
 
+    @property
+    def _is_overdue(self) -> bool:
+        """Whether the attempt has failed, and the next one is due so that a wait can give up.
+
+        A failed attempt lasts until its steps have ended, so it must then interrupt all coroutines. It stores no failure for them.
+        """
+        return self.failure is not None and not self.longest_pause
+
     def _reason_to_end(self, wait: Beginning) -> MarkKind | None:
         if self._must_cancel:
             return MarkKind.CANCELLED
@@ -314,9 +322,11 @@ class FinishingWaits(Waits):
 
     def _enforce(self, wait: Beginning) -> None:
         """End a wait if it must end. A plain function that runs is left to finish."""
-        if self._is_ending or wait not in self._live or wait in self._interrupted or (kind := self._reason_to_end(wait)) is None:
+        if self.has_withheld_step or wait not in self._live or wait in self._interrupted:
             return
-        if wait.phase is WaitPhase.PENDING:
+        if (kind := MarkKind.GAVE_UP if self._is_overdue else self._reason_to_end(wait)) is None:
+            return
+        if wait.phase is WaitPhase.PENDING and self.failure is None:
             self._end_for_good(wait, kind)
         elif (interrupt := self._live[wait]) is not None:
             self._interrupted[wait] = kind
@@ -333,7 +343,7 @@ class FinishingWaits(Waits):
             self._turn.batch().withdrawn.append(wait.entry_id)
 
     def _advance(self) -> None:
-        for wait in tuple(self._live) if self._must_cancel else ():
+        for wait in tuple(self._live) if self._must_cancel or self._is_overdue else ():
             self._enforce(wait)
         super()._advance()
 
@@ -343,10 +353,11 @@ class FinishingWaits(Waits):
 
     @property
     def give_up_at(self) -> float:
-        return math.inf if self._is_ending else self._deadlines.wake_at
+        return math.inf if self.has_withheld_step else self._deadlines.wake_at
 
     def flush(self) -> None:
-        for wait in self._deadlines.take_due(self._now()):
+        due = self._deadlines.take_due(self._now())
+        for wait in tuple(self._live) if due and self._is_overdue else due:
             self._enforce(wait)
         if self._now() >= super().wake_at:
             super().flush()
