@@ -60,6 +60,12 @@ def test_a_step_gives_up_before_its_pause_ends_and_stays_failed_in_a_requeue(sce
     assert str(seen[0]) == str(seen[1]) and str(seen[0]).endswith("ConnectionError: no route")
 
 
+def test_a_step_is_retried_before_it_gives_up_although_the_pause_is_longer(scene):
+    ship = failing(ConnectionError())
+    scene.start(lambda actor: actor.node.using(give_up_after="15s").step("ship", ship), finish=True, backoff="1h")
+    assert (play(scene), ship.calls) == ("done", 2)
+
+
 def test_giving_up_interrupts_a_coroutine(scene):
     async def script(actor):
         try:

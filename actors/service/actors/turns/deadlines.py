@@ -6,6 +6,7 @@ import heapq
 import itertools
 import math
 from collections import Counter
+from typing import Final
 
 import msgspec
 
@@ -14,11 +15,14 @@ from coterie.actors.service.actors.turns.replay import Replay
 from coterie.actors.state.actors.commands import Identity, Mark, MarkKind
 from coterie.actors.state.tables import text_key
 
+PAUSE_SHARE: Final = 0.1  # of `give_up_after`, which one pause takes at most. Earlier failures of the message may have made it long
+
 
 class Deadline(msgspec.Struct):
     mark: Mark  # its label is the last error. The rules keep the time at which they first got it
     at: float
     is_stored: bool
+    seconds: float
 
 
 class Deadlines:
@@ -37,7 +41,7 @@ class Deadlines:
             mark_id = text_key(wait.entry_id.hex(), "clock", str(self._rounds[wait.entry_id]))
             stored = self._replay.stored.get(mark_id)
             mark = Mark(mark_id, self._message.topic, self._message.seq, MarkKind.CLOCK, wait.entry_id, stored.label if stored else "")
-            self._by_id[wait.entry_id] = Deadline(mark, self._replay.began.get(mark_id, now) + seconds, stored is not None)
+            self._by_id[wait.entry_id] = Deadline(mark, self._replay.began.get(mark_id, now) + seconds, stored is not None, seconds)
         heapq.heappush(self._heap, (self._by_id[wait.entry_id].at, next(self._numbers), wait))
 
     def of(self, wait: Beginning) -> Deadline | None:
@@ -61,3 +65,7 @@ class Deadlines:
 
     def first_after(self, moment: float) -> float:
         return min((each.at for each in self._by_id.values() if each.at > moment), default=math.inf)
+
+    def shorten(self, pause: float, now: float) -> float:
+        """Return a pause that leaves further tries to each wait that still has time."""
+        return min([pause, *(each.seconds * PAUSE_SHARE for each in self._by_id.values() if each.at > now)])

@@ -95,6 +95,10 @@ class FinishingWaits(Waits):
         # A deadline that had passed before this attempt would end each further pause too.
         return max(0.0, self._deadlines.first_after(self._began) - self._now())
 
+    def shorten(self, pause: float) -> float:
+        """Return a pause that leaves further tries to the waits with `give_up_after`."""
+        return self._deadlines.shorten(pause, self._now())
+
     # -- beginning --------------------------------------------------------------------------------------------------------------
 
     def _start(self, wait: Beginning, is_closing: bool, is_fresh: bool) -> None:
