@@ -17,6 +17,7 @@ from coterie import AsyncClusterActor, ClusterActor, HandlerFailed
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.definition import ActorClass, CallOptions
 from coterie.actors.service.actors.encoding.outputs import mail_of
+from coterie.actors.service.actors.running.failure_log import FAILURE_LOGS
 from coterie.actors.service.actors.testing.local_node import RULES, LocalNode
 from coterie.actors.service.actors.turns import asks
 from coterie.actors.state.actors.asks import Party
@@ -254,7 +255,8 @@ class World:
     def run(self) -> World:
         World.current = self
         self.loop.set_exception_handler(self._note_mistake)
-        with contextlib.closing(self.loop), mock.patch.object(asks, "LightFuture", _Reply):
+        no_failure_logs = mock.patch.object(FAILURE_LOGS, "is_on", False)  # other tests turn them on, and they need a real link
+        with contextlib.closing(self.loop), mock.patch.object(asks, "LightFuture", _Reply), no_failure_logs:
             self._begin()
             while not self._is_over:
                 self.loop.run_until(lambda: self._is_over or self.blocking)
