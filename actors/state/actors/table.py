@@ -427,6 +427,8 @@ class ActorTable(dict[str, ActorRecord]):
             return Taken()
         if command.handled > actor.received or not _are_valid([command], command.letters):
             return Refused("the checkpoint has an unknown message or an invalid output")
+        if actor.reads and not command.reads and self._must_pass_on(actor):
+            return Refused("its message has stored failures, which need version 0.10.0; upgrade this process")
         has_cancels = actor.last_cancelled > actor.handled
         if has_cancels and self._has_run_removed(actor, command):
             return Refused(RAN_REMOVED)
@@ -447,6 +449,13 @@ class ActorTable(dict[str, ActorRecord]):
         if has_cancels and changes_pause:
             self._spare_pause(actor)
         return Done(index)
+
+    def _must_pass_on(self, actor: ActorRecord) -> bool:
+        """Return whether a standby of 0.9.0 must leave its new turn to the next process."""
+        holder = self.holder(actor.name)
+        # Its next request for the lock is later than the last checkpoint. So older processes don't pass the turn around for ever.
+        is_first_try = holder is not None and holder.revision < actor.revision
+        return is_first_try and any(self.journals.has_marks(Party(actor.name, ""), *each) for each in actor.begun)
 
     def _has_run_removed(self, actor: ActorRecord, command: Checkpoint) -> bool:
         mailbox = (waiting.message for _, waiting in self._mailboxes[actor.name].after(0))
