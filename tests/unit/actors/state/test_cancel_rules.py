@@ -12,7 +12,7 @@ from tests.support.cores.journals import ADA, BOB, TILL, Calls, left_in, mail_fo
 from tests.support.cores.keys import Replica, timer
 
 pytestmark = pytest.mark.parametrize("party", [ADA, TILL], ids=["key", "named"])
-OF_0_9 = {"keeps_outcomes": True}
+OF_0_9 = {"keeps_outcomes": True, "reads": 0}
 
 
 @pytest.fixture(params=["restart", "snapshot"])
