@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.lines import complete_lines
 from tests.support.processes.nodes import node_of
-from tests.support.processes.programs import running
+from tests.support.processes.programs import printed_in, running
 from tests.support.waiting import eventually
 
 PATIENCE = 120
@@ -59,7 +59,7 @@ class Project:
 
     def served(self) -> set[str]:
         """Return the tasks that a worker has named at its start."""
-        return set((self.directory / "output").read_text().partition("(tasks: ")[2].partition(";")[0].split(", "))
+        return set(printed_in(self.directory).partition("(tasks: ")[2].partition(";")[0].split(", "))
 
     def await_runs(self, *labels: str) -> None:
         eventually(lambda: set(labels) <= set(dict(self.ran())), f"the runs of {labels}", within=PATIENCE)

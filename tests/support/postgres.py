@@ -14,6 +14,8 @@ import pytest
 
 from tests.support.ports import free_port
 
+REQUIRED = "TESTS_NEED_POSTGRES"  # `.ci/run` sets this variable
+
 
 class Postgres:
     def __init__(self, programs: Path, home: str) -> None:
@@ -33,7 +35,7 @@ class Postgres:
 def running_postgres() -> Iterator[Postgres]:
     programs = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
     if not programs:
-        pytest.skip("needs the Debian package postgresql")
+        (pytest.fail if os.environ.get(REQUIRED) else pytest.skip)("needs the Debian package postgresql")
     with tempfile.TemporaryDirectory() as home:
         server = Postgres(programs[-1], home)
         server.control("start")

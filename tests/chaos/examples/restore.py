@@ -67,7 +67,8 @@ def restore(project: Project) -> None:
     data = project.directory / "data"
     eventually(lambda: not node_of(data), "the node is dead", PATIENCE)
     data.rename(project.directory / "lost")
-    (project.directory / "output").rename(project.directory / "output-before")
+    for name in ("stdout", "stderr"):
+        (project.directory / name).rename(project.directory / f"{name}-before")
     tell("the host is lost, and `coterie restore` says:")
     print(project.python("-m", "coterie", "restore", "night.backup", "data", "--output=table"), flush=True)
 

@@ -15,7 +15,7 @@ from coterie.transport.secret import new_secret
 from tests.support.browser import CHROMIUM, Browser
 from tests.support.ports import free_entry, free_port
 from tests.support.processes.nodes import node_of
-from tests.support.processes.programs import running
+from tests.support.processes.programs import printed_in, running
 from tests.support.waiting import eventually
 from tests.support.websocket import WebSocket
 
@@ -31,7 +31,7 @@ def test_the_layer_follows_the_specification(tmp_path):
     finally:
         if node := node_of(tmp_path / ".coterie"):
             os.kill(node, signal.SIGKILL)
-    assert "all have passed" in (tmp_path / "output").read_text()
+    assert "all have passed" in printed_in(tmp_path)
 
 
 def output_of_tests(tmp_path, source):
@@ -41,7 +41,7 @@ def output_of_tests(tmp_path, source):
     )
     with running(tmp_path, sys.executable, "-m", "django", "test", "--settings", "settings", "test_first") as tests:
         assert tests.wait(PATIENCE) == 0
-    return (tmp_path / "output").read_text()
+    return printed_in(tmp_path)
 
 
 FIRST_TEST = """
@@ -120,7 +120,7 @@ def test_daphne_does_not_start_with_an_invalid_setting(tmp_path):
     pytest.importorskip("daphne")
     with chat(tmp_path, "daphne", free_port(), COTERIE_REQUEST_TIMEOUT="soon") as server:
         assert server.wait(PATIENCE) == 1
-    assert "ImproperlyConfigured: coterie:" in (tmp_path / "output").read_text()
+    assert "ImproperlyConfigured: coterie:" in printed_in(tmp_path)
 
 
 class Replica:

@@ -10,7 +10,7 @@ from pathlib import Path
 import django
 import pytest
 
-from tests.support.processes.programs import output_of
+from tests.support.processes.programs import output_of, printed_in
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -105,7 +105,7 @@ def test_each_version_of_django_tasks_works(tmp_path: Path, version: str) -> Non
 def test_an_older_django_tasks_is_refused_at_the_start(tmp_path: Path) -> None:
     with pytest.raises(AssertionError):
         output_of(tmp_path, BACKPORT, **installed(tmp_path, "django-tasks==0.6.1"))
-    output = (tmp_path / "output").read_text()
+    output = printed_in(tmp_path)
     assert "django.setup()" in output and "ImproperlyConfigured: coterie's TaskBackend works with django-tasks 0.7" in output
 
 

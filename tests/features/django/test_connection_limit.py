@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 
+import psycopg
 import pytest
 
 from tests.support.ports import free_address
@@ -47,7 +48,7 @@ if __name__ == "__main__":
 
 @pytest.mark.parametrize("max_age", [0, None])
 def test_fifty_functions_under_three_workers_need_few_connections(tmp_path, postgres, max_age):
-    psycopg, port = pytest.importorskip("psycopg"), postgres[0]
+    port = postgres[0]
     (tmp_path / "shop.py").write_text(SITE)
     variables = {"HOME": str(tmp_path), "XDG_RUNTIME_DIR": str(tmp_path), "DATABASE": json.dumps({"PORT": port, "CONN_MAX_AGE": max_age})}
     variables |= {"COTERIE_ID": "n1", "COTERIE_BOOTSTRAP": "1", "COTERIE_DATA": str(tmp_path / "data")}

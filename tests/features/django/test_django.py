@@ -16,7 +16,7 @@ from coterie import Cluster
 from coterie.transport.secret import new_secret
 from tests.support.django_project import PATH, PATIENCE, Project, project
 from tests.support.ports import free_entry, free_port
-from tests.support.processes.programs import output_of
+from tests.support.processes.programs import output_of, printed_in
 from tests.support.waiting import eventually
 from tests.support.web_answers import answer
 
@@ -114,7 +114,7 @@ def test_uvicorn_lets_a_task_finish_and_the_task_of_a_killed_worker_runs_again(p
         with project.start(f"uvicorn --port {free_port()} mysite.asgi:application") as server:
             project.await_runs("began")
             server.send_signal(how)
-            eventually(lambda: server.poll() is not None or "Shutting down" in (project.directory / "output").read_text(), within=PATIENCE)
+            eventually(lambda: server.poll() is not None or "Shutting down" in printed_in(project.directory), within=PATIENCE)
             (project.directory / how.name).touch()
             server.wait(PATIENCE)
         report = "print(r.status, r.attempts, [e.exception_class.__name__ for e in r.errors])"

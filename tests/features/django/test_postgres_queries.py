@@ -52,7 +52,6 @@ async def another_call():
 
 @pytest.fixture(scope="module")
 def port():
-    pytest.importorskip("psycopg_pool")
     with running_postgres() as server:
         yield server.port
 

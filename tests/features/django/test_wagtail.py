@@ -16,6 +16,7 @@ import pytest
 from tests.support.django_project import PATIENCE, Project
 from tests.support.ports import free_port
 from tests.support.postgres import postgres  # noqa: F401 - a fixture
+from tests.support.processes.programs import printed_in
 from tests.support.waiting import eventually
 
 pytestmark = [
@@ -82,7 +83,7 @@ def test_no_task_fails_and_search_finds_every_text(tmp_path: Path, postgres, req
     (home,) = shell(PREPARE)
     editor = httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=PATIENCE)
     with editor, project.start(f"gunicorn --workers 3 --timeout 120 --bind 127.0.0.1:{port} mysite.wsgi"):
-        eventually(lambda: "Listening at" in (tmp_path / "output").read_text(), "gunicorn listens", within=PATIENCE)
+        eventually(lambda: "Listening at" in printed_in(tmp_path), "gunicorn listens", within=PATIENCE)
         editor.get("/admin/login/")
         submit(editor, "/admin/login/", username="editor", password="made up")
         for number in range(PAGES):  # one at a time, because concurrent inserts break Wagtail's tree of pages
@@ -92,6 +93,6 @@ def test_no_task_fails_and_search_finds_every_text(tmp_path: Path, postgres, req
         assert failed == 0 and succeeded >= 2 * PAGES
         with ThreadPoolExecutor(3) as pool:
             assert list(pool.map(found, (f"final{n}x" for n in range(PAGES)))) == [[f"final{n}x"] for n in range(PAGES)]
-    assert "Traceback" not in (tmp_path / "output").read_text()
+    assert "Traceback" not in printed_in(tmp_path)
     tests = project.manage("test", "--noinput", patience=400)
     assert "\nOK" in tests and "Traceback" not in tests, tests

@@ -126,6 +126,11 @@ def test_a_publish_on_any_node_reaches_every_node(services: Services) -> None:
         eventually(lambda name=name: services.running[name].lines.count(line) == before + 3, f"{name} prints each once", within=10)
 
 
+def counts_its_open_channels(seen) -> bool:
+    active, dials, evictions = (seen[f"go_cluster_grpc_conn_{name}"][0][1] for name in ("active", "dials_total", "evictions_total"))
+    return min(1, dials - evictions) <= active <= dials - evictions  # a dial may replace a broken channel
+
+
 def test_the_leader_exports_every_metric_of_the_contract_with_its_labels(services: Services) -> None:
     services.get("n2", "/publish")
     assert clusterctl("join", "--id", "", "--raft-addr", "127.0.0.1:1", "--addr", services.mgmt("n1")).returncode == 1
@@ -137,7 +142,8 @@ def test_the_leader_exports_every_metric_of_the_contract_with_its_labels(service
     assert {given["node"] for given, _ in seen["go_cluster_repl_acks_per_node_total"]} == set(NAMES)
     assert {given["topic"] for given, _ in seen["go_cluster_repl_seq"]} == {"demo.topic"}
     assert services.metric("n1", "go_cluster_join_requests_total", result="accepted") == 2
-    assert (services.metric("n1", "go_cluster_grpc_conn_active") or 0) >= 0
+    for name in NAMES:
+        eventually(lambda name=name: counts_its_open_channels(services.metrics(name)), f"{name} counts its open channels", within=10)
     for name in NAMES[1:]:
         _, text = fetch(services.ports[name][2], "/metrics")
         assert [metric for metric in CONTRACT if f"# TYPE {metric} " not in text] == [], name

@@ -14,7 +14,7 @@ import pytest
 from coterie.actors.process.launch import lock_directory, unlock
 from tests.support.ports import free_entry, free_port
 from tests.support.processes.nodes import node_of
-from tests.support.processes.programs import PATIENCE, output_of, running
+from tests.support.processes.programs import PATIENCE, output_of, printed_in, running
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="workers read /proc to learn why they end")
@@ -116,7 +116,7 @@ def serving(directory, source, command):
     address = ("--bind", f"127.0.0.1:{port}") if program == "gunicorn" else ("--port", str(port))
     with running(directory, sys.executable, "-m", program, "shop:app", *address, *options, **one_host()) as process:
         yield Server(directory, process, port)
-    assert "Traceback" not in (directory / "output").read_text()
+    assert "Traceback" not in printed_in(directory)
 
 
 @pytest.mark.parametrize(
@@ -199,7 +199,7 @@ def test_a_script_stops_its_node_after_all_exit_handlers(tmp_path):
     with running(tmp_path, sys.executable, "-c", SCRIPT, **one_host()) as process:
         assert process.wait(PATIENCE) == 3
         assert has_stopped_properly(tmp_path)
-    assert (tmp_path / "output").read_text() == "published 2\n"
+    assert printed_in(tmp_path) == "published 2\n"
 
 
 RESTARTING = """

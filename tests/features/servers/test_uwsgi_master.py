@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.ports import free_address
 from tests.support.processes.nodes import node_of
-from tests.support.processes.programs import PATIENCE, SETTINGS, running
+from tests.support.processes.programs import PATIENCE, SETTINGS, printed_in, running
 from tests.support.waiting import eventually
 
 UWSGI = Path(sys.executable).with_name("uwsgi")
@@ -123,7 +123,7 @@ def test_the_master_has_one_thread_and_its_workers_take_over(tmp_path, source, o
         master.terminate()
         master.wait(PATIENCE)
         eventually(lambda: not node_of(tmp_path / "data"), within=PATIENCE)  # the master runs no exit handlers
-        output = (tmp_path / "output").read_text()
+        output = printed_in(tmp_path)
         assert "Traceback" not in output
         assert "lazy-apps" not in output
         assert not (tmp_path / "actor-in-False").exists()
@@ -133,7 +133,7 @@ def test_without_a_master_the_first_worker_continues(tmp_path):
     only_first = "import os, uwsgi\nuwsgi.post_fork_hook = lambda: uwsgi.worker_id() == 1 or os._exit(0)\n"
     with serving(tmp_path, only_first + PLAIN, "--processes 2 --module service") as (first, get):
         assert get() == [first.pid, 1, True]
-        assert "lazy-apps" not in (tmp_path / "output").read_text()
+        assert "lazy-apps" not in printed_in(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -146,5 +146,5 @@ def test_without_a_master_the_first_worker_continues(tmp_path):
 )
 def test_the_log_names_the_remedy_if_threads_remain(tmp_path, source, cause):
     with serving(tmp_path, source, "--master --module service"):
-        eventually(lambda: "set lazy-apps" in (tmp_path / "output").read_text(), within=PATIENCE)
-        assert cause in (tmp_path / "output").read_text()
+        eventually(lambda: "set lazy-apps" in printed_in(tmp_path), within=PATIENCE)
+        assert cause in printed_in(tmp_path)

@@ -12,7 +12,7 @@ import pytest
 
 from coterie import Cluster, UnknownTask
 from tests.support.ports import free_address
-from tests.support.processes.programs import PATIENCE, SETTINGS, running
+from tests.support.processes.programs import PATIENCE, SETTINGS, printed_in, running
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -89,12 +89,12 @@ def test_workers_share_locks_maps_topics_and_jobs(tmp_path, server, options, sta
         if start != "request":
             eventually(serves, within=PATIENCE)
         else:  # the first requests must arrive together
-            eventually(lambda: "Listening at" in (tmp_path / "output").read_text(), within=PATIENCE)
+            eventually(lambda: "Listening at" in printed_in(tmp_path), within=PATIENCE)
         with ThreadPoolExecutor(12) as pool:
             numbers = list(range(1, 25))
             assert sorted(pool.map(get, ["/add"] * 24)) == numbers
             eventually(lambda: list(pool.map(get, ["/"] * 12)) == [[24, 1, numbers]] * 12, within=PATIENCE)
-        output = (tmp_path / "output").read_text()
+        output = printed_in(tmp_path)
     assert "Traceback" not in output
     assert "set lazy-apps or py-call-uwsgi-fork-hooks" not in output
 
@@ -145,4 +145,4 @@ def test_a_patched_master_leaves_all_work_to_its_workers(tmp_path):
         assert len(eventually(get, within=PATIENCE)) == 12
         with Cluster(data_dir=tmp_path / "data", worker=False) as script:
             eventually(handled, within=PATIENCE)
-        assert "Traceback" not in (tmp_path / "output").read_text()
+        assert "Traceback" not in printed_in(tmp_path)

@@ -12,7 +12,7 @@ from types import ModuleType
 from coterie.transport.secret import new_secret
 from tests.support.ports import free_entry
 from tests.support.processes.nodes import Node, node_of
-from tests.support.processes.programs import running
+from tests.support.processes.programs import printed_in, running
 from tests.support.waiting import eventually
 
 WAIT = 60
@@ -39,7 +39,7 @@ class Hosts:
         self.processes[host] = self.stacks[host].enter_context(process)
 
     def wait_ready(self, host: str) -> None:
-        eventually(lambda: "registered all" in (self.home / host / "output").read_text(), within=WAIT)
+        eventually(lambda: "registered all" in printed_in(self.home / host), within=WAIT)
         probe = sys.executable, "-m", "coterie", "probe", "ready", "--wait", f"{WAIT}s", "--data", str(self.home / host / "data")
         subprocess.run(probe, check=True, stdout=subprocess.DEVNULL)
 

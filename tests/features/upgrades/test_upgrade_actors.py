@@ -12,7 +12,7 @@ import pytest
 from coterie import Cluster, ClusterActor, Config, VersionMismatch
 from tests.support.ports import free_address
 from tests.support.processes.commands import clusterctl
-from tests.support.processes.programs import running
+from tests.support.processes.programs import printed_in, running
 from tests.support.releases import checkout
 from tests.support.waiting import eventually
 
@@ -69,7 +69,7 @@ def test_calls_of_format_10_wait_for_the_last_old_node(tmp_path: Path, tmp_path_
         gossip = cluster.ref.addresses()["gossip"]
         tally = cluster.actor_named("tally", Tally)
         with running(tmp_path, sys.executable, "-c", OLD_HOST, gossip, elder_raft, PYTHONPATH=str(old)) as elder:
-            eventually(lambda: "total 1" in (tmp_path / "output").read_text(), within=WAIT)
+            eventually(lambda: "total 1" in printed_in(tmp_path), within=WAIT)
             assert (tally.ask(2), tally.state()) == (3, 3)
             with pytest.raises(VersionMismatch, match=r"methods of actors.*elder"):
                 tally.ask(Tally.add, 1000)

@@ -14,7 +14,7 @@ from tests.features.upgrades import relay_race
 from tests.features.upgrades.relay_race import LEGS, RUNNERS, Ledger, Plain
 from tests.support.ports import free_address
 from tests.support.processes.nodes import node_of
-from tests.support.processes.programs import running
+from tests.support.processes.programs import printed_in, running
 from tests.support.processes.services import ALONE
 from tests.support.releases import checkout
 from tests.support.waiting import eventually
@@ -38,7 +38,7 @@ class Race:
         program = shutil.copy(relay_race.__file__, directory)
         environment = {"PYTHONPATH": str(self.old)} if version == "old" else {}
         with running(directory, sys.executable, program, role, json.dumps(self.settings), **environment):
-            eventually(lambda: "registered all" in (directory / "output").read_text(), within=WAIT)
+            eventually(lambda: "registered all" in printed_in(directory), within=WAIT)
             yield
 
     @contextmanager

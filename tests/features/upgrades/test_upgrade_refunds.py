@@ -20,7 +20,7 @@ from tests.features.upgrades import refunding
 from tests.features.upgrades.hosts import HOSTS, WAIT, Hosts
 from tests.features.upgrades.refunding import CLASSES, PRICE, STAGES, Warehouse
 from tests.support.processes.nodes import Node
-from tests.support.processes.programs import running
+from tests.support.processes.programs import printed_in, running
 from tests.support.releases import checkout
 from tests.support.waiting import eventually
 
@@ -35,7 +35,7 @@ def worker(hosts: Hosts, name: str, source: Path) -> Iterator[None]:
     program = shutil.copy(refunding.__file__, directory)
     settings = {"COTERIE_HOSTS": hosts.entries, "COTERIE_SECRET": hosts.secret}
     with running(directory, sys.executable, program, PYTHONPATH=str(source), **settings) as process:
-        eventually(lambda: "registered all" in (directory / "output").read_text(), within=WAIT)
+        eventually(lambda: "registered all" in printed_in(directory), within=WAIT)
         yield
         process.terminate()
         assert process.wait(WAIT) == 0

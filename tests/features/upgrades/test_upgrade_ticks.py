@@ -9,7 +9,7 @@ import pytest
 
 from coterie import Cluster
 from tests.support.processes.json_answers import answer
-from tests.support.processes.programs import running
+from tests.support.processes.programs import printed_in, running
 from tests.support.releases import checkout
 from tests.support.stored import cluster_from
 from tests.support.waiting import eventually
@@ -41,7 +41,7 @@ def test_a_restore_repeats_the_ids_of_an_earlier_worker(tmp_path: Path) -> None:
     shutil.copy(make_data_dir_timers.__file__, old / "tools")
     settings = ANYWHERE | {"node_id": "n1", "data_dir": str(tmp_path / "data"), "bootstrap": True, "request_timeout": 30}
     with Cluster(**settings) as cluster, running(old, sys.executable, "-c", WORKER, json.dumps(settings), PYTHONPATH=str(old)):
-        eventually(lambda: f"runs {old}" in (old / "output").read_text(), within=WAIT)
+        eventually(lambda: f"runs {old}" in printed_in(old), within=WAIT)
         for account in accounts(cluster):
             account.ask(Account.plan, 10.0, "* * * * *")
         answer("backup", str(tmp_path / "n1.backup"), "--data", settings["data_dir"])

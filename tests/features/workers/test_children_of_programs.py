@@ -18,7 +18,7 @@ from tests.support.clients import entry_of
 from tests.support.ports import free_address
 from tests.support.processes.child_functions import noted, runs
 from tests.support.processes.nodes import node_of
-from tests.support.processes.programs import PATIENCE, SETTINGS, output_of, running
+from tests.support.processes.programs import PATIENCE, SETTINGS, output_of, printed_in, running
 from tests.support.waiting import PATIENT, eventually
 
 ROOT = str(Path(__file__).parents[3])
@@ -252,10 +252,10 @@ if __name__ == "__main__":
 def test_tasks_wait_at_no_cost_while_no_child_can_start(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(BROKEN.replace("SETTINGS", SETTINGS))
     with running(tmp_path, sys.executable, "program.py") as worker:
-        eventually(lambda: "OSError: no model file; trying again in 1 s" in (tmp_path / "output").read_text(), within=PATIENCE)
+        eventually(lambda: "OSError: no model file; trying again in 1 s" in printed_in(tmp_path), within=PATIENCE)
         (tmp_path / "repaired").touch()
         assert worker.wait(PATIENCE) == 0
-    output = (tmp_path / "output").read_text()
+    output = printed_in(tmp_path)
     assert "attempt 1" in output
     assert output.count('raise OSError("no model file")') == 1
 
@@ -332,7 +332,7 @@ def test_children_work_under_a_server(tmp_path: Path, name: str) -> None:
         process.terminate()
         process.wait(PATIENCE)
         eventually(lambda: not runs(child))
-        assert "Traceback" not in (tmp_path / "output").read_text()
+        assert "Traceback" not in printed_in(tmp_path)
 
 
 PROJECT = {

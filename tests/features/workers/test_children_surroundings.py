@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.programs import PATIENCE, SETTINGS, output_of, running
+from tests.support.processes.programs import PATIENCE, SETTINGS, output_of, printed_in, running
 from tests.support.waiting import eventually
 
 CRASHES = """
@@ -67,7 +67,7 @@ def test_a_child_has_the_settings_of_the_workers_interpreter(crashed: Path) -> N
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows which process tracks the memory")
 def test_a_crashed_child_leaves_its_output_and_no_shared_memory(crashed: Path) -> None:
-    name = (crashed / "output").read_text().partition(" is the block ")[0].split()[-1]
+    name = printed_in(crashed).partition(" is the block ")[0].split()[-1]
     assert name.startswith("psm_") and not Path("/dev/shm", name).exists()
 
 
@@ -127,7 +127,7 @@ def test_a_worker_exits_when_its_children_have_lost_their_files(tmp_path: Path) 
     with running(tmp_path, sys.executable, "-m", "coterie", "worker", "shop:cluster") as worker:
         eventually(lambda: worker.poll() is not None, "the worker ends", within=PATIENCE)
     assert worker.returncode == 1
-    assert "no child process of shop:cluster has started for a minute: FileNotFoundError" in (tmp_path / "output").read_text()
+    assert "no child process of shop:cluster has started for a minute: FileNotFoundError" in printed_in(tmp_path)
 
 
 def test_the_package_is_the_command() -> None:

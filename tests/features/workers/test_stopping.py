@@ -13,7 +13,7 @@ import pytest
 from coterie import Cluster
 from tests.support.ports import free_address
 from tests.support.processes.nodes import node_of
-from tests.support.processes.programs import PATIENCE, SETTINGS, running
+from tests.support.processes.programs import PATIENCE, SETTINGS, printed_in, running
 from tests.support.processes.services import kill_node
 from tests.support.waiting import eventually
 
@@ -144,7 +144,7 @@ def observer(directory: Path):
 def assert_both_have_succeeded(directory: Path) -> None:
     with observer(directory) as cluster:
         assert [cluster.task_result(name).result(0) for name in ("upload", "fetch")] == [6, 7]
-    assert "Traceback" not in (directory / "output").read_text()
+    assert "Traceback" not in printed_in(directory)
 
 
 @pytest.mark.parametrize("where", ["main", "thread", pytest.param("child", marks=pytest.mark.long)])
@@ -207,6 +207,6 @@ def test_a_task_is_not_handed_over_while_python_waits_for_its_pool(tmp_path):
         assert process.wait(PATIENCE) == 0
         with observer(tmp_path) as cluster:
             assert cluster.task_result("export").status() == "waiting"
-    output = (tmp_path / "output").read_text()
+    output = printed_in(tmp_path)
     assert "meanwhile: running" in output
     assert "the task export (export) is cut off" in output

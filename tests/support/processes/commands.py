@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import selectors
 import signal
 import subprocess
 import sys
@@ -11,6 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
+from typing import IO
 
 from tests.support.processes.scripts import run_script, start_script
 from tests.support.processes.template import ForkedProcess
@@ -45,35 +47,51 @@ def clusterctl(*arguments: str, timeout: float = 60) -> subprocess.CompletedProc
 
 
 class Program:
-    """A process whose standard output and error are collected line by line."""
+    """A process whose standard output and error are collected line by line, each from its own pipe."""
 
     def __init__(self, *arguments: str, cwd: Path = ROOT) -> None:
         self.arguments = arguments
         self.lines: list[str] = []
         self._changed = threading.Condition()
         self._ended = False
-        self.process = self._start(cwd)
+        self._errors, errors = os.pipe()
+        with os.fdopen(errors, "wb") as stderr:
+            self.process = self._start(cwd, stderr)
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
-    def _start(self, cwd: Path) -> subprocess.Popen[str] | ForkedProcess:
+    def _start(self, cwd: Path, stderr: IO[bytes]) -> subprocess.Popen[str] | ForkedProcess:
         return subprocess.Popen(
             self.arguments,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
+            stderr=stderr,
             text=True,
             cwd=cwd,
             env=os.environ | {"PYTHONUNBUFFERED": "1"},
         )
 
     def _read(self) -> None:
-        assert self.process.stdout is not None
-        for line in self.process.stdout:
-            PRINTED.append((time.time(), f"[{self.process.pid}] {line.rstrip()}"))
-            with self._changed:
-                self.lines.append(line.rstrip("\n"))
-                self._changed.notify_all()
+        unfinished = {self._errors: b"", self.process.stdout.fileno(): b""}  # the last line of each open pipe
+        with selectors.DefaultSelector() as selector:
+            for pipe in unfinished:
+                selector.register(pipe, selectors.EVENT_READ)
+            while unfinished:
+                lines = []
+                # Once a test sees a line, it must also see what the other pipe has got before it.
+                for timeout in (None, 0):
+                    for key, _ in selector.select(timeout):
+                        data = os.read(key.fd, 1 << 20)
+                        *whole, unfinished[key.fd] = (unfinished[key.fd] + data).split(b"\n")
+                        if not data:
+                            selector.unregister(key.fd)
+                            whole += filter(None, [unfinished.pop(key.fd)])
+                        lines += [line.decode(errors="replace") for line in whole]
+                PRINTED.extend([(time.time(), f"[{self.process.pid}] {line}") for line in lines])
+                with self._changed:
+                    self.lines += lines
+                    self._changed.notify_all()
+        os.close(self._errors)
         with self._changed:
             self._ended = True
             self._changed.notify_all()
@@ -114,7 +132,7 @@ class Program:
 class ForkedNode(Program):
     """A module that runs a node in its own process, like `python -m`, but without the time for imports."""
 
-    def _start(self, cwd: Path) -> subprocess.Popen[str] | ForkedProcess:
-        process = start_script(MODULE, *self.arguments, stderr=None, cwd=cwd, node=True)
+    def _start(self, cwd: Path, stderr: IO[bytes]) -> subprocess.Popen[str] | ForkedProcess:
+        process = start_script(MODULE, *self.arguments, stderr=stderr, cwd=cwd, node=True)
         process.stdin.close()
         return process
