@@ -159,6 +159,34 @@ def test_a_method_that_raises_its_own_error_for_a_failure_gets_another_try_and_i
     assert eventually(lambda: [each for each in scene.cluster.status().warnings if scene.name in each and "'alert'" in each])
 
 
+def test_a_step_that_a_callees_refusal_has_cancelled_stays_so_despite_a_bug_after_the_refund(scene):
+    async def charge():
+        books.append("charge")
+        is_charging.set()
+        await asyncio.sleep(3600)
+
+    def refuse(account):
+        is_charging.wait(TIMEOUT)
+        raise NoCourier
+
+    async def script(actor):
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(actor.node.step("charge", charge))
+                await asyncio.sleep(0.2)  # gives a wrongly repeated charge a lead over the stored refusal
+                await scene.account(actor, "a").ask(Account.add, 5)
+        except* NoCourier:
+            await actor.node.step("refund", lambda: books.append("refund"))
+        return bug()
+
+    books = []
+    is_charging = threading.Event()
+    bug = failing(KeyError(), KeyError())
+    scene.open_bank(refuse)
+    scene.start(script, **FINISH)
+    assert (play(scene), books) == ("done", ["charge", "refund"])
+
+
 def test_a_replayed_cancellation_leaves_time_for_the_refund(scene):
     async def script(actor):
         try:

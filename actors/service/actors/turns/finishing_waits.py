@@ -67,6 +67,7 @@ class FinishingWaits(Waits):
         self._effects: dict[bytes, str] = {}  # describes the steps and the asks that may have had an effect, by id
         self._finished: set[bytes] = set()  # those of them that have succeeded
         self._refused: list[bytes] = []  # the ids of the asks whose callees have refused
+        self._beside_refusal: set[Wait] = set()  # the waits that were open when a replay met such a refusal
         # The work that this attempt has begun, and that lacks an outcome. A step that awaits a coroutine has a way to interrupt it.
         self._live: dict[Beginning, Callable[[], object] | None] = {}
         self._interrupted: dict[Beginning, MarkKind] = {}  # until their coroutines have ended
@@ -422,6 +423,11 @@ class FinishingWaits(Waits):
         self._store_later(self._add(wait, MarkKind.TIMED_OUT, late), str(late), self._now())
         return late
 
+    def _note_seen(self, wait: Wait, outcome: Output) -> None:
+        if self._table.postponed and wait.id in self._refused:
+            self._beside_refusal.update(self.open)
+        super()._note_seen(wait, outcome)
+
     # -- the end of an attempt that has failed ----------------------------------------------------------------------------------
 
     def keep_refusals(self) -> None:
@@ -434,6 +440,10 @@ class FinishingWaits(Waits):
         """Let the next attempt try some waits again. Names them if that is a guess."""
         self._failures.has_only_replayed &= self.failure is None
         failures, is_guess = self._failures.forget(error)
+        if is_guess:  # a refusal comes again, so its task group would only begin these waits after their undo, and cancel them again
+            failures = [
+                each for each in failures if not (each.has_ended_task and each.stand_in is None and each.wait in self._beside_refusal)
+            ]
         answered = [each for each in failures if is_guess and (stored := self._replay.stored.get(each.wait.entry_id)) and stored.size]
         self._note_marks([self._failures.mark_for(each, None) for each in answered + self._failures.unbound()])
         if answered:  # they stay final, so no callee runs again
