@@ -44,6 +44,7 @@ class Process:
         formats = {f"has_format_{each}": world.format >= each for each in range(10, 14)}
         self.engine = SimpleNamespace(link=self, loop=SimpleNamespace(coroutines=lambda: coroutines), **formats)
         self.node = NAME
+        self.ended: LightFuture[None] = LightFuture()
         ports = HolderPorts(self._loop.time, lambda read: world.node.read(read.op, read.data), self._when_done)
         known: dict[str, Any] = {field: partial(bool, has) for field, has in formats.items() if field in Surroundings._fields}
         around = Surroundings(name, NAME, self.rules, ports, alert=world.alert, finish=True, **known)
