@@ -11,7 +11,7 @@ import pytest
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.turns.turn import Turn, TurnPhase
 from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import decode_journal
+from coterie.actors.state.actors.commands import decode_journal_page
 from coterie.actors.state.commands import BreakLock, decode
 from coterie.actors.state.tables import pack
 from coterie.proto.formats import FORMAT_12
@@ -55,7 +55,7 @@ def test_a_paused_process_does_not_report_a_requeue_that_its_successor_has_run(m
     found = []
 
     def pause_at_a_requeue(process, message, block=False):
-        if paused or getattr(message, "op", "") != "journal" or not is_requeued(*msgspec.msgpack.decode(message.data)):
+        if paused or getattr(message, "op", "") != "journal_page" or not is_requeued(*msgspec.msgpack.decode(message.data)):
             return ask(process, message)
         paused.append(process)
         process.pause(10.0)
@@ -71,12 +71,12 @@ def test_a_paused_process_does_not_report_a_requeue_that_its_successor_has_run(m
         return journal is not None and journal.round > 0
 
     def journal_now(actor, key, topic, seq):
-        return world.truth.state.actors.journals.read(Party(actor, key), topic, seq)
+        return world.truth.state.actors.journals.page(Party(actor, key), topic, seq, world.wall())
 
-    def observe(turn, identity, read):
+    def observe(turn, identity, read, has_pages):
         if read is late_read:
-            found.append((turn.phase, identity.is_kept, decode_journal(read.get())))
-        take_journal(turn, identity, read)
+            found.append((turn.phase, identity.is_kept, decode_journal_page(read.get()).entries))
+        take_journal(turn, identity, read, has_pages)
 
     monkeypatch.setattr(StepProcess, "ask", pause_at_a_requeue)
     monkeypatch.setattr(Turn, "_take_journal", observe)
@@ -93,7 +93,7 @@ def pause_between_two_steps(seed):
     def has_first_result(message):
         if getattr(message, "op", "") != "batch" or world.truth.state.format < FORMAT_12:
             return False
-        command = decode(*msgspec.msgpack.decode(message.data)[0], FORMAT_12)
+        command = decode(*msgspec.msgpack.decode(message.data)[0], world.truth.state.format)
         commits = getattr(command, "commits", [command])
         return any(step.name == "pay 0" for commit in commits if getattr(commit, "notes", None) for step, _ in commit.notes.results)
 

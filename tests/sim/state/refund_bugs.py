@@ -16,6 +16,7 @@ from coterie.actors.state.actors import cancels, keys
 from coterie.actors.state.actors.commands import MarkKind, mark_of
 from coterie.actors.state.actors.journals import Journals
 from tests.sim.state.bugs import Patch
+from tests.sim.state.refund_rules import Limit
 
 
 def _around(owner: object, name: str, replacement: Callable[..., object]) -> Patch:
@@ -186,30 +187,30 @@ def half_done_cancel_is_silent() -> Patch:
     return Turn, "_report_half_done", lambda *args: None
 
 
-# {bug: the rule that it breaks}
-BROKEN: dict[Callable[[], Patch], str] = {
-    refused_step_runs_again: "branch",
-    late_answer_beats_the_timeout: "branch",
-    cancelled_wait_runs_again: "branch",
-    late_answer_beats_giving_up: "branch",
-    cancel_is_not_replayed: "branch",
-    refund_precedes_its_failure: "branch",
-    context_passes_a_failure_on: "branch",
-    final_failure_is_passed_on: "branch",
-    passed_on_failure_stays: "liveness",
-    replaced_failure_stays: "liveness",
-    deadline_begins_anew: "liveness",
-    deadline_comes_early: "early",
-    pause_outlasts_the_deadline: "liveness",
-    step_shows_its_unexpected_error: "hidden",
-    last_error_is_lost: "text",
-    begun_message_is_removed: "answer",
-    removed_message_goes_on: "removed",
-    cancel_is_never_too_late: "answer",
-    cancel_lands_again: "cancel",
-    guard_ignores_an_earlier_cancel: "cancel",
-    cancel_keeps_the_pause: "liveness",
-    cancel_misses_a_running_call: "liveness",
-    half_done_cancel_is_silent: "report",
+# {bug: the rule that it breaks, and the orders that show it soonest}
+BROKEN: dict[Callable[[], Patch], tuple[str, Limit]] = {
+    refused_step_runs_again: ("branch", Limit.REFUSAL),
+    late_answer_beats_the_timeout: ("branch", Limit.TIMEOUT),
+    cancelled_wait_runs_again: ("branch", Limit.SCOPE),
+    late_answer_beats_giving_up: ("branch", Limit.GIVE_UP),
+    cancel_is_not_replayed: ("branch", Limit.NONE),
+    refund_precedes_its_failure: ("branch", Limit.SCOPE),
+    context_passes_a_failure_on: ("branch", Limit.REFUSAL),
+    final_failure_is_passed_on: ("branch", Limit.GIVE_UP),
+    passed_on_failure_stays: ("liveness", Limit.REFUSAL),
+    replaced_failure_stays: ("liveness", Limit.REFUSAL),
+    deadline_begins_anew: ("liveness", Limit.GIVE_UP),
+    deadline_comes_early: ("early", Limit.GIVE_UP),
+    pause_outlasts_the_deadline: ("liveness", Limit.GIVE_UP),
+    step_shows_its_unexpected_error: ("hidden", Limit.GIVE_UP),
+    last_error_is_lost: ("text", Limit.GIVE_UP),
+    begun_message_is_removed: ("answer", Limit.NONE),
+    removed_message_goes_on: ("removed", Limit.NONE),
+    cancel_is_never_too_late: ("answer", Limit.GIVE_UP),
+    cancel_lands_again: ("cancel", Limit.NONE),
+    guard_ignores_an_earlier_cancel: ("cancel", Limit.NONE),
+    cancel_keeps_the_pause: ("liveness", Limit.NONE),
+    cancel_misses_a_running_call: ("liveness", Limit.NONE),
+    half_done_cancel_is_silent: ("report", Limit.NONE),
 }
 REFUND_BUGS = {bug.__name__: bug for bug in BROKEN}

@@ -20,6 +20,7 @@ from functools import partial
 
 from coterie.actors.service.actors.encoding.outputs import ticket_of
 from coterie.actors.state.actors.repairs import CancelMessage, RetryActor
+from coterie.proto.formats import FORMAT_13
 from tests.sim.state.finish_world import ASYNC, FinishWorld
 from tests.sim.state.key_rules import Place
 from tests.sim.state.key_world import size_of
@@ -34,12 +35,17 @@ AFTER_THE_END = ("end", "end", "hang", "state", "reply", "caught")
 
 
 class RefundWorld(FinishWorld):
-    """One run."""
+    """One run.
+
+    Attributes:
+        order_limits: Each order draws one of them.
+    """
 
     healing_time = 60.0
 
     def __init__(self, seed: int, nodes: int = 3, faults: Collection[str] = ()) -> None:
         super().__init__(seed, nodes, faults)
+        self.order_limits = [*Limit, Limit.GIVE_UP]
         shop = self._shops[0][0]
         self._is_async = self.classes[shop] is ASYNC
         self.classes = {
@@ -71,10 +77,16 @@ class RefundWorld(FinishWorld):
 
     # -- orders -------------------------------------------------------------------------------------------------------------------
 
+    def _client(self) -> None:
+        if self.truth.state.format < FORMAT_13:  # a real engine begins that format before its first call, unlike our stand-in
+            self.kernel.after(0.1, self._client)
+        else:
+            super()._client()
+
     def _new_order(self, place: Place, source: str) -> Order:
         kernel = self.kernel
         choice = kernel.random.choice
-        limit = choice([each for each in (*Limit, Limit.GIVE_UP) if self._is_async or each is not Limit.SCOPE])
+        limit = choice([each for each in self.order_limits if self._is_async or each is not Limit.SCOPE] or [Limit.TIMEOUT])
         order = Order(self.number(), place, source, limit=limit, has_guard=kernel.chance(0.25))
         if limit is Limit.TIMEOUT or (limit is not Limit.REFUSAL and kernel.chance(0.4)):
             order.shipping = self._errand(order, "ship")
