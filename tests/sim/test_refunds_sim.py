@@ -8,7 +8,9 @@ from functools import cache, partial
 import pytest
 
 from tests.sim.finding import find
+from tests.sim.state.refund_actors import AsyncSeller
 from tests.sim.state.refund_bugs import BROKEN
+from tests.sim.state.refund_rules import Limit, Reaction
 from tests.sim.state.refund_world import RefundWorld, run
 from tests.support.campaigns import share_of
 
@@ -31,6 +33,21 @@ run_once = cache(run_with)
 def test_each_order_is_paid_and_shipped_or_neither():
     for seed in share_of(range(1, 6)):
         run(seed)
+
+
+def test_an_order_that_replaces_its_timeout_gets_the_late_result_of_its_step(monkeypatch):
+    def plan(order):
+        order.reaction = Reaction.REPLACE
+        order.seconds = 0.3
+        order.shipping = None
+
+    world = RefundWorld(1, 1, ["slow_disk"])
+    world.order_limits = [Limit.SCOPE]
+    world._plan_older_failure = plan
+    world.duration = lambda: 0.002 if world.healing else world.kernel.random.choice((0.002, 0.002, 0.6))
+    monkeypatch.setattr(AsyncSeller, "_service", lambda self: self._request)  # nothing stops a plain function
+    world.run()
+    assert world.kernel.seen["forgotten failures reported"]
 
 
 @pytest.mark.ci

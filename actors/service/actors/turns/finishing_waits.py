@@ -444,7 +444,7 @@ class FinishingWaits(Waits):
             failures = [
                 each for each in failures if not (each.has_ended_task and each.stand_in is None and each.wait in self._beside_refusal)
             ]
-        answered = [each for each in failures if is_guess and (stored := self._replay.stored.get(each.wait.entry_id)) and stored.size]
+        answered = [each for each in failures if is_guess and self._may_have_late_error(each.wait)]
         self._note_marks([self._failures.mark_for(each, None) for each in answered + self._failures.unbound()])
         if answered:  # they stay final, so no callee runs again
             self._turn.batch().notes().got.append(Got(*self._place, [each.wait.entry_id for each in answered], False))
@@ -452,7 +452,13 @@ class FinishingWaits(Waits):
         self._try_again([each for each in failures if each not in done])
         return listed(describe_wait(each.wait) for each in failures) if is_guess else ""
 
+    def _may_have_late_error(self, wait: Beginning) -> bool:
+        stored = self._replay.stored.get(wait.entry_id)
+        has_answer = isinstance(wait, Asked) and stored is not None and stored.size > 0
+        return has_answer and (wait.entry_id in self._replay.late or self._replay.age is None)  # format 12 doesn't say which it is
+
     def _try_again(self, failures: Sequence[Failure]) -> None:
+        """Forget failures. A late result also loses its delay, or the same timeout would come first."""
         self._note_marks([self._failures.mark_for(each, None) for each in failures])
         ids = []
         for failure in failures:
