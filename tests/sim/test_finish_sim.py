@@ -15,15 +15,14 @@ from tests.support.campaigns import share_of
 SEEDS_FOR_A_BUG = range(1, 200)
 LIKELY_SEEDS = {  # these only shorten the search
     "missing_method_is_deliberate": 9,
-    "timeout_is_deliberate": 2,
-    "deaths_are_deliberate": 19,
+    "tell_gives_up": 2,
+    "deaths_are_deliberate": 14,
     "deliberate_error_is_retried": 2,
     "repeated_id_is_a_new_message": 3,
-    "reply_forgets_its_intent": 5,
     "deliberate_error_keeps_the_state": 17,
     "deadlock_is_silent": 4,
     "unstorable_state_steps_aside": 2,
-    "unstorable_state_always_stays": 13,
+    "unstorable_state_always_stays": 3,
     "unstorable_step_is_retried": 5,
 }
 

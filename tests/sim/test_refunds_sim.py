@@ -9,19 +9,37 @@ import pytest
 
 from tests.sim.finding import find
 from tests.sim.state.refund_actors import AsyncSeller
-from tests.sim.state.refund_bugs import BROKEN
+from tests.sim.state.refund_bugs import BROKEN, guard_ignores_an_earlier_cancel
 from tests.sim.state.refund_rules import Limit, Reaction
 from tests.sim.state.refund_world import RefundWorld, run
 from tests.support.campaigns import share_of
 
 SEEDS_FOR_A_BUG = range(1, 200)
-LIKELY_SEEDS = {}  # these only shorten the search
+LIKELY_SEEDS = {  # these only shorten the search
+    "refused_step_runs_again": 2,
+    "late_answer_beats_the_timeout": 2,
+    "cancelled_wait_runs_again": 18,
+    "cancel_is_not_replayed": 3,
+    "refund_precedes_its_failure": 18,
+    "context_passes_a_failure_on": 2,
+    "replaced_failure_stays": 3,
+    "pause_outlasts_the_deadline": 14,
+    "cancel_is_never_too_late": 6,
+    "cancel_keeps_the_pause": 14,
+    "cancel_misses_a_running_call": 7,
+    "half_done_cancel_is_silent": 11,
+    "final_failure_is_passed_on": 22,
+    "removed_message_goes_on": 36,
+    "deadline_begins_anew": 4,
+}
 
 
-def run_with(limit, seed):
+def run_with(limit, seed, is_guarded=False):
     """Run one node, whose orders all have this limit."""
     world = RefundWorld(seed, 1)
     world.order_limits = [limit]
+    if is_guarded:
+        world.guarding = world.cancelling = 1.0
     world.healing_time = 15.0
     world.run()
 
@@ -40,6 +58,7 @@ def test_an_order_that_replaces_its_timeout_gets_the_late_result_of_its_step(mon
         order.reaction = Reaction.REPLACE
         order.seconds = 0.3
         order.shipping = None
+        world.truth.jobs[order.value] = order
 
     world = RefundWorld(1, 1, ["slow_disk"])
     world.order_limits = [Limit.SCOPE]
@@ -55,7 +74,9 @@ def test_an_order_that_replaces_its_timeout_gets_the_late_result_of_its_step(mon
 def test_the_simulator_finds_each_planted_bug(bug):
     rule, limit = BROKEN[bug]
     seeds = (LIKELY_SEEDS.get(bug.__name__, 1), *SEEDS_FOR_A_BUG)
-    run_once(limit, find(bug.__name__, rule, partial(run_with, limit), seeds))  # the bug is the cause
+    is_guarded = bug is guard_ignores_an_earlier_cancel
+    seed = find(bug.__name__, rule, partial(run_with, limit, is_guarded=is_guarded), seeds)
+    run_once(limit, seed, is_guarded)  # the bug is the cause
 
 
 @pytest.mark.long

@@ -90,6 +90,7 @@ class Loop(asyncio.AbstractEventLoop):
         return False
 
     def close(self) -> None:
-        for task, context in tuple(self._tasks.items()):
+        while self._tasks:  # the end of one task may start another
+            task, context = self._tasks.popitem()
             with contextlib.suppress(Exception):
                 context.run(task.get_coro().close)

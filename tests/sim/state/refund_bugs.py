@@ -196,7 +196,7 @@ BROKEN: dict[Callable[[], Patch], tuple[str, Limit]] = {
     cancel_is_not_replayed: ("branch", Limit.NONE),
     refund_precedes_its_failure: ("branch", Limit.SCOPE),
     context_passes_a_failure_on: ("branch", Limit.REFUSAL),
-    final_failure_is_passed_on: ("branch", Limit.GIVE_UP),
+    final_failure_is_passed_on: ("answer", Limit.GIVE_UP),
     passed_on_failure_stays: ("liveness", Limit.REFUSAL),
     replaced_failure_stays: ("liveness", Limit.REFUSAL),
     deadline_begins_anew: ("liveness", Limit.GIVE_UP),

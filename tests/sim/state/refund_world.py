@@ -42,6 +42,8 @@ class RefundWorld(FinishWorld):
     """
 
     healing_time = 60.0
+    guarding = 0.25  # the share of the orders that call `refuse_cancel`
+    cancelling = 0.4  # likewise, that get a cancel although they could end without one
 
     def __init__(self, seed: int, nodes: int = 3, faults: Collection[str] = ()) -> None:
         super().__init__(seed, nodes, faults)
@@ -87,7 +89,7 @@ class RefundWorld(FinishWorld):
         kernel = self.kernel
         choice = kernel.random.choice
         limit = choice([each for each in self.order_limits if self._is_async or each is not Limit.SCOPE] or [Limit.TIMEOUT])
-        order = Order(self.number(), place, source, limit=limit, has_guard=kernel.chance(0.25))
+        order = Order(self.number(), place, source, limit=limit, has_guard=kernel.chance(self.guarding))
         if limit is Limit.TIMEOUT or (limit is not Limit.REFUSAL and kernel.chance(0.4)):
             order.shipping = self._errand(order, "ship")
         if kernel.chance(0.25):
@@ -96,7 +98,7 @@ class RefundWorld(FinishWorld):
             self._plan_final_failure(order)
         else:
             self._plan_older_failure(order)
-        if source != "tick" and (_needs_cancel(order) or kernel.chance(0.4)):
+        if source != "tick" and (_needs_cancel(order) or kernel.chance(self.cancelling)):
             self._plan_cancel(order)
         return order
 

@@ -458,7 +458,7 @@ class FinishingWaits(Waits):
         return has_answer and (wait.entry_id in self._replay.late or self._replay.age is None)  # format 12 doesn't say which it is
 
     def _try_again(self, failures: Sequence[Failure]) -> None:
-        """Forget failures. A late result also loses its delay, or the same timeout would come first."""
+        """Forget failures, and the delays with which late results would time out again."""
         self._note_marks([self._failures.mark_for(each, None) for each in failures])
         ids = []
         for failure in failures:
