@@ -8,6 +8,7 @@ from functools import cache, partial
 import pytest
 
 from tests.sim.finding import find
+from tests.sim.state import blocking
 from tests.sim.state.refund_actors import AsyncSeller
 from tests.sim.state.refund_bugs import BROKEN, guard_ignores_an_earlier_cancel
 from tests.sim.state.refund_rules import Limit, Reaction
@@ -16,6 +17,7 @@ from tests.support.campaigns import share_of
 
 SEEDS_FOR_A_BUG = range(1, 200)
 LIKELY_SEEDS = {  # these only shorten the search
+    "guard_ignores_an_earlier_cancel": 2,
     "refused_step_runs_again": 2,
     "late_answer_beats_the_timeout": 2,
     "cancelled_wait_runs_again": 18,
@@ -60,11 +62,16 @@ def test_an_order_that_replaces_its_timeout_gets_the_late_result_of_its_step(mon
         order.shipping = None
         world.truth.jobs[order.value] = order
 
+    def request(begin, answer):
+        begin()
+        blocking.sleep(0.6 if "label" in answer.args else 0.002)
+        return answer()
+
     world = RefundWorld(1, 1, ["slow_disk"])
     world.order_limits = [Limit.SCOPE]
     world._plan_older_failure = plan
-    world.duration = lambda: 0.002 if world.healing else world.kernel.random.choice((0.002, 0.002, 0.6))
-    monkeypatch.setattr(AsyncSeller, "_service", lambda self: self._request)  # nothing stops a plain function
+    world.cancelling = 0.0
+    monkeypatch.setattr(AsyncSeller, "_service", lambda self: request)  # nothing stops a plain function
     world.run()
     assert world.kernel.seen["forgotten failures reported"]
 

@@ -122,7 +122,7 @@ def pause_between_two_steps(seed):
 
 
 def test_a_process_that_was_paused_between_two_steps_begins_no_further_one():
-    seed = find("old_confirmation_counts_as_fresh", "fence", pause_between_two_steps, (42, *SEEDS_FOR_A_BUG))
+    seed = find("old_confirmation_counts_as_fresh", "fence", pause_between_two_steps, (33, *SEEDS_FOR_A_BUG))
     world = pause_between_two_steps(seed)  # the bug is the cause
     assert any(attempt.late for payment in world.truth.payments.values() for attempt in payment.runs)
 
