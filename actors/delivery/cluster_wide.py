@@ -144,6 +144,10 @@ class ClusterConsumer(AdditionalConsumer):
             self._stand_by()
         self._find_holder()
 
+    def _forget_ended(self) -> None:
+        """Drop the offers of ended processes, which keep their connections' buffers."""
+        self._offers = {name: each for name, each in self._offers.items() if each.ref.is_alive()}
+
     def _find_holder(self) -> None:
         """Ask the processes whether one of them has the token in the map."""
         if not self._token and self._begun:
@@ -170,7 +174,7 @@ class ClusterConsumer(AdditionalConsumer):
         for topic in self.topics.values():
             topic.outstanding = None
             self.letters.drop(topic.topic)
-        self._offers = {name: each for name, each in self._offers.items() if each.ref.is_alive()}
+        self._forget_ended()
         if (offer := offer or next(reversed(self._offers.values()), None)) is not None:
             self.replace(offer, self._ends(offer.topics or "") if offer.topics != self.pattern else {})
             self._index.set(self, self.pattern)
@@ -267,6 +271,7 @@ class ClusterConsumer(AdditionalConsumer):
     def on_wake(self, now: float) -> None:
         if self._check_at is not None and self._check_at <= now:
             self._check_at = None
+            self._forget_ended()
         super().on_wake(now)
 
     def _knows_beginning(self) -> bool:

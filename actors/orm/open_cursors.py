@@ -9,8 +9,7 @@ from __future__ import annotations
 import sys
 import threading
 import weakref
-from functools import cache
-from typing import Any, Final, cast
+from typing import Any, Final
 
 
 class OpenCursors:
@@ -65,12 +64,18 @@ def watch_new_cursors(connection: Any) -> None:
     """Have psycopg report the cursors of a new or newly borrowed connection."""
     factory = getattr(connection.connection, "cursor_factory", None)
     if isinstance(factory, type) and not issubclass(factory, _NotedCursor):
-        connection.connection.cursor_factory = _noted_class(cast(Any, factory), connection.alias)
+        connection.connection.cursor_factory = _noted_class(factory, connection.alias)
 
 
-@cache
+# Tools that measure queries make a factory for each connection, so nothing here may keep one alive.
+# Each class keeps its own base, whose id therefore stays unique.
+_NOTED_CLASSES: Final[weakref.WeakValueDictionary[tuple[int, str], type]] = weakref.WeakValueDictionary()
+
+
 def _noted_class(factory: type, alias: str) -> type:
-    return type(factory.__name__, (_NotedCursor, factory), {"_django_alias": alias})
+    if (noted := _NOTED_CLASSES.get((id(factory), alias))) is None:
+        noted = _NOTED_CLASSES[id(factory), alias] = type(factory.__name__, (_NotedCursor, factory), {"_django_alias": alias})
+    return noted
 
 
 class _NotedCursor:

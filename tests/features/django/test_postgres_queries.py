@@ -442,3 +442,26 @@ run("create table shop_note (id integer primary key)")
     *logged, stored = run(tmp_path, port, program, {"CONN_MAX_AGE": None}, QUERY_THREADS=1)
     assert stored == "[2]"
     assert "left a transaction open on the database 'default'" in "".join(logged)
+
+
+MEASURED = """
+import gc, weakref
+from django.db.backends.signals import connection_created
+
+classes = weakref.WeakSet()
+
+def measure(connection, **_):
+    connection.connection.cursor_factory = type("Measured", (connection.connection.cursor_factory,), {})
+    classes.add(connection.connection.cursor_factory)
+
+connection_created.connect(measure)
+with cluster:
+    sessions = {session.enqueue().result(50) for _ in range(12)}
+gc.collect()
+print(len(sessions), len(classes))
+"""
+
+
+def test_a_cursor_class_ends_with_its_connection(tmp_path, port):
+    sessions, classes = map(int, run(tmp_path, port, MEASURED, {}, QUERY_THREADS=1)[0].split())
+    assert classes <= 1 < sessions
