@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
 
-from coterie.actors.state.actors import ask_queues, stuck_callees
+from coterie.actors.state.actors import ask_queues, awaited_keys, stuck_callees
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import OVERHEAD, UNTIL_RETRY, Message, mark_of, size_of, unknown_actor, wrong_address
 from coterie.actors.state.actors.grants import Grant
@@ -26,7 +26,7 @@ from coterie.actors.state.tables import END, text_key
 from coterie.proto.dead_letter import LETTER_ID
 from coterie.proto.formats import FORMAT_12
 
-QUERIES: Final = ("key", "key_details", "key_page", "unnumbered", ask_queues.QUERY, stuck_callees.QUERY)
+QUERIES: Final = ("key", "key_details", "key_page", "unnumbered", ask_queues.QUERY, awaited_keys.QUERY, stuck_callees.QUERY)
 MAX_PAGE: Final = 1000  # keys that one read looks at
 MAX_TIMERS: Final = 1000  # in one report
 MAX_OUTCOMES: Final = 1000  # likewise
@@ -124,6 +124,8 @@ def answer(
     """Raises msgspec.DecodeError."""
     if op == ask_queues.QUERY:
         return ask_queues.answer(table, data)
+    if op == awaited_keys.QUERY:
+        return awaited_keys.answer(table, data)
     if op == stuck_callees.QUERY:
         return stuck_callees.answer(table, data)
     if op == "unnumbered":

@@ -134,6 +134,8 @@ class Instance:
                 raise UnreadableState(describe(error)) from error
             raise
         self._state, actor.state = codec.encode(state, self._memory, self._memory.cap)
+        if self._state == stored:  # one copy is enough
+            self._state = stored
 
     def _room(self) -> int:
         """Return the bytes that the state may have after a call without begun work.
@@ -371,9 +373,9 @@ class Instance:
         changed = self._stored is None or (shows and fits and state != self._stored)
         if self._key and self._stored is None:  # a question to an unknown key leaves nothing
             changed = state != self._state or any(each.data is not None for each in call.timers)
-        self._state = state
-        if changed:
+        if changed or state == self._stored:  # equal states share one copy
             self._stored = state
+        self._state = state
         if call.deletes:
             return Effects(None, call.outputs, reply, deletes=True, broadcasts=call.broadcasts)
         return Effects(state if changed else None, call.outputs, reply, call.timers, broadcasts=call.broadcasts)

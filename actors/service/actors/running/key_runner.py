@@ -207,10 +207,12 @@ class KeyRunner(Tenure):
         if self._stopping >= self.offer.concurrency and now < math.inf:
             return math.inf
         kept = self._kept
+        # Large calls that wait come on top of those that run, so idle instances make room for them.
+        room = max(MAX_IDLE // 4, MAX_IDLE - self._worker.memory.waiting_bytes // STATE_PER_INSTANCE)
         stopped = []
         for _ in range(len(kept)):
             key = next(iter(kept))
-            if now < kept[key].used_at + IDLE_TIME and self._weight <= MAX_IDLE + len(self._worker.turns):
+            if now < kept[key].used_at + IDLE_TIME and self._weight <= room + len(self._worker.turns):
                 break
             first = kept.pop(key)
             if key in self._worker.turns:

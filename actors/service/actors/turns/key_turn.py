@@ -8,7 +8,7 @@ from typing import Protocol
 from coterie.actors.service.actors.turns.asks import Answers
 from coterie.actors.service.actors.turns.commits import BATCH_TIME, Batch
 from coterie.actors.service.actors.turns.turn import CallPhase, Effects, Surroundings, Turn, TurnPhase
-from coterie.actors.state.actors.commands import Ending, GrantedKey, KeyCommit, Message, Output
+from coterie.actors.state.actors.commands import Ending, GrantedKey, KeyCommit, Message, Output, label_in
 
 
 class TurnOwner(Protocol):
@@ -25,6 +25,7 @@ class KeyTurn(Turn):
     Attributes:
         grant: The number of its grant.
         state: The stored state, unless it has none or its instance is still here.
+        message_bytes: The size of the messages that came with the grant.
         version: That of the state, with the effects so far.
         is_last_resort: Whether all other workers have declined the first message.
         ending: How its last batch ends the grant. "": calls may still follow.
@@ -32,12 +33,25 @@ class KeyTurn(Turn):
     """
 
     # Python's quick layout of an object holds 29 attributes, and `Turn` uses most of them.
-    __slots__ = ("_batches", "_owner", "_yield_at", "confirmed", "ending", "grant", "is_last_resort", "state", "version", "waits_in")
+    __slots__ = (
+        "_batches",
+        "_owner",
+        "_yield_at",
+        "confirmed",
+        "ending",
+        "grant",
+        "is_last_resort",
+        "message_bytes",
+        "state",
+        "version",
+        "waits_in",
+    )
 
     def __init__(self, around: Surroundings, answers: Answers, granted: GrantedKey, owner: TurnOwner) -> None:
         super().__init__(around, answers, granted.key, granted.token, granted)
         self.grant = granted.grant
         self.state = granted.state
+        self.message_bytes = sum([len(message.data or b"") for message in granted.messages])
         self.version = granted.version
         self.is_last_resort = granted.last
         self.is_suspect = self._suspicion is not None
@@ -56,6 +70,20 @@ class KeyTurn(Turn):
     def has_ask(self) -> bool:
         """Whether a caller waits for one of its messages."""
         return any(message.asks for message in self._messages)
+
+    @property
+    def first_method(self) -> str:
+        return label_in(self._messages[0].headers)
+
+    @property
+    def loaded_bytes(self) -> int:
+        """The size of its state and its messages."""
+        return self._state_bytes + self.message_bytes
+
+    def unload(self) -> None:
+        """Drop the data of a turn that has ended before its state was read."""
+        self.shed()
+        self._state_bytes = self.message_bytes = 0
 
     def begin(self) -> None:
         super().begin()

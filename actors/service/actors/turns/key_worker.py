@@ -18,6 +18,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Answers
 from coterie.actors.service.actors.turns.commits import BATCH_BYTES, TIMEOUT, Committer
 from coterie.actors.service.actors.turns.held_up import MAX_HELD_UP, HeldUpCalls
+from coterie.actors.service.actors.turns.key_memory import KeyMemory, Use
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.service.actors.turns.reserve import Reserve
 from coterie.actors.service.actors.turns.turn import CallPhase, Surroundings
@@ -52,9 +53,10 @@ class KeyPhase(IntEnum):
     """Where a turn stands in its worker. Only `KeyWorker._move` changes it.
 
     A *slot* is one call of the `concurrency`. A call that times out or is abandoned becomes RUNNING even without a free one.
-    The first three phases lead straight to STORING if the worker gives the key back.
+    The first four phases lead straight to STORING if the worker gives the key back.
     """
 
+    DEFERRED = auto()  # it has a grant, and waits for room in `KeyMemory`. Next: LOADING, PREPARING or READY
     LOADING = auto()  # it has a grant, and a read for its state is under way. Next: PREPARING or READY
     PREPARING = auto()  # its message runs again. It waits for its journal, or as a suspect until its attempt is stored. Next: READY
     READY = auto()  # it has its state and a message, and waits for a slot. Next: RUNNING
@@ -66,6 +68,13 @@ class KeyPhase(IntEnum):
 
 
 _IN_CALL: Final = (KeyPhase.RUNNING, KeyPhase.WAITING, KeyPhase.ANSWERED)  # from `take` until `done`
+_UNLOADED: Final = (None, KeyPhase.DEFERRED, KeyPhase.LOADING)
+_USES: Final[dict[KeyPhase | None, Use]] = {
+    KeyPhase.DEFERRED: Use.DEFERRED,
+    **dict.fromkeys((KeyPhase.LOADING, KeyPhase.PREPARING, KeyPhase.READY, KeyPhase.RUNNING, KeyPhase.ANSWERED), Use.ACTIVE),
+    KeyPhase.WAITING: Use.WAITING,
+    KeyPhase.STORING: Use.STORING,
+}
 
 
 class Terms(NamedTuple):
@@ -130,6 +139,7 @@ class KeyWorker:
         self._prefers_ask = False  # at every other `take`, so that neither asks nor other messages starve
         self._waiting_methods: Counter[str] = Counter()  # of the WAITING turns. None has the count 0
         self._held_up = HeldUpCalls(around.actor, around.ports, terms.most_held_up)  # among the WAITING turns
+        self.memory = KeyMemory(around, terms.lock, terms.concurrency, self)
         self._scan_at = math.inf  # no turn needs a `flush` earlier
 
         self._poll_at: float | None = -math.inf  # None while a read for grants is under way
@@ -166,6 +176,7 @@ class KeyWorker:
         if phase is not None:
             self._phases[turn] = phase
             self._in[phase][turn] = until
+        self.memory.count(turn, _USES.get(phase))
         if KeyPhase.RUNNING in (before, phase):
             self._reserve.set_busy(self.is_running)
 
@@ -263,7 +274,7 @@ class KeyWorker:
 
     def follow(self, turn: KeyTurn) -> None:
         """Let a turn do what is due, and then update its phase."""
-        if self._phases.get(turn, KeyPhase.LOADING) is KeyPhase.LOADING:  # it prepares only once it could run
+        if self._phases.get(turn) in _UNLOADED:  # it prepares only once it could run
             return
         if turn.wake_at <= self._ports.now():
             turn.flush()
@@ -290,6 +301,34 @@ class KeyWorker:
         """Return whether a turn may go on with a message that the cluster hasn't chosen."""
         is_avoided = self._waiting_methods and self._is_at_limit and label_in(message.headers) in self._waiting_methods
         return not (is_avoided or self._is_paused)
+
+    # -- for the memory ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def lacks_space(self) -> bool:
+        """Whether its batches wait for room on the disks."""
+        return bool(self.committer.overdraft or self.committer.is_full)
+
+    def has_waiting_call(self, method: str) -> bool:
+        return method in self._waiting_methods
+
+    def load(self, turn: KeyTurn) -> None:
+        """Let a turn wait for a slot, once it has its state."""
+        if turn.version and turn.state is None and not self._has_instance(turn.key, turn.version):
+            self._move(turn, KeyPhase.LOADING)
+            read = StateRead("key", pack((self._around.actor, turn.key, False)), TIMEOUT, "local")
+            self._ports.when_done(self._ports.ask(read), partial(self._loaded, turn))
+        else:
+            self._queue(turn)
+
+    def defer(self, turn: KeyTurn) -> None:
+        self._move(turn, KeyPhase.DEFERRED)
+
+    def refuse(self, turn: KeyTurn) -> None:
+        """Give back a key that was never loaded."""
+        turn.give_back()
+        turn.unload()
+        self._move(turn, KeyPhase.STORING)
 
     # -- the end of a turn ------------------------------------------------------------------------------------------------------
 
@@ -330,6 +369,7 @@ class KeyWorker:
             math.inf if self._poll_at is None else self._poll_at,
             self._answers.wake_at,
             self._scan_at,
+            self.memory.wake_at,
             self._find_held_up_at,
             next(iter(self._in[KeyPhase.READY].values()), math.inf),
             next(iter(self._in[KeyPhase.ANSWERED].values()), math.inf),
@@ -361,6 +401,7 @@ class KeyWorker:
             self._held_up.read()
         if now >= self._scan_at:
             self._scan(now)
+        self.memory.flush(now)
         self._share_slots(now)
         if self.committer.ready_at is not None and now >= self.committer.ready_at:
             self._send(now)
@@ -410,12 +451,8 @@ class KeyWorker:
         turn = self.turns[granted.key] = KeyTurn(self._around, self._answers, granted, self)
         if turn.ending or self._closing:
             self._give_back(turn)
-        elif granted.version and granted.state is None and not self._has_instance(granted.key, granted.version):
-            self._move(turn, KeyPhase.LOADING)
-            read = StateRead("key", pack((self._around.actor, granted.key, False)), TIMEOUT, "local")
-            self._ports.when_done(self._ports.ask(read), partial(self._loaded, turn))
         else:
-            self._queue(turn)
+            self.memory.admit(turn)
 
     def _loaded(self, turn: KeyTurn, answer: LightFuture) -> None:
         if self._phases.get(turn) is not KeyPhase.LOADING:
@@ -439,7 +476,7 @@ class KeyWorker:
     @property
     def _is_at_limit(self) -> bool:
         """Whether it has no room for further calls that wait, and may keep a thread."""
-        return self._waiting_share >= 1
+        return self._waiting_share >= 1 or self.memory.is_full_of_waiting
 
     @property
     def _waiting_share(self) -> float:
@@ -448,13 +485,19 @@ class KeyWorker:
         return waiting / max(MIN_ASKING, ASKING_PER_CALL * self._terms.concurrency)
 
     @property
+    def _staying(self) -> int:
+        """The grants that it is not giving back."""
+        return len(self._phases) - len(self._in[KeyPhase.STORING]) + len(self._later)
+
+    @property
     def _capacity(self) -> _Capacity:
         # The cluster sees a free slot where a call hangs whose key an operator has deleted. So keys would keep coming back.
         if self._closing or self._rests or self._returns >= MAX_RETURNS:
             return _Capacity(0)
-        lacks_space = self.committer.overdraft or self.committer.is_full  # other keys may free some
+        lacks_space = self.lacks_space  # other keys may free some
         delayed = len(self._in[KeyPhase.PREPARING]) + len(self._later) + (len(self._unsent) if lacks_space else 0)
         slots = self._terms.concurrency + self._ahead + len(self._in[KeyPhase.WAITING]) + min(delayed, MAX_DELAYED)
+        slots = min(slots, self._staying + (len(self._unsent) if lacks_space else 0) + self.memory.further_grants)
         has_format_11 = self._around.has_format_11()
         reads = NEWEST_FORMAT if self._around.has_format_13() else 0
         if not self._is_at_limit:
