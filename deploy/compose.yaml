@@ -11,8 +11,8 @@ x-logging: &logging
 x-node: &node
   image: coterie
   logging: *logging
-  # A node whose publishes wait for a quorum needs 768 MiB. The rest is for your handler.
-  mem_limit: 1g
+  # With all default budgets full, a node needs 1,280 MiB: see docs/operate/sizing.md. The rest is for your handler.
+  mem_limit: 1536m
   pids_limit: 1000
   pull_policy: never
   entrypoint: [/bin/sh, -ec]

@@ -144,9 +144,9 @@ spec:
               # Wait until the services no longer send requests here. On SIGTERM, the node then hands over leadership.
               exec: {command: [sleep, "5"]}
           resources:
-            # A node whose publishes wait for a quorum needs 768 MiB. The rest is for the handler and the page cache.
+            # With all default budgets full, a node needs 1,280 MiB: see docs/operate/sizing.md. The rest is for the handler.
             requests: {cpu: 250m, memory: 768Mi}
-            limits: {memory: 1Gi}
+            limits: {memory: 1536Mi}
           securityContext: &locked
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -25,8 +25,8 @@ x-replica: &replica
   networks:
     default:
       aliases: [shop] # this name has the addresses of all replicas
-  # A node whose publishes wait for a quorum needs 768 MiB. The rest is for the shop.
-  mem_limit: 1280m
+  # With all default budgets full, a node needs 1,280 MiB: see docs/operate/sizing.md. The rest is for the shop.
+  mem_limit: 1792m
   healthcheck:
     # Asks the node, and then the web server. The image has no curl, and `coterie probe` would start Python each time.
     test:

@@ -105,9 +105,9 @@ spec:
               # Wait until the service no longer sends requests here.
               exec: {command: [sleep, "5"]}
           resources:
-            # A node whose publishes wait for a quorum needs 768 MiB. The rest is for the shop and the page cache.
+            # With all default budgets full, a node needs 1,280 MiB: see docs/operate/sizing.md. The rest is for the shop.
             requests: {cpu: 250m, memory: 1Gi}
-            limits: {memory: 1280Mi} # with cgroup v2, exceeding it kills all processes of the container, also the node
+            limits: {memory: 1792Mi} # with cgroup v2, exceeding it kills all processes of the container, also the node
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -25,7 +25,8 @@ services:
     image: shop-node
     build: {context: ../.., dockerfile: deploy/shop/Dockerfile}
     command: [coterie, run]
-    mem_limit: 1g
+    # With all default budgets full, a node needs 1,280 MiB: see docs/operate/sizing.md.
+    mem_limit: 1280m
     healthcheck: &check
       # The image has no curl, and `coterie probe` would start Python each time.
       test: [CMD, bash, -c, 'exec 3<>/dev/tcp/127.0.0.1/17949 && printf "GET /readyz HTTP/1.0\r\n\r\n" >&3 && grep -q "^HTTP/1.1 200" <&3']

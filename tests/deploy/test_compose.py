@@ -59,7 +59,7 @@ def test_the_nodes_differ_only_in_their_names_and_one_forms_the_cluster() -> Non
 def test_every_container_has_limits_for_logs_and_memory() -> None:
     for name, service in compose()["services"].items():
         assert {"max-size", "max-file"} <= set(service["logging"]["options"]), name
-        assert service["mem_limit"] == ("1g" if name in NODES else "128m"), name
+        assert service["mem_limit"] == ("1536m" if name in NODES else "128m"), name
 
 
 def test_the_image_uses_the_default_ports_and_data_directory() -> None:
