@@ -1,4 +1,4 @@
-"""Reads which keys of a worker another actor waits for. No rule depends on that."""
+"""Reads the awaited keys of a worker. No rule depends on this read."""
 
 from __future__ import annotations
 
