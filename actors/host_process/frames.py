@@ -1,6 +1,7 @@
 """Reads the call stack to learn which program has called, such as a test runner.
 
 Variables would mislead, because subprocesses inherit them. So would `sys.modules`, because production code may import pytest.
+Only this module touches the frames of another thread, which may return from them at any time.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ import operator
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import takewhile
 from types import FrameType
 from typing import Any, Final
 
@@ -20,33 +23,53 @@ _TEST_RUNNERS: Final = ("_pytest", "django.test.runner", "unittest.main", "unitt
 
 
 def frames_of(*packages: str) -> Iterator[FrameType]:
-    """Yield the frames of some packages or modules, in this and the main thread."""
+    """Yield the frames of some packages or modules, in this and the main thread.
+
+    Never use their `f_back` or `f_locals`. Call `variables_of`.
+    """
     for package in packages:
         frame_names.expect_module(package)
-    prefixes = tuple(f"{package}." for package in packages)
-    frame: FrameType | None
-    for frame in (sys._getframe(), _main_stack()):
-        while frame is not None:
-            if f"{frame.f_globals.get('__name__')}.".startswith(prefixes):
-                yield frame
-            frame = frame.f_back
+    prefixes = tuple(f"{package}." for package in packages if package in sys.modules)
+    if prefixes:
+        yield from (frame for frame in _frames() if f"{frame.f_globals.get('__name__')}.".startswith(prefixes))
 
 
-def _main_stack() -> FrameType | None:
-    """Return the stack of the main thread, unless that is the caller."""
-    main = threading.main_thread().ident or 0
-    if main == threading.get_ident():
-        return None
-    # A garbage collection inside `sys._current_frames` can deadlock Python 3.11. See CPython's issue 106883.
+def variables_of(frame: FrameType) -> dict[str, Any]:
+    """Return a copy of the variables of a function that runs a whole program.
+
+    Other frames are unsafe. Before Python 3.13, a read releases the values of the previous one, whose finalizers may let a frame return.
+    """
+    copies: list[dict[str, Any]] = []
+    _atomically(partial(copies.extend, map(dict, map(operator.attrgetter("f_locals"), [frame]))))
+    return copies[0]
+
+
+def _frames() -> Iterator[FrameType]:
+    """Yield the caller's stack, and only then read that of the main thread."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+    if (main := threading.main_thread().ident) != threading.get_ident():
+        stack: list[FrameType | None] = []
+        innermost = map(operator.methodcaller("get", main), map(operator.call, [sys._current_frames]))
+        callers = map(operator.attrgetter("f_back"), takewhile(bool, stack))  # it reads the list that it extends, up to None
+        _atomically(partial(stack.extend, innermost), partial(stack.extend, callers))
+        yield from filter(None, stack)
+
+
+def _atomically(*steps: Callable[[], object]) -> None:
+    """Call functions that run no bytecode, so that no other thread runs or forks."""
+    # Python 3.11 collects garbage at any allocation, and finalizers let other threads run. That can deadlock `sys._current_frames`
+    # (CPython's issue 106883), and lets `f_back` and `f_locals` use a frame that is gone.
     with _pausing():
         if sys.version_info >= (3, 12) or not gc.isenabled():
-            return sys._current_frames().get(main)
-        steps: tuple[Callable[[], Any], ...] = (gc.disable, sys._current_frames, gc.enable)
+            list(map(operator.call, steps))
+            return
         try:
-            stacks: dict[int, FrameType] = list(map(operator.call, steps))[1]  # in one step, so that no thread forks in between
+            list(map(operator.call, (gc.disable, *steps, gc.enable)))
         finally:
             gc.enable()
-    return stacks.get(main)
 
 
 def in_test_runner() -> bool:
@@ -56,5 +79,5 @@ def in_test_runner() -> bool:
 
 def pytest_config() -> Any:
     """Return the configuration of the pytest that is running, or None."""
-    values = (value for frame in frames_of("_pytest") for value in tuple(frame.f_locals.values()))
+    values = (value for frame in frames_of("_pytest.config", "_pytest.main") for value in variables_of(frame).values())
     return next((value for value in values if type(value) is sys.modules["_pytest.config"].Config), None)

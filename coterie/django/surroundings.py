@@ -13,7 +13,7 @@ import sys
 from typing import Final
 
 from coterie.actors.host_process.frame_names import expect
-from coterie.actors.host_process.frames import frames_of, in_test_runner
+from coterie.actors.host_process.frames import frames_of, in_test_runner, variables_of
 
 _TEST_COMMANDS: Final = (["test"], ["testserver"])
 _BUILD_COMMANDS: Final = (["collectstatic"], ["compress"], ["compilemessages"])
@@ -40,7 +40,8 @@ def builds_files() -> bool:
 
 def _runs_command(commands: tuple[list[str], ...]) -> bool:
     expect("django.core.management", "ManagementUtility.execute", "`manage.py test` may load apps with the real cluster", uses="self argv")
-    callers = (frame.f_locals.get("self") for frame in frames_of("django.core.management") if frame.f_code.co_name == "execute")
+    utilities = (frame for frame in frames_of("django.core.management") if frame.f_code.co_qualname == "ManagementUtility.execute")
+    callers = (variables_of(frame).get("self") for frame in utilities)
     return any(getattr(caller, "argv", [])[1:2] in commands for caller in callers)
 
 
@@ -71,7 +72,7 @@ def in_server() -> bool:
 def _in_our_celery_worker() -> bool:
     if any(frames_of("celery.bin.worker")):
         expect("celery.bin.worker", "worker.callback", "a worker may start despite invalid settings", uses="app", named="worker")
-    apps = filter(None, (frame.f_locals.get("app") for frame in frames_of("celery.bin.worker")))
+    apps = filter(None, (variables_of(frame).get("app") for frame in frames_of("celery.bin.worker")))
     return any(_names_coterie(getattr(app.conf, setting, None)) for app in apps for setting in _CELERY_SETTINGS)
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from coterie.actors.host_process import forks, frame_names, preloading
-from coterie.actors.host_process.frames import frames_of
+from coterie.actors.host_process.frames import frames_of, variables_of
 
 MASTER_PATIENCE: Final = 3.0  # seconds for a master to react to a signal
 POLL: Final = 0.02  # seconds
@@ -49,12 +49,13 @@ def notice() -> None:
     # `green.in_blocking_master` relies on this check too.
     frame_names.expect("gunicorn.arbiter", "Arbiter.spawn_worker", "coterie takes a worker for its master", uses="self worker")
     for frame in frames_of("gunicorn.arbiter"):
-        worker = frame.f_locals.get("worker") if frame.f_code.co_name == "spawn_worker" else None
+        variables = variables_of(frame)
+        worker = variables.get("worker") if frame.f_code.co_name == "spawn_worker" else None
         listeners: frozenset[str] = frozenset()
         with contextlib.suppress(OSError):
             if worker is not None and not worker.cfg.reuse_port:  # with that setting, the master has none
                 listeners = frozenset(f"socket:[{os.fstat(sock.fileno()).st_ino}]" for sock in worker.sockets)
-        _gunicorn = _Gunicorn(frame.f_locals.get("self"), worker, listeners)
+        _gunicorn = _Gunicorn(variables.get("self"), worker, listeners)
         if worker is not None:
             return
 
@@ -79,8 +80,9 @@ def master() -> int:
     if _gunicorn is not None:
         pid = getattr(_gunicorn.arbiter, "pid", 0)
         return pid if pid == (os.getpid() if _gunicorn.worker is None else os.getppid()) else 0
-    if _uvicorn is not None or any(frames_of("uvicorn._subprocess")):
-        return _spawner()
+    frame_names.expect_module("uvicorn._subprocess")
+    if (spawner := _spawner()) and (_uvicorn is not None or any(frames_of("uvicorn._subprocess"))):
+        return spawner
     return 0
 
 
