@@ -10,7 +10,7 @@ NEWEST := build/newest
 COMPOSE := build/compose
 # The tests of actors, values and tasks that `make newest` chooses from, and the packages that they import.
 NEWEST_TESTS := tests/unit/actors/service tests/features/actors tests/features/tasks
-NEWEST_PACKAGES := django freezegun httpx hypothesis numpy pytest pytest-timeout pytest-xdist sqlmodel
+NEWEST_PACKAGES := django freezegun gevent httpx hypothesis numpy pytest pytest-timeout pytest-xdist sqlmodel
 # Tests that try many seeds or examples run a quarter of them.
 PYTEST := COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest
 # In this mode, pytest-xdist repeats a test whose worker has crashed.

@@ -11,9 +11,11 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Final
 
 from coterie.actors.host_process import green
+
+_TASK_IS_PER_THREAD: Final = sys.version_info >= (3, 14)  # earlier versions keep the current task for each loop
 
 
 class _Tracer:
@@ -25,6 +27,7 @@ class _Tracer:
         self._is_inside = False  # whether the owner or one of its children runs
         # While they wait, this is their loop. While one runs, this is the loop that all other greenlets see.
         self._hidden: asyncio.AbstractEventLoop | None = None
+        self._hidden_task: asyncio.Task[object] | None = None  # the task of that loop, if it has blocked in the middle of a step
 
     def __call__(self, event: str, greenlets: tuple[object, object]) -> None:
         if self._owns(greenlets[1]) != self._is_inside:
@@ -40,8 +43,14 @@ class _Tracer:
 
     def swap(self) -> None:
         self._is_inside = not self._is_inside
-        running = asyncio._get_running_loop()  # asyncio exports both functions for those who run loops
+        running = asyncio._get_running_loop()  # asyncio exports these functions for those who run loops
+        task = None
+        if _TASK_IS_PER_THREAD and running is not None and (task := asyncio.current_task(running)) is not None:
+            asyncio._leave_task(running, task)
         asyncio._set_running_loop(self._hidden)
+        if self._hidden is not None and self._hidden_task is not None:
+            asyncio._enter_task(self._hidden, self._hidden_task)
+        self._hidden_task = task
         self._hidden = running
 
 
