@@ -13,12 +13,14 @@ from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.management import actor_calls
 from coterie.actors.management.actor_calls import Call, Calls, Document, Progress
+from coterie.actors.messages import Request
 from coterie.actors.messages.fields import as_handler_name, as_id
 from coterie.actors.messages.requests import Operate
-from coterie.actors.runtime.durations import Duration
+from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.actors.encoding.names import check_key
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.link import Link
+from coterie.actors.state.messages import request
 from coterie.transport.state_json import state_as_json, state_from_json
 
 if TYPE_CHECKING:
@@ -41,8 +43,28 @@ class _Operator:
             raise InvalidRequest(f"{call.route}: {error}; give names as text, and numbers as int") from None
         return Operate(call.route, fields.encode(), self._timeout)
 
+    def _registration(self, link: Link, error: InvalidRequest) -> Request[object]:
+        """Return the request that creates a decorated class's mailbox, as a message would.
+
+        Raises `error` if it has another cause.
+        """
+        with IMPORTING:
+            from coterie.actors.service.actors.calling.sending import declaration
+            from coterie.actors.state.actors.commands import unknown_actor
+
+        command = declaration(link, self._name)
+        if command is None or str(error) != unknown_actor(self._name):
+            raise error
+        return request(command, None if self._timeout is None else seconds(self._timeout))
+
     def _send(self, call: Call) -> Document:
-        answer: Document = json.loads(self._link().ask(self._request(call)))
+        link = self._link()
+        try:
+            encoded = link.ask(self._request(call))
+        except InvalidRequest as error:
+            link.ask(self._registration(link, error))
+            encoded = link.ask(self._request(call))
+        answer: Document = json.loads(encoded)
         return answer
 
     def _pages(self, prefix: str) -> Iterator[list[bytes]]:
@@ -232,13 +254,21 @@ class AsyncActorOperator(_Operator):
         """Load the lines of an export, or a file. A cancellation doesn't stop it."""
         return await asyncio.to_thread(self._import, source, overwrite)
 
+    async def _ask(self, call: Call) -> bytes:
+        link = self._link()
+        try:
+            return await resolved(link.ask(self._request(call), block=False))
+        except InvalidRequest as error:
+            await resolved(link.ask(self._registration(link, error), block=False))
+            return await resolved(link.ask(self._request(call), block=False))
+
     async def _run(self, calls: Calls[T]) -> T:
         try:
             call = next(calls)
             while True:
                 await asyncio.sleep(call.pause)
                 try:
-                    answer = await resolved(self._link().ask(self._request(call), block=False))
+                    answer = await self._ask(call)
                 except CoterieError as error:
                     call = calls.throw(error)
                 else:

@@ -126,5 +126,10 @@ def declare(link: Link, command: RegisterActor) -> None:
     _declared.setdefault(link, {})[command.actor] = command
 
 
+def declaration(link: Link, name: str) -> RegisterActor | None:
+    """Return the command that creates the mailbox of a decorated class."""
+    return _declared.get(link, {}).get(name)
+
+
 def is_declared(link: Link, name: str) -> bool:
     return name in _declared.get(link, ())
