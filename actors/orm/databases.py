@@ -19,6 +19,7 @@ from types import TracebackType
 from typing import Any, Final, TypeVar
 
 from coterie.actors.host_process import forks
+from coterie.actors.host_process.contexts import restore
 from coterie.actors.orm.open_cursors import OpenCursors
 from coterie.actors.orm.query_threads import CallExecutor, QueryThreads, Upkeep
 from coterie.actors.orm.query_watch import has_uncommitted_work, in_transaction
@@ -134,12 +135,13 @@ class CoroutineConnections:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self._executor.end()
+        if kind is GeneratorExit:  # the garbage collector runs in another context, whose variables and backends are not ours
+            return
         if self._is_left_to_asgiref:
             _tidy_thread_of_asgiref()
         if self._token is not None:
-            with contextlib.suppress(ValueError):  # the garbage collector may close a coroutine in another context
-                self._token.var.reset(self._token)
-                BLOCKED_THREAD.reset(self._blocked)
+            restore(self._token, kind)
+            restore(self._blocked, kind)
         _close_caches()
         if self._backends is not None:
             self._backends.leave()

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterator
-from contextvars import ContextVar
+from collections.abc import Callable
 from typing import Final
 
 import attrs
@@ -16,6 +15,7 @@ import pykka
 
 from coterie.actors.commands.tracking import COMMITTED, FORGOTTEN, RESULT_LOST
 from coterie.actors.errors import CoterieError, Indeterminate, describe
+from coterie.actors.host_process.contexts import BlockVariable
 from coterie.actors.messages import Applied
 from coterie.actors.service.link import Link
 from coterie.actors.state.messages import AppliedBatch, StateCommand, random_id
@@ -30,22 +30,16 @@ Ending = Answer | Exception
 Retry = Callable[[Callable[[], Ending]], Ending]
 
 _LOG: Final = Log("coterie.queues")
-_retry: Final[ContextVar[Retry | None]] = ContextVar("coterie_retry", default=None)
+_retry: Final = BlockVariable[Retry]("coterie_retry")
 
 
-@contextlib.contextmanager
-def awaiting_outcomes(retry: Retry) -> Iterator[None]:
+def awaiting_outcomes(retry: Retry) -> contextlib.AbstractContextManager[None]:
     """Let the block's writes to queues and stores wait until their outcome is known.
 
     Args:
         retry: Calls a function until that returns. It decides on pauses, and on giving up.
     """
-    before = _retry.get()
-    try:
-        _retry.set(retry)
-        yield
-    finally:
-        _retry.set(before)
+    return _retry.holding(retry)
 
 
 class Write:

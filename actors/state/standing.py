@@ -6,9 +6,10 @@ The sender knows why it writes. `Enqueue.standing` tells the backlog, and `State
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
-from contextvars import ContextVar
+from collections.abc import Callable
 from typing import Final
+
+from coterie.actors.host_process.contexts import BlockVariable
 
 NEW: Final = 0  # from outside a task
 FROM_TASK: Final = 1  # new work that a running task sends. It gets `SetLimits.extra_percent` more backlog
@@ -16,26 +17,20 @@ CONTINUES: Final = 2  # accepted work can't go on without it. It ignores the bac
 
 IN_TASK: Final[list[Callable[[], bool]]] = []  # each library that runs tasks adds a function that says whether the caller is one
 
-_continues: Final = ContextVar("coterie_continues", default=False)
+_continues: Final = BlockVariable[bool]("coterie_continues")
 
 
-@contextlib.contextmanager
-def continuing() -> Iterator[None]:
+def continuing() -> contextlib.AbstractContextManager[None]:
     """Mark the block's writes as part of work that the cluster has already accepted.
 
     `Queue.put` then ignores `backlog_size`, and no batch holds it back. It may use half of `disk_reserve`, and so may writes to stores.
     """
-    before = _continues.get()
-    try:
-        _continues.set(True)
-        yield
-    finally:
-        _continues.set(before)
+    return _continues.holding(True)
 
 
 def continues() -> bool:
     """Return whether the caller is inside `continuing`."""
-    return _continues.get()
+    return bool(_continues.get())
 
 
 def of_caller() -> int:

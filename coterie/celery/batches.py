@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
-from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 
 import kombu.exceptions
 
+from coterie.actors.host_process.contexts import BlockVariable
 from coterie.celery import continuing, outages, policies
 from coterie.queues import Pipeline
 
@@ -31,7 +31,7 @@ class _Shared:
             continuing.call(self.pipeline.flush, outages.send)
 
 
-_current: Final[ContextVar[_Shared | None]] = ContextVar("coterie_shared_commits", default=None)
+_current: Final = BlockVariable[_Shared]("coterie_shared_commits")
 
 
 def pipeline_of(connection: Any) -> Pipeline | None:
@@ -47,18 +47,16 @@ def pipeline_of(connection: Any) -> Pipeline | None:
 
 @contextlib.contextmanager
 def _sharing(connection: Any) -> Iterator[_Shared]:
-    outer = _current.get()
     shared = _Shared(connection)
     try:
-        _current.set(shared)
-        yield shared
+        with _current.holding(shared):
+            yield shared
     except Exception:
         if shared.pipeline is not None:  # as on Redis, the messages before the error are sent
             shared.pipeline.wait()
         raise
     finally:
         shared.connection = None  # for threads that have inherited the context
-        _current.set(outer)
 
 
 def send_group(send: Callable[[], Iterable[T]], producer: Any) -> list[T]:

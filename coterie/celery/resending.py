@@ -6,31 +6,25 @@ The messages get the same ids as the first time, so the cluster ignores them, un
 from __future__ import annotations
 
 import contextlib
-import contextvars
 import uuid
 from collections import Counter
-from collections.abc import Iterator
 from typing import Final
 
 from celery import canvas
 
+from coterie.actors.host_process.contexts import BlockVariable
 from coterie.actors.host_process.patches import patching, replace
 
-_occasion: Final[contextvars.ContextVar[tuple[str, Counter[str]] | None]] = contextvars.ContextVar("occasion", default=None)
+_occasion: Final = BlockVariable[tuple[str, Counter[str]]]("occasion")
 _random_id: Final = getattr(canvas, "uuid", uuid.uuid4)
 
 
-@contextlib.contextmanager
-def sent_once(occasion: str) -> Iterator[None]:
+def sent_once(occasion: str) -> contextlib.AbstractContextManager[None]:
     """Give the block's messages the same ids whenever it runs for `occasion`."""
     # Celery invents ids while it sends a canvas, and has no hook for that. With new ones, a nested chord would get half of its parts.
     with patching("celery.canvas.uuid", "a nested chord may not finish if a worker dies while it sends it"):
         replace(canvas, "uuid", _canvas_id)
-    token = _occasion.set((occasion, Counter()))
-    try:
-        yield
-    finally:
-        _occasion.reset(token)
+    return _occasion.holding((occasion, Counter()))
 
 
 def current_occasion() -> str:

@@ -11,8 +11,7 @@ import os
 import secrets
 import time
 import weakref
-from collections.abc import Callable, Iterator
-from contextvars import ContextVar
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, Never, Protocol
@@ -27,6 +26,7 @@ from coterie.actors.errors import (
 )
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, ForgetState, GetMissed
 from coterie.actors.handler_registration import start_handlers
+from coterie.actors.host_process.contexts import BlockVariable
 from coterie.actors.messages import (
     Event,
     RegisterHandler,
@@ -54,7 +54,7 @@ HANDLER_TIMEOUT: Final = 6.0  # seconds for all handlers and callbacks to stop, 
 
 _sessions: Final[list[weakref.ref[Session]]] = []  # a list, because other threads may change it while one copies it
 _unwelcomed: Final[set[Path]] = set()  # data directories whose node has not welcomed the latest session, even if that has stopped
-_first_greeting: Final[ContextVar[float | None]] = ContextVar("coterie_first_greeting", default=None)
+_first_greeting: Final = BlockVariable[float]("coterie_first_greeting")
 
 
 class Route(Protocol):
@@ -384,11 +384,6 @@ def is_stalled(directory: Path) -> bool:
     return directory in _unwelcomed or any(each.requests.stalled for each in _running() if Path(each.config.data_dir) == directory)
 
 
-@contextlib.contextmanager
-def greeting_within(timeout: float) -> Iterator[None]:
+def greeting_within(timeout: float) -> contextlib.AbstractContextManager[None]:
     """Let a start in this block fail if a local node is silent for `timeout` seconds."""
-    token = _first_greeting.set(timeout)
-    try:
-        yield
-    finally:
-        _first_greeting.reset(token)
+    return _first_greeting.holding(timeout)

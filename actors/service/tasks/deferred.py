@@ -204,7 +204,7 @@ class Batch:
         await arun(self._ending(kind))
 
     def _ending(self, raised: type[BaseException] | None) -> Steps:
-        _BATCH.set(self._outer)
+        # `_BATCH` stays, and its readers skip a closed batch. The garbage collector may run this in an unrelated context.
         forks.notice()
         if self._forks != forks.count:  # the parent sends them
             return

@@ -18,6 +18,7 @@ from uuid import UUID
 from coterie import deprecated
 from coterie.actors.errors import InvalidRequest, Retry
 from coterie.actors.host_process import frozen_time
+from coterie.actors.host_process.contexts import Assignment
 from coterie.actors.runtime import clock
 from coterie.actors.runtime.arguments import plain, switch
 from coterie.actors.runtime.durations import seconds
@@ -201,7 +202,7 @@ class Task(Generic[P, R, T]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the function here, without the cluster. `current_run()` works in it."""
         run = CURRENT.get(None) or local_run(self.name)
-        with _as_current(run):
+        with Assignment(CURRENT, run):
             result = cast("Callable[..., R]", self.defined)(*self._using.first, *args, **kwargs)
         return _awaited_in(run, result) if inspect.iscoroutine(result) else result  # type: ignore[return-value]
 
@@ -407,15 +408,6 @@ def local_run(name: str) -> Run:
     return run
 
 
-@contextlib.contextmanager
-def _as_current(run: Run) -> Iterator[None]:
-    before = CURRENT.set(run)
-    try:
-        yield
-    finally:
-        CURRENT.reset(before)
-
-
 async def _awaited_in(run: Run, coroutine: Awaitable[T]) -> T:
-    with _as_current(run):
+    with Assignment(CURRENT, run):
         return await coroutine

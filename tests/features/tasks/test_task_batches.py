@@ -65,6 +65,22 @@ def test_a_batch_that_raises_sends_nothing(cluster, note, calls):
         inner.result(30)
 
 
+def test_a_dropped_coroutine_leaves_the_batch_of_its_finalizer_alone(cluster, note):
+    @cluster.task
+    async def waits() -> None:
+        async with cluster.batch():
+            await asyncio.sleep(0)
+
+    dropped = waits()
+    contextvars.Context().run(dropped.send, None)
+    with pytest.raises(KeyError), cluster.batch():
+        dropped.close()  # as the garbage collector does
+        task = note.enqueue(1)
+        raise KeyError
+    with pytest.raises(UnknownTask, match="its batch raised KeyError"):
+        task.result(30)
+
+
 def test_asking_about_a_task_sends_it_with_its_predecessors_in_the_key(cluster, note, calls):
     with pytest.raises(KeyError), cluster.batch():
         note.enqueue(0)

@@ -20,6 +20,7 @@ from opentelemetry.trace import SpanKind
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload, describe
 from coterie.actors.host_process import forks
+from coterie.actors.host_process.contexts import Assignment
 from coterie.actors.orm.databases import FreshConnections, in_atomic_block, queries_are_in_transaction
 from coterie.actors.replication.publish_checks import check_name
 from coterie.actors.runtime import LightFuture
@@ -193,7 +194,14 @@ class StepRun:
 
     def _call_in_thread(self) -> object:
         with FreshConnections(last=True):
-            return self._function()
+            try:
+                return self._function()
+            except RuntimeError as error:
+                if not str(error).startswith(("no running event loop", "There is no current event loop")):  # asyncio has no class for it
+                    raise
+                raise RuntimeError(
+                    f"the step {self._name!r} needs the event loop, but a plain function runs in a thread; give it an `async def` function"
+                ) from error
 
     def _thread_ended(self, controls: WaitControls, thread: asyncio.Future[object]) -> None:
         try:
@@ -203,13 +211,9 @@ class StepRun:
 
     @contextlib.contextmanager
     def _inside(self) -> Iterator[None]:
-        CURRENT_CALL.set(inside := InsideStep(self._call.actor_class, self._call.inbox, self._name))
-        try:
-            with self._span() if TRACING.on else contextlib.nullcontext():
-                yield
-        finally:
-            if CURRENT_CALL.get() is inside:  # the garbage collector may close a coroutine in another context
-                CURRENT_CALL.set(self._call)
+        inside = InsideStep(self._call.actor_class, self._call.inbox, self._name)
+        with Assignment(CURRENT_CALL, inside), self._span() if TRACING.on else contextlib.nullcontext():
+            yield
 
     def _span(self) -> contextlib.AbstractContextManager[object]:
         parent = current_context()

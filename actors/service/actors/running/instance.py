@@ -17,6 +17,7 @@ import pykka
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, RejectRecord, StateFull, UndecodablePayload, describe
 from coterie.actors.handler import Record
+from coterie.actors.host_process.contexts import restore
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime.futures import gather
 from coterie.actors.service.actors.actor import StatefulActor
@@ -249,6 +250,7 @@ class Instance:
         """Like `call`, for an `AsyncClusterActor`, which may swallow a cancellation."""
         call = self._begin(work)
         before = CURRENT_CALL.set(call)
+        raised: type[BaseException] | None = None
         timeout = self._definition.options.timeout
         if self._definition.options.finish:
             call.task = sys.modules["asyncio"].current_task()
@@ -265,6 +267,7 @@ class Instance:
                 encoded = self._encode_after_hooks(call, work, result, encoded[0])
             return result, self._commit(call, work, *encoded)
         except BaseException as error:
+            raised = type(error)
             self._roll_back(call, error)
             # `gather` leaves steps running, and the retry would run them again.
             if call.steps and isinstance(error, (Exception, Abandoned, AttemptEnded)):
@@ -272,8 +275,7 @@ class Instance:
                     await _within(timeout, gather(call.steps))
             raise
         finally:
-            if CURRENT_CALL.get() is call:  # the garbage collector may close this coroutine in another context
-                CURRENT_CALL.reset(before)
+            restore(before, raised)
 
     def stop(self) -> object:
         """Call `on_stop`. For an `AsyncClusterActor`, return a coroutine that does it."""

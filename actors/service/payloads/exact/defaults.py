@@ -41,6 +41,8 @@ def _check_attributes(cls: type) -> None:
 
 
 def _is_mutable(cls: Any) -> bool:
+    if hasattr(cls, "__get__"):  # a descriptor is behaviour, even if it is a dataclass, as pydantic's validators are
+        return False
     return issubclass(cls, (MutableSequence, MutableMapping, MutableSet)) or (has_fields(cls) and cls.__hash__ is None)
 
 

@@ -13,6 +13,7 @@ from unittest import mock
 from zoneinfo import ZoneInfo
 
 import attrs
+import pydantic
 import pykka
 import pytest
 
@@ -186,6 +187,33 @@ def test_an_annotation_may_name_a_class_that_only_type_checkers_know():
     assert LocalActor(Lazy, type=int).ask(2) == Row(Later(2))
     with pytest.raises(InvalidRequest, match="Unknown"):
         LocalActor(Lazy)
+
+
+def test_a_validator_in_a_mixin_of_a_state_does_not_warn(caplog):
+    class Mixin:
+        tags = []  # noqa: RUF012
+
+        @pydantic.model_validator(mode="after")
+        def verify(self):
+            return self
+
+    class Order(Mixin, pydantic.BaseModel):
+        total: int = 0
+
+    class Shop(ClusterActor[Order]): ...
+
+    LocalActor(Shop)
+    assert [text.split()[0] for text in caplog.messages if "is no field" in text] == ["Mixin.tags"]
+
+
+@pytest.mark.parametrize("function", [asyncio.gather, asyncio.get_running_loop])
+def test_a_plain_step_that_needs_the_event_loop_is_advised_to_be_async(function):
+    class Mailer(AsyncClusterActor[int]):
+        async def send(self) -> None:
+            await self.node.step("mail", lambda: function())  # noqa: PLW0108
+
+    with pytest.raises(Exception, match=r"the step 'mail' needs the event loop.*async def"):
+        LocalActor(Mailer).ask(Mailer.send)
 
 
 def test_a_mutable_class_attribute_of_a_state_warns_once(caplog):
