@@ -52,8 +52,8 @@ class _Operator:
             from coterie.actors.service.actors.calling.sending import declaration
             from coterie.actors.state.actors.commands import unknown_actor
 
-        command = declaration(link, self._name)
-        if command is None or str(error) != unknown_actor(self._name):
+        command = declaration(link, self._name or "")
+        if command is None or str(error) != unknown_actor(command.actor):
             raise error
         return request(command, None if self._timeout is None else seconds(self._timeout))
 

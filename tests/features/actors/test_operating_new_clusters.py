@@ -33,9 +33,8 @@ def test_each_command_can_be_the_first_use_of_a_decorated_class(tmp_path):
         assert operator("requeue").requeue()["requeued"] == 0
         assert operator("show").show(key="ada")["state"] is None
         assert list(operator("export").export_keys()) == []
-        (source := operator("replace")).replace(3, key="ada")
-        (target := operator("import")).import_keys(list(source.export_keys()))
-        assert target.show(key="ada")["state"] == 3
+        with pytest.raises(InvalidRequest, match="has no state"):
+            operator("replace").replace(3, key="ada")
         assert asyncio.run(retry()) == 0
         with pytest.raises(InvalidRequest, match="nobody has registered"):
             cluster.actor_operator("typo").retry()
