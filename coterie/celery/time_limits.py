@@ -28,6 +28,7 @@ from coterie.celery import pool_file
 
 LOG: Final = logging.getLogger("coterie.celery")
 _CONSEQUENCE: Final = "a hard time limit may end a task that waits for the cluster"
+_REPEAT: Final = 0.05  # seconds until a soft limit that Python has discarded strikes again
 
 
 def errors() -> list[type[BaseException]]:
@@ -70,15 +71,36 @@ def restarted(soft: float) -> Iterator[None]:
             due.clear()
             raise SoftTimeLimitExceeded
 
+    def on_unraisable(unraisable: sys.UnraisableHookArgs) -> None:
+        # Python discards the errors of finalizers, and a signal that arrives during a garbage collection is handled in the first of them.
+        if unraisable.exc_type is SoftTimeLimitExceeded:
+            due.append(time.monotonic() + _REPEAT)
+        else:
+            earlier_hook(unraisable)
+
+    def send_signals(thread: int) -> None:
+        pause = soft
+        while not ended.wait(pause):
+            if due:
+                signal.pthread_kill(thread, signal.SIGUSR1)
+            pause = _REPEAT
+
+    ended = threading.Event()
+    earlier_hook = sys.unraisablehook
     before = signal.signal(signal.SIGUSR1, on_signal)
-    timer = threading.Timer(soft, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
-    timer.start()
+    timer = threading.Thread(target=send_signals, args=[threading.get_ident()], name="coterie/soft-limit", daemon=True)
     try:
+        sys.unraisablehook = on_unraisable
+        timer.start()
         yield
     finally:
         due.clear()
-        timer.cancel()
-        timer.join()
+        ended.set()
+        if sys.unraisablehook is on_unraisable:
+            sys.unraisablehook = earlier_hook
+        if timer.is_alive():
+            timer.join()
+        del timer  # a traceback may keep this frame, and the thread's finalizer would then run in a later task
         signal.signal(signal.SIGUSR1, before)
 
 

@@ -111,3 +111,25 @@ except SoftTimeLimitExceeded:  # the cleanup of a task
 )
 def test_the_limit_arrives_unchanged_and_the_next_call_works(tmp_path, calls):
     assert output_of(tmp_path, PROGRAM, *calls.split()) == "miss\n"
+
+
+IN_FINALIZER = """
+import sys, time
+from celery.exceptions import SoftTimeLimitExceeded
+from coterie.celery import time_limits
+
+class Slow:
+    def __del__(self):
+        time.sleep(30)
+
+try:
+    with time_limits.restarted(0.2):
+        Slow()
+        time.sleep(30)
+except SoftTimeLimitExceeded:
+    print("stopped", sys.unraisablehook is sys.__unraisablehook__)
+"""
+
+
+def test_a_short_limit_that_arrives_in_a_finalizer_strikes_again(tmp_path):
+    assert output_of(tmp_path, IN_FINALIZER) == "stopped True\n"
