@@ -31,9 +31,10 @@ from tests.support.ports import free_entry
 from tests.support.waiting import eventually
 
 LIBRARY = Path(coterie.__file__).resolve().parents[1]
-BACKLOG = 2000  # tasks for each second of a burst
+BACKLOG = 2000  # tasks or tells for each second of a burst
 OPERATIONS = {  # the operation of `load_app`, and its callers
     "named_asks": ("named ask", 16),
+    "async_tasks": ("async task with its result", 1000),
     "publish": ("publish", 1),
     "publishes": ("publish", 256),
     "put": ("put", 16),
@@ -194,7 +195,9 @@ def start_operations(nodes: int, _: str, stack: contextlib.ExitStack) -> Bursts:
 
     for name in ("put", "cache_put"):  # so that each read finds a value
         rate(*OPERATIONS[name], 0.0)
-    return {name: partial(rate, *load) for name, load in OPERATIONS.items()}
+    bursts: Bursts = {name: partial(rate, *load) for name, load in OPERATIONS.items()}
+    bursts["key_backlog"] = lambda seconds: float(site.caller("backlog", count=max(1, round(BACKLOG * seconds))))
+    return bursts
 
 
 def start_readme(_: str, stack: contextlib.ExitStack) -> Bursts:

@@ -19,7 +19,7 @@ from typing import Any, ClassVar
 
 from benchmarks.common import TIMEOUT
 from benchmarks.open_loop import PATIENCE, OpenLoop, Outcome, capacity, check_effects, closed_loop
-from coterie import AsyncCluster, ClusterActor, CoterieError, DeadlineExceeded
+from coterie import AsyncCluster, AsyncClusterActor, ClusterActor, CoterieError, DeadlineExceeded
 
 THREADS = 16
 KEYS = 1000  # that get the load
@@ -75,10 +75,20 @@ class Item(ClusterActor[Effects]):
         Cost.ticks.append(self.key)
 
 
+async def async_work() -> int:
+    return 1
+
+
+class AsyncItem(AsyncClusterActor[int]):
+    async def add(self) -> None:
+        self.state += 1
+
+
 class Orders:
     def __init__(self, cluster: AsyncCluster) -> None:
         self._cluster = cluster
         self._task = cluster.task(name="work", concurrency=THREADS)(work)
+        self._async_task = cluster.task(name="async_work", concurrency=WINDOW)(async_work)
         self._loop = OpenLoop(self._ask)
         self._has_ids = False
         self._probes: list[asyncio.Task[float]] = []
@@ -149,10 +159,10 @@ class Orders:
         counts = Counter(self._loop.outcomes.values())
         return {outcome.name.lower(): counts[outcome] for outcome in Outcome}
 
-    async def drain(self) -> None:
+    async def drain(self, pause: float = 0.2) -> None:
         async with asyncio.timeout(TIMEOUT):
             while any(actor.waiting for actor in (await self._cluster.status()).actors or ()):
-                await asyncio.sleep(0.2)
+                await asyncio.sleep(pause)
 
     # Ticks
 
@@ -200,8 +210,8 @@ class Orders:
             async with self._cluster.lock(f"lock {key}"):
                 pass
 
-        async def task() -> None:
-            await (await self._task.aenqueue()).aresult(timeout=TIMEOUT)
+        async def task(function: Any) -> None:
+            await (await function.aenqueue()).aresult(timeout=TIMEOUT)
 
         operations: dict[str, Callable[[], Awaitable[object]]] = {
             "tell": lambda: self._item(key).tell(Item.add),
@@ -209,7 +219,8 @@ class Orders:
             "ask between actors": lambda: self._item(key).ask(Item.chain),
             "ask with three steps": lambda: self._item(key).ask(Item.steps),
             "enqueue": self._task.aenqueue,
-            "task with its result": task,
+            "task with its result": lambda: task(self._task),
+            "async task with its result": lambda: task(self._async_task),
             "publish": lambda: self._cluster.publish("topic", b"x" * 128),
             "put": lambda: self._cluster.map("map").put(str(key), 1),
             "get": lambda: self._cluster.map("map").get(str(key)),
@@ -243,6 +254,16 @@ class Orders:
 
         return sum(await asyncio.gather(*map(repeat, range(callers)))) / (time.monotonic() - began)
 
+    async def backlog(self, count: int) -> float:
+        """Return the tells per second with which an async class works off a backlog."""
+        cluster = self._cluster
+        await cluster.actor_operator("async_item").pause()
+        await closed_loop(lambda key: cluster.actor_named("async_item", AsyncItem, key=key).tell(AsyncItem.add), WINDOW, range(count))
+        began = time.monotonic()
+        await cluster.actor_operator("async_item").resume()
+        await self.drain(pause=0.02)
+        return count / (time.monotonic() - began)
+
     async def steady(self, operation: str, seconds: float, rate: float) -> dict[str, float]:
         """Offer an operation for scattered keys, and return the rates."""
         loop = OpenLoop(lambda number: self._operation(operation, number * 7919 % (10 * KEYS)))
@@ -270,6 +291,7 @@ async def main() -> None:
             await orders.leader()
             await cluster.register(Item, name="item", each="key", concurrency=THREADS)
             await cluster.register(Item, name="named")
+            await cluster.register(AsyncItem, name="async_item", each="key")
         while line := await asyncio.to_thread(sys.stdin.readline):
             name, arguments = json.loads(line)
             print(json.dumps(await getattr(orders, name)(**arguments)), flush=True)

@@ -48,6 +48,7 @@ TRIALS: Final = (
     System("many-keys", ("benchmarks.many_keys",), seconds=1800.0, long=True),
     System("overload", ("benchmarks.overload", "--json"), seconds=900.0, long=True),
     System("sizing", ("benchmarks.sizing", "--json"), seconds=600.0, long=True),
+    System("throttled", ("benchmarks.throttled", "--json"), seconds=900.0, long=True),
     System("churn", ("benchmarks.churn",), seconds=1800.0, long=True),
     System("celery", ("benchmarks.celery_host",), long=True),
     System("state", ("benchmarks.state",), long=True),
