@@ -126,7 +126,7 @@ class Orders:
         status = self._cluster.status()
         actors = status.actors or ()
         tasks = status.tasks or ()
-        left = sum(each.waiting for each in actors) + sum(each.waiting + each.running + each.delayed for each in tasks)
+        left = sum(each.waiting or 0 for each in actors) + sum(each.waiting + each.running + each.delayed for each in tasks)
         codes = [each.code for each in status.warning_records]
         is_complete = actors and not any(code.startswith("status_") for code in codes)
         return {

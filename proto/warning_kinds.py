@@ -214,6 +214,13 @@ INTERPRETER_BUSY: Final = Kind(
     "A node waits for the Python interpreter.",
     "See [the cost of threads that compute](processes.md#cost).",
 )
+PROCESSOR_SHORT: Final = Kind(
+    "processor_short",
+    CLUSTER,
+    WARNING,
+    "A busy node gets less than a third of a core, so tasks and actors are slow.",
+    "Raise its CPU limit, move other programs off its host, or wait until the backlog has drained.",
+)
 LOGS_DROPPED: Final = Kind(
     "logs_dropped", CLUSTER, WARNING, "A log handler is too slow, so records were dropped.", "Use a faster handler, or log less."
 )

@@ -198,7 +198,7 @@ class TaskQueueStatus:
         failed: Tasks that have failed for good, until somebody retries or deletes them.
         oldest: Seconds for which the oldest waiting task has been due. None if none waits.
         workers: Number of processes that run this task.
-        slots: How many of these tasks can run at a time, by `concurrency` and `limit`.
+        slots: How many of these tasks can run at a time, by `concurrency` and `limit`. A process offers over 256 only as needed.
         succeeded, dropped: Since the first task: those that succeeded, and failed ones that were dropped for lack of space.
         queue: The queue to which the function belongs.
         priority: That of the task that starts next.

@@ -38,7 +38,7 @@ WATCHES: Final[dict[type, Role]] = {WatchMap: Role.READ, WatchOwned: Role.OPERAT
 QUERIES: Final[dict[str, Role]] = {
     **dict.fromkeys(("get", "items", "keys", "maps", "lock", "task_counts", "age", "progress", "format"), Role.READ),
     "locks": Role.OPERATE,  # the name of a cache's lock contains its key
-    **dict.fromkeys(("held", "lease"), Role.OPERATE),  # they renew leases
+    **dict.fromkeys(("held", "held_many", "lease"), Role.OPERATE),  # they renew leases
     # These return arguments, results, states or error texts.
     **dict.fromkeys(("jobs", "task", "await_task", "shown_task", "tasks", "offered", "peek", "peek_more"), Role.OPERATE),
     **dict.fromkeys(

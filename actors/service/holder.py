@@ -24,6 +24,8 @@ ASK, LOST = "ask", "lost"  # what a holder must do, see `HolderLease`
 START_PAUSE: Final = 0.1  # seconds between questions about an item whose work waits for its lease
 TICK: Final = 0.005  # least seconds between two checks of all items
 TICK_PER_ITEM: Final = 0.0001  # so that the checks of a thousand turns take a small share of the time
+FEW_QUESTIONS: Final = 4  # that may be open as requests of their own. A request for each of 1,000 tasks would keep a slow node busy
+MAX_QUESTIONS: Final = 512  # in one request
 
 
 class HolderPorts(NamedTuple):
@@ -188,13 +190,27 @@ class LostFlag(Flag):
         """Do nothing, because a lost item never returns."""
 
 
+class _Question(NamedTuple):
+    """The values of the query `held`, and the future of its encoded answer."""
+
+    item: Item
+    values: tuple[object, ...]
+    answer: LightFuture
+
+
 class Holder:
     """The granted items of one process. Call `wake` at `wake_at`."""
 
     def __init__(self, ports: HolderPorts) -> None:
         self._ports = ports
         self._items: dict[Item, None] = {}
-        self.wake_at = math.inf
+        self._check_at = math.inf
+        self._open = 0  # questions without an answer
+        self._unsent: list[_Question] = []  # they share a request. Each lease counts from before its question came here
+
+    @property
+    def wake_at(self) -> float:
+        return -math.inf if self._unsent else self._check_at
 
     def hold(self, item: Item, token: int, starting: Callable[[bool], object]) -> None:
         """Process a grant. See `Item.starting`."""
@@ -208,7 +224,7 @@ class Holder:
     def _plan(self, item: Item) -> None:
         if is_client(item.owned.process):
             item.lease.ask_early(self._ports.now())
-        self.wake_at = min(self.wake_at, item.lease.wake_at)
+        self._check_at = min(self._check_at, item.lease.wake_at)
 
     def drop(self, item: Item) -> None:
         """Stop watching an item that this process gives up."""
@@ -231,7 +247,7 @@ class Holder:
         """Ask the node now whether this process still holds an item."""
         if item in self._items:
             item.lease.ask_now(self._ports.now())
-            self.wake_at = min(self.wake_at, self._step(item, self._ports.now()))
+            self._check_at = min(self._check_at, self._step(item, self._ports.now()))
 
     def confirm(self, item: Item, reply: LightFuture) -> None:
         """Resolve `reply` with whether this process still holds an item."""
@@ -243,10 +259,15 @@ class Holder:
 
     def wake(self) -> None:
         now = self._ports.now()
-        if now >= self.wake_at:
-            self.wake_at = math.inf  # a step may lower it
+        if now >= self._check_at:
+            self._check_at = math.inf  # a step may lower it
             soonest = min((self._step(item, now) for item in tuple(self._items)), default=math.inf)
-            self.wake_at = max(now + max(TICK, min(0.1, TICK_PER_ITEM * len(self._items))), min(soonest, self.wake_at))
+            self._check_at = max(now + max(TICK, min(0.1, TICK_PER_ITEM * len(self._items))), min(soonest, self._check_at))
+        while self._unsent:
+            questions = self._unsent[:MAX_QUESTIONS]
+            del self._unsent[:MAX_QUESTIONS]
+            read = StateRead("held_many", pack([each.values for each in questions]), max(each.item.ttl for each in questions), "local")
+            self._ports.when_done(self._ports.ask(read), partial(self._answered_many, questions))
 
     def _step(self, item: Item, now: float) -> float:
         """Ask the node in time how long the lease lasts. Returns when to check again."""
@@ -261,10 +282,27 @@ class Holder:
         return item.lease.wake_at
 
     def _ask(self, item: Item, op: str, values: tuple[object, ...]) -> None:
-        item.question = self._ports.ask(StateRead(op, pack(values), item.ttl, "local"))
-        self._ports.when_done(item.question, partial(self._answered, item, op))
+        self._open += 1
+        if op == "held" and self._open > FEW_QUESTIONS:
+            item.question = LightFuture()
+            self._unsent.append(_Question(item, values, item.question))
+        else:
+            item.question = self._ports.ask(StateRead(op, pack(values), item.ttl, "local"))
+            self._ports.when_done(item.question, partial(self._answered, item, op))
+
+    def _answered_many(self, questions: list[_Question], answer: LightFuture) -> None:
+        if not isinstance(answer.error, InvalidRequest):
+            answers = msgpack.unpackb(answer.get()) if answer.error is None else [None] * len(questions)
+            for question, left in zip(questions, answers, strict=True):
+                question.answer.set(pack(left))
+                self._answered(question.item, "held", question.answer)
+            return
+        for question in questions:  # a node before version 0.10.0 refuses the query
+            self._ports.ask(StateRead("held", pack(question.values), question.item.ttl, "local")).pass_to(question.answer)
+            self._ports.when_done(question.answer, partial(self._answered, question.item, "held"))
 
     def _answered(self, item: Item, op: str, question: LightFuture) -> None:
+        self._open -= 1
         if question is not item.question:  # it is from before a pause of this process, and the lease would count it from a later question
             return
         if isinstance(question.error, InvalidRequest) and op == "held":  # a node of version 0.1.0

@@ -2,6 +2,7 @@
 
 New commands come from the publisher. Older ones come from the buffer, or from a snapshot if the buffer no longer has them.
 Other threads write and load snapshots and commits, so that leases never wait for them.
+Commands and reads of tables each get `PASS_TIME` between two looks at the inbox, so renewals pass any backlog of those.
 """
 
 from __future__ import annotations
@@ -23,16 +24,17 @@ from coterie.actors.buffer.messages import CommandsDone, KeepState, NeedsChanged
 from coterie.actors.buffer.reader import Reader, refuse_gap
 from coterie.actors.buffer.storage import Storage
 from coterie.actors.commands.snapshots import FETCH_PAUSE, FetchState, Replaced, Snapshots
-from coterie.actors.errors import CoterieError, Overloaded, StorageError, describe
+from coterie.actors.errors import CoterieError, NoQuorum, Overloaded, StorageError, describe
 from coterie.actors.handler_messages import AwaitCommands
 from coterie.actors.replication.messages import NewBatches, ProposeCommands, ProposeEntry, Restored
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock, presence, run_in_thread
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.state.commits import REFUSE_WEIGHT, RETRY_SHARE, Commit, CommitSize, stored_state
-from coterie.actors.state.core import StateCore, StateCoreMessage
+from coterie.actors.state.core import StateCore, StateCoreMessage, may_wait
 from coterie.actors.state.limits import SetLimits
-from coterie.actors.state.messages import ProcessEnded, RenewLease, StateCommand, StoreState
+from coterie.actors.state.messages import ProcessEnded, RenewLease, StateCommand, StateRead, StoreState
 from coterie.actors.state.ports import Ports
+from coterie.actors.state.processor import ProcessorShare, Usage
 from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import Traced
 from coterie.proto import warning_kinds
@@ -42,6 +44,7 @@ from coterie.proto.formats import FORMAT_8
 from coterie.proto.status_warnings import NO_WARNING, StatusWarning
 
 MAX_COMMANDS: Final = 512  # to apply before the actor handles its inbox again
+PASS_TIME: Final = 0.05  # seconds after which it begins no further one. Reads of tables get as long
 FEW: Final = 16  # commands that the publisher's thread may apply itself, since a thread switch takes longer
 MAX_HELD: Final = 16 << 20  # bytes of committed commands in memory; the buffer has the others
 BATCH_BYTES: Final = 512  # the memory of a batch besides its records
@@ -156,6 +159,9 @@ class StateActor(Actor[StateMessage]):
         self._reported = 0
         self._only_command = False  # whether nothing but a new command has arrived since the last `flush`
         self._kept = (0, 1)  # the position and the first needed command, as the buffer writer knows them
+        self._reads: deque[tuple[StateRead, LightFuture]] = deque()  # those for which earlier passes had no time
+        self._read_time = 0.0  # seconds that such reads have taken in this pass
+        self._processor = ProcessorShare(node)
 
     def on_start(self) -> None:
         if self._snapshots.index:
@@ -167,6 +173,8 @@ class StateActor(Actor[StateMessage]):
 
     def on_stop(self) -> None:
         self._apply_next(MAX_COMMANDS)  # so that callers get the results of their committed commands
+        while self._reads:
+            self._reads.popleft()[1].fail(NoQuorum("the node is stopping; nothing was read"))
         self.core.stop()
         self._answer_awaited()
         self._report()
@@ -204,6 +212,28 @@ class StateActor(Actor[StateMessage]):
             presence.tidy(self._settings.directory, keep=self.core.state.ownership.processes(self.node))
         self._only_command = not self.may_block and isinstance(message, StateCommand)  # a borrowed thread brings one message
         reply = self.reply_to or LightFuture()
+        if not (isinstance(message, StateRead) and may_wait(message)):
+            self._receive(message, reply)
+        elif self._reads or self._read_time > PASS_TIME:
+            self._reads.append((message, reply))
+        else:
+            self._read(message, reply)
+
+    def _read(self, message: StateRead, reply: LightFuture) -> None:
+        began = clock.now()
+        self._receive(message, reply)
+        self._read_time += clock.now() - began
+
+    def _continue_reads(self) -> None:
+        while self._reads and self._read_time <= PASS_TIME:
+            message, reply = self._reads.popleft()
+            try:
+                self._read(message, reply)
+            except Exception as error:  # the caller gets it, as for a read that has not waited
+                self.log.warning("the read %s failed, and the caller gets the error", message.op, exc_info=True)
+                reply.fail(error.with_traceback(None))
+
+    def _receive(self, message: StateCoreMessage, reply: LightFuture) -> None:
         try:
             self.core.receive(message, reply)
         except CoterieError as error:
@@ -212,7 +242,8 @@ class StateActor(Actor[StateMessage]):
     def _renew(self, leader: str, processes: tuple[str, ...], timeout: float) -> LightFuture:
         if leader != self.node:
             return self._others.renew(leader, processes, timeout)
-        renewal: LightFuture = self.ref.ask(RenewLease(self.node, processes), block=False)  # it too must confirm that it leads
+        renewal = LightFuture()
+        self._receive(RenewLease(self.node, processes), renewal)  # it too must confirm that it leads
         return renewal
 
     @property
@@ -227,14 +258,22 @@ class StateActor(Actor[StateMessage]):
             self._set_timer(self._can_apply)
             return
         may_block = self.may_block
+        if may_block:
+            self._continue_reads()
+        self._read_time = 0.0
+        before = None
         if has_more := self._can_apply:
-            self._apply_next(min(MAX_COMMANDS, self._commit_size.commands))
+            now = clock.now()
+            before = Usage.at(now) if may_block else None
+            self._apply_next(min(MAX_COMMANDS, self._commit_size.commands), now + PASS_TIME)
             has_more = self._can_apply
         if has_more and not may_block:
             self.finish_later()  # the actor's own thread flushes next, so the rest would be done twice
             return
         self.core.flush(may_block)
         self.core.state.tables.release()
+        if before is not None:
+            self._processor.worked(before, Usage.at(clock.now()))
         if (commit_at := self._commit_at) < self._report_at:
             self._report_at = commit_at
         if self._room_at == math.inf and self.core.state.tables.changed and self.core.state.format >= FORMAT_8:
@@ -244,11 +283,17 @@ class StateActor(Actor[StateMessage]):
         self._set_timer(has_more)
 
     def _set_timer(self, has_more: bool) -> None:
-        when = -math.inf if has_more else min(self.core.wake_at, self._report_at, self._fetch_at, self._snapshot_at, self._room_at)
+        if has_more or self._reads:
+            when = -math.inf
+        else:
+            when = min(self.core.wake_at, self._report_at, self._fetch_at, self._snapshot_at, self._room_at, self._processor.ends_at)
         self.wake_at(clock.for_timer(when))
 
     def on_wake(self, now: float) -> None:
         self.core.wake()
+        if self._processor.ends_at <= clock.now():
+            self._processor.clear()
+            self._report_soon()
         if self._fetch_at <= clock.now():
             self._fetch_at = math.inf
             self._replace_missing(self._missing)
@@ -285,7 +330,7 @@ class StateActor(Actor[StateMessage]):
             return False
         return progress.applied < progress.stored and not (self._busy or self._unstored or self._missing) and progress.error is None
 
-    def _apply_next(self, most: int) -> None:
+    def _apply_next(self, most: int, deadline: float = math.inf) -> None:
         progress, batches = self._progress, self._batches
         if not self.may_block and progress.stored - progress.applied > FEW:
             return
@@ -296,12 +341,14 @@ class StateActor(Actor[StateMessage]):
             elif batches and batches[0].first_seq <= progress.applied + 1:
                 batch = batches[0]
                 skip = progress.applied + 1 - batch.first_seq
-                self.core.apply(batch.records[skip : skip + most], batch.index, batch.time)
+                self.core.apply(batch.records[skip : skip + most], batch.index, batch.time, deadline)
                 self._report_soon()
                 if progress.applied < batch.first_seq + skip:  # the next command needs the actor's own thread, or an upgrade
                     break
                 self._snapshots.applied(0 if skip else batch.size)
                 self._log_index = batch.index
+                if clock.now() > deadline:
+                    break
             elif self.may_block:
                 self._read_buffer()
             else:
@@ -349,7 +396,7 @@ class StateActor(Actor[StateMessage]):
             if needs := self.core.needs.take(self.core.state):
                 self._others.writer.send(NeedsChanged(needs))
             self._others.writer.send(CommandsDone(STATE_TOPIC, applied + 1, kept[1], {}, False))
-        warnings = tuple(filter(None, (*self.core.warnings(), self._snapshots.error)))
+        warnings = tuple(filter(None, (*self.core.warnings(), self._snapshots.error, self._processor.warning)))
         self._others.report(applied, applied if progress.error is None else progress.stored, warnings, dict(self.core.counters))
         able = progress.error is None and not self.actor_stopped.happened
         self._answer_to_store(failed=not able or bool(self._missing))

@@ -293,8 +293,8 @@ class StateCore:
                 return
         if self.state.format < FORMAT_8 and self.progress.error is None and not request.ops.isdisjoint(GATED):
             needs = max(format_of(data) for op, data in request.commands if op in GATED)
-            may_wait = self.state.format < max(FORMAT_7, needs)
-            if may_wait and self._format.hold(message, reply, needs, check_timeout(message.timeout, self._timeout)):
+            may_hold = self.state.format < max(FORMAT_7, needs)
+            if may_hold and self._format.hold(message, reply, needs, check_timeout(message.timeout, self._timeout)):
                 return
         self._tasks.passing(request.commands)
         self._admit(message, reply, request)
@@ -342,7 +342,7 @@ class StateCore:
             reply.fail(error)
         return reply
 
-    def apply(self, records: Iterable[Record], entry: int = 0, time: float = 0.0) -> None:
+    def apply(self, records: Iterable[Record], entry: int = 0, time: float = 0.0, until: float = math.inf) -> None:
         """Apply the committed records that follow `progress.applied`.
 
         Stops before a record that needs a later version, and sets `progress.error`. In a thread that may not block, it also stops
@@ -350,6 +350,7 @@ class StateCore:
 
         Args:
             entry, time: The Raft index and the time of their log entry.
+            until: It stops after the first record that ends later than this.
 
         Raises:
             StorageError: The state is no longer valid.
@@ -363,6 +364,8 @@ class StateCore:
                 if not self._apply(index + 1, record if record.__class__ is bytes else record[0], postponed):
                     break
                 index += 1
+                if self._ports.now() > until:
+                    break
         except UnknownCommand as error:
             self.fail(f"command {index + 1} needs a later version of coterie ({error}); upgrade this node")
         except StorageError as error:  # the state has half a command, so nothing may continue, commit or read it
@@ -539,6 +542,14 @@ class StateCore:
 def reads_tables_at_once(read: StateRead) -> bool:
     """Return whether the first step of a read needs a thread that may block."""
     return read.consistency == "local" and read.op.__class__ is str and read.op in TABLE_READS
+
+
+def may_wait(read: StateRead) -> bool:
+    """Return whether a busy node may leave a read for a later pass.
+
+    The read for grants shows that its worker is alive, so it passes like those about leases.
+    """
+    return read.op.__class__ is str and read.op in TABLE_READS and read.op != "grants"
 
 
 def _leaves(data: bytes) -> bool:

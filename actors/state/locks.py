@@ -84,7 +84,7 @@ class LockTable(dict[str, OrderedDict[Owner, LockRequest]]):
     def __init__(self, ownership: Ownership, changed: Callable[[LockGranted], object]) -> None:
         super().__init__()
         self._ownership, self._changed = ownership, changed
-        self.left: Callable[[str], object] = lambda lock: None  # called when a holder leaves
+        self.left: Callable[[str, bool], object] = lambda lock, died: None  # called when a holder leaves
         self.limits = BEFORE_FORMAT_8
         self._places = 0
         self.expiries: dict[str, ExpireLock] = {}  # {lock: the command that ends it}, for each holder with a timeout
@@ -145,13 +145,13 @@ class LockTable(dict[str, OrderedDict[Owner, LockRequest]]):
         self._note_expiry(command.lock)
         return Done(index)
 
-    def leave(self, name: str, place: LockRequest) -> None:
+    def leave(self, name: str, place: LockRequest, died: bool = False) -> None:
         """Remove a process from a lock or its queue. Call `grant` afterwards."""
         del self[name][place.owner]
         self._places -= 1
         self._ownership.remove(place.node, Owned("lock", name, place.process, place.number), place.ttl)
         if place.token:
-            self.left(name)
+            self.left(name, died)
 
     def release(self, command: Release, index: int) -> Result:
         place = self.request(command.lock, Owner(command.node, command.process, command.number))

@@ -11,6 +11,7 @@
     jobs    [now, names]    {job: {…}}, see `job_document`; now: milliseconds since the epoch; names: nil for all jobs
     held    [kind, name, process, number, token, ttl]
                             seconds for which a holder can rely on this item; false if it is lost; nil if the node can't say now
+    held_many [question, …]  the answer of `held` to each of these
     task    [id]            the task's `TaskRecord`, or nil
     await_task [id, seconds]  the same, as soon as the task has ended, or after that time
     shown_task [id]         the same for operators, see `tasks.reports.described`
@@ -144,6 +145,7 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
     "peek": lambda node, name, start, stop: peeking.begin(node.state.tasks, name, start, stop),
     "peek_more": lambda node, name, rest: peeking.resume(node.state.tasks, name, rest),
     "held": _held,
+    "held_many": lambda node, *questions: [_held(node, *each) for each in questions],
     "lease": lambda node, ttl: node.processes.seconds_left_for_all(ttl),
     "format": lambda node: node.state.format,
     "age": lambda node: node.age,

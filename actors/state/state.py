@@ -349,7 +349,7 @@ class SharedState:
         for node, owned in ended:
             kind, name, process, number = owned
             if kind == "lock":
-                self.locks.leave(name, self.locks[name][Owner(node, process, number)])
+                self.locks.leave(name, self.locks[name][Owner(node, process, number)], died)
                 locks.append(name)
             elif kind == "task":
                 self.tasks.interrupt(name, died, time)

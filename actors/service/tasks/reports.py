@@ -13,6 +13,7 @@ from typing import Final
 from coterie.actors.service.calls.core import UNCALLED, Ending, Runner
 from coterie.actors.service.link import batching
 from coterie.actors.service.tasks.attempts import Attempt
+from coterie.actors.service.tasks.intake import Intake
 from coterie.actors.service.tasks.slots import RETRY_PAUSE
 from coterie.actors.state.commands import NOTHING, decode_result
 from coterie.actors.state.earlier.format5 import Format, Format5
@@ -30,8 +31,9 @@ SHORTEST_COMMIT, LONGEST_COMMIT = 0.01, 0.1  # seconds: the bounds of the time t
 class Reports:
     """The commands about the attempts of one process. Call `flush` at `flush_at`."""
 
-    def __init__(self, runner: Runner, wake: Callable[[float], object]) -> None:
+    def __init__(self, runner: Runner, intake: Intake, wake: Callable[[float], object]) -> None:
         self._runner = runner
+        self._intake = intake
         self._now = runner.now
         self._wake = wake  # asks for a call of `resend` and `note` at a time
         self._outbox = batching.Outbox(runner.holder_ports)  # apart from `Work`, which a node refuses if it can't apply the log
@@ -77,7 +79,8 @@ class Reports:
         if progress is not None:
             attempt.progress_at = math.inf  # until the answer, so that no later report can overtake this one
 
-        def answered(outcome: batching.Outcome) -> None:
+        def answered(sent: float, outcome: batching.Outcome) -> None:
+            self._intake.answered(sent, self._now())
             if not isinstance(outcome, bytes):
                 attempt.noted = False
                 attempt.progress = attempt.progress or progress
@@ -87,7 +90,8 @@ class Reports:
                 self._wake(self._now() + PROGRESS_PAUSE)
 
         event = "begun" if progress is None else "progress"
-        self._outbox.add(NoteAttempt(attempt.task.id, attempt.token, event, 0, *(progress or ())), answered)
+        self._intake.sent()
+        self._outbox.add(NoteAttempt(attempt.task.id, attempt.token, event, 0, *(progress or ())), partial(answered, self._now()))
 
     def overdue(self, attempt: Attempt, ending: Ending) -> None:
         attempt.noted = True
@@ -127,9 +131,11 @@ class Reports:
     def _send(self, command: EndAttempt | NoteAttempt) -> None:
         """Send a command until the cluster has it, or the attempt's end."""
         if (command.id, command.token) in self.open and (isinstance(command, EndAttempt) or self.format.takes_notes):
+            self._intake.sent()
             self._outbox.add(command, partial(self._answered, command, self._now()))
 
     def _answered(self, command: EndAttempt | NoteAttempt, sent: float, outcome: batching.Outcome) -> None:
+        self._intake.answered(sent, self._now())
         if not isinstance(outcome, bytes):
             self._unsent.append(command)
             self._wake(self._now() + RETRY_PAUSE)

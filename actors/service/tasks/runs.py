@@ -37,7 +37,7 @@ class TaskRuns:
         self.slots = Slots(node_of(process, node), process, runner, log)
         self._now = runner.now
         self._process = process
-        self._reports = Reports(runner, self._wake)
+        self._reports = Reports(runner, self.slots.intake, self._wake)
         self._queued: dict[Attempt, None] = {}  # oldest first
         self._running: dict[Attempt, None] = {}
         self._expired: deque[str] = deque(maxlen=1024)  # ids of the tasks that were handed back as expired

@@ -19,6 +19,7 @@ from coterie.actors.service.calls.core import Runner, TaskOptions
 from coterie.actors.service.holder import Item
 from coterie.actors.service.link.batching import Outbox, Outcome
 from coterie.actors.service.tasks.attempts import Attempt
+from coterie.actors.service.tasks.intake import USUAL_STEP, Intake
 from coterie.actors.state.commands import Granted, decode_result
 from coterie.actors.state.earlier.format5 import Format, Format5
 from coterie.actors.state.ownership import Owned
@@ -27,6 +28,7 @@ from coterie.transport.logs import Log
 
 RETRY_PAUSE: Final = 0.2  # seconds before a command is sent again
 LOOK_AGAIN: Final = 1.0  # seconds between checks whether a function that waits wants further tasks
+LASTING: Final = 0.1  # seconds after which a running attempt no longer counts against the step of the `Intake`
 RESERVE: Final = 3  # commits: a process takes as many tasks of a short function in reserve as it finishes in this time
 MAX_AHEAD: Final = 128  # tasks of one name in that reserve
 SAMPLE: Final = 16  # attempts after which the reserve is set again
@@ -44,6 +46,7 @@ class Registration:
     ahead: int = 0  # see `Work`. It follows from the `durations` of the attempts since `sampled_at`
     durations: list[float] = attrs.field(factory=list)
     sampled_at: float = -math.inf
+    most: int = USUAL_STEP  # slots that the speed of the node allows
     item: Item | None = None  # its lease. None while the process is not registered
     known: Work | None = None  # what the cluster has confirmed, without the time and the slots of the pool. None: send it again
     version: int = 0  # rises when the cluster may have lost what was sent before
@@ -88,6 +91,8 @@ class Slots:
         self._running: defaultdict[str, set[Attempt]] = defaultdict(set)  # by pool
         self._waiting: set[Attempt] = set()  # those in shared threads that wait for a task
         self._kept: dict[Attempt, int] = {}  # {attempt: since when} of those whose slot the state takes for free
+        self._step = USUAL_STEP  # of the intake, at the latest `flush`
+        self.intake = Intake()
         self.registrations: dict[str, Registration] = {}
         self.format: Format = Format5()
         self.stirred = False  # whether a registration may have to change
@@ -160,6 +165,8 @@ class Slots:
 
     def occupy(self, attempt: Attempt) -> None:
         self.registrations[attempt.task.name].running.add(attempt)
+        if self._step < attempt.options.concurrency:
+            self.wake_at = min(self.wake_at, attempt.since + LASTING)
         self._running[attempt.options.pool].add(attempt)
 
     def keep(self, attempt: Attempt) -> None:
@@ -208,8 +215,10 @@ class Slots:
     def flush(self) -> None:
         """Send `Work` for each name of which the cluster knows something else."""
         now = self._runner.now()
-        if not self.stirred and now < self.wake_at:
+        step = self.intake.step(now)
+        if not self.stirred and now < self.wake_at and step == self._step:
             return
+        self._step = step
         self.stirred = False
         self.wake_at = math.inf
         leaving = self._runner.leaving
@@ -225,6 +234,7 @@ class Slots:
                 self.wake_at = min(self.wake_at, registration.sampled_at + SAMPLE_TIME)
             if registration.sending or (pool in busy and pool in resized and not leaving):
                 continue
+            self._follow_intake(registration, now)
             work = self._work(registration)
             if work.lent:
                 self.wake_at = min(self.wake_at, now + LOOK_AGAIN)
@@ -238,6 +248,19 @@ class Slots:
         for outbox in self._outboxes.values():
             outbox.flush()
 
+    def _follow_intake(self, registration: Registration, now: float) -> None:
+        """Offer one step beyond the lasting attempts, so that those can use all slots."""
+        step = self._step
+        concurrency = registration.options.concurrency
+        if step >= concurrency:
+            registration.most = concurrency
+            return
+        most = step + sum(now >= each.since + LASTING for each in registration.running)
+        if most >= concurrency or abs(most - registration.most) > step // 2:  # each change costs a command
+            registration.most = most
+        if registration.running or step < USUAL_STEP:
+            self.wake_at = min(self.wake_at, now + (LASTING if registration.running else LOOK_AGAIN))
+
     def _pool_slots(self, pool: str) -> int:
         return max(0, self._pool_size(pool) - sum(each.options.pool == pool for each in self._kept))
 
@@ -245,10 +268,11 @@ class Slots:
         options = registration.options
         overdue = tuple((each.task.id, since) for each, since in self._kept.items() if each.task.name == options.name)
         lent = self._lent(registration)
-        slots = max(0, options.concurrency + lent - len(overdue))
+        slots = max(0, min(options.concurrency, registration.most) + lent - len(overdue))
         children = self._pool_slots(CHILDREN)
         if options.process and registration.ahead:  # the state reserves tasks only when the slots of their name are busy
             slots = min(slots, children)
+        may_reserve = not registration.recursive and registration.most >= options.concurrency  # a reserve would take the lent slots
         work = Work(
             options.name,
             self._node,
@@ -264,7 +288,7 @@ class Slots:
             pool=options.pool if options.pool in self._sizes else "",
             hooks=options.hooks,
             overdue=overdue,
-            ahead=0 if registration.recursive else registration.ahead,  # a reserve would take the lent slots
+            ahead=registration.ahead if may_reserve else 0,
             lent=lent,
             awaited=self._awaited(registration) if registration.recursive else (),
         )

@@ -40,7 +40,7 @@ from coterie.actors.state.actors.timers import Due, Timers
 from coterie.actors.state.actors.tombstones import has_run_removed, removed_at
 from coterie.actors.state.locks import LockRequest
 from coterie.actors.state.tables import Tables, pack, text_key
-from coterie.proto.formats import FORMAT_11, FORMAT_12
+from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13
 from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER
 
 GRANT_MESSAGES: Final = 128  # that a worker gets with one grant
@@ -328,7 +328,7 @@ class Keys:
             self.timers.clear(head.key)
             head.timers = 0
 
-    def recall(self, lock: str, after: int) -> None:
+    def recall(self, lock: str, after: int, died: bool = False) -> None:
         """Give a worker no further keys, and take back its grants above `after`."""
         self.grants.offer(self.grants.workers[lock], 0)
         for grant in [grant for grant in self.grants.held[lock].values() if grant.number > after]:
@@ -336,13 +336,20 @@ class Keys:
             head = self.rows.head(grant.key)
             if head.waiting:
                 head.fruitless += 1
-                if head.fruitless >= SUSPICIOUS and not head.error:
+                if self._is_to_blame(head, died) and not head.error:
                     self.rows.set_error(head, "its process has ended, or stopped responding, several times in a row")
                 self.grants.line_up(head)  # `place` could choose a worker that this command ends too
             self.rows.save(head)
 
-    def dismiss(self, lock: str) -> None:
-        self.recall(lock, 0)
+    def _is_to_blame(self, head: Head, died: bool) -> bool:
+        """Return whether a key that has just lost its worker counts as stuck."""
+        if died or self._clock.format < FORMAT_13:
+            return head.fruitless >= SUSPICIOUS
+        # A slow node or network ends leases too. So only attempts that have kept failing beside few others say something about the key.
+        return head.attempt is not None and head.attempt.number > SUSPICIOUS
+
+    def dismiss(self, lock: str, died: bool) -> None:
+        self.recall(lock, 0, died)
         self.grants.remove_worker(lock)
         if self._clock.format >= FORMAT_11:  # the others may have declined a key only to leave it to this one
             self.grants.unpark()

@@ -565,11 +565,11 @@ class ActorTable(dict[str, ActorRecord]):
         self.stirred[command.actor] = None
         return Done(index)
 
-    def lock_left(self, lock: str) -> None:
+    def lock_left(self, lock: str, died: bool) -> None:
         """End the offer of a worker that has lost or released its lock."""
         for name, keys in self.keyed.items() if lock.startswith(KEYS) else ():
             if lock in keys.grants.workers:
-                keys.dismiss(lock)
+                keys.dismiss(lock, died)
                 self.stirred[name] = None
 
     def assign(self) -> None:

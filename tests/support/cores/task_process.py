@@ -33,7 +33,7 @@ class Process:
     def _ask(self, message):
         answer = LightFuture()
         if isinstance(message, StateRead):
-            answer.set(msgpack.packb(self.held))
+            answer.set(msgpack.packb([self.held] * len(msgpack.unpackb(message.data)) if message.op == "held_many" else self.held))
             return answer
         commands = [decode(*each) for each in msgpack.unpackb(message.data)]
         if not isinstance(commands[0], Work):

@@ -23,6 +23,7 @@ from coterie.actors.state.messages import outcomes_of, request
 
 BATCH_TIME: Final = 0.05  # seconds for which effects wait for those of further messages
 BATCH_BYTES: Final = 1 << 20  # of outputs and replies. With so many unsent, the actor pauses
+BATCH_ROWS: Final = 1000  # outputs and timers, likewise. A node answers nothing about leases while it stores them
 TIMEOUT: Final = 10.0  # seconds for one request
 OVERDRAFT: Final = 64 << 10  # bytes that commands may add to a full disk beyond those that they free, so that an actor can begin
 
@@ -48,6 +49,10 @@ class Batch(msgspec.Struct, eq=False):
     missed: int = 0  # records that retention has removed
     gap: str = ""  # describes them
     waiters: list[Callable[[bool], object]] = []  # each gets True after the commit, or False if that is unknown
+
+    @property
+    def is_full(self) -> bool:
+        return self.size >= BATCH_BYTES or len(self.outputs) + len(self.timers) >= BATCH_ROWS
 
     def notes(self) -> Notes:
         if self.noted is None:

@@ -22,6 +22,7 @@ from coterie.actors.service.actors.turns.key_memory import KeyMemory, Use
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.service.actors.turns.reserve import Reserve
 from coterie.actors.service.actors.turns.turn import CallPhase, Surroundings
+from coterie.actors.service.pace import Pace
 from coterie.actors.state.actors.commands import (
     MAX_COMMITS,
     MAX_METHODS,
@@ -46,6 +47,8 @@ MIN_ASKING: Final = 256  # calls that may wait for other actors before the worke
 ASKING_PER_CALL: Final = 8  # the same for each call of its concurrency, if that is more
 RESUME_AFTER: Final = 5.0  # seconds after which an answered call exceeds the concurrency. The others may need a lock that it holds
 SCAN_PAUSE: Final = 0.05  # least seconds between two searches for turns whose `wake_at` has come
+FIRST_STEP: Final = 128  # keys that a command may get or store, until the worker knows the speed of its node
+ROWS_PER_KEY: Final = 4  # messages, timers and asks that cost the node about as much as a further key
 TAKEN: Final = "the cluster has ended its grant"
 
 
@@ -102,6 +105,12 @@ class _Unsent(msgspec.Struct):
     size: int  # in a command
     growth: int  # on the disks
 
+    @property
+    def work(self) -> int:
+        """What it costs the node, in keys."""
+        commit = self.commit
+        return 1 + (commit.handled + len(commit.outputs) + len(commit.timers) + len(commit.asks)) // ROWS_PER_KEY
+
 
 class KeyWorker:
     """Call `flush` after other calls, after each callback, and at `wake_at`.
@@ -155,6 +164,7 @@ class KeyWorker:
         self._returns = 0  # since a call has ended or begun to wait
         self._reserve = Reserve(around.ports.now)
         self._ahead = 0  # its size at the latest command
+        self._pace = Pace(FIRST_STEP)
 
     def _move(self, turn: KeyTurn, phase: KeyPhase | None, until: float = math.inf) -> None:
         """Let a turn enter a phase. None: it is gone."""
@@ -498,6 +508,8 @@ class KeyWorker:
         delayed = len(self._in[KeyPhase.PREPARING]) + len(self._later) + (len(self._unsent) if lacks_space else 0)
         slots = self._terms.concurrency + self._ahead + len(self._in[KeyPhase.WAITING]) + min(delayed, MAX_DELAYED)
         slots = min(slots, self._staying + (len(self._unsent) if lacks_space else 0) + self.memory.further_grants)
+        if not lacks_space:  # one command fills all free slots, so it offers only a step beyond the keys that stay
+            slots = min(slots, self._staying + self._pace.step)
         has_format_11 = self._around.has_format_11()
         reads = NEWEST_FORMAT if self._around.has_format_13() else 0
         if not self._is_at_limit:
@@ -550,12 +562,13 @@ class KeyWorker:
         unsent = [each for each in self._unsent if not each.turn.lost]
         if self.committer.is_full:  # those that free space go first
             unsent.sort(key=lambda each: each.growth)
-        count = size = growth = 0
+        count = size = growth = work = 0
         room = self.committer.room
         for each in unsent[:MAX_COMMITS]:
-            if size > BATCH_BYTES or growth + each.growth > room:
+            if size > BATCH_BYTES or work >= self._pace.step or growth + each.growth > room:
                 break
             count += 1
+            work += each.work
             size += each.size
             growth += each.growth
         self._unsent = unsent[count:]
@@ -570,6 +583,7 @@ class KeyWorker:
             self.lose(result.text if isinstance(result, Refused) else "its lease has ended, or the actor was deleted")
             return
         self._offered = capacity
+        self._pace.took(self._ports.now() - sent_at, sum(each.work for each in sent))
         self._reserve.committed(self._ports.now() - sent_at, len(sent))
         if self._unsent and not sent:  # the disks have room for none of them
             self.committer.back_off()

@@ -33,7 +33,7 @@ from coterie.actors.service.actors.turns.asks import (
 )
 from coterie.actors.service.actors.turns.calendar import next_plan
 from coterie.actors.service.actors.turns.changed_timers import ChangedTimers
-from coterie.actors.service.actors.turns.commits import BATCH_BYTES, BATCH_TIME, TIMEOUT, Batch
+from coterie.actors.service.actors.turns.commits import BATCH_TIME, TIMEOUT, Batch
 from coterie.actors.service.actors.turns.finishing_waits import FinishingWaits
 from coterie.actors.service.actors.turns.pauses import pause_after
 from coterie.actors.service.actors.turns.replay import Replay
@@ -195,7 +195,7 @@ class Turn:
     def accepts(self) -> bool:
         """Whether a call may begin."""
         is_free = self.phase is TurnPhase.OPEN and self.call is CallPhase.IDLE
-        return is_free and (self._batch is None or self._batch.size < BATCH_BYTES)
+        return is_free and (self._batch is None or not self._batch.is_full)
 
     @property
     def has_message(self) -> bool:

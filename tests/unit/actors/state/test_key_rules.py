@@ -6,9 +6,11 @@ import pytest
 
 from coterie.actors.state.actors.commands import (
     KEYS,
+    Attempt,
     ChangeKey,
     Checkpoint,
     DeleteActor,
+    KeyCommit,
     KeyCommits,
     Mail,
     Output,
@@ -20,7 +22,7 @@ from coterie.actors.state.actors.commands import (
     size_of,
 )
 from coterie.actors.state.actors.keys import DELETE_STEP
-from coterie.actors.state.commands import NOTHING, Acquire, Counted, Declined, Done, Refused, SkipRevisions, Taken
+from coterie.actors.state.commands import NOTHING, Acquire, Counted, Declined, Done, EndProcess, Refused, SkipRevisions, Taken
 from coterie.actors.state.positions import PREFIX
 from coterie.actors.state.state import SharedState
 from coterie.proto.record_batch import KEY_HEADER
@@ -101,11 +103,22 @@ def test_a_recall_takes_the_slots_and_only_the_unconfirmed_grants(carts):
     assert (carts.state_of("begun"), carts.state_of("unseen")) == (b"1", None)
 
 
+def test_lost_leases_make_a_key_stuck_only_after_three_stored_attempts(carts):
+    carts.send("ada", "bob")
+    for number in range(1, 4):
+        assert carts.listed("stuck")[0] == []
+        carts.join(worker := f"worker{number}")
+        ada = carts.held(worker)["ada"]
+        carts.work(worker, KeyCommit("ada", ada.grant, 1, 0, None, {}, [], ending="", attempt=Attempt("", ada.messages[0].seq, number)))
+        carts.leave(worker)
+    assert carts.listed("stuck")[0] == ["ada"]
+
+
 def test_a_key_that_loses_two_workers_is_stuck_until_it_moves_on(carts):
     carts.send("ada", "ada")
     for worker, stuck in (("first", []), ("second", ["ada"])):
         carts.join(worker)
-        carts.leave(worker)
+        carts.do(EndProcess("n1", worker))
         assert carts.listed("stuck")[0] == stuck
     carts.join("third")
     assert carts.held("third")["ada"].fruitless == 2

@@ -28,7 +28,7 @@ class Site:
         asks: The numbers of the grants that have an ask.
     """
 
-    def __init__(self, call, commit):
+    def __init__(self, call, commit, concurrency=CONCURRENCY):
         self.call, self.commit = call, commit
         self.offers, self.begun, self.asks = [], [], ()
         self.time = 0.0
@@ -36,7 +36,7 @@ class Site:
         self._events, self._order, self._unread, self._read = [], itertools.count(), [], None
         ports = HolderPorts(lambda: self.time, self._ask, lambda future, then: future.on_done(lambda: then(future)))
         around = Surroundings("a", "n1", DeliveryRules(), ports)
-        self._worker = KeyWorker(around, Terms("lock", 5, CONCURRENCY), lambda key, version: False, lambda turn: None)
+        self._worker = KeyWorker(around, Terms("lock", 5, concurrency), lambda key, version: False, lambda turn: None)
 
     def _after(self, seconds, function, *args):
         heapq.heappush(self._events, (self.time + seconds, next(self._order), function, args))
@@ -108,6 +108,19 @@ def test_commits_that_are_slow_because_of_their_size_do_not_increase_the_reserve
     site = Site(0.001, lambda keys: 0.001 + keys / 1000)
     site.run(15)
     assert max(site.offers) <= CONCURRENCY + 512  # so an ask waits for about half a second of commits
+
+
+def test_a_slow_node_gets_short_commands_and_stays_busy():
+    seconds = []
+    site = Site(0.001, lambda keys: seconds.append(0.01 + keys / 200) or seconds[-1], concurrency=1000)
+    assert site.run(20) > 150
+    assert max(seconds) < 1.5
+
+
+def test_long_calls_reach_their_concurrency_on_a_slow_node():
+    site = Site(600.0, lambda keys: 2.0, concurrency=300)
+    site.run(60)
+    assert len(site.begun) == 300
 
 
 def test_asks_alternate_with_the_other_keys_that_a_worker_has_taken():

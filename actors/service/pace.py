@@ -1,0 +1,38 @@
+"""Adapts the size of a worker's commands to the speed of its node. Pure code.
+
+A node answers nothing while it applies a command, not even about leases. So a slow node must get less work at a time.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+LEAST_STEP: Final = 32
+MOST_STEP: Final = 4096
+STEP_TIME: Final = 0.5  # seconds that a step may take beyond the time of a small one
+MOST_FIXED: Final = 1.0  # seconds of a small step that disks and the network may explain
+SAMPLES: Final = 8  # small steps, of which the fastest counts
+
+
+class Pace:
+    """Raises a step while the node is fast, and cuts it when the node is slow.
+
+    Attributes:
+        step: The keys or tasks that a worker may take, or finish, at a time.
+    """
+
+    def __init__(self, first: int) -> None:
+        self.step = first
+        self._small: deque[float] = deque(maxlen=SAMPLES)  # seconds. Smaller steps would not save this time
+
+    def took(self, seconds: float, size: int) -> None:
+        """Note how long the node has needed for so many keys or tasks."""
+        if min(size, self.step) <= LEAST_STEP:
+            self._small.append(seconds)
+        excess = seconds - min(MOST_FIXED, min(self._small, default=0.0))
+        if excess > STEP_TIME:
+            self.step = max(LEAST_STEP, int(self.step * STEP_TIME / excess))
+        elif excess < STEP_TIME / 2:
+            growth = 4 if excess < STEP_TIME / 8 else 2
+            self.step = max(self.step, min(MOST_STEP, growth * min(self.step, size)))
