@@ -1,4 +1,4 @@
-"""Limits the bytes of the states and messages that a worker has loaded. Pure code.
+"""Limits the bytes of the states and messages that a worker loads. Pure code.
 
 Bytes work like slots: a call that waits for other actors makes room for its callees, and counts towards a second limit.
 A large key that finds no room is *deferred*. It keeps its grant and its messages for a while, but its state stays in the node.
