@@ -3,6 +3,7 @@
 Run it with `python -m tests.chaos.endurance [--minutes 30]`.
 
 Three node processes take 200 publishes per second over ten topics, and one handler call in a hundred fails.
+Beside them, the processes and database connections of `tests.chaos.visitors` come and go on a fourth node. That needs PostgreSQL.
 Twice a minute we measure memory, descriptors, threads, log lines and disk. In the last third of the time, none may be higher than in the second third,
 apart from a small margin. Exit code 1 if something grows.
 """
@@ -11,18 +12,22 @@ from __future__ import annotations
 
 import argparse
 import collections
+import contextlib
 import itertools
+import subprocess
 import sys
 import tempfile
 import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple
 
 from coterie import Publish
 from tests.chaos.calm import quiet
-from tests.support.processes.nodes import Node, ProcessCluster
+from tests.support.postgres import running_postgres
+from tests.support.processes.nodes import Node, ProcessCluster, node_of
 from tests.support.processes.worker import Recorder, Worker, main
 
 RATE: Final = 200  # publishes per second of all nodes together
@@ -62,7 +67,7 @@ class FailingWorker(Worker):
 
 
 class Sample(NamedTuple):
-    """Measurements of one node.
+    """Measurements of one process.
 
     Memory and disk in MiB, and the number of log lines so far. Memory excludes the mapped files of the databases, which count as disk space.
     """
@@ -74,17 +79,50 @@ class Sample(NamedTuple):
     log: float
 
 
-def measure(node: Node) -> Sample:
-    assert node.process is not None
-    process = Path(f"/proc/{node.process.pid}")
+class Watched(NamedTuple):
+    """A process to measure."""
+
+    name: str
+    pid: int
+    data_dir: Path
+    log: Path
+
+    @classmethod
+    def of(cls, node: Node) -> Watched:
+        assert node.process is not None
+        return cls(node.name, node.process.pid, Path(str(node.config["data_dir"])), node.directory / f"{node.name}.stderr")
+
+
+@contextlib.contextmanager
+def visited(directory: Path) -> Iterator[list[Watched]]:
+    """Run the application with visitors, and yield its node and its worker."""
+    data_dir = directory / "host"
+    log = directory / "host.stderr"
+    with running_postgres() as server, log.open("w") as errors:
+        command = [sys.executable, "-m", "tests.chaos.visitors", "worker", str(data_dir), str(server.port)]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True) as worker:
+            try:
+                assert worker.stdout is not None and worker.stdout.readline()
+                yield [Watched("host", node_of(data_dir), data_dir, log), Watched("app", worker.pid, data_dir, log)]
+            finally:
+                print(worker.communicate("stop\n")[0], end="")
+                assert worker.returncode == 0, log.read_text()
+
+
+def measure(watched: Watched) -> Sample:
+    process = Path(f"/proc/{watched.pid}")
     status = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines() if ":" in line)
-    files = [path for path in Path(str(node.config["data_dir"])).rglob("*") if path.is_file()]
+    files = [path for path in watched.data_dir.rglob("*") if path.is_file()]
+    blocks = 0
+    for path in files:
+        with contextlib.suppress(FileNotFoundError):  # its process has just ended
+            blocks += path.stat().st_blocks
     return Sample(
         int(status["RssAnon"].split()[0]) / 1024,
         len(list((process / "fd").iterdir())),
         int(status["Threads"]),
-        sum(path.stat().st_blocks for path in files) / 2048,
-        (node.directory / f"{node.name}.stderr").read_bytes().count(b"\n"),
+        blocks / 2048,
+        watched.log.read_bytes().count(b"\n"),
     )
 
 
@@ -104,17 +142,18 @@ def grown(samples: list[Sample]) -> list[str]:
     return found
 
 
-def run(cluster: ProcessCluster, minutes: float, every: float) -> dict[str, list[Sample]]:
-    samples: dict[str, list[Sample]] = {node.name: [] for node in cluster.nodes}
+def run(cluster: ProcessCluster, others: list[Watched], minutes: float, every: float) -> dict[str, list[Sample]]:
+    watched = [*map(Watched.of, cluster.nodes), *others]
+    samples: dict[str, list[Sample]] = {each.name: [] for each in watched}
     print("minute  node  " + "  ".join(f"{name:>11}" for name in Sample._fields), flush=True)
     began = time.monotonic()
     for node in cluster.nodes:
         node.ask("begin", pause=len(cluster.nodes) / RATE)
     while (passed := time.monotonic() - began) < minutes * 60:
         time.sleep(min(every, minutes * 60 - passed))  # of load
-        for node in cluster.nodes:
-            samples[node.name].append(seen := measure(node))
-            print(f"{(time.monotonic() - began) / 60:6.1f}  {node.name:4}  " + "  ".join(f"{value:11,.0f}" for value in seen), flush=True)
+        for each in watched:
+            samples[each.name].append(seen := measure(each))
+            print(f"{(time.monotonic() - began) / 60:6.1f}  {each.name:4}  " + "  ".join(f"{value:11,.0f}" for value in seen), flush=True)
     outcomes = sum((collections.Counter(node.ask("outcomes")) for node in cluster.nodes), collections.Counter())
     print(f"publishes: {dict(outcomes)}, {outcomes['acknowledged'] / (time.monotonic() - began):.0f} acknowledged per second")
     assert set(outcomes) == {"acknowledged"}, "every publish must be acknowledged"
@@ -131,7 +170,8 @@ def campaign() -> None:
             for node in cluster.nodes:
                 quiet(node)
                 node.program = "tests.chaos.endurance"
-            samples = run(cluster.start(), given.minutes, min(30, given.minutes * 2))
+            with visited(Path(directory)) as others:
+                samples = run(cluster.start(), others, given.minutes, min(30, given.minutes * 2))
         finally:
             for node in cluster.nodes:
                 node.kill()
