@@ -96,7 +96,7 @@ BUGS: Final = {
     "that is not reported": Bug(*_wrapped(StoredFailures, "forget", _guess_silently), LEFT, (_REFUSES, _OWN_ERROR)),
     "that runs failed callees again": Bug(*_wrapped(FinishingWaits, "forget_failures", _rerun_callees), LEFT, (_FAILS_LATE, _OWN_ERROR)),
     "that forgets a group's cancellation too early": Bug(
-        StoredFailures, "_awaits_callee", lambda *_: False, ENDLESS, ('group(step("a", "hangs"), ask("b", "hangs", timeout', _OWN_ERROR)
+        StoredFailures, "note_lasting", lambda *_: None, ENDLESS, ('group(step("a", "hangs"), ask("b", "hangs", timeout', _OWN_ERROR)
     ),
     "any other error forgets failures": Bug(*_guessing(True), LEFT, (_REFUSES, _UNDO_BREAKS)),
     "a cancelled wait runs too soon": Bug(finishing_waits, "CANCEL_MARGIN", -1.0, LEFT, (_CANCELS, _UNDO_BREAKS)),

@@ -23,6 +23,7 @@ class Deadline(msgspec.Struct):
     at: float
     is_stored: bool
     seconds: float
+    has_failed: bool = False  # the call has gone on after a failure, so this time only concerns another try
 
 
 class Deadlines:
@@ -42,6 +43,7 @@ class Deadlines:
             stored = self._replay.stored.get(mark_id)
             mark = Mark(mark_id, self._message.topic, self._message.seq, MarkKind.CLOCK, wait.entry_id, stored.label if stored else "")
             self._by_id[wait.entry_id] = Deadline(mark, self._replay.began.get(mark_id, now) + seconds, stored is not None, seconds)
+        self._by_id[wait.entry_id].has_failed = False
         heapq.heappush(self._heap, (self._by_id[wait.entry_id].at, next(self._numbers), wait))
 
     def of(self, wait: Beginning) -> Deadline | None:
@@ -66,6 +68,9 @@ class Deadlines:
     def first_after(self, moment: float) -> float:
         return min((each.at for each in self._by_id.values() if each.at > moment), default=math.inf)
 
-    def shorten(self, pause: float, now: float) -> float:
-        """Return a pause that leaves further tries to each wait that still has time."""
-        return min([pause, *(each.seconds * PAUSE_SHARE for each in self._by_id.values() if each.at > now)])
+    def has_passed(self, since: float, now: float) -> bool:
+        """Return whether a wait without a stored failure has run out of time since then."""
+        return any(since < each.at <= now and not each.has_failed for each in self._by_id.values())
+
+    def pause_cap(self, now: float) -> float:
+        return min((each.seconds * PAUSE_SHARE for each in self._by_id.values() if each.at > now), default=math.inf)

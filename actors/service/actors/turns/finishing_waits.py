@@ -67,7 +67,6 @@ class FinishingWaits(Waits):
         self._effects: dict[bytes, str] = {}  # describes the steps and the asks that may have had an effect, by id
         self._finished: set[bytes] = set()  # those of them that have succeeded
         self._refused: list[bytes] = []  # the ids of the asks whose callees have refused
-        self._beside_refusal: set[Wait] = set()  # the waits that were open when a replay met such a refusal
         # The work that this attempt has begun, and that lacks an outcome. A step that awaits a coroutine has a way to interrupt it.
         self._live: dict[Beginning, Callable[[], object] | None] = {}
         self._interrupted: dict[Beginning, MarkKind] = {}  # until their coroutines have ended
@@ -96,9 +95,10 @@ class FinishingWaits(Waits):
         # A deadline that had passed before this attempt would end each further pause too.
         return max(0.0, self._deadlines.first_after(self._began) - self._now())
 
-    def shorten(self, pause: float) -> float:
-        """Return a pause that leaves further tries to the waits with `give_up_after`."""
-        return self._deadlines.shorten(pause, self._now())
+    @property
+    def pause_cap(self) -> float:
+        """The longest pause that leaves further tries to the waits with `give_up_after`."""
+        return self._deadlines.pause_cap(self._now())
 
     # -- beginning --------------------------------------------------------------------------------------------------------------
 
@@ -221,6 +221,8 @@ class FinishingWaits(Waits):
         self._is_too_late = True
         self._live.pop(wait, None)
         self._interrupted.pop(wait, None)
+        if self.failure is None and (deadline := self._deadlines.of(wait)) is not None:
+            deadline.has_failed = True
         return self._failures.add(wait, kind, error)
 
     def _fail_step(self, event: StepFailed) -> None:
@@ -278,6 +280,7 @@ class FinishingWaits(Waits):
                 self._store_later(self._add(wait, MarkKind.TIMED_OUT, error), str(error), self._order.began(wait))
         elif failure is None and not wait.is_cancelled:  # its stored outcome can't be decoded
             self._failures.has_only_replayed = False
+        self._note_if_lasting(wait)
         super().give_up(wait, error)
 
     def _store_later(self, failure: Failure, text: str, since: float) -> None:
@@ -313,11 +316,11 @@ class FinishingWaits(Waits):
 
     @property
     def _is_overdue(self) -> bool:
-        """Whether the attempt has failed, and the next one is due so that a wait can give up.
+        """Whether the attempt has failed, and a wait must give up in the next one.
 
         A failed attempt lasts until its steps have ended, so it must then interrupt all coroutines. It stores no failure for them.
         """
-        return self.failure is not None and not self.longest_pause
+        return self.failure is not None and self._deadlines.has_passed(self._began, self._now())
 
     def _reason_to_end(self, wait: Beginning) -> MarkKind | None:
         if self._must_cancel:
@@ -424,9 +427,12 @@ class FinishingWaits(Waits):
         return late
 
     def _note_seen(self, wait: Wait, outcome: Output) -> None:
-        if self._table.postponed and wait.id in self._refused:
-            self._beside_refusal.update(self.open)
+        self._note_if_lasting(beginning_of(wait))
         super()._note_seen(wait, outcome)
+
+    def _note_if_lasting(self, wait: Beginning) -> None:
+        if self._table.postponed and (wait.id in self._refused or self._failures.is_lasting(wait)):
+            self._failures.note_lasting(self.open)
 
     # -- the end of an attempt that has failed ----------------------------------------------------------------------------------
 
@@ -440,10 +446,6 @@ class FinishingWaits(Waits):
         """Let the next attempt try some waits again. Names them if that is a guess."""
         self._failures.has_only_replayed &= self.failure is None
         failures, is_guess = self._failures.forget(error)
-        if is_guess:  # a refusal comes again, so its task group would only begin these waits after their undo, and cancel them again
-            failures = [
-                each for each in failures if not (each.has_ended_task and each.stand_in is None and each.wait in self._beside_refusal)
-            ]
         answered = [each for each in failures if is_guess and self._may_have_late_error(each.wait)]
         self._note_marks([self._failures.mark_for(each, None) for each in answered + self._failures.unbound()])
         if answered:  # they stay final, so no callee runs again

@@ -7,7 +7,7 @@ A call may have undone its work after a failure, so each later attempt must meet
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
@@ -15,7 +15,7 @@ import msgspec
 from coterie.actors.errors import AlreadyApplied, CallCancelled, DeadlineExceeded, GaveUp
 from coterie.actors.service.actors.encoding.failures import is_deliberate, is_unstorable
 from coterie.actors.service.actors.encoding.step_errors import decode_step_error
-from coterie.actors.service.actors.turns.asks import Asked, Beginning, Cancelled, error_for
+from coterie.actors.service.actors.turns.asks import Asked, Beginning, Cancelled, Wait, error_for
 from coterie.actors.service.actors.turns.replay import Replay, describe_wait
 from coterie.actors.state.actors.commands import Identity, Mark, MarkedAsk, MarkKind, Output, Recorded, key_in, mark_of
 from coterie.actors.state.tables import text_key
@@ -51,6 +51,7 @@ class StoredFailures:
         self._recent: dict[Failure, Mark | None] = {}  # no work has followed them. A mark here has yet to be stored
         self._cancelled: dict[Failure, Cancelled] = {}  # since the call last went on
         self._claimed: dict[int, Failure] = {}  # those with a `stand_in`, by the identity of their own error
+        self._beside_lasting: set[Wait] = set()
         self.has_only_replayed = True
 
     def of(self, wait: Beginning) -> Failure | None:
@@ -111,6 +112,10 @@ class StoredFailures:
     def note_cancelled(self, failure: Failure, event: Cancelled) -> None:
         self._cancelled[failure] = event
 
+    def note_lasting(self, open_waits: Iterable[Wait]) -> None:
+        """Note the waits beside a failure that the next attempt will meet too."""
+        self._beside_lasting.update(open_waits)
+
     def note_going_on(self, handled: BaseException | None) -> None:
         """Let the error that the call is handling stand for the tasks that it cancelled.
 
@@ -155,21 +160,28 @@ class StoredFailures:
         # a bug after its refund. No program of an earlier version has a final failure.
         has_final = any(mark_of(each) in FINAL for each in self._replay.stored.values())
         if self.has_only_replayed and not (has_final or is_deliberate(error) or is_unstorable(error)):
-            if any(self._awaits_callee(each.wait) for each in older):
-                # That failure stays for now. Each attempt would begin the tasks that it cancels, so none would only replay again.
-                older = [each for each in older if not each.has_ended_task]
-            return [each for each in older if each.is_binding and self._may_end_otherwise(each.wait)], True
+            return self._worth_another_try(older), True
         return [], False
 
-    def _awaits_callee(self, wait: Beginning) -> bool:
-        return wait.entry_id in self._replay.late and self._replay.late[wait.entry_id] is None
+    def _worth_another_try(self, older: list[Failure]) -> list[Failure]:
+        """Leave out the lasting failures, and the cancellations that those have caused.
 
-    def _may_end_otherwise(self, wait: Beginning) -> bool:
-        """Return False for an ask whose callee has failed, or has yet to answer."""
-        if not isinstance(wait, Asked) or wait.entry_id not in self._replay.late:
-            return True
+        A task group would only begin such waits after their undo, and cancel them again. So no attempt would only replay.
+        """
+        lasting = {each for each in older if self.is_lasting(each.wait)}
+        errors = {id(each.error) for each in lasting}
+        for each in older:
+            has_other_cause = each.stand_in is not None and id(each.stand_in) not in errors
+            if each.has_ended_task and each.wait in self._beside_lasting and not has_other_cause:
+                lasting.add(each)
+        return [each for each in older if each.is_binding and each not in lasting]
+
+    def is_lasting(self, wait: Beginning) -> bool:
+        """Return True for a failed ask whose callee has failed too, or has yet to answer."""
+        if not isinstance(wait, Asked) or wait not in self._met or wait.entry_id not in self._replay.late:
+            return False
         outcome = self._replay.late[wait.entry_id]
-        return outcome is not None and is_seen_by_caller(error_for(wait.ask, outcome))
+        return outcome is None or not is_seen_by_caller(error_for(wait.ask, outcome))
 
 
 def is_seen_by_caller(error: BaseException) -> bool:

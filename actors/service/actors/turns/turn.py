@@ -462,9 +462,8 @@ class Turn:
 
     def _plan_retry(self, message: Message) -> None:
         rules = self._around.rules
-        pause = pause_after(self.attempt, rules, self._around.max_backoff, (self._around.actor, self.key, message.topic, message.seq))
-        if self._finishing is not None:
-            pause = self._finishing.shorten(pause)
+        cap = math.inf if self._finishing is None else self._finishing.pause_cap
+        pause = pause_after(self.attempt, rules, self._around.max_backoff, (self._around.actor, self.key, message.topic, message.seq), cap)
         if not rules.attempts and self._waits is not None and self._waits.unstorable is not None:
             pause = UNTIL_RETRY / 1000  # each retry would repeat the effect of that step, and end in the same way
             self.note(describe(self._waits.unstorable))  # the call may have raised another error
