@@ -46,7 +46,7 @@ class _Block(Generic[T]):
 
 
 class BlockVariable(Generic[T]):
-    """A context variable for blocks that never await, but that a signal may interrupt.
+    """A context variable for blocks that never await, but may meet a signal.
 
     If a signal handler raises while such a block begins or ends, only a finalizer ends it. The thread goes on, so the value must expire.
     """
