@@ -18,7 +18,7 @@ import click
 from coterie import __version__
 from coterie.cli import actors, cache, cluster, data, jobs, maintenance, state, tasks, tls_export, ui
 from coterie.cli.choice import ask_node, development_directory, one_secret
-from coterie.cli.flags import LOG, OUTPUT, PATH, PATH_TEXT, SETTINGS, command, examples, flag, typed_flags, variable_of
+from coterie.cli.flags import FILE_OR_STREAM, LOG, OUTPUT, PATH, PATH_TEXT, SETTINGS, command, examples, flag, typed_flags, variable_of
 from coterie.cli.invocation import Program, hide_secret
 from coterie.cli.output import COMMAND_NAMES, FAILED, REFUSED, CommandError, as_table, print_json, print_note, program
 
@@ -149,11 +149,12 @@ def tls_init(dir: str, nodes: str, hosts: str, days: int, output: str | None) ->
 
 @command("token", "read monitoring.token >> /etc/coterie/auth", "admin ~/admin.token >> /etc/coterie/auth")
 @click.argument("role", type=click.Choice(["read", "operate", "admin"]))
-@click.argument("file", type=PATH_TEXT)
+@click.argument("file", type=FILE_OR_STREAM)
 def token(role: str, file: str) -> None:
     """Create a token for the management API.
 
     Writes the token to FILE, which clients use with --token-file. Prints a line that you must add to the --auth-file of the nodes.
+    If FILE is -, the token goes to standard output, and that line to standard error.
     """
     from coterie.cli.tls import make_token
 

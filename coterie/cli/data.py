@@ -187,7 +187,7 @@ def read_argument(argument: str) -> bytes:
 
     Stops reading just beyond `MAX_INPUT` bytes. Raises CommandError.
     """
-    if argument == "-":
+    if argument in ("-", "@-"):
         return sys.stdin.buffer.read(MAX_INPUT + 1)
     if not argument.startswith("@"):
         return argument.encode("utf-8", "surrogateescape")

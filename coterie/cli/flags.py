@@ -16,6 +16,7 @@ from click.core import ParameterSource
 
 from coterie.cli.choice import DEFAULT_ADDRESS, Choice
 from coterie.cli.output import CommandError
+from coterie.cli.streams import STANDARD
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -26,7 +27,16 @@ class UserPath(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         from coterie.actors.runtime.arguments import path
 
-        return super().convert(path(value), param, ctx)
+        name = path(value)
+        if not self.allow_dash:
+            _refuse_dash(ctx, param, name)
+        return super().convert(name, param, ctx)
+
+
+def _refuse_dash(ctx: click.Context | None, param: click.Parameter | None, value: str | None) -> str | None:
+    if value == STANDARD:
+        raise click.BadParameter("standard input or output (-) can't be used here; give a path, or ./- for that name.", ctx, param)
+    return value
 
 
 class Size(click.ParamType):  # type: ignore[type-arg]  # generic only in newer versions of click
@@ -62,6 +72,7 @@ class _Option(click.Option):
 
 PATH: Final = UserPath(path_type=Path)
 PATH_TEXT: Final = UserPath(readable=False)  # the command reports a file that it can't read
+FILE_OR_STREAM: Final = UserPath(readable=False, allow_dash=True)  # see `streams`
 
 
 def flag(name: str, text: str, *, variable: bool = True, **more: Any) -> Callable[[F], F]:
@@ -224,7 +235,7 @@ SETTINGS: Final = combine(
     flag("probe-addr", "Address to bind for /livez and /readyz without TLS. Default: none.", metavar="HOST:PORT"),
     flag("mgmt-hosts", "Additional host names that clients may use for the management API over plain HTTP.", metavar="NAMES"),
     flag("mgmt-proto", "Protocol at the management address.", show_default="http", type=click.Choice(["http", "grpc"])),
-    flag("auth-file", "File with the tokens that the management API accepts. Requires --tls-ca.", metavar="FILE"),
+    flag("auth-file", "File with the tokens that the management API accepts. Requires --tls-ca.", metavar="FILE", callback=_refuse_dash),
     flag(
         "gossip-key",
         "Keys for gossip, in base64 or hex. The first key encrypts. Prefer the environment variable, because other users can see flags.",
@@ -252,6 +263,7 @@ SETTINGS: Final = combine(
         "file-path",
         "File with seeds, or a pattern that matches several files. Lines or commas separate seeds, and # starts a comment.",
         metavar="PATH",
+        callback=_refuse_dash,
     ),
     flag("file-env", "Environment variable with seeds. If it is set, the node ignores --file-path.", metavar="NAME"),
     TLS,
@@ -278,7 +290,12 @@ SETTINGS: Final = combine(
         metavar="RULES",
     ),
     flag("retain-total-bytes", "Bytes to keep in all topics together. Default: no limit.", metavar="SIZE"),
-    flag("data", "Directory for the state of the node. Default: the node keeps its state in memory.", metavar="DIRECTORY"),
+    flag(
+        "data",
+        "Directory for the state of the node. Default: the node keeps its state in memory.",
+        metavar="DIRECTORY",
+        callback=_refuse_dash,
+    ),
     flag("backlog-size", "Bytes of all tasks that wait or run. The leader's value applies. Default: 2GiB.", metavar="SIZE"),
     flag(
         "disk-reserve",

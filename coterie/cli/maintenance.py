@@ -9,18 +9,21 @@ import contextlib
 import json
 import os
 import secrets
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
+from coterie.cli import streams
 from coterie.cli.addresses import Address, format_address
 from coterie.cli.answers import print_answer
 from coterie.cli.choice import Choice
 from coterie.cli.client import Target, exchange, request, stream
-from coterie.cli.flags import OUTPUT, PATH, command, flag, target_options
+from coterie.cli.flags import FILE_OR_STREAM, OUTPUT, PATH, command, flag, target_options
 from coterie.cli.output import (
     FAILED,
     OK,
@@ -69,23 +72,23 @@ def _as_command_errors() -> Iterator[None]:
 
 
 @command("check", "/var/lib/n1", "/var/lib/n1 --output json | jq '.findings[].what'", "n1.backup")
-@click.argument("path", type=PATH, metavar="DATA_DIR|FILE")
+@click.argument("path", type=FILE_OR_STREAM, metavar="DATA_DIR|FILE")
 @BUFFER_DIR
 @OUTPUT
-def check(path: Path, repl_buffer_dir: Path | None, output: str | None) -> None:
+def check(path: str, repl_buffer_dir: Path | None, output: str | None) -> None:
     """Verify the data directory of a stopped node, or a backup. Changes nothing.
 
-    Checks all data: checksums, indices, terms, sequence numbers, records and the configuration.
+    Checks all data: checksums, indices, terms, sequence numbers, records and the configuration. FILE may be a pipe, or - for standard input.
     Exit code: 0 sound, 1 damaged, 2 cannot be checked, for example because the node is running.
     """
     from coterie.actors.maintenance.actor_counts import in_directory
 
-    if path.is_file():
+    if streams.is_stream(path) or Path(path).is_file():
         document, view = _check_backup(path), "backup_view"
     else:
-        document, view = _check_directory(path, repl_buffer_dir), "check_view"
+        document, view = _check_directory(Path(path), repl_buffer_dir), "check_view"
         is_readable = document["sound"] and document["buffer"] is not None
-        document["actors"] = _actors_document(lambda: in_directory(path, repl_buffer_dir)) if is_readable else None
+        document["actors"] = _actors_document(lambda: in_directory(Path(path), repl_buffer_dir)) if is_readable else None
     print_answer(document, view, output)
     exit_with(OK if document["sound"] else REFUSED)
 
@@ -109,12 +112,45 @@ def _check_directory(directory: Path, buffer: Path | None) -> Document:
         raise CommandError(str(error)) from None
 
 
-def _check_backup(file: Path) -> Document:
+@contextlib.contextmanager
+def _open_backup(file: str) -> Iterator[IO[bytes]]:
+    """Open a backup so that it can be read twice. Raises CommandError and OSError."""
+    import shutil
+
+    from coterie.proto.backup import MAGIC
+
+    with streams.reading(file) as source:
+        if not streams.is_stream(file):
+            yield source
+            return
+        if source.isatty():
+            raise CommandError("a backup can't come from a terminal; redirect standard input, or give the name of a file")
+        with _temporary_copy() as copy:
+            copy.write(beginning := source.read(len(MAGIC)))
+            if beginning == MAGIC:  # any other stream might never end
+                shutil.copyfileobj(source, copy, CHUNK)
+            copy.seek(0)
+            yield copy
+
+
+@contextlib.contextmanager
+def _temporary_copy() -> Iterator[IO[bytes]]:
+    """Open a file without a name, for a backup that passes through a stream."""
+    import tempfile
+
+    try:
+        with tempfile.TemporaryFile() as copy:
+            yield copy
+    except OSError as error:
+        raise CommandError(f"the backup can't be copied: {error.strerror or error}; check the stream, and the room in TMPDIR") from None
+
+
+def _check_backup(file: str) -> Document:
     from coterie.actors.maintenance.backup import verify
     from coterie.proto.errors import WireError
 
     try:
-        with file.open("rb") as content:
+        with _open_backup(file) as content:
             return {"sound": True, **_backup_document(file, content, verify(content)), "findings": []}
     except WireError as error:
         remedy = "take another backup, or restore an older one"
@@ -124,7 +160,7 @@ def _check_backup(file: Path) -> Document:
         raise CommandError(f"{file}: {error.strerror}; give a file that you can read") from None
 
 
-def _backup_document(file: Path, content: IO[bytes], verified: Verified) -> Document:
+def _backup_document(file: Path | str, content: IO[bytes], verified: Verified) -> Document:
     from coterie.actors.maintenance.actor_counts import in_backup
     from coterie.actors.maintenance.configuration import peers_document
 
@@ -197,19 +233,19 @@ def compact(data_dir: Path, scratch_dir: Path | None, repl_buffer_dir: Path | No
 # -- backup -----------------------------------------------------------------------------------------------------------------------
 
 
-@command("backup", "--addr 10.0.0.1:17946 n1.backup", "/var/lib/n1 n1.backup", "--force n1.backup")
-@click.argument("paths", type=PATH, metavar="[DATA_DIR] FILE", nargs=-1, required=True)
+@command("backup", "--addr 10.0.0.1:17946 n1.backup", "/var/lib/n1 n1.backup", "--force n1.backup", "- | gzip > n1.backup.gz")
+@click.argument("paths", type=FILE_OR_STREAM, metavar="[DATA_DIR] FILE", nargs=-1, required=True)
 @BUFFER_DIR
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
 @click.option("--allow-stale", is_flag=True, help="Back up the running node even if it is behind the others.")
 @target_options("60s", late=True)
 @OUTPUT
-def backup(choice: Choice, paths: Sequence[Path], repl_buffer_dir: Path | None, force: bool, allow_stale: bool, output: str | None) -> None:
+def backup(choice: Choice, paths: Sequence[str], repl_buffer_dir: Path | None, force: bool, allow_stale: bool, output: str | None) -> None:
     """Back up a running or stopped node to FILE.
 
     Without DATA_DIR, the command backs up the running node at --addr. The backup contains everything that the node has acknowledged:
     records, sequence numbers, message ids, the roster, and the position of the handler. The command verifies the backup before it creates
-    FILE.
+    FILE. FILE may be a pipe, or - for standard output. The report then goes to standard error.
 
     A node that is behind refuses, and the command asks the next address. If no node can give a current backup, as after the loss of the
     quorum, the command takes a stale one and says how old its data is.
@@ -218,16 +254,41 @@ def backup(choice: Choice, paths: Sequence[Path], repl_buffer_dir: Path | None, 
         raise CommandError(
             f"backup: got {len(paths)} paths; give FILE for the running node at --addr, or DATA_DIR and FILE for a stopped node"
         )
+    if streams.STANDARD in paths[:-1]:
+        raise CommandError("backup: DATA_DIR can't be standard input (-); give a directory, and then FILE")
     file = paths[-1]
+    is_stream = streams.is_stream(file)
+    write = partial(_send, file) if is_stream else partial(_write, Path(file), force)
     if len(paths) == 1:
         target = choice.target()
-        document = _write(file, force, lambda out: _from_node(target, out, allow_stale))
+        document = write(lambda out: _from_node(target, out, allow_stale))
         _warn_if_stale(document["node"], document["stale"], document["as_of"])
     else:
-        document = _write(file, force, lambda out: _from_directory(paths[0], repl_buffer_dir, out))
-    if as_table(output):
-        document |= {"sound": True}
-    print_answer(document, "backup_view", output)
+        document = write(lambda out: _from_directory(Path(paths[0]), repl_buffer_dir, out))
+    with contextlib.redirect_stdout(sys.stderr if is_stream else sys.stdout):
+        if as_table(output):
+            document |= {"sound": True}
+        print_answer(document, "backup_view", output)
+
+
+def _send(name: str, fill: Callable[[IO[bytes]], None]) -> Document:
+    """Write and verify a backup in a temporary file, then copy it to a stream."""
+    import shutil
+
+    from coterie.actors.maintenance.backup import verify
+
+    try:
+        with streams.writing(name) as out, _temporary_copy() as copy, _as_command_errors():
+            if out.isatty():
+                raise CommandError("a backup can't go to a terminal; redirect standard output, or give the name of a file")
+            fill(copy)
+            copy.seek(0)
+            document = _backup_document(name, copy, verify(copy))
+            copy.seek(0)
+            shutil.copyfileobj(copy, out, CHUNK)
+    except OSError as error:
+        raise CommandError(f"{name}: {error.strerror or error}; the stream has no complete backup, so check its reader") from None
+    return document
 
 
 def _write(file: Path, force: bool, fill: Callable[[IO[bytes]], None]) -> Document:
@@ -369,7 +430,7 @@ def _warn_if_stale(node: str, stale: str | None, as_of: str | None) -> None:
     "n1.backup /var/lib/n1 --id n1 --raft-addr 10.0.0.1:9520",
     "n1.backup /var/lib/n2 --id n2 --peers peers.json",
 )
-@click.argument("file", type=PATH, metavar="FILE")
+@click.argument("file", type=FILE_OR_STREAM, metavar="FILE")
 @click.argument("data_dir", type=PATH, metavar="DATA_DIR")
 @flag("id", "Id of the node. Needed with --raft-addr and --peers.", metavar="ID")
 @flag(
@@ -379,7 +440,7 @@ def _warn_if_stale(node: str, stale: str | None, as_of: str | None) -> None:
     "peers",
     "File with a JSON list of the servers in the new quorum, including this node. Each has id, address and non_voter.",
     variable=False,
-    type=PATH,
+    type=FILE_OR_STREAM,
     metavar="FILE",
 )
 @BUFFER_DIR
@@ -393,11 +454,11 @@ def _warn_if_stale(node: str, stale: str | None, as_of: str | None) -> None:
 )
 @OUTPUT
 def restore(
-    file: Path,
+    file: str,
     data_dir: Path,
     id: str | None,  # noqa: A002 - the flag's name
     raft_addr: str | None,
-    peers: Path | None,
+    peers: str | None,
     repl_buffer_dir: Path | None,
     deliver_again: bool,
     skip_missed_runs: bool,
@@ -406,10 +467,13 @@ def restore(
     """Create the data directory of a new cluster from a backup.
 
     The new cluster has the records of the old cluster, and continues its sequence numbers. DATA_DIR must be new or empty.
+    FILE may be a pipe, or - for standard input.
     A replica with --hosts needs no further flags. Start it before the other replicas.
     With --peers, restore the same backup on each server. Otherwise, let the other nodes join this node.
     Lists the runs of jobs and the tasks that the new cluster will carry out, although the old one may have done so.
     """
+    if file == peers == streams.STANDARD:
+        raise CommandError("FILE and --peers can't both be standard input (-); give the name of a file for one of them")
     for_replica = id is None and raft_addr is None and peers is None
     if for_replica:  # it reads its id from the directory, and corrects its address at its start
         id, raft_addr = f"restored-{secrets.token_hex(4)}", "127.0.0.1:9520"  # noqa: A001
@@ -424,7 +488,7 @@ def restore(
     with _as_command_errors():
         check_among(id, configuration)
         try:
-            with file.open("rb") as content:
+            with _open_backup(file) as content:
                 verified = verify(content)
                 made = restore(verified, data_dir, repl_buffer_dir, id, configuration, not deliver_again, skip_missed_runs)
         except OSError as error:
@@ -500,16 +564,17 @@ def _single_server(node: str, raft_addr: str) -> Configuration:
         raise CommandError(str(error).replace("peers[0].id", "--id").replace("peers[0].address", "--raft-addr")) from None
 
 
-def _read_peers(path: Path) -> Configuration:
+def _read_peers(path: str) -> Configuration:
     from coterie.actors.errors import InvalidRequest
     from coterie.actors.maintenance.configuration import parse_peers
 
     try:
-        return parse_peers(path.read_bytes())
+        with streams.reading(path) as file:
+            return parse_peers(file.read(CHUNK))
     except OSError as error:
-        raise CommandError(f"--peers {str(path)!r}: {error.strerror}; give a file that you can read") from None
+        raise CommandError(f"--peers {path!r}: {error.strerror}; give a file that you can read") from None
     except InvalidRequest as error:
-        raise CommandError(f"--peers {str(path)!r}: {error}") from None
+        raise CommandError(f"--peers {path!r}: {error}") from None
 
 
 # -- recover ----------------------------------------------------------------------------------------------------------------------
@@ -521,7 +586,7 @@ def _read_peers(path: Path) -> Configuration:
     "peers",
     "File with a JSON list of the servers in the new quorum. Each has id, address and non_voter. Use the same file on each remaining server.",
     variable=False,
-    type=PATH,
+    type=FILE_OR_STREAM,
     metavar="FILE",
 )
 @click.option("--alone", is_flag=True, help="Make this node the only server, instead of --peers. Other nodes then join it.")
@@ -538,7 +603,7 @@ def _read_peers(path: Path) -> Configuration:
 @OUTPUT
 def recover(
     data_dir: Path,
-    peers: Path | None,
+    peers: str | None,
     alone: bool,
     quorum_lost: bool,
     dry_run: bool,

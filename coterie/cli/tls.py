@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from coterie.actors.runtime.arguments import items
+from coterie.cli import streams
 from coterie.cli.output import CommandError, as_table, print_json, program
 from coterie.transport.addresses import is_ip
 from coterie.transport.certificate_ids import is_dns_name, node_uri
@@ -44,13 +45,20 @@ def make_token(role: str, path: str) -> None:
     Raises CommandError.
     """
     token = new_token()
+    report = sys.stdout
     try:
-        _write_new(Path(path), token.encode() + b"\n", 0o600)
+        if streams.is_stream(path):
+            with streams.writing(path) as stream:
+                stream.write(token.encode() + b"\n")
+                if streams.is_standard_output(stream):
+                    report = sys.stderr
+        else:
+            _write_new(Path(path), token.encode() + b"\n", 0o600)
     except FileExistsError:
         raise CommandError(f"{path!r} already exists, and is not overwritten: give another FILE") from None
     except OSError as error:
         raise CommandError(f"{path!r}: {error.strerror}: give a FILE in a directory that this user may write to") from None
-    sys.stdout.write(line_of(role, token) + "\n")
+    report.write(line_of(role, token) + "\n")
 
 
 def init(directory: str, nodes: str, hosts: str, days: int, output: str | None) -> None:

@@ -47,7 +47,7 @@ def export(directory: Path, secret: str | None, secret_file: str | None, days: i
     try:
         directory.mkdir(parents=True, exist_ok=True)
         for path in files:
-            if path.exists() and not path.read_bytes().startswith(MARK):
+            if path.exists() and not (path.is_file() and path.read_bytes().startswith(MARK)):
                 raise CommandError(f"{path} is not from this command, and is not overwritten: give another DIRECTORY")
         for path, pem in files.items():
             _replace(path, MARK + pem, 0o600 if path == key else 0o644)

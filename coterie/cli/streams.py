@@ -1,0 +1,72 @@
+"""Opens `-`, pipes and devices for the commands that take a file.
+
+Names stay strings here, because pathlib would turn the file `./-` into `-`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import IO, Final
+
+from coterie.cli.output import CommandError
+
+STANDARD: Final = "-"
+MAX_LINKS: Final = 40  # as in Linux
+
+
+def is_stream(name: str) -> bool:
+    """Return whether a name is `-`, a pipe, a device or an open descriptor."""
+    if name == STANDARD:
+        return True
+    path = Path(name)
+    try:
+        return _is_descriptor(path) or (path.exists() and not (path.is_file() or path.is_dir()))
+    except OSError:  # the command reports that when it opens the file
+        return False
+
+
+def _is_descriptor(path: Path) -> bool:
+    """Recognize names such as /dev/stdout, which may lead to a regular file."""
+    for _ in range(MAX_LINKS):
+        if os.path.realpath(path.parent) == os.path.realpath("/dev/fd"):
+            return True
+        if not path.is_symlink():
+            break
+        path = path.parent / path.readlink()
+    return False
+
+
+def is_standard_output(stream: IO[bytes]) -> bool:
+    return sys.__stdout__ is not None and os.path.sameopenfile(stream.fileno(), sys.__stdout__.fileno())
+
+
+@contextlib.contextmanager
+def writing(name: str) -> Iterator[IO[bytes]]:
+    """Open a stream without replacing it. Raises CommandError and OSError."""
+    if name == STANDARD:
+        if sys.__stdout__ is None:
+            raise CommandError("standard output is closed; redirect it, or give the name of a file")
+        descriptor = os.dup(sys.stdout.fileno())
+    elif Path(name).is_block_device():
+        raise CommandError(f"{name} is a block device, and is not overwritten; give a file or a pipe")
+    else:
+        descriptor = os.open(name, os.O_WRONLY | os.O_APPEND | os.O_NOCTTY)
+    with os.fdopen(descriptor, "wb") as stream:
+        yield stream
+        stream.flush()
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):
+            os.fsync(descriptor)
+
+
+def reading(name: str) -> contextlib.AbstractContextManager[IO[bytes]]:
+    """Open a file or a stream. Raises CommandError and OSError."""
+    if name != STANDARD:
+        return Path(name).open("rb")
+    if not sys.stdin:
+        raise CommandError("standard input is closed; redirect it, or give the name of a file")
+    return contextlib.nullcontext(sys.stdin.buffer)

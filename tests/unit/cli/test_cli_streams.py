@@ -1,0 +1,75 @@
+"""`-`, pipes and devices in the place of a file."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from coterie.transport.tokens import line_of
+from tests.support.cores.stored import make
+
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_readers")]
+
+
+@pytest.fixture(autouse=True)
+def stopped(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    make(tmp_path / "n1")
+
+
+def piped(*arguments, data=b"", stdout=subprocess.PIPE):
+    return subprocess.run([sys.executable, "-m", "coterie.cli", *arguments], input=data, stdout=stdout, stderr=subprocess.PIPE, check=False)
+
+
+def test_a_backup_passes_through_the_standard_streams(tmp_path):
+    sent = piped("backup", "n1", "-")
+    assert (sent.returncode, json.loads(sent.stderr.splitlines()[-1])["bytes"]) == (0, len(sent.stdout))
+    assert not (tmp_path / "-").exists()
+    assert json.loads(piped("check", "-", data=sent.stdout[:-1]).stdout)["sound"] is False
+    assert json.loads(piped("restore", "-", "new", data=sent.stdout).stdout)["records"] == 28
+
+
+def test_a_named_pipe_is_not_replaced(tmp_path, clusterctl):
+    os.mkfifo("pipe")
+    with subprocess.Popen(["timeout", "100", "cp", "pipe", "./-"]):
+        assert clusterctl("backup", "n1", "pipe", "--force")[:2] == (0, "")
+    assert (tmp_path / "pipe").is_fifo()
+    assert clusterctl("check", "./-")[0] == 0
+
+
+def test_a_link_to_an_open_file_is_not_replaced(tmp_path, clusterctl):
+    with (tmp_path / "file").open("wb") as file:
+        (tmp_path / "link").symlink_to(f"/dev/fd/{file.fileno()}")
+        assert clusterctl("backup", "n1", "link", "--force")[:2] == (0, "")
+    assert clusterctl("check", "file")[0] == 0
+
+
+def test_a_backup_fails_if_its_reader_has_gone():
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "wb") as pipe:
+        sent = piped("backup", "n1", "-", stdout=pipe)
+    assert sent.returncode == 2 and b"Broken pipe" in sent.stderr
+
+
+@pytest.mark.parametrize("command", ["backup n1", "check"])
+def test_a_terminal_is_refused(clusterctl, command):
+    master, terminal = os.openpty()
+    with os.fdopen(master), os.fdopen(terminal):
+        code, _, error = clusterctl(*command.split(), os.ttyname(terminal))
+    assert code == 2 and "terminal" in error
+
+
+def test_a_token_has_standard_output_to_itself():
+    made = piped("token", "read", "-")
+    assert made.stderr.decode().strip() == line_of("read", made.stdout.decode().strip())
+
+
+@pytest.mark.parametrize(
+    "command", ["backup - file", "restore file -", "restore - new --peers -", "compact -", "tls export out --secret-file -"]
+)
+def test_a_dash_is_refused_where_no_stream_can_work(clusterctl, command):
+    code, _, error = clusterctl(*command.split())
+    assert code == 2 and "standard input" in error
