@@ -23,6 +23,7 @@ from coterie.actors.host_process.contexts import restore
 from coterie.actors.orm.open_cursors import OpenCursors
 from coterie.actors.orm.query_threads import CallExecutor, QueryThreads, Upkeep
 from coterie.actors.orm.query_watch import has_uncommitted_work, in_transaction
+from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.long_waits import BLOCKED_THREAD
 from coterie.transport.logs import Log
 
@@ -218,6 +219,14 @@ def _default_threads() -> int:
     return 1 if is_in_memory or is_all_sqlite else DEFAULT_QUERY_THREADS
 
 
+def _warn_of_single_thread() -> None:
+    if _given_threads(None) is None and _default_threads() == 1:
+        warn_once(
+            "async queries and functions of sync_to_async wait for each other, because they share one thread with SQLite; "
+            'raise COTERIE["QUERY_THREADS"] if they may overlap, or set it to 1 to accept the wait'
+        )
+
+
 @lru_cache
 def _is_sqlite(engine: str) -> bool:
     if engine.startswith("django."):  # without importing a driver
@@ -309,6 +318,7 @@ def _close_query_thread() -> None:
 _THREADS: Final = QueryThreads(
     Upkeep(
         limit=lambda: query_threads() or 1,  # a call may have begun before the settings were loaded
+        on_delay=_warn_of_single_thread,
         tidy=close_old_connections,
         tidy_shared=_tidy_shared_thread,
         release=_return_to_pools,

@@ -9,6 +9,7 @@ since they would wait too. Those of other kinds move away, since one may be its 
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 import weakref
@@ -27,13 +28,15 @@ from coterie.actors.runtime.long_waits import LONG_WAITS, Notify
 
 IDLE_TIME: Final = 60.0  # seconds after which a thread without calls disconnects, and ends unless it is the first
 LONGEST_JAM: Final = 5.0  # seconds for which a waiting function may hold up others, beyond MAX_RESERVED
+LONG_DELAY: Final = 1.0  # seconds that a function may wait behind other calls before `Upkeep.on_delay`
 MAX_RESERVED: Final = 32  # threads beyond the limit whose functions wait, unless the limit is higher. Each may have a connection
 
 
 class Upkeep(NamedTuple):
-    """The functions that know Django. All but the first work on the current thread."""
+    """The functions that know Django. All but the first two work on the current thread."""
 
     limit: Callable[[], int]
+    on_delay: Callable[[], None]
     tidy: Callable[[], None]  # before and after a call that has the thread to itself
     tidy_shared: Callable[[set[Any]], None]  # before and after any other call. It gets the connections with open cursors
     release: Callable[[set[Any]], None]  # after each function, with the same argument
@@ -47,6 +50,7 @@ class _Job(NamedTuple):
     call: CallExecutor
     function: Callable[[], object] | None  # None: the call has ended
     future: Future[Any]
+    submitted_at: float = math.inf
 
 
 class QueryThreads:
@@ -93,9 +97,12 @@ class CallExecutor(Executor):
         self.in_transaction = False  # its latest function has left one open
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        job = _Job(self, partial(function, *args, **kwargs), Future())
+        job = _Job(self, partial(function, *args, **kwargs), Future(), time.monotonic())
         with self._threads.lock:
             self._threads.place(job)
+            is_delayed = self.thread is not None and self.thread.delays_others()  # its function may never return
+        if is_delayed:
+            self._threads.upkeep.on_delay()
         return job.future
 
     def end(self) -> None:
@@ -126,6 +133,13 @@ class _Thread:
 
     def load(self) -> tuple[int, int]:
         return self._unfinished, len(self.calls)
+
+    def delays_others(self) -> bool:
+        """Return whether another call has waited long behind the running function."""
+        if self._running is None or not self._jobs:
+            return False
+        waiting = self._jobs[0]
+        return waiting.call is not self._running.call and time.monotonic() - waiting.submitted_at > LONG_DELAY
 
     def add(self, job: _Job) -> None:
         self._jobs.append(job)
@@ -226,6 +240,7 @@ class _Thread:
                 return function()
         finally:
             with self._arrived:
+                has_delayed = self.delays_others()
                 LONG_WAITS.notify = call.notify = self._running = self.jammed_by = None
             RUNNING.cursors = None
             self._watch.end_turn()
@@ -235,6 +250,8 @@ class _Thread:
             call.in_transaction = self._upkeep.in_transaction()
             if call.in_transaction:  # its rollback would undo the writes of other calls
                 self._reserve(call)
+            if has_delayed:
+                self._upkeep.on_delay()
 
     def _release_earlier(self, call: CallExecutor) -> None:
         """Let the threads that a call has left give back what its cursors no longer need."""

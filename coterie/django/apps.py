@@ -51,6 +51,7 @@ class CoterieConfig(AppConfig):
             servers.watch()
         checks.register(asgiref_checks.check_version)
         checks.register(cache_checks.check_options, checks.Tags.caches)
+        checks.register(cache_checks.check_locations, checks.Tags.caches)
         checks.register(cache_checks.check_sessions, checks.Tags.caches, deploy=True)
         checks.register(cache_checks.mention_sessions, checks.Tags.caches)
         checks.register(celery_checks.check_urls)

@@ -62,7 +62,7 @@ def _dumps(value: object) -> bytes:
     return b"%d" % value if type(value) is int and value in COUNTS else pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
 
 
-def _name_in(location: object) -> str:
+def name_in(location: object) -> str:
     """Return the name of the cache for a `LOCATION`."""
     if isinstance(location, (list, tuple)) and len(location) == 1:
         (location,) = location
@@ -109,7 +109,7 @@ class Cache(BaseCache):
         super().__init__(params)
         options = params.get("OPTIONS", {})
         self._ignores_errors = bool(options.get("IGNORE_EXCEPTIONS"))
-        self._name = _name_in(location)
+        self._name = name_in(location)
         reverse = params.get("REVERSE_KEY_FUNCTION") or _original_key
         self._original_key = reverse if callable(reverse) else import_string(reverse)
         self._decodes = bool((options.get("CONNECTION_POOL_KWARGS") or {}).get("decode_responses"))

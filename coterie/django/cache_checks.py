@@ -5,11 +5,13 @@ Most unused settings are left over from another backend. This module doesn't imp
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from django.conf import settings
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 _KEYS: Final = frozenset(
@@ -41,6 +43,26 @@ def check_options(**_: Any) -> list[checks.CheckMessage]:
             if "IGNORE_EXCEPTIONS" not in params.get("OPTIONS", {}):
                 found.append(_warning(f"For CACHES[{alias!r}], DJANGO_REDIS_IGNORE_EXCEPTIONS", _IGNORE))
     return found
+
+
+def check_locations(**_: Any) -> list[checks.CheckMessage]:
+    """Warn of entries of CACHES that name the same cache."""
+    aliases: dict[str, list[str]] = {}
+    for alias, params in settings.CACHES.items():
+        if _is_ours(params.get("BACKEND")):
+            from coterie.django.cache import name_in  # `_is_ours` has imported it
+
+            with contextlib.suppress(ImproperlyConfigured):  # the backend reports that
+                aliases.setdefault(name_in(params.get("LOCATION", "")), []).append(alias)
+    return [
+        checks.Warning(
+            f"The CACHES {' and '.join(map(repr, same))} are one cache, so clear() on one empties all, whatever their KEY_PREFIX.",
+            hint="Give each its own LOCATION, such as its alias.",
+            id="coterie.W106",
+        )
+        for same in aliases.values()
+        if len(same) > 1
+    ]
 
 
 def check_sessions(**_: Any) -> list[checks.CheckMessage]:

@@ -21,6 +21,7 @@ from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime import LightFuture, gather
 from coterie.actors.service.calls.run import CURRENT
 from coterie.actors.service.link import Link, batching
+from coterie.actors.service.tasks import duplicates
 from coterie.actors.state import commands
 from coterie.actors.state.earlier.format5 import needs_upgrade
 from coterie.actors.state.messages import MAX_BATCH
@@ -57,6 +58,8 @@ class Deferred:
         self._newer = needs_upgrade(command)  # a cluster with old nodes refuses the whole request, so it has only such tasks
         self._run = _running()
         self._sender, self._own_id = _sender(), own_id
+        self._is_caller = own_id and duplicates.is_caller(command.id)
+        self._is_duplicate = False
         self._unsent = [command]  # `pop` is atomic, so one thread takes it, and a signal handler can't deadlock
         self._holds: list[None] = []
         self._settled = LightFuture()
@@ -360,6 +363,7 @@ def _sending(tasks: Sequence[Deferred]) -> Steps:
     """
     left, under_way = deque(tasks), deque[_Request]()
     error: BaseException | None = None  # the first one that the remaining tasks would get too
+    sent: list[Deferred] = []
     try:
         while left:
             keys = {task._key for task in itertools.islice(left, MAX_BATCH) if task._key}
@@ -373,6 +377,7 @@ def _sending(tasks: Sequence[Deferred]) -> Steps:
                 break
             if (request := _send_next(left)) is not None:
                 under_way.append(request)
+                sent += request.tasks
     finally:  # also if the caller is interrupted or cancelled
         why = f"an earlier task failed with {describe(error)}" if error is not None else "the caller was interrupted"
         for task in left:
@@ -386,6 +391,9 @@ def _sending(tasks: Sequence[Deferred]) -> Steps:
         while task.error is None and task.when_stored:
             with contextlib.suppress(IndexError):  # another thread was faster
                 task.when_stored.pop()()
+    yield from duplicates.reporting(
+        [duplicates.Duplicate(task.name, task.id, task._node, task._is_caller) for task in sent if task._is_duplicate]
+    )
 
 
 def _send_next(left: deque[Deferred]) -> _Request | None:
@@ -415,6 +423,7 @@ def _send_next(left: deque[Deferred]) -> _Request | None:
 
     def answered(answer: LightFuture) -> None:
         for task, outcome in batch.outcomes(answer):
+            task._is_duplicate = outcome == duplicates.UNCHANGED and not task.queue
             task._settle(old_node(task._node) if isinstance(outcome, VersionMismatch) else refusal(task.name, task.id, outcome, task.queue))
         request.settled.set()
 

@@ -31,7 +31,7 @@ from coterie.actors.service.calls.signatures import body_runs, fingerprint, name
 from coterie.actors.service.holder import Flag, Item
 from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Batcher, Combiner
-from coterie.actors.service.tasks import eager_mode, task_spans, waits
+from coterie.actors.service.tasks import deferred, duplicates, eager_mode, task_spans, waits
 from coterie.actors.service.tasks.deferred import Deferred, adefer, defer, refusal
 from coterie.actors.service.tasks.task_codec import TaskCodec
 from coterie.actors.service.tasks.task_results import TaskResult, explain_old_node
@@ -290,7 +290,10 @@ class Task(Generic[P, R, T]):
             if (held := self._deferred(command)) is not None:
                 return held
             with explain_old_node(self._node):
-                return self._enqueued(command, self._combiners[needs_upgrade(command)].apply(command))
+                outcome = self._combiners[needs_upgrade(command)].apply(command)
+                if outcome == duplicates.UNCHANGED:
+                    deferred.run(self._reporting_duplicate(command))
+                return self._enqueued(command, outcome)
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
         """Let the cluster run the function, from asyncio. See `enqueue`."""
@@ -299,8 +302,16 @@ class Task(Generic[P, R, T]):
             if (eager := self._eager()) is not None:
                 await eager.arun(self, command)
                 return self.get_result(command.id)
-            held = await adefer(lambda: self._deferred(command), self._on_commit)
-            return held or self._enqueued(command, await self._batchers[needs_upgrade(command)].apply(command, None))
+            if (held := await adefer(lambda: self._deferred(command), self._on_commit)) is not None:
+                return held
+            outcome = await self._batchers[needs_upgrade(command)].apply(command, None)
+            if outcome == duplicates.UNCHANGED:
+                await deferred.arun(self._reporting_duplicate(command))
+            return self._enqueued(command, outcome)
+
+    def _reporting_duplicate(self, command: Enqueue) -> deferred.Steps:
+        name = command.label or self.name
+        return duplicates.reporting([duplicates.Duplicate(name, command.id, self._node, duplicates.is_caller(command.id))])
 
     def get_result(self, id: str) -> TaskResult[T]:  # noqa: A002
         """Return an earlier task of this function. Like `Cluster.task_result`, but typed."""

@@ -646,3 +646,34 @@ with cluster:
 
 def test_without_query_threads_all_calls_use_the_thread_of_asgiref(tmp_path):
     assert run(tmp_path, ASGIREF, QUERY_THREADS=0).splitlines() == ["[True, True, True]", "True (True, True) True"]
+
+
+QUEUE = """
+import logging
+from coterie.actors.orm import query_threads
+
+query_threads.LONG_DELAY = 0
+logged, handler = [], logging.Handler()
+handler.emit = lambda record: logged.append(record.getMessage())
+logging.getLogger("coterie").addHandler(handler)
+both_begun, both_queued, queued = asyncio.Barrier(2), asyncio.Barrier(2), threading.Event()
+
+@task
+async def send() -> None:
+    await both_begun.wait()
+    sending = asyncio.create_task(sync_to_async(queued.wait)(60))
+    await asyncio.sleep(0)  # that task submits its function
+    await both_queued.wait()
+    queued.set()
+    await sending
+
+with cluster:
+    [each.result(60) for each in [send.enqueue(), send.enqueue()]]
+print(sum("QUERY_THREADS" in line for line in logged))
+"""
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("options", "warnings"), [({}, "1"), ({"QUERY_THREADS": 1}, "0")])
+def test_calls_that_queue_for_the_default_thread_of_sqlite_cause_a_warning(tmp_path, options, warnings):
+    assert run(tmp_path, QUEUE, **options).split()[-1] == warnings

@@ -36,6 +36,9 @@ for engine in ("cached_db", "db", "signed_cookies", "missing"):
     assert warnings(ENGINES + engine) == []
 settings.SILENCED_SYSTEM_CHECKS = ["coterie.W102"]
 assert warnings(ENGINES + "cache", deploy=False) == []
+for location, ids in ("coterie:///django", ["coterie.W106"]), ("pages", []):
+    settings.CACHES["pages"] = {"BACKEND": "coterie.django.Cache", "KEY_PREFIX": "pages", "LOCATION": location}
+    assert [each.id for each in warnings(ENGINES + "db") if "'ours' and 'pages'" in each.msg] == ids
 assert "celery" not in sys.modules
 """
 CELERY = """

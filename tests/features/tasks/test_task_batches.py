@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from coterie import AsyncCluster, BatchFailed, Cluster, InvalidRequest, NoQuorum, TaskCancelled, TaskTimeout, UnknownTask
+from coterie import AsyncCluster, BatchFailed, Cluster, InvalidRequest, NoQuorum, TaskCancelled, TaskFailed, TaskTimeout, UnknownTask
 from coterie.actors.service.tasks import deferred
 from coterie.testing import FREE_PORT, LocalCluster, wait_for_tasks
 from tests.support.waiting import PATIENT
@@ -219,3 +219,29 @@ def test_without_a_quorum_a_batch_stops_and_a_result_times_out():
         with pytest.raises(TaskTimeout, match="unknown") as unanswered:
             cluster.task_result("any").result(0.1)
         assert isinstance(unanswered.value, NoQuorum)
+
+
+@pytest.mark.parametrize("way", ["plain", "async", "batch"])
+def test_an_enqueue_warns_if_its_id_belongs_to_a_failed_task_or_to_the_caller(cluster, caplog, way):
+    def enqueue(ending):
+        task = index.using(id=f"{way}-{ending}")
+        if way == "batch":
+            with cluster.batch():
+                return task.enqueue(ending)
+        return asyncio.run(task.aenqueue(ending)) if way == "async" else task.enqueue(ending)
+
+    @cluster.task(name=f"index-{way}", retries=0)
+    def index(ending: str) -> None:
+        if ending == "fails":
+            raise ConnectionError("the index is down")
+        if ending == "repeats":
+            enqueue(ending)
+
+    for _ in range(3):
+        enqueue("succeeds").result(60)
+        enqueue("repeats").result(60)
+        with pytest.raises(TaskFailed):
+            enqueue("fails").result(60)
+    own, failed = [line for line in caplog.messages if "enqueue did nothing" in line]
+    assert f"id='{way}-repeats' belongs to the calling task" in own
+    assert f"id='{way}-fails' belongs to a failed task" in failed
