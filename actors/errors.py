@@ -111,6 +111,35 @@ class Overloaded(CoterieError):
     """
 
 
+class NoQuorumOrOverloaded(NoQuorum, Overloaded):  # earlier versions, HTTP and gRPC see only the first base
+    """The time ended before the node could tell a lost quorum from a busy cluster.
+
+    The request was not carried out.
+    """
+
+
+_MAY_BE_LOST: Final = ". The cluster may instead have just lost its quorum; see `coterie status`"
+
+
+def late_error(text: str, *, has_quorum: bool = True, is_sure: bool, reason: str = "") -> NoQuorum | Overloaded:
+    """Choose the error for a request that was not carried out by its deadline.
+
+    Args:
+        has_quorum: Whether the node has believed in a quorum during the wait.
+        is_sure: Whether that quorum is known to have lived after the request began.
+    """
+    text = text.replace(_MAY_BE_LOST, "")  # it may come from one attempt of a longer request
+    if not has_quorum:
+        return NoQuorum(text, reason=reason)
+    return Overloaded(text, reason=reason) if is_sure else NoQuorumOrOverloaded(text + _MAY_BE_LOST, reason=reason)
+
+
+def late_error_after(cause: BaseException | None, text: str) -> NoQuorum | Overloaded:
+    """Choose that error by the outcome of a read. None: the read has succeeded."""
+    is_busy = cause is None or (isinstance(cause, Overloaded) and cause.reason != UNFIT)
+    return late_error(text, has_quorum=is_busy, is_sure=not isinstance(cause, NoQuorum))
+
+
 IF_BUSY = "the cluster is busy or its disks are slow, so send less or allow more time"  # ends the text of such an `Overloaded`
 UNFIT = "unfit"  # the reason of an error from a node that can't apply the log
 RESERVE_SPENT = "reserve_spent"  # the reason of a `DiskFull` once less than half of the reserve is left

@@ -25,6 +25,7 @@ from coterie.actors.errors import (
     Indeterminate,
     InvalidRequest,
     NoQuorum,
+    NoQuorumOrOverloaded,
     NotLeader,
     Overloaded,
     StorageError,
@@ -65,6 +66,10 @@ class _Unanswered(NoQuorum, TimeoutError):
 
 class _Busy(Overloaded, TimeoutError):
     """A wait has ended while the cluster was too busy to answer."""
+
+
+class _UnansweredOrBusy(NoQuorumOrOverloaded, TimeoutError):
+    """A wait has ended before the node could tell why it had no answer."""
 
 
 class OpenGroup(NamedTuple):
@@ -145,6 +150,8 @@ class _Requests(Generic[T]):
     def _in_time(self, key: str, timeout: Duration | None) -> Iterator[None]:
         try:
             yield
+        except NoQuorumOrOverloaded as error:
+            raise _UnansweredOrBusy(f"{self._timed_out(key, timeout)}. The cluster did not answer: {error}") from error
         except (NoQuorum, Indeterminate) as error:
             raise _Unanswered(f"{self._timed_out(key, timeout)}. The cluster did not answer: {error}") from error
         except Overloaded as error:

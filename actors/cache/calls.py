@@ -28,7 +28,16 @@ from coterie.actors.cache.messages import (
     CacheRead,
     Operation,
 )
-from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded, StorageError, VersionMismatch, describe
+from coterie.actors.errors import (
+    Indeterminate,
+    InvalidRequest,
+    NoQuorum,
+    Overloaded,
+    StorageError,
+    VersionMismatch,
+    describe,
+    late_error,
+)
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.outage import Outage
 from coterie.proto.packing import pack
@@ -258,7 +267,7 @@ class Caller:
         elif isinstance(answer, Indeterminate):
             outcome, value = UNKNOWN, str(answer)
         elif isinstance(answer, Overloaded):
-            outcome, value = BUSY, str(answer)
+            outcome, value = BUSY, answer if isinstance(answer, NoQuorum) else str(answer)  # an error of both classes stays one
         elif isinstance(answer, (NoQuorum, StorageError)):
             outcome, value = NO_LEADER, str(answer)
         else:
@@ -287,9 +296,9 @@ def _error(outcome: int, value: object, operation: Operation) -> Exception:
     if outcome == INVALID:
         key = f", key {operation.keys[0].decode(errors='replace')!r:.80}" if len(operation.keys) == 1 else ""
         return InvalidRequest(f"cache {operation.cache!r}{key}: {value}")
-    kind: type[CoterieError] = NoQuorum if outcome == NO_LEADER else Overloaded
     effect = "a read has failed" if operation.kind in wire.READS else "nothing was changed"
-    return kind(f"cache {operation.cache!r}: {effect}, because {value}; see `coterie status`")
+    text = f"cache {operation.cache!r}: {effect}, because {value}; see `coterie status`"
+    return late_error(text, has_quorum=outcome != NO_LEADER, is_sure=True)
 
 
 def batches(keys: Sequence[bytes], values: Sequence[bytes] = ()) -> Iterator[tuple[list[bytes], list[bytes]]]:

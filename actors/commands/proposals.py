@@ -30,6 +30,7 @@ from coterie.actors.errors import (
     NotLeader,
     Overloaded,
     SessionExpired,
+    late_error,
 )
 from coterie.actors.messages import Applied, Apply, Published, PublishedMany
 from coterie.actors.replication.messages import ProposeCommands
@@ -385,9 +386,10 @@ class Proposals:
             return
         for request in [each for each in self._pending.values() if each.deadline + EXPIRY_DELAY <= now]:
             self._progress.exists(request.last, now)
+            is_sure = self._reads.would_notice_loss(now - request.began)
             if request.refusal is not None:
                 request.refusal = self._final_refusal(request.refusal, request.began)
-            self._end(request, _late(self._channel, request, has_leader and self._reads.quorum_since <= request.began))
+            self._end(request, _late(self._channel, request, has_leader and self._reads.quorum_since <= request.began, is_sure))
         self._waiting = deque(each for each in self._waiting if each.ticket in self._pending)
         for request in [each for each in self._pending.values() if each.ask_at <= now]:
             self._ask_elsewhere(request, now)
@@ -397,7 +399,10 @@ class Proposals:
     def _final_refusal(self, refusal: CoterieError, began: float) -> CoterieError:
         """Blame the load only if there was a quorum during a client's whole request."""
         if self._reads.has_had_quorum(began):
-            return _behind_others() if refusal.reason == "no_leader" else refusal  # it has waited for this node to catch up
+            is_sure = self._reads.would_notice_loss(self._ports.now() - began)
+            if refusal.reason == "no_commit":  # the publisher has seen only one attempt
+                return late_error(str(refusal), is_sure=is_sure, reason=refusal.reason)
+            return _behind_others(is_sure) if refusal.reason == "no_leader" else refusal  # it has waited for this node to catch up
         return _no_quorum() if refusal.reason == "no_commit" else refusal
 
     def note_commits(self, now: float) -> None:
@@ -449,11 +454,13 @@ def _no_quorum() -> NoQuorum:
     return NoQuorum("no quorum answered within the deadline; nothing was changed", reason="no_leader")
 
 
-def _behind_others() -> Overloaded:
-    return Overloaded("earlier changes took until the deadline; nothing was changed. Send fewer at once", reason="queue_full")
+def _behind_others(is_sure: bool) -> CoterieError:
+    return late_error(
+        "earlier changes took until the deadline; nothing was changed. Send fewer at once", is_sure=is_sure, reason="queue_full"
+    )
 
 
-def _late(channel: Channel, request: Request, has_had_leader: bool) -> CoterieError:
+def _late(channel: Channel, request: Request, has_had_leader: bool, is_sure: bool) -> CoterieError:
     if request.last:
         return Indeterminate(
             f"the {channel.noun} is committed, but {channel.applier} did not apply it within the deadline, so its result is unknown"
@@ -463,5 +470,5 @@ def _late(channel: Channel, request: Request, has_had_leader: bool) -> CoterieEr
     if request.unknown is not None or request.proposed or not request.windowed:
         return request.unknown or Indeterminate(f"no outcome within the deadline: the {channel.noun} may or may not take effect")
     if has_had_leader:
-        return _behind_others()
+        return _behind_others(is_sure)
     return NoQuorum("no leader was found within the deadline; nothing was changed", reason="no_leader")

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from coterie.actors.commands.channel import Channel, ChannelPorts
 from coterie.actors.commands.progress import CommandProgress
-from coterie.actors.errors import IF_BUSY, UNFIT, CoterieError, NoQuorum, NotLeader, Overloaded
+from coterie.actors.errors import IF_BUSY, UNFIT, CoterieError, NoQuorum, NotLeader, Overloaded, late_error
 from coterie.actors.raft.messages import ReadIndex, ReadPoint
 from coterie.actors.replication.messages import CommandsUpTo, ReadFrom, Topology
 from coterie.actors.runtime import LightFuture, Ref
@@ -36,6 +36,7 @@ class WaitingRead(NamedTuple):
     reply: LightFuture
     deadline: float
     answer: Callable[[], object]
+    timeout: float  # seconds from its arrival to `deadline`
     saw_election: bool = False
 
 
@@ -82,6 +83,10 @@ class CurrentReads:
         """Return whether this node has had the same leader and a quorum since then."""
         return self.has_quorum and self.quorum_since <= since
 
+    def would_notice_loss(self, seconds: float) -> bool:
+        """Return whether this node notices a lost quorum within that time."""
+        return seconds >= self._topology.detection_time
+
     @property
     def _ask_at(self) -> float:
         if self._question is not None:
@@ -103,7 +108,7 @@ class CurrentReads:
         """Return a future that is resolved when the copy has all that is committed now."""
         reply = LightFuture()
         try:
-            self.add(WaitingRead(CATCH_UP, 0, reply, self.ports.now() + timeout, reply.set))
+            self.add(WaitingRead(CATCH_UP, 0, reply, self.ports.now() + timeout, reply.set, timeout))
         except Overloaded as error:
             reply.fail(error)
         return reply
@@ -199,7 +204,8 @@ class CurrentReads:
             return NoQuorum(f"read {read.op!r}: no leader could be asked within the deadline{trouble}{self._topology.full_disks}")
         if read.saw_election:
             return NoQuorum(f"read {read.op!r}: there was no leader for a part of the time; try again")
-        return Overloaded(f"read {read.op!r}: the leader {self._topology.leader_id} did not confirm it within the deadline; {IF_BUSY}")
+        text = f"read {read.op!r}: the leader {self._topology.leader_id} did not confirm it within the deadline; {IF_BUSY}"
+        return late_error(text, is_sure=self.would_notice_loss(read.timeout))
 
     def _unapplied(self, read: WaitingRead, command: int) -> Overloaded:
         return Overloaded(

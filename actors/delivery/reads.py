@@ -215,7 +215,10 @@ class Reads(Actor[ReadsMessage]):
             if read.kind == LOCAL:
                 self._ready.append(read)
             elif not read.reply.done:
-                self._current[read.kind].add(WaitingRead(read.op, read.size, read.reply, read.deadline, partial(self._is_current, read)))
+                answer = partial(self._is_current, read)
+                self._current[read.kind].add(
+                    WaitingRead(read.op, read.size, read.reply, read.deadline, answer, read.deadline - clock.now())
+                )
 
     def _is_current(self, read: Asked) -> None:
         self._ready.append(read)

@@ -76,6 +76,8 @@ def to_coterie_error(error: BaseException) -> CoterieError:
 
 def kind_of(error: CoterieError) -> str:
     """Return the name of the error's class, or of its nearest public base class."""
+    if isinstance(error, errors.NoQuorumOrOverloaded):  # a reply has one kind, and clients of all versions retry this one
+        return "NoQuorum"
     return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == errors.__name__)
 
 

@@ -158,7 +158,7 @@ class Supervisor(Actor[SupervisorMessage]):
         self._components = Components(config, self._ref, self._crashed_elsewhere)
         self._files = OpenFiles(())
         self._running: RunningFile | None = None
-        self._observed = Observed(config.node_id)
+        self._observed = Observed(config.node_id, heartbeat_timeout=config.heartbeat_timeout)
         self._elections = Elections()
         self._journal = Journal(config.node_id, self.log)
         self._router = Router(config.node_id, self.when_done)

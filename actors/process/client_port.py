@@ -25,7 +25,17 @@ import pykka
 from coterie import __version__
 from coterie.actors.broadcasts.messages import LiveMessage, LiveMissed
 from coterie.actors.config import Config
-from coterie.actors.errors import UNFIT, AccessDenied, BindFailed, InvalidRequest, NoQuorum, Overloaded, VersionMismatch, describe
+from coterie.actors.errors import (
+    UNFIT,
+    AccessDenied,
+    BindFailed,
+    InvalidRequest,
+    NoQuorum,
+    Overloaded,
+    VersionMismatch,
+    describe,
+    late_error_after,
+)
 from coterie.actors.event_bus import CurrentState
 from coterie.actors.handler_messages import OF_PROCESS
 from coterie.actors.management.access import shown_event
@@ -313,7 +323,7 @@ class ClientPort(Actor[ClientPortMessage]):
         if self._leaving:
             reply.fail(NoQuorum(f"the node {self.node} is stopping", reason="stopping"))
         elif isinstance(read.error, Overloaded) and read.error.reason != UNFIT:
-            reply.fail(Overloaded(f"the node {self.node} is too busy for a new client ({read.error})"))
+            reply.fail(late_error_after(read.error, f"the node {self.node} is too busy for a new client ({read.error})"))
         elif read.error is not None:
             reply.fail(NoQuorum(f"the node {self.node} has no contact with a quorum ({describe(read.error)})"))
         else:

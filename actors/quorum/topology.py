@@ -48,6 +48,7 @@ TRANSIENT = frozenset(
     | {META_GROUP, META_SAW, META_CACHE, META_DAMAGED, META_PACE, META_STOPPING}
 )
 LIVE = ("alive", "suspect")
+DETECTION = 4  # heartbeat timeouts: one until a leader steps down, two until its followers forget it, and a margin
 
 
 def topology(
@@ -58,6 +59,7 @@ def topology(
     stalled: bool = False,
     removed: bool = False,
     unreachable: bool = False,
+    heartbeat_timeout: float = 0.0,
 ) -> Topology:
     """Combine the views of Raft and gossip.
 
@@ -69,6 +71,7 @@ def topology(
         removed: Whether the leader has said that this node is in no quorum, although its own log lists it. This counts until Raft hears
             a leader.
         unreachable: Whether the others can't connect to this node. It then hears no leader, but can still send releases to one.
+        heartbeat_timeout: This node's setting, in seconds.
     """
     live = {member.id: member.meta for member in membership.members if member.state in LIVE or member.id == me}
     servers = {server.id for server in raft.servers if server.id != me or not removed or raft.leader_id}
@@ -88,6 +91,7 @@ def topology(
     reachable = live | {m.id: m.meta for m in membership.members if m.id == leader and m.state != "left"}
     others = [m for m in membership.members if (m.id in live or m.id in servers) and m.id != me]
     return Topology(
+        detection_time=DETECTION * heartbeat_timeout,
         term=term,
         leader_id=leader,
         leads=raft.role == "leader" and raft.ready,
@@ -176,7 +180,7 @@ class Observed:
 
     Attributes:
         me: This node's id.
-        reported, stalled, removed, unreachable: See the function `topology`.
+        reported, stalled, removed, unreachable, heartbeat_timeout: See the function `topology`.
     """
 
     me: str
@@ -187,9 +191,12 @@ class Observed:
     stalled: bool = False
     removed: bool = False
     unreachable: bool = False
+    heartbeat_timeout: float = 0.0
 
     def latest_topology(self) -> Topology:
-        return topology(self.me, self.raft, self.membership, self.reported, self.stalled, self.removed, self.unreachable)
+        return topology(
+            self.me, self.raft, self.membership, self.reported, self.stalled, self.removed, self.unreachable, self.heartbeat_timeout
+        )
 
     @property
     def faster_voters(self) -> list[str]:

@@ -13,6 +13,8 @@ from coterie.actors.errors import (
     Indeterminate,
     NoQuorum,
     NotDelivered,
+    Overloaded,
+    late_error,
 )
 from coterie.actors.messages import Acks, Published, PublishedMany
 from coterie.actors.replication.publish_checks import (
@@ -196,10 +198,12 @@ class Chunk:
         self._end(len(self.records), error)
         self._fail(error)
 
-    def expire(self, error: CoterieError, quorum_since: float) -> None:
+    def expire(self, error: CoterieError, quorum_since: float, detection_time: float) -> None:
         """Fail at the deadline. After a wait for a leader, the load is not to blame."""
         if error.reason == "no_commit" and self.queued_at < quorum_since:
             error = NoQuorum("there was no leader for a part of the time; the publish was not carried out", reason="no_leader")
+        elif error.reason == "no_commit" and isinstance(error, Overloaded):
+            error = late_error(str(error), is_sure=self.deadline - self.queued_at >= detection_time, reason=error.reason)
         self.fail(error)
 
     def not_delivered(self, place: BatchPosition, missing: tuple[str, ...], why: str) -> None:

@@ -138,6 +138,7 @@ class Forwarding:
         self.outdated = False  # whether to replace the connection once it is idle, since a voter gets a faster one
         self.drained_by: float | None = None  # the end of the wait for a former leader's answers; until then, this node proposes nothing
         self.quorum_since = 0.0  # when the latest change of leadership ends, with that wait
+        self.detection_time = 0.0  # see `Topology`
         self._heard = 0.0  # when the leader last answered, or when a batch was sent while no other was unanswered
         self._open_after = 0.0
         self._next_id = 0
@@ -265,9 +266,9 @@ class Forwarding:
         """Fail publishes past their deadline. Their batches still wait for an answer."""
         late = Indeterminate(f"the leader {self._linked_to} did not answer within the deadline: the publish may or may not take effect")
         for sent in self._sent.values():
-            _fail_late(sent.chunks, now, late, self.quorum_since)
+            _fail_late(sent.chunks, now, late, self.quorum_since, self.detection_time)
         for topic in self._topics.values():
-            _fail_late(topic.returned, now, topic.refusal or late, self.quorum_since)
+            _fail_late(topic.returned, now, topic.refusal or late, self.quorum_since, self.detection_time)
 
     def refusal(self, topic: str) -> CoterieError | None:
         """Return why the leader refused the last batch of this topic. None if it did not."""
@@ -378,10 +379,10 @@ class Forwarding:
             self._open_after = now
 
 
-def _fail_late(chunks: list[Chunk], now: float, error: CoterieError, quorum_since: float) -> None:
+def _fail_late(chunks: list[Chunk], now: float, error: CoterieError, quorum_since: float, detection_time: float) -> None:
     for chunk in chunks:
         if chunk.deadline <= now:
-            chunk.expire(error, quorum_since)
+            chunk.expire(error, quorum_since, detection_time)
 
 
 class Reception:

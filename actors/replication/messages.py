@@ -296,6 +296,7 @@ class Topology:
     raft_addr: dict[str, str] = attrs.field(factory=dict)
     without_cache: frozenset[str] = frozenset()
     joining: bool = False
+    detection_time: float = 0.0  # seconds for which `has_quorum` may outlast the quorum
 
     def lacking(self, form: int) -> frozenset[str]:
         """Return the members whose version can't read a format of the log, from 5 on.
@@ -320,7 +321,7 @@ class Topology:
     def has_quorum(self) -> bool:
         """Whether this node knows a leader that can serve it.
 
-        A leader without a quorum steps down, and its followers forget it. Until then, a late request means `Overloaded`, not `NoQuorum`.
+        A leader without a quorum steps down, and its followers forget it. That takes up to `detection_time`.
         """
         silent = [voter for voter in self.voters if voter.id in self.silent]
         is_alone = bool(silent) and 2 * len(silent) >= len(self.voters)  # this leader is about to step down

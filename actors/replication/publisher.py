@@ -349,6 +349,7 @@ class Publisher(Actor[PublisherMessage]):
             self._reports.refuse(self._topology.not_leader())
             self._reception.refuse(self._queue.remove(lambda chunk: chunk.ticket is not None), self._topology.not_leader())
         self._forwarding.follow(self._other_leader(), time.monotonic())
+        self._forwarding.detection_time = topology.detection_time
         if before.quorum_state != topology.quorum_state:
             self._forwarding.quorum_since = self._forwarding.drained_by or time.monotonic()
         for receiver in self._applier.receivers:
@@ -408,7 +409,7 @@ class Publisher(Actor[PublisherMessage]):
             if isinstance(chunk, ForwardedChunk):
                 self._reception.refuse([chunk], error)
             else:
-                chunk.expire(error, self._forwarding.quorum_since)
+                chunk.expire(error, self._forwarding.quorum_since, self._topology.detection_time)
         self._proposer.expire(now)
         self._forwarding.expire(now)
         if self._all_acks.records and self._topology.leads:

@@ -474,7 +474,9 @@ class StateCore:
         if message.consistency == "local":
             self._answer(message, reply)
         else:
-            self._reads.add(WaitingRead(message.op, size, reply, self._ports.now() + timeout, partial(self._answer, message, reply)))
+            self._reads.add(
+                WaitingRead(message.op, size, reply, self._ports.now() + timeout, partial(self._answer, message, reply), timeout)
+            )
 
     def _query(self, message: StateRead) -> bytes | Callable[[], bytes]:
         age = self._ports.now() - self.progress.confirmed_at

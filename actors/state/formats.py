@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from coterie.actors.errors import IF_BUSY, CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded, VersionMismatch
+from coterie.actors.errors import IF_BUSY, CoterieError, Indeterminate, InvalidRequest, NoQuorum, VersionMismatch, late_error
 from coterie.actors.replication.formats import upgrade_first
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
@@ -156,7 +156,8 @@ class TaskFormat:
             begun = bool(topology.leader_id) and not (behind or self._unknown)
         has_had_quorum = topology.has_quorum and self._quorum_since <= held.began
         if now >= held.deadline and has_had_quorum and not self._unknown:
-            self._fail(held, Overloaded(f"nothing was changed within the deadline; {IF_BUSY}", reason="no_commit"))
+            is_sure = now - held.began >= topology.detection_time
+            self._fail(held, late_error(f"nothing was changed within the deadline; {IF_BUSY}", is_sure=is_sure, reason="no_commit"))
         elif now >= held.deadline:
             names = ", ".join(sorted(self._unknown))
             why = f"the version of {names} is unknown; start that node, or remove it from the quorum" if names else "no leader answered"

@@ -6,7 +6,7 @@ from typing import Final
 
 import pykka
 
-from coterie.actors.errors import UNFIT, CoterieError, Overloaded
+from coterie.actors.errors import CoterieError, Overloaded, late_error_after
 from coterie.actors.service.link import Link
 from coterie.actors.state.messages import StateRead
 from coterie.proto.packing import pack
@@ -17,10 +17,13 @@ NODE_TIMEOUT: Final = 0.4  # seconds after which the node itself counts as silen
 
 def has_quorum(link: Link) -> bool:
     """Return whether the node answers, and knows a leader that is slow at worst."""
+    return isinstance(diagnose(link, ""), Overloaded)
+
+
+def diagnose(link: Link, text: str) -> CoterieError:
+    """Ask the node why a request has got no answer, and return the error for it."""
     try:
         link.ask(StateRead("progress", pack(()), READ_TIMEOUT), block=False).get(timeout=NODE_TIMEOUT)
-    except Overloaded as error:
-        return error.reason != UNFIT
-    except (CoterieError, pykka.Timeout, pykka.ActorDeadError):
-        return False
-    return True
+    except (CoterieError, pykka.Timeout, pykka.ActorDeadError) as error:
+        return late_error_after(error, text)
+    return late_error_after(None, text)

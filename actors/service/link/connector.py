@@ -265,7 +265,8 @@ class Connector:
             return function()
         except NO_ANSWER as error:
             has_waited = clock.now() - began >= self.request_timeout / 2  # a quick failure, such as a lost answer, deserves its retries
-            if has_waited and self.outage.suspend(began, clock.now(), describe(error)):
+            may_be_busy = isinstance(error, Overloaded)
+            if has_waited and not may_be_busy and self.outage.suspend(began, clock.now(), describe(error)):
                 writer.on_suspended(describe(error), self._probe(writer))
             raise
 

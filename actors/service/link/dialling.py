@@ -16,7 +16,7 @@ import pykka
 
 from coterie import __version__
 from coterie.actors.config.hosts import Host, parse_hosts
-from coterie.actors.errors import AccessDenied, CoterieError, NoQuorum, Overloaded, Unreachable, VersionMismatch
+from coterie.actors.errors import AccessDenied, CoterieError, NoQuorum, NoQuorumOrOverloaded, Overloaded, Unreachable, VersionMismatch
 from coterie.actors.host_process import green
 from coterie.actors.process.connection import Connection, Unanswered
 from coterie.actors.process.messages import ClientHello, ClientWelcome
@@ -157,7 +157,9 @@ class Dialler:
     def _error(self, problems: dict[str, BaseException]) -> CoterieError:
         errors = problems.values()
         kind: type[CoterieError] = Unreachable
-        if any(isinstance(error, Overloaded) for error in errors):
+        if any(isinstance(error, NoQuorumOrOverloaded) for error in errors):
+            kind = NoQuorumOrOverloaded
+        elif any(isinstance(error, Overloaded) for error in errors):
             kind = Overloaded
         elif any(isinstance(error, NoQuorum) for error in errors):
             kind = NoQuorum

@@ -17,12 +17,12 @@ from typing import Final
 
 import msgpack
 
-from coterie.actors.errors import UNFIT, InvalidRequest, LockTimeout, NoQuorum, Overloaded, VersionMismatch
+from coterie.actors.errors import UNFIT, InvalidRequest, LockTimeout, NoQuorum, VersionMismatch
 from coterie.actors.host_process import forks
 from coterie.actors.runtime import clock
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.service.link import Link
-from coterie.actors.service.link.busy import has_quorum
+from coterie.actors.service.link.busy import diagnose
 from coterie.actors.service.shared.keeper import LeaveLock, Locks, Take, TaskLock
 from coterie.actors.service.shared.lock_requests import RETRY_PAUSE, RETRYABLE
 from coterie.actors.state import standing
@@ -97,8 +97,8 @@ class TimedLocks:
                 return None
             if not queues and (item.asking or item.sent):
                 _warn_client(item)
-            kind = Overloaded if has_quorum(self._link()) else NoQuorum
-            raise kind(f"lock {name!r} was not taken: {item.why or 'the cluster has not answered; see `coterie status`'}") from None
+            why = item.why or "the cluster has not answered; see `coterie status`"
+            raise diagnose(self._link(), f"lock {name!r} was not taken: {why}") from None
         except BaseException:
             _abandon(item)
             raise

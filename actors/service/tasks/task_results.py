@@ -44,7 +44,11 @@ class _Busy(TaskTimeout, Overloaded):
     """The time for a result has passed while the cluster was too busy to answer."""
 
 
-_Unanswered.__name__ = _Busy.__name__ = "TaskTimeout"  # for logs, which should show a name that the manual has
+class _UnansweredOrBusy(_Unanswered, _Busy):
+    """The time for a result has passed before the node could tell which."""
+
+
+_UnansweredOrBusy.__name__ = _Unanswered.__name__ = _Busy.__name__ = "TaskTimeout"  # for logs, which should show a name that the manual has
 
 
 @contextlib.contextmanager
@@ -187,6 +191,8 @@ class TaskResult(Generic[R]):
             raise error
         if (left := until - time.monotonic()) <= 0:
             kind = _Busy if isinstance(error, Overloaded) else _Unanswered
+            if isinstance(error, errors.NoQuorumOrOverloaded):
+                kind = _UnansweredOrBusy
             raise kind(f"the state of task {self.id!r} is unknown: {describe(error)}; wait longer") from error
         return min(left, PAUSE)
 

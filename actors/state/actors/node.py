@@ -25,7 +25,7 @@ import attrs
 import msgspec
 
 from coterie.actors.commands.progress import CommandProgress
-from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded
+from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded, late_error
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.actors import key_queries, letter_queries, pending
@@ -249,8 +249,8 @@ class ActorReads:
         if waiter.needs > self._progress.applied:
             if now > waiter.deadline + 1:
                 self._remove(waiter)
-                kind = Overloaded if self._topology.has_quorum else NoQuorum
-                waiter.reply.fail(kind("this node is behind the log; nothing was read"))
+                text = "this node is behind the log; nothing was read"
+                waiter.reply.fail(late_error(text, has_quorum=self._topology.has_quorum, is_sure=False))
             return
         del self._due[waiter]
         answer, found = waiter.query()

@@ -26,6 +26,7 @@ from coterie.actors.errors import (
     SessionExpired,
     VersionMismatch,
     describe,
+    late_error,
 )
 from coterie.actors.messages import Consistency
 from coterie.actors.runtime import LightFuture
@@ -222,7 +223,7 @@ class Mailer:
         has_quorum = self._confirmed_at >= min(call.began_at, now - QUORUM_TIME)
         if call.mail.asks and (call.stored or has_quorum):
             self._overload_of(call).timed_out(call.key, call.began_at, now)
-        self._end(call, _late(call, cause, has_quorum))
+        self._end(call, _late(call, cause, has_quorum, is_sure=self._confirmed_at >= call.began_at))
 
     def stop(self) -> None:
         for call in tuple(self._calls):
@@ -365,7 +366,7 @@ class Mailer:
 
     def _not_stored(self, lane: _Lane, calls: dict[Call, float], error: BaseException) -> None:
         now = self._ports.now()
-        if isinstance(error, NoQuorum):
+        if isinstance(error, NoQuorum) and not isinstance(error, Overloaded):
             self._confirmed_at = -math.inf  # the calls further back must not blame the load
         blames_some = isinstance(error, VersionMismatch) and any(is_of_format_10(call.mail) for call in calls)
         for call, before in reversed(calls.items()):
@@ -438,7 +439,7 @@ def _too_slow(call: Call, in_line: bool) -> Overloaded:
     )
 
 
-def _late(call: Call, cause: str, has_quorum: bool) -> BaseException:
+def _late(call: Call, cause: str, has_quorum: bool, is_sure: bool) -> BaseException:
     if call.stored:
         return DeadlineExceeded(
             f"the actor {call.actor!r} has not answered in time, and may still handle the message{cause}; see `coterie actors`"
@@ -447,4 +448,6 @@ def _late(call: Call, cause: str, has_quorum: bool) -> BaseException:
         cause = f" ({call.refusal})" if isinstance(call.refusal, CoterieError) else ""
         return DeadlineExceeded(f"no quorum has confirmed the message in time, and the actor {call.actor!r} may still handle it{cause}")
     text = f"earlier messages to the actor {call.actor!r} took until the deadline; this one was not sent"
-    return call.refusal or (Overloaded(f"{text}, so send fewer at once", reason="queue_full") if has_quorum else NoQuorum(text))
+    return call.refusal or (
+        late_error(f"{text}, so send fewer at once", is_sure=is_sure, reason="queue_full") if has_quorum else NoQuorum(text)
+    )

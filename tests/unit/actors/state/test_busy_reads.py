@@ -3,7 +3,9 @@
 import pytest
 
 from coterie.actors.errors import NoQuorum, NotLeader, Overloaded, Unreachable
+from coterie.actors.management.failures import http_status, to_failure
 from coterie.actors.messages import RosterMember
+from coterie.actors.process import codec
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state.messages import StateRead
@@ -53,3 +55,15 @@ def test_a_read_that_has_waited_through_an_election_is_not_overloaded():
     after = node.ask(StateRead("progress", pack(()), 0.5))
     node.run(1)
     assert (type(before.error), type(after.error)) == (NoQuorum, Overloaded)
+
+
+@pytest.mark.parametrize(("timeout", "kind", "status"), [(0.5, "NoQuorum", 503), (5.0, "Overloaded", 429)])
+def test_a_read_that_ends_before_a_loss_would_show_raises_both_errors(timeout, kind, status):
+    node = Driven(read_index=lambda leader, timeout: LightFuture())
+    node.ask(Topology(term=1, leader_id="n2", detection_time=4.0))
+    read = node.ask(StateRead("progress", pack(()), timeout))
+    node.run(6)
+    error = codec.decode(codec.encode(read.error))
+    assert isinstance(error, Overloaded)
+    assert isinstance(error, NoQuorum) == (kind == "NoQuorum")
+    assert (to_failure(error).kind, http_status(error)) == (kind, status)
