@@ -33,7 +33,7 @@ MAX_RESERVED: Final = 32  # threads beyond the limit whose functions wait, unles
 
 
 class Upkeep(NamedTuple):
-    """The functions that know Django. All but the first two work on the current thread."""
+    """The functions that know Django. From `tidy` on, they use the current thread."""
 
     limit: Callable[[], int]
     on_delay: Callable[[], None]
