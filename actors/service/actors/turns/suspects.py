@@ -21,7 +21,7 @@ AT_ONCE: Final = (4096, 64, 8, 1)  # suspects that may run together, by the deat
 LONGEST_RUN: Final = 600.0  # seconds after which a suspect that hangs no longer holds up the others
 UNCOUNTED: Final = 0  # the number of an attempt whose coroutine waits for another actor. Its other tasks may still run
 LONGEST_PAUSE: Final = 30.0  # seconds before a message runs again whose process has died in such a wait
-HOLD_TIME: Final = 2.0  # seconds for which a suspect's outcomes wait for those of its other asks, and for which it then runs with them
+RUN_TIME: Final = 2.0  # seconds for which a suspect runs with some of its outcomes, before it makes way for another
 
 
 class Admission:
@@ -102,9 +102,10 @@ class Suspicion:
         if waits is None or not waits.open:
             return math.inf if self.has_applied else self._not_before
         if self.has_applied:  # it has continued with some outcomes, or is about to
-            return math.inf if waits.held else waits.released_at + HOLD_TIME
-        # A suspect that waits can't be blamed, so it gets its outcomes only with a new attempt. It may need only the first one.
-        return waits.held_since + HOLD_TIME if waits.held else math.inf
+            return math.inf if waits.held else waits.released_at + RUN_TIME
+        # A suspect that waits can't be blamed, so it gets its outcomes only with a new attempt.
+        # It applies with the first one, since a wait for the others could let a timeout of the call expire.
+        return -math.inf if waits.held else math.inf
 
     def flush(self, waits: Waits | None, message: Message) -> None:
         """Ask to run the first message, or make way for another suspect."""

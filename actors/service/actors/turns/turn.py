@@ -22,7 +22,6 @@ from coterie.actors.service.actors.turns.asks import (
     RUN,
     Abandoned,
     Answers,
-    Asked,
     AttemptEnded,
     Beginning,
     Guard,
@@ -585,7 +584,7 @@ class Turn:
             self._check_marks("refuse_cancel" if isinstance(wait, Guard) else "give_up_after", has_message)
         self._waits = self._waits or self._new_waits(self.current if has_message else None, wait.blocks)
         self._waits.add(wait, is_closing=self.phase is TurnPhase.CLOSING, is_limited=self._around.limits_asks, is_fresh=self._is_fresh)
-        if self._suspicion is not None and isinstance(wait, Asked):  # a step runs in this process, so it can be blamed
+        if self._suspicion is not None and self._waits.needs_callee(wait):  # a step or a replay runs here, so it can be blamed
             self._suspicion.make_way(self._waits, self.current)
         self.follow_waits()
 

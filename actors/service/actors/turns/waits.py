@@ -218,7 +218,7 @@ class Waits:
         unstorable: The error of a step that has run, but whose result can't be stored.
         has_given_up: Whether a held outcome is the call's own timeout or cancellation.
         since: When the call last began to wait.
-        held_since, released_at: When the oldest held outcome has arrived, and when the call last got some.
+        released_at: When it last got some outcomes.
     """
 
     def __init__(self, turn: Waiter, now: Callable[[], float], message: Identity | None, replay: Replay, blocks: bool) -> None:
@@ -236,7 +236,7 @@ class Waits:
         self.unstorable: BaseException | None = None
         self.has_withheld_step = False
         self.has_given_up = False
-        self.since = self.held_since = self.released_at = math.inf
+        self.since = self.released_at = math.inf
 
     @property
     def open(self) -> Collection[Wait]:
@@ -259,6 +259,12 @@ class Waits:
     def has_final_error(self) -> bool:
         """Whether the call has got an error that a requeue would get again."""
         return self._outcomes.has_final_error
+
+    def needs_callee(self, wait: Beginning) -> bool:
+        """Return whether it is an ask that does more than read its stored outcome."""
+        stored = self._replay.stored.get(wait.id)
+        is_read = wait.phase is WaitPhase.PENDING and stored is not None and stored.size > 0
+        return isinstance(wait, Asked) and not is_read
 
     # -- beginning --------------------------------------------------------------------------------------------------------------
 
@@ -428,8 +434,6 @@ class Waits:
                 self._hold(asked)
 
     def _hold(self, wait: Wait) -> None:
-        if not self.held:
-            self.held_since = self._now()
         self._close(wait, WaitPhase.HELD)
 
     def _close(self, wait: Wait, phase: WaitPhase) -> None:

@@ -42,9 +42,5 @@ def test_a_suspect_gets_one_answer_although_another_never_comes():
     flush()
     reads["answers"].set(pack({both[0].ask.id: Output("reply", "", b"1")}))
     flush()
-    assert not both[0].reply.done
-    assert worker.wake_at < 10
-    times.append(worker.wake_at)
-    flush()
     assert [asked.reply.done for asked in both] == [True, False]
     assert worker.wake_at > times[-1]

@@ -8,7 +8,7 @@ from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.turns.asks import Asked
 from coterie.actors.service.actors.turns.named_turn import NamedTurn
-from coterie.actors.service.actors.turns.suspects import at_once
+from coterie.actors.service.actors.turns.suspects import Admission, at_once
 from coterie.actors.service.actors.turns.turn import Effects, Surroundings
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import SUSPICIOUS, ActorRecord, Ask, Identity, Mail, Message, Output, Page, Tick, TimerChange
@@ -120,12 +120,14 @@ def test_a_suspect_gets_no_answer_while_its_attempt_is_withdrawn(both_answer, ot
 
     def admit(deaths):
         suspects.append(deaths)
-        admission = at_once(deaths)
+        admission = Admission(deaths) if admissions else at_once(deaths)
+        admissions.append(admission)
         admission.leave = partial(left.append, len(suspects))
         admission.others_wait = lambda: others_wait
         return admission
 
     left = []
+    admissions = []
     reads, suspects, times = [], [], [0.0]
     ports = HolderPorts(lambda: times[-1], answer, lambda future, then: future.on_done(lambda: then(future)))
     record = ActorRecord("a", 5, fruitless=SUSPICIOUS)
@@ -139,13 +141,11 @@ def test_a_suspect_gets_no_answer_while_its_attempt_is_withdrawn(both_answer, ot
         turn.ask(asked, has_message=True)
     flush()
     reply_to(both[0])
-    assert ([asked.reply.done for asked in both], suspects) == ([False, False], [0])  # it could kill the process unblamed
+    assert ([asked.reply.done for asked in both], suspects) == ([False, False], [0, 0])  # it could kill the process unblamed
     if both_answer:
         reply_to(both[1])
-    else:  # the call may need only the first answer
-        assert turn.wake_at < 10
-        times.append(turn.wake_at)
-        flush()
+    admissions[-1].granted.set(None)
+    flush()
     assert ([asked.reply.done for asked in both], suspects) == ([True, both_answer], [0, 0])
     assert turn.wake_at > times[-1]
     while turn.wake_at < 10:
