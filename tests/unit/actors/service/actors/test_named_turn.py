@@ -6,12 +6,24 @@ import pytest
 
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.turns.asks import Asked
+from coterie.actors.service.actors.turns.asks import RUN, Asked, StepStart
 from coterie.actors.service.actors.turns.named_turn import NamedTurn
 from coterie.actors.service.actors.turns.suspects import Admission, at_once
 from coterie.actors.service.actors.turns.turn import Effects, Surroundings
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import SUSPICIOUS, ActorRecord, Ask, Identity, Mail, Message, Output, Page, Tick, TimerChange
+from coterie.actors.state.actors.commands import (
+    SUSPICIOUS,
+    ActorRecord,
+    Ask,
+    Identity,
+    Mail,
+    Message,
+    Output,
+    Page,
+    Recorded,
+    Tick,
+    TimerChange,
+)
 from coterie.actors.state.actors.timers import Timer
 from coterie.actors.state.commands import Done, encode_result
 from coterie.actors.state.messages import DeliveryRules, StateRead
@@ -152,3 +164,58 @@ def test_a_suspect_gets_no_answer_while_its_attempt_is_withdrawn(both_answer, ot
         times.append(turn.wake_at)
         flush()
     assert left == ([1, 2] if others_wait and not both_answer else [1])  # the other callee may be among them
+
+
+def ask_to_ship():
+    return Asked(Ask(b"", "", 1, b"", "courier", Mail(b"1", ticket=b"ship")))
+
+
+def run_suspect(waits, admit, journal=()):
+    """Begin the waits of a suspect's coroutine. No time passes, and no callee runs."""
+
+    def answer(message):
+        future = LightFuture()
+        if not isinstance(message, StateRead):
+            future.set(Applied(7, encode_result(Done(7))))
+        elif message.op in pages:
+            future.set(pack(pages.pop(message.op)))
+        return future
+
+    def flush():
+        for _ in range(10):
+            turn.flush()
+
+    pages = {
+        "mail": Page([Message(9, 0, "", 1, 0.0, b"1", None)]),
+        "journal": list(journal),
+        "answers": {each.id: Output("reply", "", b"1") for each in journal},
+    }
+    ports = HolderPorts(lambda: 0.0, answer, lambda future, then: future.on_done(lambda: then(future)))
+    around = Surroundings("a", "n1", DeliveryRules(), ports, admit, has_format_11=lambda: True, has_format_13=lambda: False)
+    turn = NamedTurn(around, ActorRecord("a", 5, fruitless=SUSPICIOUS, begun=(("", 1),)), 6)
+    turn.begin()
+    turn.succeeded(Effects())
+    flush()
+    turn.take()
+    for wait in waits:
+        wait.blocks = False
+        turn.ask(wait, has_message=True)
+    flush()
+    return flush
+
+
+def test_the_step_of_a_suspect_does_not_wait_for_an_ask_beside_it():
+    step = StepStart("label")
+    flush = run_suspect([ask_to_ship(), step], at_once)
+    step.answer(RUN)
+    flush()
+    assert step.reply.done
+
+
+def test_a_suspect_replays_an_answer_without_waiting_behind_other_suspects():
+    first = ask_to_ship()
+    run_suspect([first], at_once)
+    again = ask_to_ship()
+    admissions = iter([at_once(0), Admission(0)])
+    run_suspect([again], lambda deaths: next(admissions), [Recorded(first.id, b"", b"", b"", "courier", "", size=1, order=1)])
+    assert again.reply.get(timeout=0).data == b"1"
