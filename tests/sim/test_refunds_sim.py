@@ -76,6 +76,20 @@ def test_an_order_that_replaces_its_timeout_gets_the_late_result_of_its_step(mon
     assert world.kernel.seen["forgotten failures reported"]
 
 
+def test_the_replay_order_does_not_let_a_short_timeout_expire_for_ever():
+    def plan(order):
+        order.reaction = Reaction.PASS_ON
+        order.seconds = 0.1
+        world.truth.jobs[order.value] = order
+
+    world = RefundWorld(1, 1, ["slow_disk"])
+    world.order_limits = [Limit.SCOPE]
+    world._plan_older_failure = plan
+    world.cancelling = 0.0
+    world.run()
+    assert world.kernel.seen["failures passed on"]
+
+
 @pytest.mark.ci
 @pytest.mark.parametrize("bug", BROKEN, ids=lambda bug: bug.__name__)
 def test_the_simulator_finds_each_planted_bug(bug):

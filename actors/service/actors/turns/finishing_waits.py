@@ -140,7 +140,9 @@ class FinishingWaits(Waits):
     def _meet(self, wait: Beginning, mark: Recorded, is_closing: bool) -> None:
         kind = mark_of(mark)
         assert kind is not None
-        if not mark.size:  # see `_proceed`
+        if not mark.size:  # see `_proceed` and `_forgetting_mark`
+            if kind is MarkKind.TIMED_OUT:
+                self._order.expect_skips()
             self._replay.unused.pop(mark.id, None)
             self._start_anew(wait, is_closing)
             return
@@ -296,6 +298,7 @@ class FinishingWaits(Waits):
         stored = None if failure is None else self._replay.stored.get(failure.id)
         if failure is None or stored is None or not was_got(stored):
             failure = self._add(wait, MarkKind.INTERRUPTED, event.error)
+            failure.was_delayed = self._order.has_early
             self._store_later(failure, "", self._began)
         elif failure.kind is MarkKind.INTERRUPTED:
             failure.error = event.error
@@ -459,9 +462,14 @@ class FinishingWaits(Waits):
         has_answer = isinstance(wait, Asked) and stored is not None and stored.size > 0
         return has_answer and (wait.entry_id in self._replay.late or self._replay.age is None)  # format 12 doesn't say which it is
 
+    def _forgetting_mark(self, failure: Failure) -> Mark:
+        # The order still has the steps that followed a timeout. If the wait for them has caused this one, it would in each attempt.
+        mark = self._failures.mark_for(failure, None)
+        return mark._replace(kind=MarkKind.TIMED_OUT) if failure.was_delayed else mark
+
     def _try_again(self, failures: Sequence[Failure]) -> None:
         """Forget failures, and the delays with which late results would time out again."""
-        self._note_marks([self._failures.mark_for(each, None) for each in failures])
+        self._note_marks([self._forgetting_mark(each) for each in failures])
         ids = []
         for failure in failures:
             stored = self._replay.stored.get(entry_id := failure.wait.entry_id)

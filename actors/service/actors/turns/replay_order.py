@@ -141,8 +141,12 @@ class ReplayOrder:
         is_waking = self._waking is not None and not self._waking.done()
         return is_waking or (bool(self._order) and self._is_awaited(next(iter(self._order))))
 
+    def expect_skips(self) -> None:
+        """Wait only briefly from now on, since the call leaves out some stored asks."""
+        self._least_wait = SKIPPING_WAIT
+
     def skip_missing(self) -> None:
         """Drop the first places in the order, up to one for which the call waits."""
-        self._least_wait = SKIPPING_WAIT
+        self.expect_skips()
         while self._order and not self._is_awaited(next(iter(self._order))):
             self._order.popitem(last=False)

@@ -34,6 +34,7 @@ class Failure(msgspec.Struct, eq=False):
     error: BaseException | None = None  # the object that the call has got
     stand_in: BaseException | None = None  # the error that the cancellation of a parent task has become
     has_ended_task: bool = False  # it is a cancellation, perhaps by a task group after the failure of another wait
+    was_delayed: bool = False  # it is a cancellation that came while `ReplayOrder` kept an outcome back
 
 
 class StoredFailures:
