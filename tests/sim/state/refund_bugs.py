@@ -126,7 +126,13 @@ def deadline_comes_early() -> Patch:
 
 def pause_outlasts_the_deadline() -> Patch:
     """A retry keeps its whole pause."""
-    return FinishingWaits, "longest_pause", math.inf
+    original = Turn._plan_retry
+
+    def plan_retry(self: Turn, message: Any) -> None:
+        with mock.patch.multiple(FinishingWaits, longest_pause=math.inf, pause_cap=math.inf):
+            original(self, message)
+
+    return Turn, "_plan_retry", plan_retry
 
 
 def step_shows_its_unexpected_error() -> Patch:
