@@ -7,6 +7,7 @@ from functools import cache, partial
 
 import pytest
 
+from coterie.actors.service.actors.inside.call import ActorCall
 from tests.sim.finding import find
 from tests.sim.state import blocking
 from tests.sim.state.refund_actors import AsyncSeller
@@ -88,6 +89,33 @@ def test_the_replay_order_does_not_let_a_short_timeout_expire_for_ever():
     world.cancelling = 0.0
     world.run()
     assert world.kernel.seen["failures passed on"]
+
+
+def test_the_timeout_of_the_class_forgets_no_stored_cancellation(monkeypatch):
+    def plan(order):
+        order.seconds = 0.3
+        order.shipping = None
+        order.outage = "hangs"
+        order.faults["after revoke"] = 1
+        world.truth.jobs[order.value] = order
+
+    def stall_once(call, until):
+        extend_timeout(call, until)
+        if not stalled:
+            stalled.append(call)
+            for job in world.truth.jobs.values():
+                job.outage = ""
+            call.limit.reschedule(0)  # as if the process had been frozen during the replay
+
+    stalled = []
+    extend_timeout = ActorCall.extend_timeout
+    monkeypatch.setattr(ActorCall, "extend_timeout", stall_once)
+    world = RefundWorld(1, 1, ["slow_disk"])
+    world.order_limits = [Limit.SCOPE]
+    world._plan_older_failure = plan
+    world.cancelling = 0.0
+    world.run()
+    assert stalled
 
 
 @pytest.mark.ci

@@ -41,6 +41,7 @@ DETAILS: Final = ERROR_DETAILS  # the header of a reply with `_Details`
 MAX_TRACEBACK: Final = 16_000  # characters
 MAX_ATTRIBUTES: Final = 16  # that callers before 0.10.0 get
 _UNSTORABLE: Final = "_coterie_unstorable"
+_OVERTIME: Final = "_coterie_overtime"
 _UNFIT: Final = "_coterie_unfit"
 # Replies of 0.8.0 say only in their text that the callee has raised `RejectRecord`, and whether that came from `unfit`.
 _REJECTED_BY_0_8: Final = re.compile(rb"RejectRecord: (?!the message doesn't fit |\S+ takes no messages; )")
@@ -97,6 +98,17 @@ def unstorable(error: CoterieError) -> CoterieError:
 
 def is_unstorable(error: BaseException) -> bool:
     return any(_UNSTORABLE in vars(each) for each in _ungrouped(error))
+
+
+def overtime(seconds: float | None) -> TimeoutError:
+    """Return the error for a call that has exceeded the `timeout` of its class."""
+    error = TimeoutError(f"the call has exceeded the actor's timeout of {seconds:g} s")
+    vars(error)[_OVERTIME] = True
+    return error
+
+
+def is_overtime(error: BaseException) -> bool:
+    return _OVERTIME in vars(error)
 
 
 def unfit(text: str) -> RejectRecord:

@@ -23,7 +23,7 @@ from coterie.actors.runtime.futures import gather
 from coterie.actors.service.actors.actor import StatefulActor
 from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.encoding.codec import Classes
-from coterie.actors.service.actors.encoding.failures import is_unfit, unfit, unstorable
+from coterie.actors.service.actors.encoding.failures import is_unfit, overtime, unfit, unstorable
 from coterie.actors.service.actors.encoding.methods import MethodCall, never_awaited
 from coterie.actors.service.actors.encoding.outputs import Sent
 from coterie.actors.service.actors.encoding.state import StateCodec, StateMemory
@@ -419,6 +419,6 @@ async def _within(seconds: float | None, awaitable: Any, call: ActorCall | None 
             raise TimeoutError
     except TimeoutError as error:
         if limit.expired():
-            raise TimeoutError(f"the call has exceeded the actor's timeout of {seconds:g} s") from error.__cause__
+            raise overtime(seconds) from error.__cause__
         raise
     return result

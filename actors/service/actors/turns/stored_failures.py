@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from coterie.actors.errors import AlreadyApplied, CallCancelled, DeadlineExceeded, GaveUp
-from coterie.actors.service.actors.encoding.failures import is_deliberate, is_unstorable
+from coterie.actors.service.actors.encoding.failures import is_deliberate, is_overtime, is_unstorable
 from coterie.actors.service.actors.encoding.step_errors import decode_step_error
 from coterie.actors.service.actors.turns.asks import Asked, Beginning, Cancelled, Wait, error_for
 from coterie.actors.service.actors.turns.replay import Replay, describe_wait
@@ -156,7 +156,8 @@ class StoredFailures:
         older = [each for each in self._met.values() if each.kind in _OLDER and each.error is not None]
         causes = set(map(id, causes_of(error)))
         if passed_on := [each for each in older if id(each.error) in causes or id(each.stand_in) in causes]:
-            return passed_on, False
+            # The class's timeout may cancel a wait that expects its stored cancellation. The call has not passed that one on.
+            return [each for each in passed_on if not (each.is_binding and is_overtime(error))], False
         # Each further attempt would end in the same way. The call may have put its own error in the place of a failure, or it may have
         # a bug after its refund. No program of an earlier version has a final failure.
         has_final = any(mark_of(each) in FINAL for each in self._replay.stored.values())
