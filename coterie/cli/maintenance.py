@@ -281,6 +281,8 @@ def _send(name: str, fill: Callable[[IO[bytes]], None]) -> Document:
         with streams.writing(name) as out, _temporary_copy() as copy, _as_command_errors():
             if out.isatty():
                 raise CommandError("a backup can't go to a terminal; redirect standard output, or give the name of a file")
+            if streams.gets_messages(out):
+                raise CommandError("standard error goes into the backup, as with 2>&1 or nohup, and would damage it; redirect it elsewhere")
             fill(copy)
             copy.seek(0)
             document = _backup_document(name, copy, verify(copy))

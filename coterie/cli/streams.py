@@ -45,6 +45,13 @@ def is_standard_output(stream: IO[bytes]) -> bool:
     return sys.__stdout__ is not None and os.path.sameopenfile(stream.fileno(), sys.__stdout__.fileno())
 
 
+def gets_messages(stream: IO[bytes]) -> bool:
+    """Return whether the reader of a stream would get standard error too."""
+    if sys.__stderr__ is None or os.path.samestat(os.fstat(stream.fileno()), Path(os.devnull).stat()):
+        return False
+    return os.path.sameopenfile(stream.fileno(), sys.__stderr__.fileno())
+
+
 @contextlib.contextmanager
 def writing(name: str) -> Iterator[IO[bytes]]:
     """Open a stream without replacing it. Raises CommandError and OSError."""

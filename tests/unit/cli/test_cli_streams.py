@@ -19,8 +19,8 @@ def stopped(tmp_path, monkeypatch):
     make(tmp_path / "n1")
 
 
-def piped(*arguments, data=b"", stdout=subprocess.PIPE):
-    return subprocess.run([sys.executable, "-m", "coterie.cli", *arguments], input=data, stdout=stdout, stderr=subprocess.PIPE, check=False)
+def piped(*arguments, data=b"", stdout=subprocess.PIPE, stderr=subprocess.PIPE):
+    return subprocess.run([sys.executable, "-m", "coterie.cli", *arguments], input=data, stdout=stdout, stderr=stderr, check=False)
 
 
 def test_a_backup_passes_through_the_standard_streams(tmp_path):
@@ -29,6 +29,12 @@ def test_a_backup_passes_through_the_standard_streams(tmp_path):
     assert not (tmp_path / "-").exists()
     assert json.loads(piped("check", "-", data=sent.stdout[:-1]).stdout)["sound"] is False
     assert json.loads(piped("restore", "-", "new", data=sent.stdout).stdout)["records"] == 28
+
+
+def test_a_backup_is_refused_if_its_report_would_damage_it():
+    sent = piped("backup", "n1", "-", stderr=subprocess.STDOUT)
+    assert sent.returncode == 2 and b"2>&1" in sent.stdout
+    assert piped("backup", "n1", "-", stdout=subprocess.DEVNULL, stderr=subprocess.STDOUT).returncode == 0
 
 
 def test_a_named_pipe_is_not_replaced(tmp_path, clusterctl):
