@@ -26,6 +26,7 @@ from pykka.messages import ProxyGetAttr
 
 from coterie.actors.errors import AccessDenied, CoterieError, Indeterminate, InvalidRequest, PayloadTooLarge, VersionMismatch
 from coterie.actors.host_process import forks
+from coterie.actors.host_process.contexts import restore
 from coterie.actors.messages import Publish, PublishMany, Request
 from coterie.actors.runtime import LightFuture, Ref, clock
 from coterie.transport.logs import Log
@@ -99,10 +100,10 @@ class TellCollector:
     def __enter__(self) -> None:
         self._token = current.set(self)
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         with self._lock:
             assert self._token is not None
-            current.reset(self._token)
+            restore(self._token, kind)
             self._token = None
 
     def publish(self, node: Node, message: Publish | PublishMany, report: Report) -> bool:
