@@ -22,7 +22,7 @@ from coterie.cli.cluster import fetch_status, refusal
 from coterie.cli.data import MAX_INPUT
 from coterie.cli.flags import OUTPUT, examples, flag, target_options
 from coterie.cli.maintenance import BUFFER_DIR
-from coterie.cli.output import REFUSED, CommandError, Document, NoAnswer, print_note, print_result, progress
+from coterie.cli.output import REFUSED, CommandError, Document, NoAnswer, print_bytes, print_note, print_result, progress
 from coterie.transport.state_json import state_as_json, state_from_json
 
 if TYPE_CHECKING:  # the commands import it themselves, since it would slow down all others
@@ -120,7 +120,7 @@ def print_state(target: Target, name: str, key: str | None, show_revision: bool)
         raise CommandError(f"actor {name}: it has stored no state; {remedy}", REFUSED)
     if show_revision:
         print_note(f"revision {answer['revision']}" if "revision" in answer else "this node knows no revisions; upgrade it to 0.8.0")
-    click.echo(state_as_json(base64.b64decode(answer["data"])))
+    print_bytes(state_as_json(base64.b64decode(answer["data"])) + b"\n")
 
 
 @actors.command("replace", epilog=examples("actors replace", "billing state.json", "billing -", "cart state.json --key ada"))

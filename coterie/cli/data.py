@@ -15,7 +15,7 @@ from coterie.cli.answers import print_answer
 from coterie.cli.client import Target
 from coterie.cli.cluster import FOLLOW, follow, refusal
 from coterie.cli.flags import OUTPUT, command, flag, target_options
-from coterie.cli.output import REFUSED, CommandError, Document, as_table, print_json, print_line, print_result, printable
+from coterie.cli.output import REFUSED, CommandError, Document, as_table, print_bytes, print_json, print_line, print_result, printable
 
 PAGE: Final = 1000  # maximum number of dead letters in a request
 MAX_INPUT: Final = 16 << 20  # bytes; the highest `max_payload` that a node can have
@@ -211,9 +211,7 @@ def _show_bytes(answer: Document, field: str, output: str | None) -> None:
         for line in raw.splitlines():
             print_line(line.decode(errors="backslashreplace"))
         return
-    sys.stdout.flush()
-    sys.stdout.buffer.write(raw if output == "raw" or raw.endswith(b"\n") else raw + b"\n")
-    sys.stdout.buffer.flush()
+    print_bytes(raw if output == "raw" or raw.endswith(b"\n") else raw + b"\n")
 
 
 # -- dead letters ---------------------------------------------------------------------------------------------------------------------

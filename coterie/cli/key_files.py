@@ -11,7 +11,7 @@ import click
 from coterie.cli.client import Target
 from coterie.cli.cluster import refusal
 from coterie.cli.flags import OUTPUT, examples, flag, target_options
-from coterie.cli.output import REFUSED, CommandError, Document, print_note, print_result, progress
+from coterie.cli.output import REFUSED, CommandError, Document, print_bytes, print_note, print_result, progress
 
 AVAILABLE: Final = "actors are available"
 MAX_SHOWN: Final = 10  # kept keys in the note
@@ -30,7 +30,7 @@ def export_keys(target: Target, name: str, prefix: str) -> None:
 
     export = Export(partial(_get, target, name))
     for lines in export.pages(prefix):
-        click.echo(b"".join(lines), nl=False)
+        print_bytes(b"".join(lines))
     if export.lost:
         print_note(f'damage on a disk has destroyed the states of some keys ({export.lost:,}); their lines have "lost":true')
     if export.waiting:

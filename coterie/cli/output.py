@@ -1,7 +1,7 @@
 """Prints the output of commands.
 
 Answers go to standard output, as a table or JSON, and messages for the operator to standard error. Also defines the exit codes.
-Names and error texts come from users, so every function here escapes control characters. Commands print such text only through them.
+Names and error texts come from users, so each function for text escapes control characters. Commands print it only through them.
 """
 
 from __future__ import annotations
@@ -81,8 +81,21 @@ def as_table(output: str | None) -> bool:
 
 def print_json(document: Document) -> None:
     """Print a JSON document on one line."""
-    sys.stdout.write(escaped_json(json.dumps(document, ensure_ascii=False)) + "\n")
+    line = escaped_json(json.dumps(document, ensure_ascii=False)) + "\n"
+    if isinstance(getattr(sys.stdout, "buffer", None), io.RawIOBase):
+        print_bytes(line.encode(sys.stdout.encoding, sys.stdout.errors or "strict"))
+    else:
+        sys.stdout.write(line)
+        sys.stdout.flush()
+
+
+def print_bytes(data: bytes) -> None:
+    """Print all of the data, without escaping it. Raises OSError."""
     sys.stdout.flush()
+    left = memoryview(data)
+    while left:  # with PYTHONUNBUFFERED, a full disk or a closed pipe takes a part, and only the next write fails
+        left = left[sys.stdout.buffer.write(left) :]
+    sys.stdout.buffer.flush()
 
 
 def print_line(text: str) -> None:
