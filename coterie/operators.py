@@ -44,7 +44,7 @@ class _Operator:
         return Operate(call.route, fields.encode(), self._timeout)
 
     def _registration(self, link: Link, error: InvalidRequest) -> Request[object]:
-        """Return the request that creates a decorated class's mailbox, as a message would.
+        """Return the request that creates a decorated class's mailbox.
 
         Raises `error` if it has another cause.
         """
