@@ -31,6 +31,7 @@ from coterie.actors.state.commands import (
 )
 from coterie.actors.state.messages import ProcessStarted, RenewLease, StateRead, WatchMap, WatchOwned, request, request_encoded
 from coterie.actors.state.watches import PART_KEYS
+from coterie.proto.command import encode_command
 from coterie.proto.packing import pack
 from tests.support.cores.state_cores import Driven, Receiver
 
@@ -70,6 +71,22 @@ def test_an_absent_process_loses_its_lock_as_soon_as_it_is_proven_dead(node):
     node.dead.add("earlier")
     node.run(0.3)
     assert not node.state.locks
+
+
+def test_one_read_answers_for_many_items_as_single_reads_do(node):
+    node.do(Acquire("l", "n1", "p", 1, 10.0))
+    node.run(4)
+    question = StateRead("held_many", pack([("lock", "l", "p", 1, token, 10.0) for token in (1, -1, 99)]), consistency="local")
+    assert msgpack.unpackb(node.ask(question).get(timeout=0)) == [left(node, "p", 1), False, None]
+    assert left(node, "p", 1) > 5
+
+
+def test_a_pass_whose_time_is_over_applies_one_command(node):
+    records = [encode_command(*encode(Acquire(name, "n1", "p", 1, 10.0)), b"origin-2", 0) for name in "abc"]
+    node.core.apply(records, until=node.time - 1)
+    assert (node.core.progress.applied, list(node.state.locks)) == (1, ["a"])
+    node.core.apply(records[1:], until=node.time + 1)
+    assert (node.core.progress.applied, list(node.state.locks)) == (3, ["a", "b", "c"])
 
 
 def test_a_node_renews_only_for_attached_processes(node):
