@@ -81,7 +81,7 @@ class Orders:
     def enqueue(self, count: int, marks: str, seconds: float = 0.0, due: float = 0.0) -> None:
         task = self._cluster.task(name="fetch")(fetch)
         if due:
-            task = task.using(at=datetime.fromtimestamp(due, UTC))
+            task = task.using(run_after=datetime.fromtimestamp(due, UTC))
 
         async def send() -> None:
             for first in range(0, count, BATCH):
