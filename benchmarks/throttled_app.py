@@ -12,6 +12,7 @@ import logging
 import sys
 import threading
 import time
+from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -76,7 +77,8 @@ class Orders:
     def tell(self, count: int, marks: str, due: float = 0.0, through: str = "sender", wait: bool = True) -> None:
         for first in range(0, count, BATCH):
             sender = self._cluster.actor_named(through, Sender, key=first if through == "sender" else None).using(timeout=TIMEOUT)
-            (sender.ask if wait else sender.tell)(Sender.send, first, min(count, first + BATCH), marks, due)
+            send: Callable[..., object] = sender.ask if wait else sender.tell
+            send(Sender.send, first, min(count, first + BATCH), marks, due)
 
     def enqueue(self, count: int, marks: str, seconds: float = 0.0, due: float = 0.0) -> None:
         task = self._cluster.task(name="fetch")(fetch)
