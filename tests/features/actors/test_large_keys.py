@@ -50,6 +50,17 @@ class Chat(AsyncClusterActor[str]):
         await self.wait()
         self.calls.ended.append(self.key)
 
+    async def plan(self, letters: str) -> None:
+        for letter in letters:
+            self._other(self.key).tell(Chat.append, letter * 1000)
+
+    async def append(self, text: str) -> None:
+        await self.hold(text)
+        self.state += text[0]
+
+    async def text(self) -> str:
+        return self.state
+
     async def relay(self, is_first: bool) -> None:
         if not is_first:
             await self._other("gate").ask(Chat.wait)
@@ -111,3 +122,11 @@ def test_large_callers_are_limited_and_never_block_their_large_callees(chat, cal
     assert chat("other").ask(Chat.size) == SIZE
     finish(calls)
     assert calls.most <= 2 * FITTING
+
+
+def test_a_backlog_of_small_messages_does_not_lower_the_concurrency(chat, calls):
+    for key in range(KEYS):
+        chat(key).tell(Chat.plan, "abcdefgh")
+    eventually(lambda: len(calls.begun) == KEYS, "all keys run")
+    calls.gate.set()
+    assert {chat(key).ask(Chat.text) for key in range(KEYS)} == {"abcdefgh"}

@@ -14,7 +14,7 @@ from itertools import chain
 from typing import Final, Protocol
 
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.turns.commits import TIMEOUT
+from coterie.actors.service.actors.turns.commits import BATCH_TIME, TIMEOUT
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.service.actors.turns.turn import Surroundings
 from coterie.actors.state.actors import awaited_keys
@@ -62,6 +62,7 @@ class KeyMemory:
         self._counted: dict[KeyTurn, tuple[Use, int]] = {}  # the large turns
         self._bytes = dict.fromkeys(Use, 0)  # the sums of `_counted`
         self._usual_messages = 0.0  # bytes that have lately come with a grant
+        self._trim_at = math.inf
 
         self._deferred: OrderedDict[KeyTurn, float] = OrderedDict()  # when each goes back, earliest first
         self._asked: OrderedDict[KeyTurn, None] = OrderedDict()  # those of them for which any caller waits
@@ -84,6 +85,8 @@ class KeyMemory:
             self._deferred[turn] = self._ports.now() + RETURN_AFTER
             if turn.has_ask:
                 self._asked[turn] = None
+        elif use is not Use.STORING and turn.has_further_messages:
+            self._trim_at = min(self._trim_at, self._ports.now() + BATCH_TIME)
         self._counted[turn] = use, size
         self._bytes[use] += size
 
@@ -127,9 +130,11 @@ class KeyMemory:
 
     @property
     def wake_at(self) -> float:
-        return min(self._read_at, next(iter(self._deferred.values()))) if self._deferred else math.inf
+        return min(self._trim_at, self._read_at, next(iter(self._deferred.values()))) if self._deferred else self._trim_at
 
     def flush(self, now: float) -> None:
+        if now >= self._trim_at:
+            self._trim()
         while self._deferred and self._has_room and (turn := self._next()) is not None:
             self._prefers_ask = not self._prefers_ask
             self._owner.load(turn)
@@ -139,6 +144,14 @@ class KeyMemory:
             self._read_at = math.inf
             read = StateRead(awaited_keys.QUERY, pack((self._around.actor, self._lock)), TIMEOUT, "local")
             self._ports.when_done(self._ports.ask(read), partial(self._take_awaited, list(self._deferred)))
+
+    def _trim(self) -> None:
+        """Free the messages behind slow calls, so that a backlog costs no slots."""
+        self._trim_at = math.inf
+        for turn, (use, _) in tuple(self._counted.items()):
+            if use is not Use.DEFERRED and turn.has_further_messages:
+                turn.trim()
+                self.count(turn, use)
 
     def _next(self) -> KeyTurn | None:
         turns = chain(self._asked if self._prefers_ask else (), self._deferred)

@@ -25,7 +25,7 @@ class KeyTurn(Turn):
     Attributes:
         grant: The number of its grant.
         state: The stored state, unless it has none or its instance is still here.
-        message_bytes: The size of the messages that came with the grant.
+        message_bytes: The size of the messages that came with the grant, without those that `trim` has dropped.
         version: That of the state, with the effects so far.
         is_last_resort: Whether all other workers have declined the first message.
         ending: How its last batch ends the grant. "": calls may still follow.
@@ -79,6 +79,16 @@ class KeyTurn(Turn):
     def loaded_bytes(self) -> int:
         """The size of its state and its messages."""
         return self._state_bytes + self.message_bytes
+
+    @property
+    def has_further_messages(self) -> bool:
+        return len(self._messages) > 1
+
+    def trim(self) -> None:
+        """Leave the further messages to the next grant if it is too late for them."""
+        if self.current is not None and self._ports.now() >= self._yield_at:
+            while self.has_further_messages:
+                self.message_bytes -= len(self._messages.pop().data or b"")
 
     def unload(self) -> None:
         """Drop the data of a turn that has ended before its state was read."""
