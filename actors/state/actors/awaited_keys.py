@@ -2,22 +2,33 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from coterie.actors.state.actors.asks import Party
+from coterie.actors.state.actors.key_rows import ASKED, AWAITED
 from coterie.actors.state.actors.table import ActorTable
 
 QUERY: Final = "awaited_keys"
 
+
+class Demand(NamedTuple):
+    """The keys of a class for which callers wait."""
+
+    awaited: list[str]  # among the grants of one worker
+    has_awaited_in_line: bool = False  # whether an actor waits for a key that lacks a slot
+    has_asked_in_line: bool = False  # the same for other callers
+
+
 _REQUEST: Final = msgspec.msgpack.Decoder(tuple[str, str])
-decode_keys: Final = msgspec.msgpack.Decoder(set[str]).decode
+decode_demand: Final = msgspec.msgpack.Decoder(Demand).decode
 
 
-def answer(table: ActorTable, data: bytes) -> list[str]:
-    """Return the awaited keys among the grants of one lock. Raises DecodeError."""
+def answer(table: ActorTable, data: bytes) -> Demand:
+    """Raises DecodeError."""
     name, lock = _REQUEST.decode(data)
     if (keys := table.keyed.get(name)) is None:
-        return []
-    return [key for key in keys.grants.held.get(lock, ()) if table.asks.is_awaited(Party(name, key))]
+        return Demand([])
+    awaited = [key for key in keys.grants.held.get(lock, ()) if table.asks.is_awaited(Party(name, key))]
+    return Demand(awaited, AWAITED in keys.rows.lines, ASKED in keys.rows.lines)

@@ -120,7 +120,7 @@ decode_key_page: Final = msgspec.msgpack.Decoder(KeyPage).decode
 
 def answer(
     table: ActorTable, op: str, data: bytes, wall: float = 0.0
-) -> KeyReport | KeyDetails | KeyPage | Unnumbered | ask_queues.Queues | list[str] | None:
+) -> KeyReport | KeyDetails | KeyPage | Unnumbered | ask_queues.Queues | awaited_keys.Demand | list[str] | None:
     """Raises msgspec.DecodeError."""
     if op == ask_queues.QUERY:
         return ask_queues.answer(table, data)

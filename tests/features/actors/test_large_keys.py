@@ -130,3 +130,15 @@ def test_a_backlog_of_small_messages_does_not_lower_the_concurrency(chat, calls)
     eventually(lambda: len(calls.begun) == KEYS, "all keys run")
     calls.gate.set()
     assert {chat(key).ask(Chat.text) for key in range(KEYS)} == {"abcdefgh"}
+
+
+def test_asks_pass_the_large_messages_that_wait_for_room(chat, calls, monkeypatch):
+    monkeypatch.setattr(key_memory, "RETURN_AFTER", 3600.0)
+    fill(chat, ["awaited"])
+    for key in range(KEYS):
+        chat(key).tell(Chat.hold, "x" * SIZE)
+    eventually(lambda: len(calls.begun) >= FITTING, "the room is in use")
+    for _ in range(3):
+        assert chat("small").ask(Chat.size_of, "awaited") == SIZE
+    finish(calls)
+    assert calls.most == FITTING

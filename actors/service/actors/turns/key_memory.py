@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
+from collections.abc import Container
 from enum import IntEnum, auto
 from functools import partial
 from itertools import chain
@@ -27,6 +28,7 @@ SMALL_TURN: Final = 4096  # bytes up to which only the limits on the number of c
 RETURN_AFTER: Final = 10.0  # seconds after which a deferred key goes back. Another worker may have room, and the status reports old grants
 READ_PAUSE: Final = 0.1  # seconds between two reads for the awaited keys
 OVERDRAFT: Final = 256 << 10  # bytes of awaited keys that load without room after each read. They end with the key that exceeds this
+MAKING_WAY: Final = 2  # deferred keys that go back after each read while an ask lacks a slot. Asks get every other grant
 NEWEST_SHARE: Final = 0.125  # of the latest grant in the average size of messages
 
 
@@ -161,7 +163,8 @@ class KeyMemory:
         self._read_at = self._ports.now() + READ_PAUSE
         if answer.error is not None:
             return
-        keys = awaited_keys.decode_keys(answer.get())
+        demand = awaited_keys.decode_demand(answer.get())
+        keys = set(demand.awaited)
         overdraft = OVERDRAFT
         for turn in filter(self._deferred.__contains__, turns):
             if turn.key in keys and overdraft > 0:  # the running calls may need a lock that its caller holds
@@ -172,3 +175,11 @@ class KeyMemory:
                 self._asked[turn] = None
             elif self._avoids(turn):  # a callee may need its slot
                 self._owner.refuse(turn)
+        if demand.has_awaited_in_line or demand.has_asked_in_line:
+            self._make_way(self._awaited if demand.has_awaited_in_line else self._asked)
+
+    def _make_way(self, urgent: Container[KeyTurn]) -> None:
+        """Give back the latest deferred keys, since a key in line may need no room."""
+        others = [turn for turn in self._deferred if turn not in urgent]
+        for turn in others[1:][-MAKING_WAY:]:  # the earliest stays, so that asks starve no other messages
+            self._owner.refuse(turn)
