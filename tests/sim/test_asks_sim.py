@@ -27,6 +27,7 @@ def test_asks_keep_their_rules_under_faults():
 
 
 @pytest.mark.parametrize("bug", BROKEN, ids=lambda bug: bug.__name__)
+@pytest.mark.ci
 def test_the_simulator_finds_each_planted_bug(bug):
     run_once(find(bug.__name__, BROKEN[bug], run, SEEDS_FOR_A_BUG))  # the bug is the cause
 

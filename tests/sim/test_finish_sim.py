@@ -39,6 +39,7 @@ def test_each_order_is_paid_once_or_not_at_all():
 
 
 @pytest.mark.parametrize("bug", BROKEN, ids=lambda bug: bug.__name__)
+@pytest.mark.ci
 def test_the_simulator_finds_each_planted_bug(bug):
     seeds = (LIKELY_SEEDS.get(bug.__name__, 1), *SEEDS_FOR_A_BUG)
     run_once(find(bug.__name__, BROKEN[bug], run, seeds))  # the bug is the cause

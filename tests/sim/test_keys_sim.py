@@ -34,6 +34,7 @@ def test_a_seed_always_gives_the_same_run():
     assert (first.steps, first.trace(400)) == (second.steps, second.trace(400))
 
 
+@pytest.mark.ci
 def test_a_grant_that_arrives_behind_a_suspect_runs_once():
     assert any(run(seed, 1, ("kill", "pause_process")).kernel.seen["suspects run"] > 1 for seed in range(5, 300, 6))
 

@@ -18,11 +18,13 @@ RECORDED = json.loads(HERE.read_text())
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.ci
 def test_a_stream_of_commands_gives_the_recorded_results_and_snapshots(seed):
     assert Stream(seed).digests() == RECORDED[seed]
 
 
 @pytest.mark.parametrize("seed", format_7.SEEDS)
+@pytest.mark.ci
 def test_a_stream_of_format_7_gives_the_recorded_results_and_snapshots(seed):
     assert format_7.StreamWithStores(seed).digests() == json.loads(format_7.HERE.read_text())[seed]
 

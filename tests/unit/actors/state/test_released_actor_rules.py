@@ -12,6 +12,7 @@ from tools import make_format_12_digests as format_12
 
 
 @pytest.mark.parametrize("seed", format_10.SEEDS)
+@pytest.mark.ci
 def test_a_stream_of_format_10_has_the_released_effects(seed):
     assert format_10.ActorStream(seed).run() == json.loads(format_10.HERE.read_text())[seed]
 

@@ -205,6 +205,7 @@ def test_large_arguments_are_read_only_at_the_start_of_their_task_and_written_on
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.ci
 def test_the_rules_are_the_same_when_all_arguments_have_rows_of_their_own(seed, monkeypatch):
     expected = StreamWithStores(seed).digests()
     for module in (arguments, records):
@@ -232,6 +233,7 @@ def test_a_list_takes_steps_and_has_a_task_once_that_changes_meanwhile(monkeypat
 
 @pytest.mark.parametrize("elections", [False, True])
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.ci
 def test_values_with_any_times_to_live_expire_soon_and_never_early(seed, elections):
     rng = Random(seed)
     node = Driven("n1")

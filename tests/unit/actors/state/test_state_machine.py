@@ -733,6 +733,7 @@ def played(state: Numbered, command: commands.Command) -> commands.Command:
 
 
 @given(st.lists(random_commands, max_size=40), st.integers(0, 40))
+@pytest.mark.ci
 def test_a_replica_restored_from_a_snapshot_stays_equal(log: list[commands.Command], place: int) -> None:
     first, second = Numbered(), Numbered()
     for command in log[:place]:

@@ -708,6 +708,7 @@ def random_command(rng, state):
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.ci
 def test_a_state_from_a_snapshot_continues_like_the_original(seed):
     rng, state, copy = random.Random(seed), State(), State()
     upgrades = {30: UpgradeTasks(), 130: POLICY._replace(deaths=4), 400: POLICY._replace(spaced_after=1)}

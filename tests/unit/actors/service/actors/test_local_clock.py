@@ -100,6 +100,7 @@ def test_a_timer_from_the_real_clock_can_cancel_or_replace_those_behind_it() -> 
 
 
 @pytest.mark.parametrize("way", ["wall", "midnight"])
+@pytest.mark.ci
 def test_a_timer_that_keeps_reading_the_real_clock_is_refused(alarm, way: str) -> None:
     alarm.ask(Alarm.plan, [way] * 1010)
     with pytest.raises(InvalidRequest, match=r"'alarm'.*self\.node\.now\(\)"):

@@ -86,6 +86,7 @@ def test_a_message_id_counts_for_exactly_ten_minutes(actors):
     assert counts == [1, 1, 2]
 
 
+@pytest.mark.ci
 def test_tells_and_records_run_in_the_order_of_their_commits(actors):
     class Sender(ClusterActor[None]):
         def on_start(self):

@@ -114,6 +114,7 @@ def overloaded(keys=10_000):
 @pytest.mark.parametrize(
     ("keys", "capacity"), [(10_000, CAPACITY), (50, CAPACITY), (12, CAPACITY), (6, CAPACITY), (3, 30), (2, 20), (1, 10)]
 )
+@pytest.mark.ci
 def test_three_times_the_capacity_still_gets_answers_and_refused_asks_have_no_effect(keys, capacity, senders):
     site = Site(senders)
     site.offer(20, 3 * capacity, keys)
@@ -181,6 +182,7 @@ def test_a_single_burst_is_not_refused(timeout):
 
 
 @pytest.mark.parametrize("rate", [10, 20, 30])
+@pytest.mark.ci
 def test_a_standstill_and_its_backlog_are_no_overload(rate):
     site = Site()
     site.works = False
