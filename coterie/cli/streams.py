@@ -73,7 +73,8 @@ def writing(name: str) -> Iterator[IO[bytes]]:
 def reading(name: str) -> contextlib.AbstractContextManager[IO[bytes]]:
     """Open a file or a stream. Raises CommandError and OSError."""
     if name != STANDARD:
-        return Path(name).open("rb")
+        # A terminal must not become that of a session leader, which its end would kill.
+        return open(name, "rb", opener=lambda path, flags: os.open(path, flags | os.O_NOCTTY))
     if not sys.stdin:
         raise CommandError("standard input is closed; redirect it, or give the name of a file")
     return contextlib.nullcontext(sys.stdin.buffer)

@@ -89,7 +89,7 @@ reserved = socket.socket()  # it refuses connections
 reserved.bind(("127.0.0.1", 0))
 client = {"HOSTS": f"127.0.0.1:{reserved.getsockname()[1] - 4}", "SECRET": new_secret(), "REQUEST_TIMEOUT": 0.2}
 backend = {"BACKEND": "coterie.django.Cache"}
-lenient = backend | {"OPTIONS": {"IGNORE_EXCEPTIONS": True, "PASSWORD": "hunter2"}, "MAX_ENTRIES": 5, "TIMEOUT": 5}
+lenient = backend | {"LOCATION": "lenient", "OPTIONS": {"IGNORE_EXCEPTIONS": True, "PASSWORD": "hunter2"}, "MAX_ENTRIES": 5, "TIMEOUT": 5}
 local = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "OPTIONS": {"MAX_ENTRIES": 5}}
 aliases = {"default": backend, "lenient": lenient, "local": local}
 settings.configure(INSTALLED_APPS=["coterie.django"], COTERIE=client, CACHES=aliases, DJANGO_REDIS_IGNORE_EXCEPTIONS=True)
