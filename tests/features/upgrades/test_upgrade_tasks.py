@@ -217,7 +217,7 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
         cluster.close()
     assert all(has_tables(node.data) for node in cluster.nodes), "format 8 has begun"
     if isinstance(cluster, ClusterWithActors):
-        assert [stored_format(node) for node in cluster.nodes] == [12, 12, 12]
+        assert [stored_format(node) for node in cluster.nodes] == [13, 13, 13]
     assert results[0] == results[1] == results[2], "the nodes have applied the log differently"
     figures = check_tasks(tasks, results[0], outages)
     print(dict(figures), *campaign.figures.lines(), sep="\n")
