@@ -20,6 +20,7 @@ from coterie.actors.state.actors.commands import (
     DEADLOCK,
     DEADLOCK_AFTER_SENDING,
     Ask,
+    ChangeKey,
     Checkpoint,
     KeyCommit,
     KeyCommits,
@@ -32,6 +33,7 @@ from coterie.actors.state.commands import decode
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import text_key
 from coterie.proto.command import decode_command
+from coterie.proto.formats import FORMAT_13
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from tests.sim.state.key_lines import LineChecks
 from tests.sim.state.key_rules import KEYED, Place, mailbox_of
@@ -114,6 +116,7 @@ class AskTruth(Truth):
         grants = actors.keyed[KEYED].grants if KEYED in actors else {}
         before = [(grant, grant.commit) for grant in grants.values()]
         actors.asks.ask = self._observe
+        repeats = seen["commands repeated"]
         super()._apply(record, new)
         if isinstance(command, Checkpoint) and actors[command.actor].revision == self.commands:
             place = command.actor, ""
@@ -124,6 +127,8 @@ class AskTruth(Truth):
             for step in command.commits:
                 if token := stored.get((step.key, step.grant, step.number)):
                     self._step((KEYED, step.key), step, step.handled, token)
+        elif isinstance(command, ChangeKey) and seen["commands repeated"] == repeats and self.state.format >= FORMAT_13:
+            self._delete((KEYED, command.key))
         for place in self._world.places:
             if place[0] in actors:
                 turn = grants.get(place[1]) if place[1] else actors.holder(place[0])
@@ -170,6 +175,13 @@ class AskTruth(Truth):
                 wait.waits = False
         for ask in step.asks:
             self._ask(place, ask, token)
+
+    def _delete(self, place: Place) -> None:
+        """End the first message of a deleted key, if it has stored an ask."""
+        mailbox = self._mailboxes[place]
+        if mailbox and any(wait.seq == mailbox[0].seq for wait in self._waits[place].values()):
+            self._kernel.seen["half-done messages deleted"] += 1
+            self._step(place, KeyCommit(place[1], 0, 0, 1, None, {}, []), 1, 0)
 
     def _may_deviate(self, place: Place, value: int) -> bool:
         """Return whether the last attempt at a message may have left out an ask."""
