@@ -31,7 +31,8 @@ from coterie.actors.state.actors.commands import (
     SentOutbox,
 )
 from coterie.actors.state.actors.operations import OPERATIONS
-from coterie.actors.state.actors.table import ACTOR_ROWS, ActorChange, ActorTable
+from coterie.actors.state.actors.snapshots import ACTOR_ROWS, ActorSnapshots
+from coterie.actors.state.actors.table import ActorChange, ActorTable
 from coterie.actors.state.commands import (
     ACTOR_OPS,
     NOTHING,
@@ -133,6 +134,7 @@ class SharedState:
         self.locks = LockTable(self.ownership, self.changes.append)
         self.jobs = JobTable(self.ownership, self.changes.append)
         self.actors = ActorTable(self.maps, self.locks, self.tables, self.changes.append, self._enqueue_for_actor)
+        self.actor_snapshots = ActorSnapshots(self.actors)
         self.locks.left = self.actors.lock_left
         self._commands: dict[type[Any], Callable[[Any, int], Result]] = {
             PutKey: self.maps.put,
@@ -157,7 +159,7 @@ class SharedState:
             RegisterActor: self._register_actor,
             SendMail: self.actors.send,
             Checkpoint: self.actors.checkpoint,
-            SentOutbox: self.actors.sent_outbox,
+            SentOutbox: self.actors.outputs.sent_outbox,
             DeleteActor: self.actors.delete,
             KeyCommits: self.actors.commit_keys,
             RecallKeys: self.actors.recall_keys,
@@ -380,7 +382,7 @@ class SharedState:
         if self.format >= FORMAT_8:  # a loaded copy has its keys in another order
             maps = [(name, dict(sorted(entries.items()))) for name, entries in sorted(maps)]
         keys = (("key", name, key, *entry) for name, entries in maps for key, entry in entries.items())
-        return self._chunks(keys, self.tasks.rows(), self.stores.rows(), self.actors.rows())
+        return self._chunks(keys, self.tasks.rows(), self.stores.rows(), self.actor_snapshots.rows())
 
     def digest(self) -> str:
         """Return a text that is the same for equal states. This reads all tables."""
@@ -402,7 +404,10 @@ class SharedState:
         assert isinstance(self.tasks, TaskTable)
         counts, changes = self.tables.begin_commit()
         chunks = self._chunks(
-            [("tables", counts)], self.tasks.rows_beside_tables(), [self.stores.row_beside_tables()], self.actors.rows_beside_tables()
+            [("tables", counts)],
+            self.tasks.rows_beside_tables(),
+            [self.stores.row_beside_tables()],
+            self.actor_snapshots.rows_beside_tables(),
         )
         return chunks, chain(changes, self._map_rows.begin_commit())
 
@@ -472,7 +477,7 @@ class SharedState:
         elif kind == "limits":  # after the tasks. Earlier versions refuse it
             self._set_limits(of_row(SetLimits, row), self.revision)
         elif kind in ACTOR_ROWS:
-            self.actors.load(kind, row)
+            self.actor_snapshots.load(kind, row)
             self.format = self.actors.format
         elif kind in TASK_ROWS:
             self.tasks.load(kind, row)

@@ -34,8 +34,8 @@ from coterie.actors.state.actors.commands import (
     SentOutbox,
     size_of,
 )
+from coterie.actors.state.actors.outputs import Outgoing
 from coterie.actors.state.actors.receipts import NO_REPLY, TICKETS, WAITS, number_in
-from coterie.actors.state.actors.table import Outgoing
 from coterie.actors.state.commands import Command
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import number_key, text_key, unpack
@@ -72,7 +72,7 @@ class Actors(Part):
         for actor in self._actors.values():
             digest = text_key(actor.name)
             body = old.get(b"S" + digest)
-            self._actors.load("actor_row", [b"S", digest, unpack(body) if body else NO_STATE if actor.state_bytes else b""])
+            self._state.actor_snapshots.load("actor_row", [b"S", digest, unpack(body) if body else NO_STATE if actor.state_bytes else b""])
             yield
             if (keys := self._keys.get(actor.name)) is not None:
                 yield from keys.load()
@@ -115,7 +115,7 @@ class Actors(Part):
             self._keys[name].grants_are_exact = False
 
     def _add_mail(self, actor: ActorRecord, message: Message, ticket: bytes, keep: int) -> None:
-        self._actors.load("actor_row", [b"M" + text_key(actor.name), number_key(message.seq), (message, ticket, keep)])
+        self._state.actor_snapshots.load("actor_row", [b"M" + text_key(actor.name), number_key(message.seq), (message, ticket, keep)])
         self._receipts.add(ticket)
         actor.mail_bytes += size_of(message)
 

@@ -74,7 +74,7 @@ def _outcome_of_ended(table: ActorTable, ticket: bytes) -> CancelOutcome:
 def mailbox_of(table: ActorTable, party: Party, after: int = 0) -> Iterator[tuple[int, Waiting]]:
     """Yield the rows of a mailbox whose positions are above `after`, with those."""
     if not party.key:
-        return table.mailbox(party.actor).after(after)
+        return table.mailboxes[party.actor].after(after)
     rows = table.keyed[party.actor].rows
     head = rows.find(party.key)
     return iter(()) if head is None else rows.mail_after(head, after)
@@ -114,8 +114,8 @@ def _remove(table: ActorTable, party: Party, position: int, waiting: Waiting) ->
         rows.replace_mail(head, position, tombstone)
         rows.save(head)
     else:
-        table.mailbox(actor.name).replace(tombstone)
-    table.answer_at_once(actor, waiting, REMOVAL)
+        table.mailboxes[actor.name].replace(tombstone)
+    table.outputs.answer_at_once(actor, waiting, REMOVAL)
 
 
 def _alert_turn(table: ActorTable, party: Party, position: int) -> None:

@@ -34,6 +34,7 @@ from coterie.actors.state.actors.commands import (
 from coterie.actors.state.actors.grants import Clock, Grant, Grants, KeysGranted, Worker
 from coterie.actors.state.actors.journals import Journals
 from coterie.actors.state.actors.key_rows import Counters, Head, KeyRows
+from coterie.actors.state.actors.outputs import Outputs
 from coterie.actors.state.actors.receipts import owner_of
 from coterie.actors.state.actors.schedule import Schedule
 from coterie.actors.state.actors.timers import Due, Timers
@@ -56,11 +57,9 @@ class Post(Protocol):
     asks: Asks
     journals: Journals
     schedule: Schedule
+    outputs: Outputs
 
-    def failed_in(self, actor: ActorRecord, effects: KeyCommit, letters: str) -> dict[int, int]: ...
-    def send_effects(self, party: Party, effects: KeyCommit, handled: Sequence[Waiting], letters: str, is_new: bool) -> None: ...
     def failures_of(self, party: Party) -> int: ...
-    def discard(self, waiting: Waiting) -> None: ...
     def change_timer(self, actor: ActorRecord, key: str, change: TimerChange, may_add: bool, letters: str) -> int: ...
     def forget_asks(self, caller: Party, handled: int, moved: Mapping[str, int]) -> None: ...
     def change_asks(self, caller: Party, effects: KeyCommit, letters: str) -> None: ...
@@ -275,7 +274,7 @@ class Keys:
             rows.save(head)
         caller = Party(self.record.name, commit.key)
         # Only now, because a key may send to itself.
-        self._post.send_effects(caller, commit, handled, command.letters, worker.keeps_outcomes)
+        self._post.outputs.send_effects(caller, commit, handled, command.letters, worker.keeps_outcomes)
         if commit.asks or commit.notes is not None or self._post.asks.has_any(self.record.name):
             if handled or commit.number == 1:
                 self._post.forget_asks(caller, handled[-1].message.seq if handled else 0, {})
@@ -285,7 +284,7 @@ class Keys:
 
     def _pop(self, head: Head, commit: KeyCommit, letters: str) -> list[Waiting]:
         handled = [self.rows.pop(head) for _ in range(min(commit.handled, head.waiting))]
-        failed = self._post.failed_in(self.record, commit, letters) if commit.outputs else ()
+        failed = self._post.outputs.failed_in(self.record, commit, letters) if commit.outputs else ()
         for waiting in handled:
             head.timers += self.timers.handled(head.key, waiting.message, failed, commit.notes)
         if handled:
@@ -382,7 +381,7 @@ class Keys:
         if effects.ending == "delete":
             self._erase(head)
         self._release(head)
-        self._post.send_effects(party, effects, handled, self.record.letters, self.record.keeps_outcomes)
+        self._post.outputs.send_effects(party, effects, handled, self.record.letters, self.record.keeps_outcomes)
         self._post.forget_asks(party, 0, {})
 
     def retry(self, head: Head) -> bool:
@@ -415,7 +414,7 @@ class Keys:
             self._erase(head)
             self._post.asks.forget(Party(self.record.name, head.key), lambda origin: True)
             while head.waiting and budget > 0:
-                self._post.discard(self.rows.pop(head))
+                self._post.outputs.discard(self.rows.pop(head))
                 budget -= 1
             self._release(head)
         return len(self.rows.heads)

@@ -7,7 +7,7 @@ from collections import Counter
 from typing import Final
 
 from coterie.actors.state.actors.commands import key_in, label_in
-from coterie.actors.state.actors.table import LetterMade
+from coterie.actors.state.actors.outputs import LetterMade
 from coterie.actors.state.ports import Ports
 from coterie.proto.dead_letter import PREFIX
 from coterie.transport.escaping import as_argument, escaped

@@ -37,9 +37,10 @@ from coterie.actors.state.actors.key_rows import AWAITED
 from coterie.actors.state.actors.letter_log import LetterLog
 from coterie.actors.state.actors.mailbox import PAGE_BYTES
 from coterie.actors.state.actors.outbox import OutboxSender
+from coterie.actors.state.actors.outputs import LetterMade, TellDropped
 from coterie.actors.state.actors.receipts import Settled
 from coterie.actors.state.actors.repairs import Orders
-from coterie.actors.state.actors.table import LetterMade, MailArrived, Ordered, TellDropped
+from coterie.actors.state.actors.table import MailArrived, Ordered
 from coterie.actors.state.actors.upkeep import SilentWorkers, TimerFiring
 from coterie.actors.state.ports import Ports
 from coterie.actors.state.processes import Propose

@@ -33,8 +33,9 @@ from coterie.actors.state.actors.journals import journal_key
 from coterie.actors.state.actors.key_rows import Head
 from coterie.actors.state.actors.keys import Keys
 from coterie.actors.state.actors.letters import Failed, letter_for
+from coterie.actors.state.actors.outputs import is_topic
 from coterie.actors.state.actors.receipts import owner_of
-from coterie.actors.state.actors.table import ActorTable, is_topic
+from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.commands import NOTHING, Conflict, Declined, Done, Progress, Refused, Result, Stepped
 from coterie.proto.erasure import erasure_headers
 from coterie.proto.formats import FORMAT_10, FORMAT_12, FORMAT_13
@@ -180,7 +181,7 @@ def erase_traces(table: ActorTable, command: repairs.EraseTraces, index: int) ->
     if after is None:
         # In the outbox, this record follows all copies that are not on the topic yet.
         topic = command.letters if is_topic(command.letters) else table[name].letters
-        table.publish(name, Output("publish", topic, b"", erasure_headers(name, key)))
+        table.outputs.publish(name, Output("publish", topic, b"", erasure_headers(name, key)))
         after = AWAITS_OUTBOX + table.sent + len(table.outbox)
     return Stepped({"replies": count}, after)
 

@@ -23,8 +23,9 @@ from coterie.actors.state.actors.commands import (
     unknown_actor,
 )
 from coterie.actors.state.actors.letters import EARLIER, Fate, Letter, place_of
+from coterie.actors.state.actors.outputs import is_topic
 from coterie.actors.state.actors.repairs import ChangeLetters, NumberLetters, RequeueLetter
-from coterie.actors.state.actors.table import ActorTable, is_topic
+from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.commands import Declined, Done, Refused, Result, Stepped
 from coterie.proto.dead_letter import FOR_HANDLER, LETTER_ID, LETTER_TICKET, LETTER_TIMER, PARTIAL, PREFIX
 from coterie.proto.record_batch import IDENTITY_HEADER, TIMER_HEADER
@@ -70,7 +71,7 @@ def requeue_letter(table: ActorTable, command: RequeueLetter, index: int) -> Res
     if fate is before:
         return Declined([0])
     if before is Fate.UNKEPT:
-        table.count_unkept(letter.actor, -1)
+        table.outputs.count_unkept(letter.actor, -1)
     return Stepped({fate.name.lower(): 1}, None, letter.topic)
 
 
@@ -150,7 +151,7 @@ def _requeue(table: ActorTable, letter: Letter, afresh: bool, limits: SendMail |
     if not letter.topic.startswith(MAILBOX):
         if identity is not None and letter.actor in table:
             table.journals.requeued(party, str(identity))
-        table.publish(letter.actor, Output("publish", letter.topic, letter.data, headers, message_id=_earlier_message_id(letter)))
+        table.outputs.publish(letter.actor, Output("publish", letter.topic, letter.data, headers, message_id=_earlier_message_id(letter)))
     else:
         receiver = table[letter.topic.removeprefix(MAILBOX)]
         mail = Mail(letter.data, headers, _ticket(letter), ID_TIME + ID_MARGIN)

@@ -8,7 +8,8 @@ from coterie.actors.messages import Publish
 from coterie.actors.service.actors.turns.turn import Turn
 from coterie.actors.state.actors.commands import Output
 from coterie.actors.state.actors.outbox import OutboxSender
-from coterie.actors.state.actors.table import ActorTable, Outgoing
+from coterie.actors.state.actors.outputs import Outgoing, Outputs
+from coterie.actors.state.actors.table import ActorTable
 from tests.sim.state.bugs import Patch
 
 
@@ -50,15 +51,15 @@ def newest_message_first() -> Patch:
 
 def reply_overtakes_the_outbox() -> Patch:
     """A caller gets its reply before the records of its message are in the log."""
-    original = ActorTable._queue
+    original = Outputs._queue
 
-    def queue(self: ActorTable, row: Outgoing) -> int:
+    def queue(self: Outputs, row: Outgoing) -> int:
         if row.output.kind != "reply":
             return original(self, row)
         self._deliver(row)
-        return self[row.actor].last_output
+        return self._table[row.actor].last_output
 
-    return ActorTable, "_queue", queue
+    return Outputs, "_queue", queue
 
 
 # {bug: (the rule that it breaks, faults with which a run finds it soon)}

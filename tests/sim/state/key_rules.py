@@ -91,7 +91,7 @@ def value_of(data: bytes) -> int:
 def mailbox_of(state: SharedState, place: Place) -> list[Message]:
     name, key = place
     if not key:
-        return [waiting.message for _, waiting in state.actors._mailboxes[name].rows.items()]
+        return [waiting.message for _, waiting in state.actors.mailboxes[name].rows.items()]
     rows = state.actors.keyed[name].rows
     return [] if (head := rows.find(key)) is None else [waiting.message for waiting in rows.messages(head)]
 

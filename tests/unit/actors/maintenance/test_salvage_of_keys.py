@@ -288,4 +288,4 @@ def test_a_salvage_keeps_what_format_11_has_added(tmp_path: Path, table: bytes) 
     new, losses = salvaged(path)
     with state_in(new) as state:
         assert (state.format, losses) == (11, [])
-        assert list(state.actors.rows()) == list(shop.state.actors.rows())
+        assert list(state.actor_snapshots.rows()) == list(shop.state.actor_snapshots.rows())

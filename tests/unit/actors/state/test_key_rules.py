@@ -304,7 +304,7 @@ def test_a_class_is_deleted_in_steps_once_its_workers_have_left(carts):
     assert isinstance(carts.do(DeleteActor("cart")), Done)
     assert carts.state.actors.receipts.reply(b"asked").kind == "error"
     carts.do(RegisterActor("cart", keyed=True))
-    assert not [row for row in carts.state.actors.rows() if row[0] == "actor_row" and row[1][0] in b"HIJKLND"]
+    assert not [row for row in carts.state.actor_snapshots.rows() if row[0] == "actor_row" and row[1][0] in b"HIJKLND"]
 
 
 @pytest.mark.parametrize("keyed", [True, False])

@@ -73,7 +73,7 @@ def test_format_11_keeps_one_budget_and_its_counters(rows: str) -> None:
     shop.answer("A", WITH_ID)
     shop.answer("abc", WITHOUT_ID)
     assert (shop.stored, shop.warnings()) == ("abc", [])
-    assert len(msgspec.msgpack.decode(shop.state.actors.rows_beside_tables()[0][2])) == 5
+    assert len(msgspec.msgpack.decode(shop.state.actor_snapshots.rows_beside_tables()[0][2])) == 5
 
 
 def test_a_reply_of_format_11_outlasts_new_ones_without_an_id(rows: str) -> None:

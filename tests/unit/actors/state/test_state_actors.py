@@ -285,12 +285,12 @@ def test_a_function_moves_the_positions_only_until_the_actor_has_state(replica):
 )
 def test_an_invalid_checkpoint_stores_nothing(replica, fields):
     replica.ask(b"1")
-    before = list(replica.actors.rows())
+    before = list(replica.state.actor_snapshots.rows())
     result = replica.store(**{"state": b"1", "handled": 1, "positions": {"orders": 2}} | fields)
     replica.reload_commit()
     assert list(replica.actors.outbox) == []
     assert isinstance(result, Refused)
-    assert list(replica.actors.rows()) == before
+    assert list(replica.state.actor_snapshots.rows()) == before
     assert replica.state.items(PREFIX + "a") == []
 
 
@@ -324,9 +324,9 @@ def test_a_checkpoint_without_a_token_is_not_confirmed_as_a_repeat(replica):
     ],
 )
 def test_an_invalid_command_changes_nothing(replica, command):
-    before = list(replica.actors.rows())
+    before = list(replica.state.actor_snapshots.rows())
     assert isinstance(replica.do(command), Refused)
-    assert list(replica.actors.rows()) == before
+    assert list(replica.state.actor_snapshots.rows()) == before
 
 
 @pytest.mark.parametrize("op", sorted(ACTOR_OPS))
