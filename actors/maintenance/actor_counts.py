@@ -22,6 +22,7 @@ from coterie.actors.maintenance.backup import Verified
 from coterie.actors.maintenance.pending import ActorCounts, count_actors, replayed
 from coterie.actors.maintenance.stopped import stopped_node
 from coterie.actors.maintenance.stores import read_entries
+from coterie.actors.state.actors.table import NAMED_STATES
 from coterie.proto import snapshot
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.raft_messages import LogEntry
@@ -59,7 +60,7 @@ def _after(buffer: ReplicationBuffer, entries: Iterable[LogEntry]) -> ActorCount
 
 
 def _may_have_actors(verified: Verified) -> bool:
-    if any(key.startswith(b"S") for key, _ in _rows(verified)):
+    if any(key.startswith(NAMED_STATES.letter) for key, _ in _rows(verified)):
         return True
     op = b"register_actor"
     return any(op in batch.data for batch in _commands(verified)) or any(op in (entry.data or b"") for entry in verified.source.entries())

@@ -40,8 +40,9 @@ from coterie.actors.buffer.lmdb_buffer import STATES
 from coterie.actors.disk.lmdb_env import META, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.maintenance.findings import Reporter
-from coterie.actors.maintenance.references import References, prefix_of
+from coterie.actors.maintenance.references import References
 from coterie.actors.replication.message_ids import DEDUPE_WINDOW
+from coterie.actors.state.table_kinds import prefix_of
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.command_state import CHUNKS, ROWS, decode_block, unpack_row
 from coterie.proto.errors import WireError

@@ -36,8 +36,8 @@ class Finding:
 
     @property
     def may_be_bug(self) -> bool:
-        """Whether intact rows disagree, which a bug would cause in every copy."""
-        return self.kind in ("reference", "count")
+        """Whether intact rows are wrong, which a bug would cause in every copy."""
+        return self.kind in ("reference", "count", "unknown table")
 
 
 class Reporter:

@@ -26,9 +26,10 @@ from coterie.actors.disk.lmdb_env import CORRUPT, DATA_FILE, Damaged, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.errors import StorageError
 from coterie.actors.maintenance.findings import Finding, Reporter
-from coterie.actors.maintenance.references import References, prefix_of
+from coterie.actors.maintenance.references import References
 from coterie.actors.maintenance.tree_check import check_count, check_head, limit_processor_time, reachable_rows
 from coterie.actors.raft import lmdb_log
+from coterie.actors.state.table_kinds import prefix_of
 
 BUFFER: Final = "replication buffer"
 LOG: Final = "raft log"

@@ -11,9 +11,12 @@ from typing import Final
 from coterie.actors.buffer.storage import AFTER_ALL, RowChange, Storage, rows_between
 from coterie.actors.state.commands import of_row
 from coterie.actors.state.maps import MapTable, StoredValue
+from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
 from coterie.actors.state.tables import pack, sorted_in_parts, text_key, unpack
 
 LETTER: Final = b"z"  # after those of all tables
+# No `Table` has these rows, so the stored state doesn't count them.
+MAP_ROWS: Final = Kind[bytes](LETTER, bytes, bytes, scope=Scope.OTHER, salvage=REBUILT)
 SORTING_BYTES: Final = 64  # of the name and the key that begin a row's key, so that similar keys share pages
 
 

@@ -134,7 +134,7 @@ class SharedState:
         self.locks = LockTable(self.ownership, self.changes.append)
         self.jobs = JobTable(self.ownership, self.changes.append)
         self.actors = ActorTable(self.maps, self.locks, self.tables, self.changes.append, self._enqueue_for_actor)
-        self.actor_snapshots = ActorSnapshots(self.actors)
+        self.actor_snapshots = ActorSnapshots(self.actors, self.tables)
         self.locks.left = self.actors.lock_left
         self._commands: dict[type[Any], Callable[[Any, int], Result]] = {
             PutKey: self.maps.put,

@@ -19,6 +19,7 @@ from sortedcontainers import SortedList
 
 from coterie.actors.buffer.storage import Row, RowChange, Storage, rows_between
 from coterie.actors.errors import StorageError
+from coterie.actors.state.table_kinds import DIGEST_BYTES, KINDS, Kind, Scope, kind_at, table_name
 
 V = TypeVar("V")
 
@@ -39,7 +40,7 @@ def time_key(time: int) -> bytes:
 
 def text_key(*texts: str) -> bytes:
     """Return 16 bytes that stand for these texts, which may be too long for a key."""
-    return blake2b(pack(texts), digest_size=16).digest()
+    return blake2b(pack(texts), digest_size=DIGEST_BYTES).digest()
 
 
 def sorted_in_parts(items: Iterable[Any]) -> Iterator[Any]:
@@ -53,15 +54,6 @@ class BrokenReference(StorageError):
     """A row is missing to which another row or a count refers: damage, or a bug."""
 
 
-class Kind(NamedTuple, Generic[V]):
-    """Describes a table, or one for each name. See docs/internals/formats.md."""
-
-    letter: bytes  # begins the keys in the storage
-    encode: Callable[[V], bytes] = pack
-    decode: Callable[[bytes], V] = unpack
-    ordered: bool = True  # False: only `get` reads it, which saves sorting
-
-
 class Table(Generic[V]):
     """Values in the order of their keys.
 
@@ -69,6 +61,7 @@ class Table(Generic[V]):
     """
 
     def __init__(self, tables: Tables, kind: Kind[V], prefix: bytes, stored: int) -> None:
+        self.kind = kind
         self.prefix = prefix
         self._tables = tables
         self._encode = kind.encode
@@ -132,6 +125,13 @@ class Table(Generic[V]):
         if not was_present:  # it came and went between two commits, so the storage never sees it
             del self._changed[key]
 
+    def remove_first(self) -> int:
+        """Remove the lowest key of a table that has rows. Returns its value's size."""
+        key = self._first_key()
+        size = len(self._rows[key])
+        self.remove(key)
+        return size
+
     def replace(self, key: bytes, value: V) -> None:
         """Change the value of a key that is present."""
         if key in self._changed:
@@ -160,13 +160,17 @@ class Table(Generic[V]):
         """Return the value of the lowest key. Don't change it, since it is cached."""
         if not self._count:
             return None
-        keys = self._sort()
-        while not self._rows or (key := keys[0]) >= self._complete:
-            self._extend_window()
-        data = self._rows[key]
+        data = self._rows[self._first_key()]
         if self._first is None or self._first[0] is not data:
             self._first = data, self._decode(data)
         return self._first[1]
+
+    def _first_key(self) -> bytes:
+        keys = self._sort()
+        key: bytes
+        while not self._rows or (key := keys[0]) >= self._complete:
+            self._extend_window()
+        return key
 
     def last_key(self) -> bytes:
         """Return the highest key, or b"" if the table is empty."""
@@ -228,7 +232,7 @@ class Table(Generic[V]):
 
     def _damaged(self) -> BrokenReference:
         return BrokenReference(
-            f"the table {self.prefix[:1].decode()!r} of the shared state lacks a row; see `coterie status`, or stop the node and run coterie check"
+            f"{table_name(self.prefix)} of the shared state lacks a row; see `coterie status`, or stop the node and run coterie check"
         )
 
     # -- commits, for `Tables` --------------------------------------------------------------------------------------------------
@@ -276,11 +280,25 @@ class Tables:
         self._commit: _Commit | None = None
 
     def open(self, kind: Kind[V], name: bytes = b"") -> Table[V]:
-        """Return a table. All names of one kind must have the same length."""
+        """Return a table. Raises ValueError unless a declaration describes it."""
         prefix = kind.letter + name
         if (table := self._open.get(prefix)) is None:
+            if KINDS.get(kind.letter) is not kind or len(prefix) != kind.prefix_bytes:
+                raise ValueError(f"no table {kind.letter!r} with a name of {len(name)} bytes is declared; correct its `Kind`")
             table = self._open[prefix] = Table(self, kind, prefix, self._counts.get(prefix, 0))
         return table
+
+    def at(self, prefix: bytes) -> Table[Any]:
+        """Return the table with a stored prefix. Raises StorageError if it is unknown."""
+        if (kind := kind_at(prefix)) is None:
+            raise StorageError(f"the shared state has {table_name(prefix)}; use the version of coterie that wrote it")
+        return self.open(kind, prefix[len(kind.letter) :])
+
+    def with_rows(self, *scopes: Scope) -> list[Table[Any]]:
+        """Return the tables of these scopes that have rows, sorted by their prefixes."""
+        prefixes = sorted({*self._counts, *self._open})  # a table stays open until its changes are committed
+        tables = (self.at(prefix) for prefix in prefixes if (kind := kind_at(prefix)) is not None and kind.scope in scopes)
+        return [table for table in tables if table]
 
     def attach(self, storage: Storage, counts: Iterable[tuple[bytes, int]]) -> None:
         """Continue from a commit. All tables must still be empty."""

@@ -32,10 +32,13 @@ from coterie.actors.state.actors.commands import (
     Output,
     ReviewActors,
     SentOutbox,
+    Waiting,
     size_of,
 )
-from coterie.actors.state.actors.outputs import Outgoing
-from coterie.actors.state.actors.receipts import NO_REPLY, TICKETS, WAITS, number_in
+from coterie.actors.state.actors.mailbox import NAMED_MAIL
+from coterie.actors.state.actors.outputs import OUTBOX, Outgoing
+from coterie.actors.state.actors.receipts import EXPIRING, NO_REPLY, PLAIN, REPLIES, TICKETS, WAITS, number_in
+from coterie.actors.state.actors.table import NAMED_STATES
 from coterie.actors.state.commands import Command
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import number_key, text_key, unpack
@@ -71,8 +74,8 @@ class Actors(Part):
         self._actors.mark_formats(after=FORMAT_9)
         for actor in self._actors.values():
             digest = text_key(actor.name)
-            body = old.get(b"S" + digest)
-            self._state.actor_snapshots.load("actor_row", [b"S", digest, unpack(body) if body else NO_STATE if actor.state_bytes else b""])
+            body = old.get(NAMED_STATES.letter + digest)
+            self._actors.states.add(digest, unpack(body) if body else NO_STATE if actor.state_bytes else b"")
             yield
             if (keys := self._keys.get(actor.name)) is not None:
                 yield from keys.load()
@@ -87,7 +90,7 @@ class Actors(Part):
                 yield
             actor.mail_bytes = 0
             for seq in range(actor.handled + 1, actor.received + 1):
-                if (body := old.get(b"M" + digest + number_key(seq))) is not None:
+                if (body := old.get(NAMED_MAIL.letter + digest + number_key(seq))) is not None:
                     self._add_mail(actor, *msgspec.msgpack.decode(body, type=tuple[Message, bytes, int]))
                 elif seq in fired:
                     self._add_tick(actor, fired[seq])
@@ -95,8 +98,8 @@ class Actors(Part):
                     self._add_empty(actor, seq)
                 yield
         first = self._actors.sent + 1
-        for number in range(first, first + old.counts.get(b"O", 0)):
-            body = old.get(b"O" + number_key(number))
+        for number in range(first, first + old.counts.get(OUTBOX.letter, 0)):
+            body = old.get(OUTBOX.letter + number_key(number))
             outgoing = NO_OUTPUT if body is None else msgspec.msgpack.decode(body, type=Outgoing)
             self._actors.outbox.add(number_key(number), outgoing)
             if body is None:
@@ -115,7 +118,7 @@ class Actors(Part):
             self._keys[name].grants_are_exact = False
 
     def _add_mail(self, actor: ActorRecord, message: Message, ticket: bytes, keep: int) -> None:
-        self._state.actor_snapshots.load("actor_row", [b"M" + text_key(actor.name), number_key(message.seq), (message, ticket, keep)])
+        self._actors.mailboxes[actor.name].rows.add(number_key(message.seq), Waiting(message, ticket, keep))
         self._receipts.add(ticket)
         actor.mail_bytes += size_of(message)
 
@@ -140,16 +143,16 @@ class Actors(Part):
             for _, body in old.rows(table.prefix):
                 number, reply = msgspec.msgpack.decode(body, type=tuple[int, Output])
                 receipts.store(table, number, reply)
-                if old.get(b"T" + reply.ticket) is None:
+                if old.get(TICKETS.letter + reply.ticket) is None:
                     unlisted[reply.ticket] = number
                 yield
-        for key, body in old.rows(b"X"):
+        for key, body in old.rows(EXPIRING.letter):
             end, ticket = unpack(body)
-            row = old.get(b"T" + ticket)
+            row = old.get(TICKETS.letter + ticket)
             receipts.expiring.add(key, (end, ticket))
             receipts.tickets.add(ticket, unpack(row) if row else unlisted.get(ticket, NO_REPLY))
             yield
-        for ticket, body in old.rows(b"T"):
+        for ticket, body in old.rows(TICKETS.letter):
             stored = TICKETS.decode(body)
             if not receipts.knows(ticket):
                 receipts.add(ticket)
@@ -247,9 +250,9 @@ class Actors(Part):
         for number, name in self._outputs.items():
             text = "a record, message, task or reply is lost" if number > self._actors.sent else "a message, task or reply may be lost"
             yield Loss("outbox", name, str(number), text)
-        if count := self._old.missing(b"R") + self._old.missing(b"P"):
+        if count := self._old.missing(REPLIES.letter) + self._old.missing(PLAIN.letter):
             yield Loss("replies", "", "", f"stored replies of actors are lost: {count}")
-        if self._old.missing(b"T") and self._old.missing(b"X"):
+        if self._old.missing(TICKETS.letter) and self._old.missing(EXPIRING.letter):
             yield Loss("tickets", "", "", "some may be lost, so an actor may handle a repeat of a recent message again")
 
 

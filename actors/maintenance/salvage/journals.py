@@ -18,7 +18,8 @@ from coterie.actors.state.actors.asks import KEPT, Answer, Origin, Party
 from coterie.actors.state.actors.commands import TICKS, Ask, Identity, MarkKind, Output, mark_of, size_of
 from coterie.actors.state.actors.journals import ENTRIES, JOURNALS, LETTERS, ORPHANS, Entry, Journal, journal_key
 from coterie.actors.state.actors.table import ActorTable
-from coterie.actors.state.tables import END, Kind, Table, number_key, text_key
+from coterie.actors.state.table_kinds import Kind
+from coterie.actors.state.tables import END, Table, number_key, text_key
 
 V = TypeVar("V")
 

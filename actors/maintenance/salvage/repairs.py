@@ -6,13 +6,18 @@ Such a command sends or ends messages, and later commands name those only by the
 from __future__ import annotations
 
 from functools import cache
-from typing import Final
+from typing import Any, Final
 
 from coterie.actors.maintenance.salvage.letters import OldLetters
 from coterie.actors.maintenance.salvage.losses import Unsalvageable
 from coterie.actors.maintenance.salvage.part import Remains
 from coterie.actors.state.actors.commands import NO_STATE, Checkpoint, KeyCommits
+from coterie.actors.state.actors.journals import ENTRIES, JOURNALS
+from coterie.actors.state.actors.key_rows import HEADS, MAIL
 from coterie.actors.state.actors.letters import place_of
+from coterie.actors.state.actors.mailbox import NAMED_MAIL
+from coterie.actors.state.actors.outputs import OUTBOX
+from coterie.actors.state.actors.receipts import PLAIN, REPLIES
 from coterie.actors.state.actors.repairs import (
     CancelMessage,
     ChangeLetters,
@@ -24,15 +29,15 @@ from coterie.actors.state.actors.repairs import (
     SkipMessage,
 )
 from coterie.actors.state.actors.table import ActorTable
+from coterie.actors.state.actors.timers import FAILED, TIMERS
 from coterie.actors.state.commands import Command
+from coterie.actors.state.table_kinds import Kind
 from coterie.actors.state.tables import text_key
 
-_OF_REQUEUE: Final = "FU"  # the tables that say whether a letter is outdated, and whether it still has its outcomes
+_OF_REQUEUE: Final = (FAILED, JOURNALS)  # the tables that say whether a letter is outdated, and whether it still has its outcomes
 
 
 class LaterRepairs:
-    """See docs/internals/formats.md for the letters of the tables."""
-
     def __init__(self, old: Remains, actors: ActorTable, letters: OldLetters) -> None:
         self._actors = actors
         self._letters = letters
@@ -46,23 +51,23 @@ class LaterRepairs:
         match command:
             case ChangeLetters():
                 sends = command.action in ("requeue", "afresh")
-                return command.actor in self._letters.lost or (sends and self._has_lost(command.actor, _OF_REQUEUE))
+                return command.actor in self._letters.lost or (sends and self._has_lost(command.actor, *_OF_REQUEUE))
             case RequeueLetter():
                 return self._is_doubtful_requeue(command)
             case SkipMessage():
-                return self._has_lost(command.actor, "FHKMNU") or self._missing(b"O") > 0
+                return self._has_lost(command.actor, FAILED, HEADS, MAIL, NAMED_MAIL, TIMERS, JOURNALS) or self._missing(OUTBOX.letter) > 0
             case CancelMessage():  # a removal also decides which later commits count
-                return self._has_lost(command.actor, "HKMNUV") or self._missing(b"O") > 0
+                return self._has_lost(command.actor, HEADS, MAIL, NAMED_MAIL, TIMERS, JOURNALS, ENTRIES) or self._missing(OUTBOX.letter) > 0
             case Checkpoint() | KeyCommits():  # a lost tombstone may have refused it
-                return self._follows_cancel(command) and self._has_lost(command.actor, "HKMUV")
+                return self._follows_cancel(command) and self._has_lost(command.actor, HEADS, MAIL, NAMED_MAIL, JOURNALS, ENTRIES)
             case EraseTraces():  # these rows decide which of its steps adds a record to the outbox
-                return self._missing(b"R") + self._missing(b"P") > 0 or self._has_lost(command.actor, "U")
+                return self._missing(REPLIES.letter) + self._missing(PLAIN.letter) > 0 or self._has_lost(command.actor, JOURNALS)
             case RetryActor():
-                return self._has_lost(command.actor, "H")
+                return self._has_lost(command.actor, HEADS)
             case ImportKeys():
-                return not command.overwrites and self._has_lost(command.actor, "HN")
+                return not command.overwrites and self._has_lost(command.actor, HEADS, TIMERS)
             case CorrectState():
-                return self._has_lost(command.actor, "H") or self._state_of(command.actor, command.key) == NO_STATE
+                return self._has_lost(command.actor, HEADS) or self._state_of(command.actor, command.key) == NO_STATE
         return False
 
     def _follows_cancel(self, command: Checkpoint | KeyCommits) -> bool:
@@ -75,14 +80,14 @@ class LaterRepairs:
     def _is_doubtful_requeue(self, command: RequeueLetter) -> bool:
         if command.headers is None:
             letter = self._actors.open_letters.numbered(command.number)
-            return bool(self._letters.lost) if letter is None else self._has_lost(letter.actor, _OF_REQUEUE)
+            return bool(self._letters.lost) if letter is None else self._has_lost(letter.actor, *_OF_REQUEUE)
         if (place := place_of(command.number, command.headers)) is None:
             return False
         name, letter_id = place
-        return self._letters.lacks_fate(letter_id) or self._has_lost(name, _OF_REQUEUE)
+        return self._letters.lacks_fate(letter_id) or self._has_lost(name, *_OF_REQUEUE)
 
-    def _has_lost(self, name: str, tables: str) -> bool:
-        return any(self._missing(table.encode() + text_key(name)) for table in tables)
+    def _has_lost(self, name: str, *kinds: Kind[Any]) -> bool:
+        return any(self._missing(kind.letter + text_key(name)) for kind in kinds)
 
     def _state_of(self, name: str, key: str) -> bytes | None:
         if (keys := self._actors.keyed.get(name)) is None:

@@ -20,6 +20,7 @@ from coterie.actors.commands.sessions import Result, Row, StateSessions
 from coterie.actors.errors import InvalidRequest, StorageError, describe
 from coterie.actors.maintenance.pending import commands_from, commands_in
 from coterie.actors.maintenance.salvage.actors import Actors
+from coterie.actors.maintenance.salvage.copies import Copies, declared_rows
 from coterie.actors.maintenance.salvage.log import OldLog
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.salvage.part import Part, Remains
@@ -56,12 +57,12 @@ def copy_shared_state(old: OldBuffer, log: OldLog, buffer: LmdbBuffer, scratch: 
     if (table := unpack_rows_head(old.meta[KEY_SHARED])) is None:  # before format 8, the blocks have everything
         buffer.write(BufferWrite(states={STATE_TOPIC: NewState(head, blocks)}))
         return []
-    scratch.fill(old.rows(table.table))
+    scratch.fill(declared_rows(old.rows(table.table)))
     state, sessions, beside = _without_tables(blocks)
     counts = dict(beside["tables"][0][0])
     counts[LETTER] = table.rows - sum(counts.values())
     remains = Remains(scratch, old.damaged[table.table], counts, beside)
-    parts = [Maps(remains, state), Tasks(remains, state), Stores(remains, state), Actors(remains, state)]
+    parts = [Copies(remains, state), Maps(remains, state), Tasks(remains, state), Stores(remains, state), Actors(remains, state)]
     commands = commands_from(buffer, head.index + 1, unapplied)
     return _Builder(buffer, head, state, StateSessions(sessions, head.index)).run(parts, commands)
 

@@ -19,9 +19,10 @@ from coterie.actors.maintenance.salvage.part import Part, Remains
 from coterie.actors.state.commands import Command
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import number_key, text_key, unpack
-from coterie.actors.state.tasks.arguments import MAX_INLINE
+from coterie.actors.state.tasks.arguments import ARGUMENTS, MAX_INLINE
 from coterie.actors.state.tasks.commands import ENDED, HOOK_PREFIX, MAX_PRIORITY, EndAttempt, TaskRecord, TaskState, decode_tasks
-from coterie.actors.state.tasks.records import ORDER_BYTES, TASKS
+from coterie.actors.state.tasks.lines import LINKS
+from coterie.actors.state.tasks.records import DUE, EXPIRING, ORDER_BYTES, PLACES, TASKS
 from coterie.actors.state.tasks.table import TaskTable
 
 PLACEHOLDER: Final = "\0lost"  # as a task's `trace`, which the task of its hook inherits
@@ -36,23 +37,23 @@ class Tasks(Part):
         self._tasks = state.tasks
         self._names = {text_key(name): name for name in state.tasks.queues}
         self._lost: dict[str, TaskRecord] = {}  # the placeholders, as they began
-        self._unnamed = Counter({table: count for table, count in old.counts.items() if table[:1] == b"t"})  # rows not yet found
+        self._unnamed = Counter({table: count for table, count in old.counts.items() if table[:1] == TASKS.letter})  # rows not yet found
         self._unmatched: dict[str, None] = {}  # the tasks whose reported end has found no attempt
 
     def load(self) -> Iterator[None]:
         old = self._old
         rest = []  # the few tasks that the old indexes don't lead to
-        for key, body in old.rows(b"t"):
-            self._unnamed[b"t" + key[:-ORDER_BYTES]] -= 1
+        for key, body in old.rows(TASKS.letter):
+            self._unnamed[TASKS.letter + key[:-ORDER_BYTES]] -= 1
             task = self._with_arguments(TASKS.decode(body))
             if not (task.key and task.turn):
                 self._add(task)
                 yield
-            elif self._in_line(old.get(b"l" + number_key(task.turn)), task.turn) is None:
+            elif self._in_line(old.get(LINKS.letter + number_key(task.turn)), task.turn) is None:
                 rest.append(task)
         rest += self._in_memory()
         rest += self._placeholders()
-        lined = (self._in_line(link, int.from_bytes(turn)) for turn, link in old.rows(b"l"))
+        lined = (self._in_line(link, int.from_bytes(turn)) for turn, link in old.rows(LINKS.letter))
         by_turn = attrgetter("turn")
         for task in heapq.merge(sorted(rest, key=by_turn), map(self._with_arguments, filter(None, lined)), key=by_turn):
             self._add(task)
@@ -65,14 +66,14 @@ class Tasks(Part):
 
     def _in_line(self, link: bytes | None, turn: int) -> TaskRecord | None:
         """Return the stored task to which a row of a line leads."""
-        place = link and self._old.get(b"i" + unpack(link)[0].encode())
+        place = link and self._old.get(PLACES.letter + unpack(link)[0].encode())
         body = place and self._old.get(place)
         return task if body and (task := TASKS.decode(body)).turn == turn else None
 
     def _with_arguments(self, task: TaskRecord) -> TaskRecord:
         if len(task.arguments) <= MAX_INLINE:
             return task
-        if (arguments := self._old.get(b"a" + task.id.encode())) is not None:
+        if (arguments := self._old.get(ARGUMENTS.letter + task.id.encode())) is not None:
             return replace(task, arguments=arguments)
         self._lost[task.id] = task
         return replace(task, arguments=bytes(len(task.arguments)), trace=PLACEHOLDER)
@@ -82,9 +83,9 @@ class Tasks(Part):
 
     def _in_memory(self) -> Iterator[TaskRecord]:
         # Large arguments are empty in these records. So only the count of their table shows that some are lost.
-        lacks_arguments = self._old.missing(b"a") > len(self._lost)
+        lacks_arguments = self._old.missing(ARGUMENTS.letter) > len(self._lost)
         for task in self._held_in_memory():
-            task.arguments = task.arguments or self._old.get(b"a" + task.id.encode()) or b""
+            task.arguments = task.arguments or self._old.get(ARGUMENTS.letter + task.id.encode()) or b""
             if lacks_arguments and not task.arguments:
                 task.trace = PLACEHOLDER
                 self._lost[task.id] = task
@@ -94,13 +95,15 @@ class Tasks(Part):
         """Return a task for each lost row, with all that the indexes know about it."""
         old = self._old
         found: dict[str, TaskRecord] = {}
-        for key, place in old.rows(b"i") if +self._unnamed else ():
+        for key, place in old.rows(PLACES.letter) if +self._unnamed else ():
             table = place[:-ORDER_BYTES]
             if self._unnamed[table] > 0 and old.get(place) is None:
                 self._unnamed[table] -= 1
                 state = STATES.get(table[-1], "waiting")
                 order = int.from_bytes(place[-ORDER_BYTES:])
-                task = TaskRecord(order, key.decode(), self._names[table[1:-1]], old.get(b"a" + key) or b"", state, 0, 0, trace=PLACEHOLDER)
+                task = TaskRecord(
+                    order, key.decode(), self._names[table[1:-1]], old.get(ARGUMENTS.letter + key) or b"", state, 0, 0, trace=PLACEHOLDER
+                )
                 task.priority = 0 if table[-1] in STATES else table[-1] - MAX_PRIORITY
                 task.due = NEVER if state == "delayed" else 0
                 found[task.id] = task
@@ -111,14 +114,14 @@ class Tasks(Part):
 
     def _complete(self, tasks: dict[str, TaskRecord]) -> None:
         by_order = {task.order: task for task in tasks.values()}
-        for due, order in (unpack(body) for _, body in self._old.rows(b"d")):
+        for due, order in (unpack(body) for _, body in self._old.rows(DUE.letter)):
             if order in by_order:
                 by_order[order].due = due
-        for expires, task_id in (unpack(body) for _, body in self._old.rows(b"e")):
+        for expires, task_id in (unpack(body) for _, body in self._old.rows(EXPIRING.letter)):
             if task_id in tasks:
                 tasks[task_id].expires = expires
         in_memory = {task.turn: task for task in self._held_in_memory()}
-        for turn, link in self._old.rows(b"l"):
+        for turn, link in self._old.rows(LINKS.letter):
             if (task := tasks.get(unpack(link)[0])) is not None:
                 task.turn = int.from_bytes(turn)
                 task.key = self._key_of_line(link, in_memory)
@@ -128,7 +131,7 @@ class Tasks(Part):
         for side in (1, 2):
             link: bytes | None = start
             while link and (turn := unpack(link)[side]):
-                link = self._old.get(b"l" + number_key(turn))
+                link = self._old.get(LINKS.letter + number_key(turn))
                 if (neighbor := in_memory.get(turn) or self._in_line(link, turn)) is not None:
                     return neighbor.key
         return ""

@@ -14,8 +14,8 @@ from coterie.actors.state.maps import StoredValue
 from coterie.actors.state.positions import BEGUN, NEXT, PREFIX, TOKEN
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, IncrStored, PutStored
-from coterie.actors.state.stores.entries import Group, Value
-from coterie.actors.state.stores.parts import CONTENT, ID_BYTES, REASON
+from coterie.actors.state.stores.entries import EXPIRING, GROUP_ROWS, PLACES, VALUE_ROWS, Group, Value
+from coterie.actors.state.stores.parts import CONTENT, ID_BYTES, PARTS, REASON
 from coterie.actors.state.tables import number_key, text_key, unpack
 
 
@@ -34,7 +34,7 @@ class Maps(Part):
 
     def __init__(self, old: Remains, state: SharedState) -> None:
         super().__init__(old, state)
-        self._lost = {(texts[0], texts[1]) for row in old.damaged if row[0][:1] != b"s" and (texts := _map_key(row))}
+        self._lost = {(texts[0], texts[1]) for row in old.damaged if row[0][:1] != PLACES.letter and (texts := _map_key(row))}
         self._unnamed = old.missing(LETTER) - len(self._lost)
         self._doubtful: set[tuple[str, str]] = set()
 
@@ -98,21 +98,21 @@ class Stores(Part):
         for name, budget, dropped, *_ in old.beside["store_tables"][0][0]:
             self._stores.load("store", [name, budget, dropped])
             digest = text_key(name)
-            for _, body in old.rows(b"v" + digest):
+            for _, body in old.rows(VALUE_ROWS.letter + digest):
                 value = Value(*unpack(body))
                 self._stores.load("stored", [name, value.key, value.final, value.value, value.revision, value.ttl])
                 yield
-            for _, body in old.rows(b"g" + digest):
+            for _, body in old.rows(GROUP_ROWS.letter + digest):
                 yield from self._load_group(name, Group(*unpack(body)))
             kept = len(self._stores[name].values) + len(self._stores[name].groups)
-            self._unnamed[name] = old.counts.get(b"v" + digest, 0) + old.counts.get(b"g" + digest, 0) - kept
+            self._unnamed[name] = old.counts.get(VALUE_ROWS.letter + digest, 0) + old.counts.get(GROUP_ROWS.letter + digest, 0) - kept
             if not kept:
                 del self._stores[name]
         if +self._unnamed:
             self._find_lost()
 
     def _load_group(self, name: str, group: Group) -> Iterator[None]:
-        counts = dict(unpack(body) for _, body in self._old.rows(b"p" + group.id + REASON))
+        counts = dict(unpack(body) for _, body in self._old.rows(PARTS.letter + group.id + REASON))
         rest = group.needed - sum(counts.values())  # the sum must stay, or the group would be complete too early
         if group.announced and "" not in counts:
             counts[""] = rest
@@ -120,7 +120,7 @@ class Stores(Part):
             counts[f"lost before {group.revision}"] = rest
         self._stores.load("group", [name, group.key, counts, group.changed, b"", group.revision, group.ttl])
         missing = group.parts
-        for _, body in self._old.rows(b"p" + group.id + CONTENT):
+        for _, body in self._old.rows(PARTS.letter + group.id + CONTENT):
             self._stores.load("part", [name, group.key, *unpack(body)])
             missing -= 1
             yield
@@ -132,11 +132,13 @@ class Stores(Part):
     def _find_lost(self) -> None:
         old = self._old
         stores = [text_key(name) for name in self._unnamed]
-        for digest, body in old.rows(b"s"):
+        for digest, body in old.rows(PLACES.letter):
             is_value, revision = unpack(body)
-            if all(old.get((b"v" if is_value else b"g") + store + number_key(revision)) is None for store in stores):
+            if all(
+                old.get((VALUE_ROWS.letter if is_value else GROUP_ROWS.letter) + store + number_key(revision)) is None for store in stores
+            ):
                 self._digests.add(digest)
-        for name, key, *_ in (unpack(body) for _, body in old.rows(b"x")):
+        for name, key, *_ in (unpack(body) for _, body in old.rows(EXPIRING.letter)):
             self._recognize(name[1:], key)
         for name in +self._unnamed:
             for row in old.damaged:

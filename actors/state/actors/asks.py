@@ -28,7 +28,8 @@ from coterie.actors.state.actors.commands import (
 )
 from coterie.actors.state.actors.grants import Clock
 from coterie.actors.state.actors.receipts import Receipts, Settled
-from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
+from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
+from coterie.actors.state.tables import Table, Tables, number_key, pack, text_key
 from coterie.proto.formats import FORMAT_11
 
 NAMED_IN_CIRCLE: Final = 16  # actors that the text of a deadlock names
@@ -74,8 +75,10 @@ class Answer(NamedTuple):
     reply: Output
 
 
-ANSWERS: Final = Kind[Answer](b"Q", pack, msgspec.msgpack.Decoder(Answer).decode)  # by key and id, for each actor
-KEPT: Final = Kind[Answer](b"Z", pack, ANSWERS.decode)  # likewise. From format 11 on, the outcomes of stored messages are here instead
+# By key and id
+ANSWERS: Final = Kind[Answer](b"Q", pack, msgspec.msgpack.Decoder(Answer).decode, scope=Scope.ACTOR, salvage=REBUILT)
+# Likewise. From format 11 on, the outcomes of stored messages are here instead
+KEPT: Final = Kind[Answer](b"Z", pack, ANSWERS.decode, scope=Scope.ACTOR, salvage=REBUILT)
 _decode_open: Final = msgspec.msgpack.Decoder(list[OpenAsk]).decode
 
 

@@ -41,7 +41,8 @@ from coterie.actors.state.actors.commands import (
     size_of,
 )
 from coterie.actors.state.actors.grants import Clock
-from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
+from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
+from coterie.actors.state.tables import Table, Tables, number_key, pack, text_key
 from coterie.proto.dead_letter import PREFIX
 from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13
 from coterie.proto.record_batch import IDENTITY_HEADER
@@ -105,10 +106,14 @@ class Journal(msgspec.Struct, array_like=True):
         return entry.failure is not None and entry.size > 0 and not entry.is_final and entry.round < self.round
 
 
-JOURNALS: Final = Kind[Journal](b"U", pack, msgspec.msgpack.Decoder(Journal).decode)  # by `journal_key`, for each actor
-ENTRIES: Final = Kind[Entry](b"V", pack, msgspec.msgpack.Decoder(Entry).decode)  # by that and their id, likewise
-LETTERS: Final = Kind[bytes](b"W")  # {`letter_at` and `journal_key`: the latter}, likewise
-ORPHANS: Final = Kind[tuple[str, bytes]](b"Y")  # {actor and `journal_key`: both}, of the journals that have lost their last holder
+# By `journal_key`
+JOURNALS: Final = Kind[Journal](b"U", pack, msgspec.msgpack.Decoder(Journal).decode, scope=Scope.ACTOR, salvage=REBUILT)
+# By that and their id
+ENTRIES: Final = Kind[Entry](b"V", pack, msgspec.msgpack.Decoder(Entry).decode, scope=Scope.ACTOR, salvage=REBUILT)
+# {`letter_at` and `journal_key`: the latter}
+LETTERS: Final = Kind[bytes](b"W", scope=Scope.ACTOR, salvage=REBUILT)
+# {actor and `journal_key`: both}, of the journals that have lost their last holder
+ORPHANS: Final = Kind[tuple[str, bytes]](b"Y", scope=Scope.ALL_ACTORS, salvage=REBUILT)
 
 
 class JournalRows(NamedTuple):

@@ -13,7 +13,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from coterie.actors.state.actors.commands import LARGE_STATE, Attempt, Waiting, size_of
-from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
+from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
+from coterie.actors.state.tables import Table, Tables, number_key, pack, text_key
 
 LONGEST_ROW_KEY: Final = 400  # bytes of a key that stand in the key of its rows. A digest stands for the rest
 RECENT_KEYS: Final = 1024  # whose rows' keys are cached, since one message needs them ten times
@@ -86,11 +87,15 @@ class Counters(msgspec.Struct, array_like=True):
     asks_yield: bool = False  # a key with an ask went first when both kinds last waited, so one without goes next
 
 
-HEADS: Final = Kind[Head](b"H", lambda head: pack(head_row(head)), msgspec.msgpack.Decoder(Head).decode)  # by `row_key`, like the next two
-STATES: Final = Kind[bytes](b"I")
-STUCK: Final = Kind[str](b"J")  # the keys whose head has an error
-MAIL: Final = Kind[Waiting](b"K", pack, msgspec.msgpack.Decoder(Waiting).decode)  # by `mail_key`
-LINES: Final = Kind[InLine](b"L", pack, msgspec.msgpack.Decoder(InLine).decode)  # by place, for each line
+# By `row_key`, like the next two
+HEADS: Final = Kind[Head](b"H", lambda head: pack(head_row(head)), msgspec.msgpack.Decoder(Head).decode, scope=Scope.ACTOR, salvage=REBUILT)
+STATES: Final = Kind[bytes](b"I", scope=Scope.ACTOR, salvage=REBUILT)
+# The keys whose head has an error
+STUCK: Final = Kind[str](b"J", scope=Scope.ACTOR, salvage=REBUILT)
+# By `mail_key`
+MAIL: Final = Kind[Waiting](b"K", pack, msgspec.msgpack.Decoder(Waiting).decode, scope=Scope.ACTOR, salvage=REBUILT)
+# By place, for each line
+LINES: Final = Kind[InLine](b"L", pack, msgspec.msgpack.Decoder(InLine).decode, scope=Scope.ACTOR, salvage=REBUILT, name_bytes=8)
 
 
 @lru_cache(RECENT_KEYS)

@@ -29,7 +29,8 @@ from coterie.actors.state.actors.commands import (
 )
 from coterie.actors.state.actors.grants import Clock
 from coterie.actors.state.actors.mailbox import PAGE_BYTES
-from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
+from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
+from coterie.actors.state.tables import Table, Tables, number_key, pack, text_key
 from coterie.proto.dead_letter import LETTER_ID, LETTER_TIMER, PREFIX, letter_headers
 from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER, NUMBER_HEADER, ORDER_HEADER, TIMER_HEADER
 
@@ -90,9 +91,12 @@ class Letter(NamedTuple):
         return headers | {REQUEUED: str(self.number)}
 
 
-OPEN_LETTERS: Final = Kind[Letter](b"B", pack, msgspec.msgpack.Decoder(Letter).decode)  # by id, for each actor
-FATES: Final = Kind[bytes](b"C")  # {id // `FATES_IN_ROW`: a byte for each of those ids}
-NUMBERS: Final = Kind[tuple[str, int]](b"E")  # {number: actor and id}, of the open letters that know it
+# By id
+OPEN_LETTERS: Final = Kind[Letter](b"B", pack, msgspec.msgpack.Decoder(Letter).decode, scope=Scope.ACTOR, salvage=REBUILT)
+# {id // `FATES_IN_ROW`: a byte for each of those ids}
+FATES: Final = Kind[bytes](b"C", scope=Scope.ALL_ACTORS, salvage=REBUILT)
+# {number: actor and id}, of the open letters that know it
+NUMBERS: Final = Kind[tuple[str, int]](b"E", scope=Scope.ALL_ACTORS, salvage=REBUILT)
 
 
 class OpenLetters(dict[str, Table[Letter]]):

@@ -10,14 +10,16 @@ import msgspec
 from coterie.actors.state.actors.commands import ActorRecord, Identity, Mail, Message, Notes, Page, SendMail, Waiting, size_of
 from coterie.actors.state.actors.grants import Clock
 from coterie.actors.state.actors.timers import Timers
-from coterie.actors.state.tables import Kind, Tables, number_key, pack, text_key
+from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
+from coterie.actors.state.tables import Tables, number_key, pack, text_key
 from coterie.proto.formats import FORMAT_10
 from coterie.proto.record_batch import NUMBER_HEADER, TIMER_HEADER
 
 PAGE_MESSAGES: Final = 1024
 PAGE_BYTES: Final = 1 << 20  # a page ends with the message that exceeds this
 
-_MAIL: Final = Kind[Waiting](b"M", pack, msgspec.msgpack.Decoder(Waiting).decode)  # by number, for each actor
+# By number
+NAMED_MAIL: Final = Kind[Waiting](b"M", pack, msgspec.msgpack.Decoder(Waiting).decode, scope=Scope.ACTOR, salvage=REBUILT)
 
 
 class Mailbox:
@@ -25,7 +27,7 @@ class Mailbox:
         self._actor = actor
         self._timers = timers
         self._clock = clock
-        self.rows = tables.open(_MAIL, text_key(actor.name))
+        self.rows = tables.open(NAMED_MAIL, text_key(actor.name))
 
     def page(self, after: int) -> Page:
         """Return the first messages whose numbers are above `after`."""

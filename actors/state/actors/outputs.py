@@ -29,7 +29,8 @@ from coterie.actors.state.actors.letters import OpenLetters, failed_mail, with_t
 from coterie.actors.state.actors.receipts import Receipts, Settled, owner_of
 from coterie.actors.state.actors.schedule import Schedule
 from coterie.actors.state.commands import Done, Result
-from coterie.actors.state.tables import Kind, Table, number_key, pack
+from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
+from coterie.actors.state.tables import Table, number_key, pack
 from coterie.proto.dead_letter import LETTER_TICKET, PARTIAL, letter_headers
 from coterie.proto.dead_letter import PREFIX as LETTER
 from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12
@@ -67,7 +68,8 @@ class LetterMade(NamedTuple):
     headers: dict[str, str]
 
 
-OUTBOX: Final = Kind[Outgoing](b"O", pack, msgspec.msgpack.Decoder(Outgoing).decode)  # by number
+# By number
+OUTBOX: Final = Kind[Outgoing](b"O", pack, msgspec.msgpack.Decoder(Outgoing).decode, scope=Scope.ALL_ACTORS, salvage=REBUILT)
 
 
 OutputChange = LetterMade | TellDropped | Settled | SentOutbox

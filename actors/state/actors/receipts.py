@@ -15,7 +15,8 @@ import msgspec
 from coterie.actors.state.actors.commands import ID_TIME, Output, size_of
 from coterie.actors.state.actors.grants import Clock
 from coterie.actors.state.actors.mailbox import PAGE_BYTES
-from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key
+from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
+from coterie.actors.state.tables import Table, Tables, number_key, pack, text_key
 from coterie.proto.formats import FORMAT_12
 
 WAITS: Final = -1
@@ -29,10 +30,15 @@ MINUTE: Final = 60_000  # milliseconds
 
 # {ticket: `WAITS`, `NO_REPLY`, or the number of its reply}. From format 11 on, a new one also has the label of its message.
 TicketRow = int | tuple[int, str]
-TICKETS: Final = Kind[TicketRow](b"T", pack, msgspec.msgpack.Decoder(TicketRow).decode)
-_EXPIRING: Final = Kind[tuple[int, bytes]](b"X")  # {time and ticket: both}
-_REPLIES: Final = Kind[tuple[int, Output]](b"R", pack, msgspec.msgpack.Decoder(tuple[int, Output]).decode)  # by number
-_PLAIN: Final = _REPLIES._replace(letter=b"P")  # likewise. From format 12 on, it has the new replies without a `message_id`
+TICKETS: Final = Kind[TicketRow](b"T", pack, msgspec.msgpack.Decoder(TicketRow).decode, scope=Scope.ALL_ACTORS, salvage=REBUILT)
+# Each time and ticket, under a key of both
+EXPIRING: Final = Kind[tuple[int, bytes]](b"X", scope=Scope.ALL_ACTORS, salvage=REBUILT)
+# By number
+REPLIES: Final = Kind[tuple[int, Output]](
+    b"R", pack, msgspec.msgpack.Decoder(tuple[int, Output]).decode, scope=Scope.ALL_ACTORS, salvage=REBUILT
+)
+# Likewise. From format 12 on, it has the new replies without a `message_id`
+PLAIN: Final = Kind[tuple[int, Output]](b"P", pack, REPLIES.decode, scope=Scope.ALL_ACTORS, salvage=REBUILT)
 
 
 class Settled(NamedTuple):
@@ -71,9 +77,9 @@ class Receipts:
     def __init__(self, tables: Tables, clock: Clock) -> None:
         self._clock = clock
         self.tickets = tables.open(TICKETS)
-        self.expiring = tables.open(_EXPIRING)
-        self.replies = tables.open(_REPLIES)
-        self.plain = tables.open(_PLAIN)
+        self.expiring = tables.open(EXPIRING)
+        self.replies = tables.open(REPLIES)
+        self.plain = tables.open(PLAIN)
         self.counters = Counters()
         self.is_behind = False  # `expire` may have left expired tickets. Only a hint for the leader, which no rule reads
         self._first_end = 0  # no ticket expires before it. It saves sorting the table, and changes no result

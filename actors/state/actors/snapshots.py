@@ -9,16 +9,14 @@ import msgspec
 
 from coterie.actors.state.actors import key_rows
 from coterie.actors.state.actors.calls import Calls
-from coterie.actors.state.actors.commands import (
-    ActorRecord,
-    fields_in,
-)
+from coterie.actors.state.actors.commands import ActorRecord, fields_in
 from coterie.actors.state.actors.keys import decode_row
 from coterie.actors.state.actors.outputs import Unkept
 from coterie.actors.state.actors.receipts import Counters
 from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.actors.timers import Due, Timer, TimerCounts, due_row, timer_row
-from coterie.actors.state.tables import Table, pack
+from coterie.actors.state.table_kinds import Scope
+from coterie.actors.state.tables import Table, Tables, pack
 from coterie.proto.command import UnknownCommand
 from coterie.proto.formats import FORMAT_10, FORMAT_11, NEWEST_FORMAT
 
@@ -28,9 +26,9 @@ ACTOR_ROWS: Final = frozenset(
 
 
 class ActorSnapshots:
-    def __init__(self, actors: ActorTable) -> None:
+    def __init__(self, actors: ActorTable, tables: Tables) -> None:
         self._actors = actors
-        self._loading: dict[bytes, Table[Any]] = {}  # by prefix
+        self._tables = tables
 
     def rows_beside_tables(self) -> list[tuple[Any, ...]]:
         actors = self._actors
@@ -60,7 +58,8 @@ class ActorSnapshots:
     def _all_tables(self) -> list[Table[Any]]:
         actors = self._actors
         receipts = actors.receipts
-        return [
+        # The digests of formats up to 12 depend on this order. Further tables need no entry here.
+        first: list[Table[Any]] = [
             *(actors.marks, actors.states, actors.outbox, receipts.tickets, receipts.expiring, receipts.replies, receipts.plain),
             *(mailbox.rows for mailbox in actors.mailboxes.values()),
             *actors.asks.answers.values(),
@@ -70,6 +69,7 @@ class ActorSnapshots:
             *(table for timers in actors.timers.values() for table in (timers.rows, timers.due, timers.failed)),
             *(table for keys in actors.keyed.values() for table in keys.rows.all_tables()),
         ]
+        return list(dict.fromkeys([*first, *self._tables.with_rows(Scope.ACTOR, Scope.ALL_ACTORS)]))
 
     def load(self, kind: str, row: list[Any]) -> None:
         actors = self._actors
@@ -102,8 +102,7 @@ class ActorSnapshots:
             actors.asks.load(row[0])
         else:
             prefix, key, value = row
-            self._loading = self._loading or {table.prefix: table for table in self._all_tables()}
-            self._loading[prefix].add(key, value)
+            self._tables.at(prefix).add(key, value)
 
 
 def _plain(value: object) -> object:

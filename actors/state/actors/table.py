@@ -61,7 +61,8 @@ from coterie.actors.state.commands import NOTHING, Counted, Declined, Delete, Do
 from coterie.actors.state.locks import LockRequest, LockTable
 from coterie.actors.state.maps import MapTable
 from coterie.actors.state.positions import NEXT, PREFIX
-from coterie.actors.state.tables import Kind, Tables, text_key
+from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
+from coterie.actors.state.tables import Tables, text_key
 from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13
 from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER
 
@@ -80,8 +81,10 @@ class Ordered(NamedTuple):
 
 ActorChange = OutputChange | Ordered | MailArrived | KeysGranted
 
-_MARK: Final = Kind[int](b"A")  # a row for each format from 10 on, by which the storage knows it
-_STATES: Final = Kind[bytes](b"S")  # {actor: its state, or b""}
+# A row for each format from 10 on, by which the storage knows it
+_MARK: Final = Kind[int](b"A", scope=Scope.ALL_ACTORS, salvage=REBUILT)
+# {actor: its state, or b""}
+NAMED_STATES: Final = Kind[bytes](b"S", scope=Scope.ALL_ACTORS, salvage=REBUILT)
 
 
 class ActorTable(dict[str, ActorRecord]):
@@ -100,7 +103,7 @@ class ActorTable(dict[str, ActorRecord]):
         self._tables = tables
         self._changed = changed
         self.marks = tables.open(_MARK)
-        self.states = tables.open(_STATES)
+        self.states = tables.open(NAMED_STATES)
         self.mailboxes: dict[str, Mailbox] = {}
         self.asks = Asks(tables, self, changed)
         self.outbox = tables.open(OUTBOX)
@@ -669,6 +672,20 @@ class ActorTable(dict[str, ActorRecord]):
         for ticket in self.mailboxes[name].lose(data):  # a repeat must arrive
             self.receipts.tickets.remove(ticket)
 
+    def _drop_other_rows(self, name: str, most_bytes: int) -> int:
+        """Remove some rows that no other step of `delete` covers, and count the rest."""
+        digest = text_key(name)
+        of_last_step = (self.timers[name].rows, self.timers[name].due, self.asks.answers[name], self.asks.kept[name])
+        owned = (table for table in self._tables.with_rows(Scope.ACTOR) if table.kind.actor_in(table.prefix) == digest)
+        tables = [table for table in owned if table not in of_last_step]
+        count = 0
+        size = 0
+        for table in tables:
+            while table and count < DELETE_STEP and size <= most_bytes:
+                size += table.remove_first()
+                count += 1
+        return sum(map(len, tables))
+
     def delete(self, command: DeleteActor, index: int) -> Result:
         name = command.actor
         if (actor := self.get(name)) is None:
@@ -685,6 +702,8 @@ class ActorTable(dict[str, ActorRecord]):
             self.outputs.discard(self.mailboxes[actor.name].pop())
         self.timers[name].forget_failed(None, DELETE_STEP)
         if left := self.journals.drop_some(name) + self.open_letters.drop_some(name) + len(self.timers[name].failed):
+            return Counted(left)
+        if self.format >= FORMAT_13 and (left := self._drop_other_rows(name, command.step_bytes)):
             return Counted(left)
         self.states.remove(text_key(name))
         self.timers.pop(name).clear("")

@@ -16,7 +16,8 @@ from coterie.actors.handler_messages import REQUEUED
 from coterie.actors.state.actors.calls import MAX_LISTED, MAX_METHOD
 from coterie.actors.state.actors.commands import TICKS, Identity, Mail, Message, Notes, Plan, Tick, TimerChange, cron_in, method_in, seq_of
 from coterie.actors.state.actors.grants import Clock
-from coterie.actors.state.tables import END, Kind, Tables, pack, text_key, time_key
+from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
+from coterie.actors.state.tables import END, Tables, pack, text_key, time_key
 from coterie.proto.formats import FORMAT_11, FORMAT_12
 from coterie.proto.record_batch import (
     IDENTITY_HEADER,
@@ -94,12 +95,14 @@ def due_row(due: Sequence[object]) -> Sequence[object]:
     return due if any(due[3:]) else due[:3]
 
 
+# By key and name
 TIMERS: Final = Kind[Timer](
-    b"N", lambda timer: pack(timer_row(timer)), msgspec.msgpack.Decoder(Timer).decode
-)  # by key and name, for each actor
-DUE: Final = Kind[Due](b"D", lambda due: pack(due_row(due)), msgspec.msgpack.Decoder(Due).decode)  # by time, key and name, for each actor
-# {key and name: the generation of its first dead letter}, likewise. It stays until the timer is replaced, cancelled or deleted.
-FAILED: Final = Kind[int](b"F")
+    b"N", lambda timer: pack(timer_row(timer)), msgspec.msgpack.Decoder(Timer).decode, scope=Scope.ACTOR, salvage=REBUILT
+)
+# By time, key and name
+DUE: Final = Kind[Due](b"D", lambda due: pack(due_row(due)), msgspec.msgpack.Decoder(Due).decode, scope=Scope.ACTOR, salvage=REBUILT)
+# {key and name: the generation of its first dead letter}. It stays until the timer is replaced, cancelled or deleted.
+FAILED: Final = Kind[int](b"F", scope=Scope.ACTOR, salvage=REBUILT)
 _OF_PLAN: Final = (PLAN_HEADER, UNPLANNED_HEADER, REACHED_HEADER)
 
 

@@ -12,7 +12,8 @@ from typing import Any, Final, NamedTuple
 
 from coterie.actors.state.commands import KEY_OVERHEAD
 from coterie.actors.state.stores.parts import CONTENT, REASON, Parts, by_group
-from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key, unpack
+from coterie.actors.state.table_kinds import DIGEST_BYTES, REBUILT, Kind, Scope
+from coterie.actors.state.tables import Table, Tables, number_key, pack, text_key, unpack
 
 # Commands and changes put one of these before the name of a store. A key has a value or a group, never both.
 VALUES: Final = "v"
@@ -52,10 +53,18 @@ class Group(NamedTuple):
 
 Entry = Value | Group
 
-_VALUES: Final = Kind[Value](VALUES.encode(), pack, lambda data: Value(*unpack(data)))  # {revision: value}, for each store
-_GROUPS: Final = Kind[Group](GROUPS.encode(), pack, lambda data: Group(*unpack(data)))  # {revision: group}, for each store
-_PLACES: Final = Kind[tuple[bool, int]](b"s", ordered=False)  # {store and key: (whether it has a value, revision)}
-_EXPIRING: Final = Kind[tuple[str, str, float, int]](b"x")  # {revision: (kind and store, key, ttl, size)}, for each `ttl_class`
+# {revision: value}, for each store
+VALUE_ROWS: Final = Kind[Value](
+    VALUES.encode(), pack, lambda data: Value(*unpack(data)), scope=Scope.OTHER, salvage=REBUILT, name_bytes=DIGEST_BYTES
+)
+# {revision: group}, for each store
+GROUP_ROWS: Final = Kind[Group](
+    GROUPS.encode(), pack, lambda data: Group(*unpack(data)), scope=Scope.OTHER, salvage=REBUILT, name_bytes=DIGEST_BYTES
+)
+# {store and key: (whether it has a value, revision)}
+PLACES: Final = Kind[tuple[bool, int]](b"s", ordered=False, scope=Scope.OTHER, salvage=REBUILT, index_of=(VALUE_ROWS, GROUP_ROWS))
+# {revision: (kind and store, key, ttl, size)}, for each `ttl_class`
+EXPIRING: Final = Kind[tuple[str, str, float, int]](b"x", scope=Scope.OTHER, salvage=REBUILT, name_bytes=2)
 
 
 def size_of(key: str, content: bytes = b"") -> int:
@@ -79,8 +88,8 @@ class Store:
 
     def __init__(self, tables: Tables, name: str) -> None:
         self.name = name
-        self.values = tables.open(_VALUES, text_key(name))
-        self.groups = tables.open(_GROUPS, text_key(name))
+        self.values = tables.open(VALUE_ROWS, text_key(name))
+        self.groups = tables.open(GROUP_ROWS, text_key(name))
         self.budget = 0  # that of the latest put, or of the first group. It applies to values and to groups separately
         self.dropped = 0  # values, for lack of room
         self.value_bytes = 0
@@ -93,7 +102,7 @@ class Entries(dict[str, Store]):
     def __init__(self, tables: Tables) -> None:
         super().__init__()
         self._tables = tables
-        self._places = tables.open(_PLACES)
+        self._places = tables.open(PLACES)
         self._loading: dict[tuple[str, str], Group] = {}  # the groups of a snapshot, until they have all their parts
         self.parts = Parts(tables)
         self.expiring: dict[int, Table[tuple[str, str, float, int]]] = {}  # by `ttl_class`. None is empty
@@ -149,7 +158,7 @@ class Entries(dict[str, Store]):
 
     def _open_class(self, number: int) -> Table[tuple[str, str, float, int]]:
         if number not in self.expiring:
-            self.expiring[number] = self._tables.open(_EXPIRING, number.to_bytes(2))
+            self.expiring[number] = self._tables.open(EXPIRING, number.to_bytes(2))
         return self.expiring[number]
 
     # -- snapshots --------------------------------------------------------------------------------------------------------------

@@ -6,10 +6,11 @@ from collections.abc import Iterable, Iterator
 from itertools import count
 from typing import Any, Final
 
-from coterie.actors.state.tables import END, ROW_WEIGHT, Kind, Tables, number_key, text_key
+from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
+from coterie.actors.state.tables import END, ROW_WEIGHT, Tables, number_key, text_key
 
 # Each key is the id of a group, one of the three letters below, and more.
-PARTS: Final = Kind[tuple[str, Any]](b"p")
+PARTS: Final = Kind[tuple[str, Any]](b"p", scope=Scope.OTHER, salvage=REBUILT)
 CONTENT: Final = b"c"  # {number in the order of arrival: (part, content)}
 NAME: Final = b"n"  # {part: ("", None)}
 REASON: Final = b"r"  # {reason: (reason, expected parts)}

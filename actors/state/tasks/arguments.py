@@ -10,12 +10,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from coterie.actors.state.tables import Kind, Tables
+from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
+from coterie.actors.state.tables import Tables
 from coterie.actors.state.tasks.commands import TaskRecord
 
 MAX_INLINE: Final = 4096  # bytes of arguments in the row of their task
 HEAD_BYTES: Final = 300  # of larger ones in that row. Reports find the function of an old task of Django there
-ARGUMENTS: Final = Kind[bytes](b"a", bytes, bytes, ordered=False)  # {id: arguments}
+# By the id of their task
+ARGUMENTS: Final = Kind[bytes](b"a", bytes, bytes, ordered=False, scope=Scope.OTHER, salvage=REBUILT)
 
 
 class Unread:

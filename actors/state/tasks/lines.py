@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from coterie.actors.state.tables import Kind, Tables, number_key, text_key
+from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
+from coterie.actors.state.tables import Tables, number_key, text_key
 from coterie.actors.state.tasks.commands import TaskRecord
 
 # A line is a linked list of `TaskRecord.turn`, so no step depends on its length. 0 ends it.
-ENDS: Final = Kind[tuple[int, int]](b"k", ordered=False)  # {key: (first turn, last turn)}
-LINKS: Final = Kind[tuple[str, int, int]](b"l", ordered=False)  # {turn: (id, previous turn, next turn)}
+# {key: (first turn, last turn)}
+ENDS: Final = Kind[tuple[int, int]](b"k", ordered=False, scope=Scope.OTHER, salvage=REBUILT)
+# {turn: (id, previous turn, next turn)}
+LINKS: Final = Kind[tuple[str, int, int]](b"l", ordered=False, scope=Scope.OTHER, salvage=REBUILT)
 
 
 class Lines:

@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from msgspec.structs import astuple, replace
 
-from coterie.actors.state.tables import Kind, Table, Tables, number_key, pack, text_key, unpack
+from coterie.actors.state.table_kinds import DIGEST_BYTES, REBUILT, Kind, Scope
+from coterie.actors.state.tables import Table, Tables, number_key, pack, text_key, unpack
 from coterie.actors.state.tasks.arguments import HEAD_BYTES, MAX_INLINE, Arguments, Unread
 from coterie.actors.state.tasks.commands import MAX_PRIORITY, Progress, TaskRecord
 from coterie.actors.state.tasks.queue import TaskQueue
@@ -39,11 +40,16 @@ def _decode(data: bytes) -> TaskRecord:
     return task
 
 
-TASKS: Final = Kind(b"t", _encode, _decode)  # {order: task}, for each name and list
-PLACES: Final = Kind[bytes](b"i", bytes, bytes, ordered=False)  # {id: the task's key in the storage}
-DUE: Final = Kind[tuple[int, int]](b"d")  # {due and order: both}, for each name
-TROUBLED: Final = Kind[str](b"r")  # {order: id}, for each name and trouble
-EXPIRING: Final = Kind[tuple[int, str]](b"e")  # {`expires` and id: both}
+# {order: task}, for each name and list
+TASKS: Final = Kind(b"t", _encode, _decode, scope=Scope.OTHER, salvage=REBUILT, name_bytes=DIGEST_BYTES + 1)
+# {id: the task's key in the storage}
+PLACES: Final = Kind[bytes](b"i", bytes, bytes, ordered=False, scope=Scope.OTHER, salvage=REBUILT, index_of=(TASKS,))
+# {due and order: both}, for each name
+DUE: Final = Kind[tuple[int, int]](b"d", scope=Scope.OTHER, salvage=REBUILT, name_bytes=DIGEST_BYTES)
+# {order: id}, for each name and trouble
+TROUBLED: Final = Kind[str](b"r", scope=Scope.OTHER, salvage=REBUILT, name_bytes=DIGEST_BYTES + 1)
+# {`expires` and id: both}
+EXPIRING: Final = Kind[tuple[int, str]](b"e", scope=Scope.OTHER, salvage=REBUILT)
 
 
 class StoredQueue(TaskQueue):

@@ -11,13 +11,14 @@ from coterie.actors.errors import StorageError
 from coterie.actors.state.commands import BeginTerm, Delete, PutKey
 from coterie.actors.state.limits import SetLimits
 from coterie.actors.state.state import SharedState
-from coterie.actors.state.tables import Kind, Tables, number_key
+from coterie.actors.state.stores import entries
+from coterie.actors.state.tables import Tables, number_key
 from coterie.actors.state.tasks.reports import report
 from tests.support.cores.task_state import listing
 from tools.make_format_7_digests import StreamWithStores, effects
 
-ORDERED = Kind(b"a")
-UNORDERED = Kind(b"b", ordered=False)
+ORDERED = entries.EXPIRING  # both take any value, and this one has names of two bytes
+UNORDERED = entries.PLACES
 
 
 def write(storage, changes):
@@ -53,7 +54,7 @@ def test_a_table_is_like_a_dict_at_every_step_of_a_commit(seed):
     rng = Random(seed)
     tables = Tables()
     commits = commits_of_tables(rng, tables, MemoryStorage())
-    models = {(ORDERED, b"x"): {}, (ORDERED, b"y"): {}, (UNORDERED, b""): {}}
+    models = {(ORDERED, b"xx"): {}, (ORDERED, b"yy"): {}, (UNORDERED, b""): {}}
     keys = [number_key(number) for number in range(rng.choice((3, 12, 60)))]
     often = rng.choice((0.02, 0.2))
     for value in range(1500):
@@ -61,7 +62,7 @@ def test_a_table_is_like_a_dict_at_every_step_of_a_commit(seed):
             tables = next(commits)
         (kind, name), model = rng.choice(list(models.items()))
         table = tables.open(kind, name)
-        if name == b"x":
+        if name == b"xx":
             _kept = table  # the others lose their windows while nobody refers to them
         key = rng.choice((min(model), max(model))) if model and rng.random() < 0.3 else rng.choice(keys)
         match rng.choice(("set", "set", "remove", "get", "first", "last", "range")):
@@ -87,7 +88,7 @@ def test_a_table_is_like_a_dict_at_every_step_of_a_commit(seed):
 
 def test_a_row_that_comes_and_goes_between_two_commits_costs_nothing():
     tables = Tables()
-    table = tables.open(ORDERED)
+    table = tables.open(ORDERED, b"xx")
     table.add(b"key", 1)
     table.replace(b"key", "longer")
     table.remove(b"key")
@@ -97,9 +98,9 @@ def test_a_row_that_comes_and_goes_between_two_commits_costs_nothing():
 
 def test_a_missing_row_is_an_error_of_the_storage():
     tables = Tables()
-    tables.attach(MemoryStorage(), [(ORDERED.letter, 1)])
+    tables.attach(MemoryStorage(), [(ORDERED.letter + b"xx", 1)])
     with pytest.raises(StorageError, match="coterie check"):
-        tables.open(ORDERED).first()
+        tables.open(ORDERED, b"xx").first()
 
 
 def commits_of_state(rng, state, log):
