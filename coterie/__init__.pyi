@@ -94,6 +94,11 @@ from coterie.actors.service.actors.actor import AsyncClusterActor as AsyncCluste
 from coterie.actors.service.actors.actor import ClusterActor as ClusterActor
 from coterie.actors.service.actors.calling.address import ActorAddress as ActorAddress
 from coterie.actors.service.actors.calling.address import AsyncActorAddress as AsyncActorAddress
+from coterie.actors.service.actors.calling.rows import AsyncRowReader as AsyncRowReader
+from coterie.actors.service.actors.calling.rows import RowReader as RowReader
+from coterie.actors.service.actors.inside.rows import AsyncOwnRows as AsyncOwnRows
+from coterie.actors.service.actors.inside.rows import OwnRows as OwnRows
+from coterie.actors.service.actors.rows import Rows as Rows
 from coterie.actors.service.actors.running.hooks import ActorRun as ActorRun
 from coterie.actors.service.calls.run import Run as Run
 from coterie.actors.service.calls.run import current_run as current_run

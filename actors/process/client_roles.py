@@ -45,7 +45,7 @@ QUERIES: Final[dict[str, Role]] = {
         ("stored", "parts", "groups", "actor", "mail", "outcomes", "answers", "journal", "journal_page", "unnumbered"), Role.OPERATE
     ),
     **dict.fromkeys(("grants", "key", "key_details", "key_page", "orders", "open_letters", "latest_letters", "letter_fates"), Role.OPERATE),
-    **dict.fromkeys(("pending_work", "pending_timers", "ask_queues", "awaited_keys", "stuck_callees", "contested"), Role.OPERATE),
+    **dict.fromkeys(("pending_work", "pending_timers", "ask_queues", "awaited_keys", "stuck_callees", "contested", "rows"), Role.OPERATE),
 }
 COMMANDS: Final = frozenset(op for op, kind in OPS.items() if DECLARED[kind].role is Role.OPERATE)  # only nodes may send the others
 # A reader must know the key. Every change of the cache is a `CacheChange`.

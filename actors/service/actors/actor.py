@@ -69,7 +69,7 @@ class StatefulActor(Generic[S]):
         return stored
 
     def delete_key(self) -> None:
-        """Delete this key's state and timers, together with the current message.
+        """Delete this key's state, rows and timers, together with the current message.
 
         Later messages find the first state. Raises InvalidRequest in an actor without keys.
         """

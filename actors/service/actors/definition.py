@@ -23,6 +23,7 @@ from coterie.actors.service.actors.encoding.methods import check_handler
 from coterie.actors.service.actors.encoding.names import check_actor_name
 from coterie.actors.service.actors.encoding.replies import receive_annotation, replies_of
 from coterie.actors.service.actors.encoding.state import StateCodec
+from coterie.actors.service.actors.rows import codecs_in, declarations_in
 from coterie.actors.state.actors.commands import RegisterActor
 from coterie.actors.state.messages import DeliveryRules
 
@@ -95,6 +96,7 @@ class ActorClass:
         self.messages = Classes(receive_annotation(cls, parameters[:2][-1]) if takes is None else takes)
         self.reader = MessageReader(cls, self.messages, self.replies)
         self.state = _state_codec(cls) if issubclass(cls, StatefulActor) else None
+        self.rows = codecs_in(cls)
 
     def use_hooks(self, name: str, hooks: Sequence[Callable[..., object]]) -> None:
         """Give it the `around_actor` hooks, and the actor's name for them."""
@@ -181,6 +183,8 @@ def _concurrency(message: RegisterHandler) -> int:
     if message.each != "key":
         if given is not None:
             raise InvalidRequest('a named actor handles one message at a time; leave out `concurrency`, or pass each="key"')
+        if declarations_in(message.ref):
+            raise InvalidRequest(f'{message.ref.__name__} declares rows, which only keys have; pass each="key", even for a single key')
         return 0
     if not issubclass(message.ref, StatefulActor):
         raise InvalidRequest(f'each="key" needs a stored state; derive {message.ref.__name__} from ClusterActor or AsyncClusterActor')

@@ -34,6 +34,8 @@ LARGE_STATE: Final = MAX_DATA * 4 // 5  # bytes above which the status warns
 MAX_MAIL: Final = 256  # messages in one command
 MAX_OUTPUTS: Final = 1 << 17  # in one command
 MAX_KEY: Final = 1024  # bytes of a key in UTF-8
+MAX_ROW_ID: Final = 400  # bytes of the id of a row in UTF-8
+MAX_SHELVES: Final = 64  # declarations of rows in a class
 MAX_COMMITS: Final = 4096  # in one command
 MAX_ASKS: Final = 20_000  # asks and steps of one message
 MAX_METHODS: Final = 256  # in `KeyCommits.waiting_methods`
@@ -339,6 +341,27 @@ class StoredRetry(NamedTuple):
     pause: Number  # milliseconds
 
 
+class Shelf(NamedTuple):
+    """The rows of one name in one key. See `user_rows`."""
+
+    space: bytes
+    is_text: bool = False  # its ids
+    last: int = 0  # the highest number that it has ever had
+    rows: int = 0
+    size: int = 0
+    is_damaged: bool = False  # `coterie recover` has lost some of its rows, so the key must not run
+
+
+class RowChanges(msgspec.Struct, array_like=True):
+    """The changes of one `Shelf`."""
+
+    name: Name
+    is_text: bool
+    rows: dict[Annotated[bytes, Meta(max_length=MAX_ROW_ID + 1)], Data | None]  # None: delete it
+    last: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0  # no id among these changes is higher
+    clears: bool = False  # before these changes
+
+
 class GrantedKey(NamedTuple):
     """A grant on its way to a worker. See `key_rows.Head` and `grants.Grant`."""
 
@@ -353,6 +376,7 @@ class GrantedKey(NamedTuple):
     fruitless: int = 0
     attempt: Attempt | None = None
     last: bool = True
+    shelves: dict[str, Shelf] | None = None  # a page omits None, since a worker of 0.9.0 would refuse the field
 
 
 class GrantPage(NamedTuple):
@@ -527,6 +551,7 @@ class KeyCommit(NamedTuple):
     withdrawn: tuple[Ticket, ...] = ()
     asks: tuple[Ask, ...] = ()
     notes: Notes | None = None  # from format 11 on
+    rows: Annotated[tuple[RowChanges, ...], Meta(max_length=MAX_SHELVES)] = ()  # from format 13 on
 
 
 @declare("key_steps", since=FORMAT_10, role=Role.OPERATE, effect=Effect.COMMITS)
@@ -577,7 +602,7 @@ class FireTimers(NamedTuple):
 class ReviewActors(NamedTuple):
     """Continue the work that is too much for one command. The leader proposes this.
 
-    That is to correct timers after a wrong clock, to count the large states of format 10, and to look for keys that workers can take.
+    That is to correct timers after a wrong clock, to count the large states of format 10, to sweep rows, and to look for keys that workers can take.
     """
 
     most: Annotated[int, Meta(ge=1, le=1 << 16)] = 1024  # rows

@@ -125,7 +125,7 @@ class Grants(dict[str, Grant]):
         self.unpark()
 
     def fit_for(self, head: Head) -> Collection[Worker]:
-        """Return the workers that would find all outcomes of a key's first message."""
+        """Return the workers that would find all rows and outcomes of a key."""
         if self._needs_format_13(head):
             return [worker for worker in self.workers.values() if worker.reads]
         if self._earlier and self._clock.format >= FORMAT_11 and self._needs_format_11(head):
@@ -133,7 +133,8 @@ class Grants(dict[str, Grant]):
         return self.workers.values()
 
     def _needs_format_13(self, head: Head) -> bool:
-        return self._clock.format >= FORMAT_13 and not all(worker.reads for worker in self.workers.values()) and self._has_marks(head)
+        has_earlier = self._clock.format >= FORMAT_13 and not all(worker.reads for worker in self.workers.values())
+        return has_earlier and (bool(head.shelves) or self._has_marks(head))
 
     def unpark(self) -> None:
         """Give the parked keys a new try. Their line becomes one for any worker."""
@@ -252,7 +253,8 @@ class Grants(dict[str, Grant]):
                 if self._needs_format_13(head)
                 else "a cron timer or stored outcomes that version 0.7.0"
             )
-            self._rows.set_error(head, f"its message has {content} can't read; start a process of a later version")
+            cause = "it has rows that version 0.9.0" if head.shelves else f"its message has {content}"
+            self._rows.set_error(head, f"{cause} can't read; start a process of a later version")
             self._rows.join(head, self._rows.counters.parked)
             return False
         able = [worker for worker in fit if worker.line not in head.declined] or fit

@@ -12,7 +12,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from coterie.actors.state.actors.commands import LARGE_STATE, Attempt, Waiting, size_of
+from coterie.actors.state.actors.commands import LARGE_STATE, Attempt, RowChanges, Shelf, Waiting, size_of
+from coterie.actors.state.actors.user_rows import Owner, UserRows
 from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
 from coterie.actors.state.tables import Table, Tables, number_key, pack, text_key
 
@@ -48,6 +49,7 @@ class Head(msgspec.Struct, array_like=True):
     error: str = ""  # why it is stuck. It may quote the application's data
     asks: int = 0  # in its whole mailbox. It is too low while one from before format 12 waits, and until the later ones have left
     failed_on: tuple[int, ...] = ()  # from format 13 on: the lines of the workers where the first message failed, the latest last
+    shelves: dict[str, Shelf] = {}  # from format 13 on, its rows by name. A key with any has a state too
 
     @property
     def waiting(self) -> int:
@@ -58,7 +60,9 @@ def head_row(head: Head | Sequence[object]) -> Sequence[object]:
     """Return the values to store. Fields after format 10 appear only if needed."""
     if not isinstance(head, Head):  # a row of a snapshot
         return head
-    return msgspec.structs.astuple(head)[: None if head.failed_on else -1 if head.asks else -2]
+    if head.shelves:
+        return msgspec.structs.astuple(head)
+    return msgspec.structs.astuple(head)[: -1 if head.failed_on else -2 if head.asks else -3]
 
 
 class InLine(NamedTuple):
@@ -85,6 +89,9 @@ class Counters(msgspec.Struct, array_like=True):
     is_sorting: bool = False  # the latest command has moved as many keys to side lines as it may
     # From format 12 on:
     asks_yield: bool = False  # a key with an ask went first when both kinds last waited, so one without goes next
+    # From format 13 on, the sums of all shelves:
+    row_count: int = 0
+    row_bytes: int = 0
 
 
 # By `row_key`, like the next two
@@ -121,6 +128,7 @@ class KeyRows:
         self.states = tables.open(STATES, self._name)
         self.stuck = tables.open(STUCK, self._name)
         self.mail = tables.open(MAIL, self._name)
+        self.user = UserRows(tables, self._name)
         self.lines: dict[int, Table[InLine]] = {}  # none is empty
 
     def all_tables(self) -> list[Table[Any]]:
@@ -146,7 +154,7 @@ class KeyRows:
 
     def save(self, head: Head) -> None:
         """Store a head, or remove it if nothing is left of its key."""
-        if head.version or head.timers or head.waiting:
+        if head.version or head.timers or head.waiting or head.shelves:
             self.heads.replace(row_key(head.key), head)
         else:
             self.heads.remove(row_key(head.key))
@@ -197,6 +205,29 @@ class KeyRows:
         if only_stuck:
             return (self.head(key) for _, key in self.stuck.items(low, high))
         return (head for _, head in self.heads.items(low, high))
+
+    # -- the application's rows -------------------------------------------------------------------------------------------------
+
+    def change_rows(self, head: Head, changes: RowChanges, stamp: str) -> None:
+        """Apply the changes of one name. See `UserRows.open_shelf` for the stamp."""
+        shelf = head.shelves.get(changes.name)
+        if shelf is None or changes.clears:
+            shelf = self.user.open_shelf(Owner(head.key, changes.name), stamp)
+        self.set_shelf(head, changes.name, self.user.change(shelf, changes))
+        if self.user.retired:  # so no writer can outrun the sweep
+            self.user.sweep(len(changes.rows) + 2)
+
+    def set_shelf(self, head: Head, name: str, shelf: Shelf | None) -> None:
+        """Replace or remove a shelf. A space that it no longer uses is retired."""
+        if (before := head.shelves.pop(name, None)) is not None:
+            self.counters.row_count -= before.rows
+            self.counters.row_bytes -= before.size
+            if shelf is None or shelf.space != before.space:
+                self.user.retire(before.space)
+        if shelf is not None:
+            head.shelves[name] = shelf
+            self.counters.row_count += shelf.rows
+            self.counters.row_bytes += shelf.size
 
     # -- mailboxes --------------------------------------------------------------------------------------------------------------
 

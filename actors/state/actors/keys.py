@@ -91,7 +91,7 @@ class Keys:
     @property
     def needs_review(self) -> bool:
         counters = self.rows.counters
-        return counters.is_sorting or (counters.uncounted is not None and self._clock.format >= FORMAT_11)
+        return counters.is_sorting or bool(self.rows.user.retired) or (counters.uncounted is not None and self._clock.format >= FORMAT_11)
 
     def granted_keys(self, lock: str, after: int) -> Iterator[GrantedKey]:
         """Yield a worker's grants whose numbers are above `after`."""
@@ -116,7 +116,9 @@ class Keys:
                 break
         state = self.rows.state_of(head) if head.state_bytes <= SMALL_STATE else None
         about_first = head.failures, head.fruitless, head.attempt, grant.last
-        return GrantedKey(head.key, grant.number, grant.token, head.version, head.state_bytes, state, messages, *about_first)
+        return GrantedKey(
+            head.key, grant.number, grant.token, head.version, head.state_bytes, state, messages, *about_first, head.shelves or None
+        )
 
     def _checked(self, head: Head, message: Message) -> Message:
         return message if has_identity(message) and Identity.of(message).is_kept else self.timers.checked(head.key, message)
@@ -266,6 +268,9 @@ class Keys:
             self.record.error_of = owner_of(self.record.name, head.key) if self._clock.format >= FORMAT_11 else ""
         if commit.state is not None:
             rows.set_state(head, commit.state, grant.token)
+        for place, changes in enumerate(commit.rows):
+            rows.change_rows(head, changes, f"{self._clock.revision} {self._clock.milliseconds} {grant.number} {commit.number} {place}")
+            head.version = head.version and grant.token  # an idle instance elsewhere may have kept something that it has read
         for change in commit.timers:
             head.timers += self._post.change_timer(self.record, head.key, change, head.timers < command.most_timers, command.letters)
         if commit.ending or not head.waiting:  # a grant must not outlast its key's head
@@ -322,6 +327,8 @@ class Keys:
 
     def _erase(self, head: Head) -> None:
         self.rows.set_state(head, None, 0)
+        for name in tuple(head.shelves):
+            self.rows.set_shelf(head, name, None)
         self.timers.forget_failed(head.key)
         if head.timers:
             self.timers.clear(head.key)
@@ -429,7 +436,7 @@ class Keys:
             for grant in held.values()
         ]
         workers = [fields_in(self._clock.format, worker, "waiting_methods", first_of_13="reads") for worker in self.grants.workers.values()]
-        counters = fields_in(self._clock.format, self.rows.counters, "large", "asks_yield")
+        counters = fields_in(self._clock.format, self.rows.counters, "large", "asks_yield", "row_count")
         return pack((counters, sorted(self.rows.lines), workers, grants))
 
     def load(self, lines: list[int], workers: list[Worker], grants: list[Grant]) -> None:

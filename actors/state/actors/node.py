@@ -5,6 +5,7 @@
     key       [name, key, with timers, after which]       a `KeyReport`
     journal   [name, key, topic, seq]                     [`Recorded`, …], or nil if that message has no journal
     key_page  [name, prefix, after, most, which, states]  a `KeyPage`
+    rows      a `RowQuery`                                a `RowPage`
     mail      [name, after, wait]                         a `Page`, with all commands that the node had when it got the read
     grants    [name, lock, after, wait]                   the `GrantPage` of a worker
     orders    [name, lock, after, wait]                   `Orders`. They count as empty unless `ActorRecord.ordered` is above `after`
@@ -28,7 +29,7 @@ from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded, late_error
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.actors import key_queries, letter_queries, pending
+from coterie.actors.state.actors import key_queries, letter_queries, pending, row_queries
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.cancels import cancels_for
 from coterie.actors.state.actors.commands import MAX_MAIL, GrantedKey, GrantPage, Number, Output, SentOutbox, Ticket, size_of
@@ -47,8 +48,9 @@ from coterie.actors.state.processes import Propose
 from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.tables import pack, text_key
 
-_OWN_QUERIES: Final = ("actor", "journal", "journal_page", "mail", "outcomes", "answers", "grants", "orders")
-QUERIES: Final = (*_OWN_QUERIES, *key_queries.QUERIES, *letter_queries.QUERIES, *pending.QUERIES)
+_WAITING_QUERIES: Final = ("mail", "outcomes", "answers", "grants", "orders")
+_OWN_QUERIES: Final = ("actor", "journal", "journal_page", *_WAITING_QUERIES)
+QUERIES: Final = (*_OWN_QUERIES, *key_queries.QUERIES, *letter_queries.QUERIES, *pending.QUERIES, row_queries.QUERY)
 MAX_WAITERS: Final = 65_536
 MAX_WARNINGS: Final = 1000  # different ones about dropped tells
 TICK: Final = 0.25  # least seconds between two searches for callers whose time has passed
@@ -137,21 +139,11 @@ class ActorReads:
         """Answer one of `QUERIES`, now or later."""
         now = self._ports.now()
         try:
-            if op == "actor":
-                (name,) = msgspec.msgpack.decode(data, type=tuple[str])
-                reply.set(pack((self._state.actors.get(name), self._state.actors.state_of(name))))
-                return
             if op in ("journal", "journal_page"):
                 self._read_journal(op, data, reply)
                 return
-            if op in key_queries.QUERIES:
-                reply.set(pack(key_queries.answer(self._state.actors, op, data, self._ports.wall())))
-                return
-            if op in letter_queries.QUERIES:
-                reply.set(pack(letter_queries.answer(self._state.actors, op, data)))
-                return
-            if op in pending.QUERIES:
-                reply.set(pack(pending.answer(self._state.actors, op, data, self._ports.wall())))
+            if op not in _WAITING_QUERIES:
+                reply.set(pack(self._answer(op, data)))
                 return
             if op == "orders":
                 name, lock, after, wait = _GRANTS.decode(data)
@@ -182,6 +174,19 @@ class ActorReads:
         self._serve(waiter, now)
         if waiter in self._waiters:
             self._expire_at = min(self._expire_at, waiter.deadline)
+
+    def _answer(self, op: str, data: bytes) -> object:
+        table = self._state.actors
+        if op in key_queries.QUERIES:
+            return key_queries.answer(table, op, data, self._ports.wall())
+        if op == row_queries.QUERY:
+            return row_queries.answer(table, row_queries.decode_row_query(data))
+        if op in letter_queries.QUERIES:
+            return letter_queries.answer(table, op, data)
+        if op in pending.QUERIES:
+            return pending.answer(table, op, data, self._ports.wall())
+        (name,) = msgspec.msgpack.decode(data, type=tuple[str])
+        return table.get(name), table.state_of(name)
 
     def _read_journal(self, op: str, data: bytes, reply: LightFuture) -> None:
         name, key, topic, seq = _JOURNAL.decode(data)
@@ -222,7 +227,7 @@ class ActorReads:
         rests = self._node in topology.slow and bool(topology.fast_quorum) and keys.rows.lines.keys().isdisjoint((worker.line, AWAITED))
         if rests:
             rests = any(each is not worker and each.node not in topology.live - topology.fast for each in keys.grants.active)
-        return GrantPage(grants, worker.slots, rests), bool(grants)
+        return ([each if each.shelves else each[:-1] for each in grants], worker.slots, rests), bool(grants)
 
     def _outcomes(self, tickets: list[bytes]) -> tuple[object, bool]:
         receipts = self._state.actors.receipts

@@ -13,7 +13,7 @@ from typing import Final, Literal, NamedTuple
 
 from coterie.actors.handler_messages import REQUEUED
 from coterie.actors.state import positions
-from coterie.actors.state.actors import key_rows
+from coterie.actors.state.actors import key_rows, user_rows
 from coterie.actors.state.actors.asks import Asks, Origin, Party
 from coterie.actors.state.actors.calls import Calls, ReportCalls
 from coterie.actors.state.actors.commands import (
@@ -512,6 +512,8 @@ class ActorTable(dict[str, ActorRecord]):
             return Taken()
         if command.commits and not are_valid(command.commits, command.letters):
             return Refused("a step has an invalid output")
+        if not all(user_rows.is_valid(changes) for each in command.commits for changes in each.rows):
+            return Refused("a row has an invalid id")
         self.receipts.counters.budget = command.reply_bytes
         self.receipts.note_commit(16 + 2 * sum([min(each.handled, PAGE_MESSAGES) for each in command.commits]))
         self.stirred[command.actor] = None
@@ -594,6 +596,7 @@ class ActorTable(dict[str, ActorRecord]):
         left = command.most
         for name in sorted(self.unreviewed):
             left -= self.keyed[name].rows.count_large(left)
+            left = self.keyed[name].rows.user.sweep(left)
             self.stirred[name] = None
         left = command.most
         for name in sorted(self.uncounted):

@@ -21,6 +21,7 @@ from coterie.actors.runtime.futures import gather, succeeded, then
 from coterie.actors.service.actors.actor import AsyncClusterActor
 from coterie.actors.service.actors.calling import held
 from coterie.actors.service.actors.calling.mailer import Call
+from coterie.actors.service.actors.calling.rows import AsyncRowReader, RowReader
 from coterie.actors.service.actors.calling.sending import is_declared, submit
 from coterie.actors.service.actors.definition import read_state
 from coterie.actors.service.actors.encoding.methods import read_call
@@ -29,9 +30,12 @@ from coterie.actors.service.actors.encoding.names import check_actor_name, check
 from coterie.actors.service.actors.encoding.outputs import mail_of
 from coterie.actors.service.actors.encoding.replies import replies_of, reply_decoder
 from coterie.actors.service.actors.hints import AddressOf, Awaited, Keeps, Key, M, M_contra, P, R_co, Receives, S, S_co, T
+from coterie.actors.service.actors.inside.rows import K, V
+from coterie.actors.service.actors.rows import Rows
 from coterie.actors.service.calls.actor_call import warn_of_bypass, warn_once
 from coterie.actors.service.link import Link, first_call
 from coterie.actors.service.tasks import deferred
+from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import (
     ID_MARGIN,
     ID_TIME,
@@ -323,6 +327,10 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         deferred.run(self._reading(found))
         return read_state(self._cls, *found)
 
+    def rows(self, rows: Rows[K, V]) -> RowReader[K, V]:
+        """Return a reader for rows of this key, as in `rows(Account.entries)`."""
+        return RowReader(self._link, Party(self.name, self.key), self._cls, rows, self._timeout)
+
 
 class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
     """An `ActorAddress` with coroutines. A cancelled call may still take effect."""
@@ -384,6 +392,10 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
         found: list[bytes | None] = []
         await deferred.arun(self._reading(found))
         return read_state(self._cls, *found)
+
+    def rows(self, rows: Rows[K, V]) -> AsyncRowReader[K, V]:
+        """Return a reader for rows of this key, as in `rows(Account.entries)`."""
+        return AsyncRowReader(self._link, Party(self.name, self.key), self._cls, rows, self._timeout)
 
 
 class KeyPages:

@@ -62,10 +62,16 @@ def encode_given(codec: StateCodec | None, state: object) -> bytes:
 
 
 class StateCodec:
-    """The codec for one type of state. Any thread may use it. Raises InvalidRequest."""
+    """The codec for one type of state. Any thread may use it. Raises InvalidRequest.
 
-    def __init__(self, hint: object) -> None:
-        self._exact = ExactCodec(hint, "state", MAX_DATA, is_state=True)
+    Args:
+        noun, converter: How errors name a value, and the place of its migration.
+    """
+
+    def __init__(self, hint: object, noun: str = "state", converter: str = "migrate_state") -> None:
+        self._exact = ExactCodec(hint, noun, MAX_DATA, is_state=True)
+        self._noun = noun
+        self._converter = converter
         self._shape = self._exact.shape
         self._may_be_none = hint is None or any(member.cls is type(None) for member in self._shape.members)
         self.decode = self._exact.decode
@@ -143,7 +149,7 @@ class StateCodec:
         try:
             return self._exact_or_plain(migrated)
         except InvalidRequest as error:
-            raise UndecodablePayload(f"{error} (it has the key {TAG_KEY}, so migrate_state should return an instance)") from None
+            raise UndecodablePayload(f"{error} (it has the key {TAG_KEY}, so {self._converter} should return an instance)") from None
 
     def load(self, data: bytes, migrate: Callable[[Any], object], only_reads: bool = False) -> Any:
         """Read a stored state. Raises UndecodablePayload, and the errors of `migrate`.
@@ -151,7 +157,7 @@ class StateCodec:
         Args:
             only_reads: The result is never stored, so it may lack the fields of newer code.
         """
-        if data == NO_STATE:
+        if data == NO_STATE and self._noun == "state":
             raise UndecodablePayload(STATE_IS_LOST)
         try:
             return self._whole(data)
@@ -170,7 +176,7 @@ class StateCodec:
             return self._whole(self._encode_keeping_key(migrated) if is_unmarked(data) else self.encode_unloaded(migrated), only_reads)
         except UndecodablePayload as error:
             raise UndecodablePayload(
-                f"the stored state doesn't fit {self._shape}: {error}; deploy the code that wrote it, or convert it in migrate_state"
+                f"the stored {self._noun} doesn't fit {self._shape}: {error}; deploy the code that wrote it, or convert it in {self._converter}"
             ) from None
 
     def _whole(self, data: bytes, ignores_new: bool = False) -> object:

@@ -5,11 +5,12 @@ A context variable says to which call the running code belongs, so child tasks a
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import queue
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import datetime
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
@@ -20,6 +21,7 @@ from pykka.messages import _ActorStop
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.host_process import green
 from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.inside.call_rows import CallRows
 from coterie.actors.service.actors.turns.asks import Beginning, StepResult, StepStart, WaitEvent
 from coterie.actors.service.actors.turns.stored_failures import causes_of
 from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change, warn_once
@@ -109,6 +111,7 @@ class ActorCall:
         self.task: object = None  # only with `finish`, that of a coroutine
         self.unexpected: UnexpectedError | None = None  # likewise, the latest one
         self.deletes = False
+        self.rows: CallRows | None = None  # only for a key whose class declares any
         self.actor_class = actor_class
         self.inbox = inbox
         self.outputs: list[Output] = []
@@ -167,6 +170,19 @@ class ActorCall:
         with self._lock:
             self.check_open("self.timers")
             self.timers.append(change)
+
+    @contextlib.contextmanager
+    def using_rows(self, what: str) -> Iterator[CallRows]:
+        if self.rows is None:
+            raise InvalidRequest(f'{what} needs a key; register {self.actor_class.__name__} with each="key", or give its LocalActor key=…')
+        with self._lock:
+            self.check_open(what)
+            yield self.rows
+
+    def changing_rows(self, what: str) -> contextlib.AbstractContextManager[CallRows]:
+        if self.key and not self.has_message:
+            raise InvalidRequest(f"a key can't change {what} in on_start, which runs again for each instance; do it in a method")
+        return self.using_rows(what)
 
     def delete_key(self) -> None:
         if not self.key:
@@ -248,6 +264,8 @@ class ActorCall:
         """Pass on the held messages. After an error, only a request to stop passes."""
         with self._lock:
             self._stage = _Stage.SUCCEEDED if error is None else _Stage.FAILED
+            if self.rows is not None:
+                self.rows.release()
         for envelope in self._held:
             if error is None or isinstance(envelope.message, _ActorStop):
                 self.inbox.put(envelope)
@@ -353,7 +371,7 @@ def current_call(inbox: object) -> ActorCall | None:
     call = CURRENT_CALL.get()
     if isinstance(call, InsideStep) and call.inbox is inbox:
         raise InvalidRequest(
-            f"the step {call.name!r} uses self.state, self.node or self.timers, but a repeat would skip it; "
+            f"the step {call.name!r} uses self.state, self.node or self.timers, or rows, but a repeat would skip it; "
             "pass values as its arguments, and use its result outside the step"
         )
     return call if isinstance(call, ActorCall) and call.inbox is inbox else None

@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Callable
 from contextvars import Context, copy_context
+from functools import partial
 from time import perf_counter
 
 import pykka
 
 from coterie.actors.errors import InvalidRequest, describe
+from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.encoding.outputs import Sent
 from coterie.actors.service.actors.encoding.state import NoFirstState, StateMemory
+from coterie.actors.service.actors.inside.call_rows import CallRows
 from coterie.actors.service.actors.running.contexts import in_context
 from coterie.actors.service.actors.running.instance import Instance, UnreadableState
 from coterie.actors.service.actors.running.performer import Performer
 from coterie.actors.service.actors.running.tenure import Tenure
 from coterie.actors.service.actors.turns.asks import Abandoned, Aborted
-from coterie.actors.service.actors.turns.key_turn import KeyTurn
+from coterie.actors.service.actors.turns.key_turn import KeyTurn, Obstacle, RowRead
 from coterie.actors.state.actors.commands import Message
+from coterie.actors.state.actors.row_queries import RowRange
 
 
 class _Declined(Aborted):
@@ -52,6 +57,31 @@ class Activation(Performer):
                 f"a key of {self._name!r} sends only inside a call, since another process may run it at any other time; "
                 "await the sender in the call, start a thread with asyncio.to_thread, or set a timer"
             )
+
+    # -- rows, in any thread ----------------------------------------------------------------------------------------------------
+
+    @property
+    def stored_rows(self) -> KeyTurn:
+        return self._turn
+
+    def read_rows(self, call: CallRows, wanted: RowRange) -> RowRead:
+        return self._begin_read(call, partial(self._turn.read_rows, wanted))
+
+    def stop_for_row(self, call: CallRows, error: Exception) -> RowRead:
+        """Leave the key to another process, or let it wait for a deploy."""
+        obstacle = Obstacle("decline", "")
+        if self._turn.is_last_resort:
+            obstacle = Obstacle("park", describe(error))
+            self._keep_for_test(error, self._turn.current, perf_counter())
+            self._tenure.warn("unreadable", f"can't read a row of a key, whose messages wait: {error}")
+        return self._begin_read(call, partial(self._turn.obstruct, obstacle))
+
+    def _begin_read(self, call: CallRows, begin: Callable[[RowRead], object]) -> RowRead:
+        read: RowRead = LightFuture()
+        with self._tenure.mutex:
+            call.check_open()  # under the mutex, so the turn is still at this call
+            self._tenure.change(begin, read)
+        return read
 
     # -- threads ----------------------------------------------------------------------------------------------------------------
 
@@ -157,8 +187,12 @@ class Activation(Performer):
     def _create(self) -> Instance:
         engine = self._tenure.engine
         turn = self._turn
+        if self._definition.rows and not engine.has_format_13:
+            self._decline()
+            self._tenure.change(turn.give_back, "retry", "its class has rows, which need version 0.10.0 on all nodes; upgrade them")
+            raise _Declined
         memory = StateMemory(engine)
-        self._instance = Instance(self._definition, turn.state, turn.token, lambda: engine.link, self._send, memory, turn.key, self)
+        self._instance = Instance(self._definition, turn.state, turn.token, lambda: engine.link, self._send, memory, turn.key, self, self)
         return self._instance
 
     def _failed_to_start(self, message: Message, error: BaseException, began: float) -> None:

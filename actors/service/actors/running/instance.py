@@ -26,8 +26,10 @@ from coterie.actors.service.actors.encoding.codec import Classes
 from coterie.actors.service.actors.encoding.failures import is_unfit, overtime, unfit, unstorable
 from coterie.actors.service.actors.encoding.methods import MethodCall, never_awaited
 from coterie.actors.service.actors.encoding.outputs import Sent
+from coterie.actors.service.actors.encoding.rows import why_unreadable
 from coterie.actors.service.actors.encoding.state import StateCodec, StateMemory
 from coterie.actors.service.actors.inside.call import ActorCall, Keeper, current_call, guard_state, open_call
+from coterie.actors.service.actors.inside.call_rows import CallRows, RowKeeper
 from coterie.actors.service.actors.inside.node import ActorNode, AsyncActorNode
 from coterie.actors.service.actors.inside.timers import Timers
 from coterie.actors.service.actors.running.hooks import NO_HOOKS, ActorRun, enter
@@ -60,7 +62,7 @@ class Work(NamedTuple):
 
 
 class UnreadableState(UndecodablePayload):
-    """This version of a class can't load the stored state of a key."""
+    """This version of a class can't load the stored state or the rows of a key."""
 
 
 class Instance:
@@ -72,6 +74,7 @@ class Instance:
         memory: A new one, for this instance alone. None: no node of an earlier version remains.
         key: "" for a named actor.
         keeper: For the asks and steps of its calls. None: they make none.
+        rows: For the rows of a key.
     """
 
     def __init__(
@@ -84,7 +87,11 @@ class Instance:
         memory: StateMemory | None = None,
         key: str = "",
         keeper: Keeper | None = None,
+        rows: RowKeeper | None = None,
     ) -> None:
+        if rows is not None and (why := why_unreadable(rows.stored_rows.shelves, definition.rows)):
+            raise UnreadableState(why)
+        self._rows = rows if definition.rows else None
         self._definition = definition
         self._key = key
         self._codec = definition.state
@@ -256,7 +263,7 @@ class Instance:
             call.task = sys.modules["asyncio"].current_task()
         try:
             with self._enter_hooks(work) if self._definition.hooks else NO_HOOKS:
-                result = work.function()
+                result = work.function() if call.rows is None else _with_rows(work, call.rows)
                 if inspect.isawaitable(result):
                     result = await (
                         result if timeout is None else _within(timeout, result, call if self._definition.options.finish else None)
@@ -311,7 +318,10 @@ class Instance:
         self.actor.record = work.record
         self._in_call = True
         self._work = WorkPhase.NONE
-        return ActorCall(self._definition.cls, self.actor.actor_inbox, self._key, work.record is not None, self._note_late_read)
+        call = ActorCall(self._definition.cls, self.actor.actor_inbox, self._key, work.record is not None, self._note_late_read)
+        if self._rows is not None:
+            call.rows = CallRows(self._rows)
+        return call
 
     def _note_late_read(self, state: object) -> None:
         """Check the state once the reading task has had its chance to change it."""
@@ -348,6 +358,8 @@ class Instance:
         assert self._codec is not None
         if not self._definition.hooks:  # their exits may still send
             call.close()
+        if call.rows is not None and not call.deletes:
+            call.rows.check_copies()
         room = self._room()
         ceiling = ceiling_for(len(self._state), self._memory.cap) if self._work is WorkPhase.BEGUN else room
         try:
@@ -362,7 +374,8 @@ class Instance:
             unstorable(error)
             raise
         most = MAX_SENT - (room - MAX_DATA)  # an enlarged state travels in the same request
-        if (size := sum(map(size_of, call.outputs)) + sum(map(size_of, call.timers))) > most:
+        size = sum(map(size_of, call.outputs)) + sum(map(size_of, call.timers)) + (0 if call.rows is None else call.rows.size)
+        if size > most:
             raise PayloadTooLarge(f"one call has sent {size:,} bytes, and the limit is {most:,}; divide the work among messages")
         return reply, state, fits
 
@@ -373,14 +386,15 @@ class Instance:
         # Without an `on_start` of its own, a start shows nothing. The earlier code can then still load the state.
         shows = getattr(work.function, "__func__", None) is not pykka.Actor.on_start
         changed = self._stored is None or (shows and fits and state != self._stored)
+        rows = () if call.rows is None else tuple(call.rows.changes.values())
         if self._key and self._stored is None:  # a question to an unknown key leaves nothing
-            changed = state != self._state or any(each.data is not None for each in call.timers)
+            changed = state != self._state or bool(rows) or any(each.data is not None for each in call.timers)
         if changed or state == self._stored:  # equal states share one copy
             self._stored = state
         self._state = state
         if call.deletes:
             return Effects(None, call.outputs, reply, deletes=True, broadcasts=call.broadcasts)
-        return Effects(state if changed else None, call.outputs, reply, call.timers, broadcasts=call.broadcasts)
+        return Effects(state if changed else None, call.outputs, reply, call.timers, broadcasts=call.broadcasts, rows=rows)
 
     def _roll_back(self, call: ActorCall, error: BaseException) -> None:
         self.actor.record = None
@@ -402,6 +416,21 @@ def _change_timer(inbox: object, change: TimerChange) -> None:
 
 def _reply(work: Work, result: object) -> Output | None:
     return None if work.replies is None else Output("reply", "", *work.replies.encode_reply(result))
+
+
+async def _with_rows(work: Work, rows: CallRows) -> object:
+    """Run the function of an async class, and fail if it has forgotten an `await`."""
+    try:
+        result = work.function()
+        if inspect.isawaitable(result):
+            result = await result
+    except Exception:  # it may have refused its message because a coroutine looked like a row
+        if rows.unawaited:
+            await rows.check_awaited()
+        raise
+    if rows.unawaited:
+        await rows.check_awaited()
+    return result
 
 
 async def _within(seconds: float | None, awaitable: Any, call: ActorCall | None = None) -> object:

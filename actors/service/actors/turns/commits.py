@@ -17,13 +17,24 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.turns.asks import RETRY_PAUSE, Asked, Beginning, StepStart
 from coterie.actors.service.actors.turns.changed_timers import Revision
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import OVERHEAD, Ask, Checkpoint, KeyCommits, Mark, Notes, Output, TimerChange, size_of
+from coterie.actors.state.actors.commands import (
+    OVERHEAD,
+    Ask,
+    Checkpoint,
+    KeyCommits,
+    Mark,
+    Notes,
+    Output,
+    RowChanges,
+    TimerChange,
+    size_of,
+)
 from coterie.actors.state.commands import Result, decode_result
 from coterie.actors.state.messages import outcomes_of, request
 
 BATCH_TIME: Final = 0.05  # seconds for which effects wait for those of further messages
 BATCH_BYTES: Final = 1 << 20  # of outputs and replies. With so many unsent, the actor pauses
-BATCH_ROWS: Final = 1000  # outputs and timers, likewise. A node answers nothing about leases while it stores them
+BATCH_ROWS: Final = 1000  # outputs, timers and rows, likewise. A node answers nothing about leases while it stores them
 TIMEOUT: Final = 10.0  # seconds for one request
 OVERDRAFT: Final = 64 << 10  # bytes that commands may add to a full disk beyond those that they free, so that an actor can begin
 
@@ -35,6 +46,8 @@ class Batch(msgspec.Struct, eq=False):
     state: bytes | None = None  # None: unchanged
     handled: int = 0  # messages of the mailbox
     timers: dict[str, TimerChange] = {}
+    rows: dict[str, RowChanges] = {}
+    row_count: int = 0  # of changes
     revision: Revision = msgspec.field(default_factory=Revision)
     positions: dict[str, int] = {}  # {topic: next record}
     replies: dict[int, Output] = {}  # by the number of their message
@@ -44,7 +57,7 @@ class Batch(msgspec.Struct, eq=False):
     noted: Notes | None = None
     can_wait: bool = False  # it has only the beginning of a step that already runs, so the result may still join it
     size: int = 0  # bytes of all but the state
-    growth: int = 0  # bytes by which the state grows, less those of the messages that leave a mailbox
+    growth: int = 0  # bytes by which the state grows, less those of the messages that leave a mailbox and of deleted rows
     error: str = ""
     missed: int = 0  # records that retention has removed
     gap: str = ""  # describes them
@@ -52,7 +65,7 @@ class Batch(msgspec.Struct, eq=False):
 
     @property
     def is_full(self) -> bool:
-        return self.size >= BATCH_BYTES or len(self.outputs) + len(self.timers) >= BATCH_ROWS
+        return self.size >= BATCH_BYTES or len(self.outputs) + len(self.timers) + self.row_count >= BATCH_ROWS
 
     def notes(self) -> Notes:
         if self.noted is None:

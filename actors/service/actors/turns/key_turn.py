@@ -3,12 +3,31 @@
 from __future__ import annotations
 
 import math
-from typing import Protocol
+from functools import partial
+from typing import Final, NamedTuple, Protocol
 
-from coterie.actors.service.actors.turns.asks import Answers
-from coterie.actors.service.actors.turns.commits import BATCH_TIME, Batch
+from coterie.actors.errors import InvalidRequest, describe
+from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.turns.asks import Abandoned, Answers
+from coterie.actors.service.actors.turns.commits import BATCH_TIME, TIMEOUT, Batch
+from coterie.actors.service.actors.turns.row_changes import count_of, freed_by, merge, size_of_changes
 from coterie.actors.service.actors.turns.turn import CallPhase, Effects, Surroundings, Turn, TurnPhase
-from coterie.actors.state.actors.commands import Ending, GrantedKey, KeyCommit, Message, Output, label_in
+from coterie.actors.state.actors.commands import Ending, GrantedKey, KeyCommit, Message, Output, RowChanges, label_in
+from coterie.actors.state.actors.row_queries import QUERY, RowPage, RowQuery, RowRange, decode_row_page
+from coterie.actors.state.messages import StateRead
+from coterie.actors.state.tables import pack
+
+READ_AFTER_CALL: Final = "the call that began this read of rows has ended; await it in the call"
+READ_PAUSE: Final = 1000  # milliseconds before a message runs again whose rows could not be read
+
+RowRead = LightFuture[RowPage | BaseException]  # the call must raise such an error
+
+
+class Obstacle(NamedTuple):
+    """Ends a turn through no fault of its message, which uses no attempt."""
+
+    ending: Ending
+    error: str
 
 
 class TurnOwner(Protocol):
@@ -29,19 +48,25 @@ class KeyTurn(Turn):
         version: That of the state, with the effects so far.
         is_last_resort: Whether all other workers have declined the first message.
         ending: How its last batch ends the grant. "": calls may still follow.
+        shelves: Its rows when the turn began.
+        row_changes: Those of all its calls so far, since its node may lag behind a confirmed batch.
         confirmed: Whether the cluster has stored that batch.
     """
 
     # Python's quick layout of an object holds 29 attributes, and `Turn` uses most of them.
     __slots__ = (
         "_batches",
+        "_obstacle",
         "_owner",
+        "_reads",
         "_yield_at",
         "confirmed",
         "ending",
         "grant",
         "is_last_resort",
         "message_bytes",
+        "row_changes",
+        "shelves",
         "state",
         "version",
         "waits_in",
@@ -53,6 +78,10 @@ class KeyTurn(Turn):
         self.state = granted.state
         self.message_bytes = sum([len(message.data or b"") for message in granted.messages])
         self.version = granted.version
+        self.shelves = granted.shelves or {}
+        self.row_changes: dict[str, RowChanges] = {}
+        self._reads: set[RowRead] = set()  # for which the current call waits
+        self._obstacle: Obstacle | None = None
         self.is_last_resort = granted.last
         self.is_suspect = self._suspicion is not None
         self.ending: Ending = ""
@@ -112,6 +141,8 @@ class KeyTurn(Turn):
         """End the grant. A call that has begun has no effect, and its message stays."""
         if self.call is not CallPhase.IDLE:
             self.drop_call()
+        if self._obstacle is not None:
+            ending, error = self._obstacle
         self.ending = self.ending or ending
         self.close()
         batch = self.batch()
@@ -125,15 +156,23 @@ class KeyTurn(Turn):
         self.state = None
         self._messages.clear()
         self._timers.clear()
+        self.row_changes = {}
         return self._state_bytes
 
     def _add(self, effects: Effects) -> None:
         super()._add(effects)
         if effects.deletes:
-            self.batch().growth -= self._state_bytes
+            self.batch().growth -= self._state_bytes + sum(shelf.size for shelf in self.shelves.values())
             self.ending = "delete"
-        elif effects.state is not None:
+        elif effects.state is not None or effects.rows:
             self.version = self.token
+        if effects.rows:
+            batch = self.batch()
+            merge(self.row_changes, effects.rows)
+            merge(batch.rows, effects.rows)
+            batch.row_count += count_of(effects.rows)
+            batch.size += size_of_changes(effects.rows)
+            batch.growth -= sum(freed_by(each, self.shelves) for each in effects.rows)
 
     def _move_past(self, reply: Output | None = None) -> Message:
         self.is_last_resort = False  # no other worker has seen the next message
@@ -158,6 +197,64 @@ class KeyTurn(Turn):
     def _opened(self) -> None:
         self._owner.collect(self)
 
+    # -- rows -------------------------------------------------------------------------------------------------------------------
+
+    def read_rows(self, wanted: RowRange, read: RowRead) -> None:
+        """Read rows for the current call. The page may lack `row_changes`."""
+        self._reads.add(read)
+        if self.lost or self.call is CallPhase.ABANDONED:
+            self._abandon()
+            return
+        query = pack(RowQuery(self._around.actor, self.key, wanted, self.token))
+        self._ports.when_done(self._ports.ask(StateRead(QUERY, query, TIMEOUT, "local")), partial(self._take_rows, read))
+
+    def _take_rows(self, read: RowRead, answer: LightFuture) -> None:
+        if read not in self._reads:
+            return
+        page = decode_row_page(answer.get()) if answer.error is None else RowPage(refusal=describe(answer.error))
+        if page.refusal:
+            self.obstruct(Obstacle("retry", f"its rows could not be read, so its message will run again: {page.refusal}"), read)
+        else:
+            self._reads.remove(read)
+            read.set(page)
+
+    def obstruct(self, obstacle: Obstacle, read: RowRead) -> None:
+        """Abandon the call at this read. It could catch an error, and assume no row."""
+        self._obstacle = self._obstacle or obstacle
+        self._reads.add(read)
+        self.version = -1  # the call may swallow even this, so no later turn may use its instance
+        self.close()
+        if self._waits is not None and self._waits.runs_step:  # that step would run twice, so `flush` abandons the call after it
+            self._waits.has_withheld_step = True
+        else:
+            self._abandon()
+
+    @property
+    def _why_closing(self) -> str:
+        return "its rows can't be read" if self._obstacle is not None else super()._why_closing
+
+    def _abandon(self) -> Abandoned:
+        error = super()._abandon()
+        self._end_reads(error)
+        return error
+
+    def drop_call(self) -> None:
+        super().drop_call()
+        if self._reads:
+            self._end_reads(InvalidRequest(READ_AFTER_CALL))
+
+    def _end_reads(self, error: BaseException) -> None:
+        while self._reads:
+            self._reads.pop().set(error)
+
+    # -- storing ----------------------------------------------------------------------------------------------------------------
+
+    @property
+    def _pause_after(self) -> int:
+        if self._retry is not None:
+            return self._retry.pause
+        return READ_PAUSE if self.ending == "retry" else 0
+
     def next_commit(self) -> tuple[KeyCommit, Batch]:
         """Begin to store the batch. Returns its part of a command too."""
         batch = self._begin_storing()
@@ -174,11 +271,12 @@ class KeyTurn(Turn):
             ending=self.ending,
             error=batch.error,
             failures=self.attempt - 1,
-            pause=0 if self._retry is None else self._retry.pause,
+            pause=self._pause_after,
             attempt=None if self._suspicion is None else self._suspicion.announced,
             withdrawn=tuple(batch.withdrawn),
             asks=batch.seal(),
             notes=batch.noted if batch.noted is not None and self._around.has_format_11() else None,
+            rows=tuple(batch.rows.values()),
         )
         return commit, batch
 

@@ -21,6 +21,7 @@ from coterie.actors.service.actors.turns.held_up import MAX_HELD_UP, HeldUpCalls
 from coterie.actors.service.actors.turns.key_memory import KeyMemory, Use
 from coterie.actors.service.actors.turns.key_turn import KeyTurn
 from coterie.actors.service.actors.turns.reserve import Reserve
+from coterie.actors.service.actors.turns.row_changes import count_of
 from coterie.actors.service.actors.turns.turn import CallPhase, Surroundings
 from coterie.actors.service.pace import Pace
 from coterie.actors.state.actors.commands import (
@@ -48,7 +49,7 @@ ASKING_PER_CALL: Final = 8  # the same for each call of its concurrency, if that
 RESUME_AFTER: Final = 5.0  # seconds after which an answered call exceeds the concurrency. The others may need a lock that it holds
 SCAN_PAUSE: Final = 0.05  # least seconds between two searches for turns whose `wake_at` has come
 FIRST_STEP: Final = 128  # keys that a command may get or store, until the worker knows the speed of its node
-ROWS_PER_KEY: Final = 4  # messages, timers and asks that cost the node about as much as a further key
+ROWS_PER_KEY: Final = 4  # messages, timers, asks and rows that cost the node about as much as a further key
 TAKEN: Final = "the cluster has ended its grant"
 
 
@@ -109,7 +110,8 @@ class _Unsent(msgspec.Struct):
     def work(self) -> int:
         """What it costs the node, in keys."""
         commit = self.commit
-        return 1 + (commit.handled + len(commit.outputs) + len(commit.timers) + len(commit.asks)) // ROWS_PER_KEY
+        rows = count_of(commit.rows) if commit.rows else 0
+        return 1 + (commit.handled + len(commit.outputs) + len(commit.timers) + len(commit.asks) + rows) // ROWS_PER_KEY
 
 
 class KeyWorker:

@@ -51,6 +51,7 @@ from coterie.actors.state.actors.commands import (
     JournalPage,
     Message,
     Output,
+    RowChanges,
     StoredRetry,
     TimerChange,
     decode_journal,
@@ -85,6 +86,7 @@ class Effects(NamedTuple):
     timers: Sequence[TimerChange] = ()
     deletes: bool = False  # its key
     broadcasts: Sequence[Callable[[], object]] = ()  # each sends one, and never blocks
+    rows: Sequence[RowChanges] = ()  # of a key
 
 
 def _broadcast(send: Callable[[], object], is_stored: bool) -> None:
@@ -686,9 +688,13 @@ class Turn:
             waits.end(error or InvalidRequest(_CALL_HAS_ENDED))
             self.follow_waits()
 
+    @property
+    def _why_closing(self) -> str:
+        return "its process is stopping"
+
     def _abandon(self) -> Abandoned:
         """Stop a call at its asks. The next turn runs it again, with its `Replay`."""
-        error = Abandoned(self.lost or "its process is stopping")
+        error = Abandoned(self.lost or self._why_closing)
         self.call = CallPhase.ABANDONED
         if self._waits is not None:
             self._waits.note_order(is_final=False)

@@ -1,0 +1,100 @@
+"""The committed rows of a key, as `address.rows` returns them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Generic
+
+from msgspec.structs import replace
+
+from coterie.actors.errors import InvalidRequest, UndecodablePayload
+from coterie.actors.service.actors.calling.sending import is_declared
+from coterie.actors.service.actors.encoding.rows import why_unreadable
+from coterie.actors.service.actors.inside.rows import K, Reading, V, afinish, check_limit, finish, rest_of
+from coterie.actors.service.actors.rows import Rows, codecs_for
+from coterie.actors.service.link import Link, first_call
+from coterie.actors.state.actors.asks import Party
+from coterie.actors.state.actors.commands import unknown_actor
+from coterie.actors.state.actors.row_queries import PAGE_ROWS, QUERY, RowPage, RowQuery, RowRange, decode_row_page
+from coterie.actors.state.actors.user_rows import read_id
+from coterie.actors.state.messages import StateRead
+from coterie.actors.state.tables import pack
+
+
+class _RowReader(Generic[K, V]):
+    def __init__(self, link: Callable[[], Link], party: Party, cls: type | None, rows: Rows[K, V], timeout: float) -> None:
+        if not party.key:
+            raise InvalidRequest(f"only keys have rows, and this address of {party.actor!r} has none; pass key=… to actor_named")
+        self._link = link
+        self._party = party
+        self._timeout = timeout
+        self._codec, self._declared = codecs_for(rows, cls)
+
+    def _page(self, wanted: RowRange) -> Reading[RowPage]:
+        link = first_call.within(self._timeout, self._link)
+        yield (read := link.ask(StateRead(QUERY, pack(RowQuery(*self._party, wanted)), self._timeout), block=False))
+        return self._checked(link, decode_row_page(read.get()))
+
+    def _checked(self, link: Link, page: RowPage) -> RowPage:
+        actor = self._party.actor
+        if page.refusal and not (page.refusal == unknown_actor(actor) and is_declared(link, actor)):
+            raise InvalidRequest(page.refusal)
+        # Newer code may have added rows. But if ours are missing too, they may have been renamed.
+        name = self._codec.name
+        if why := why_unreadable({name: page.shelves[name]} if name in page.shelves else page.shelves, self._declared):
+            raise UndecodablePayload(why)
+        return page
+
+    def _get(self, row_id: K) -> Reading[V | None]:
+        row = self._codec.encode_id(row_id)
+        page = yield from self._page(RowRange(self._codec.name, row, row + b"\0", 1))
+        return self._codec.load(*page.rows[0], only_reads=True) if page.rows else None
+
+    def _items(self, whole: RowRange, limit: int) -> Reading[list[tuple[Any, V]]]:
+        found: list[tuple[Any, V]] = []
+        wanted = whole
+        space = None
+        while len(found) < limit:
+            page = yield from self._page(replace(wanted, most=min(PAGE_ROWS, limit - len(found))))
+            before = space
+            space = page.shelves[whole.name].space if whole.name in page.shelves else None
+            if found and space != before:  # the earlier pages have been cleared since
+                found = []
+                wanted = whole
+                continue
+            found += [(read_id(row), self._codec.load(row, data, only_reads=True)) for row, data in page.rows]
+            if not page.more:
+                break
+            wanted = rest_of(wanted, page)
+        return found
+
+
+class RowReader(_RowReader[K, V]):
+    """Reads the committed rows of one key, on the terms of `ActorAddress.state`."""
+
+    def get(self, row_id: K) -> V | None:
+        """Return a row, or None."""
+        return finish(self._get(row_id))
+
+    def items(
+        self, *, after: K | None = None, before: K | None = None, limit: int | None = None, reverse: bool = False
+    ) -> list[tuple[K, V]]:
+        """Return ids and their rows. See `OwnRows.items` for the arguments.
+
+        It reads up to 1,000 rows or about 1 MiB at one moment. The key may commit between two such pages.
+        """
+        return finish(self._items(self._codec.range_of(after, before, reverse), check_limit(limit)))
+
+
+class AsyncRowReader(_RowReader[K, V]):
+    """A `RowReader` with coroutines."""
+
+    async def get(self, row_id: K) -> V | None:
+        """Return a row, or None."""
+        return await afinish(self._get(row_id))
+
+    async def items(
+        self, *, after: K | None = None, before: K | None = None, limit: int | None = None, reverse: bool = False
+    ) -> list[tuple[K, V]]:
+        """Return ids and their rows. See `RowReader.items`."""
+        return await afinish(self._items(self._codec.range_of(after, before, reverse), check_limit(limit)))
