@@ -41,6 +41,7 @@ nav:
       - Actors and messages:
           - Actors: guide/actors.md
           - Keys and timers: guide/keys.md
+          - Rows: guide/rows.md
           - Asks and steps: guide/asks.md
           - Actors in Django: guide/django-actors.md
           - The supervisor: guide/supervisor.md
@@ -102,6 +103,7 @@ nav:
       - Features in detail:
           - Actors in detail: reference/actor-details.md
           - Keys and timers in detail: reference/key-details.md
+          - Rows in detail: reference/rows.md
           - Asks and steps in detail: reference/ask-details.md
           - Failed messages of actors: reference/letter-details.md
           - Stored failures: reference/stored-failures.md
