@@ -27,7 +27,7 @@ def log_act(node: str, route: str, message: Any, caller: str, answer: Mapping[st
     encoded = msgpack.unpackb(message.data) if isinstance(message, StateBatch) else [(message.op, message.data)]
     fields = [(name, value) for op, data in encoded for name, value in decode(op, data)._asdict().items()]
     if any(op in _WITH_KEYS for op, _ in encoded):
-        fields = [(name, _masked(name, value)) for name, value in dict(fields).items() if name not in ("most", "keyed")]
+        fields = [(name, _masked(name, value)) for name, value in dict(fields).items() if name not in ("most", "keyed", "shelves", "stamp")]
         fields += [("afresh", ("action", "afresh") in fields)]
         answer = {name: _masked(name, value) for name, value in answer.items() if name not in ("next", "through", "notice")}
     target = " ".join(f"{name}={_shown(value)}" for name, value in fields if value and name not in _LEFT_OUT)

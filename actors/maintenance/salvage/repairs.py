@@ -27,9 +27,11 @@ from coterie.actors.state.actors.repairs import (
     RequeueLetter,
     RetryActor,
     SkipMessage,
+    StageRows,
 )
 from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.actors.timers import FAILED, TIMERS
+from coterie.actors.state.actors.user_rows import OWNERS, RETIRED, ROWS, STAGED
 from coterie.actors.state.commands import Command
 from coterie.actors.state.table_kinds import Kind
 from coterie.actors.state.tables import text_key
@@ -64,8 +66,12 @@ class LaterRepairs:
                 return self._missing(REPLIES.letter) + self._missing(PLAIN.letter) > 0 or self._has_lost(command.actor, JOURNALS)
             case RetryActor():
                 return self._has_lost(command.actor, HEADS)
+            case StageRows() | ImportKeys(shelves=dict()):  # `EraseRows` needs no case, since it removes only rows that no key has
+                return self._has_lost(command.actor, HEADS, TIMERS, ROWS, OWNERS, RETIRED, STAGED)
             case ImportKeys():
-                return not command.overwrites and self._has_lost(command.actor, HEADS, TIMERS)
+                keys = self._actors.keyed.get(command.actor)
+                has_rows = (keys is not None and bool(keys.rows.user.owners)) or self._has_lost(command.actor, OWNERS)
+                return (has_rows or not command.overwrites) and self._has_lost(command.actor, HEADS, TIMERS)
             case CorrectState():
                 return self._has_lost(command.actor, HEADS) or self._state_of(command.actor, command.key) == NO_STATE
         return False

@@ -350,6 +350,7 @@ class Shelf(NamedTuple):
     rows: int = 0
     size: int = 0
     is_damaged: bool = False  # `coterie recover` has lost some of its rows, so the key must not run
+    edits: int = 0  # its changes other than appends, by which an export knows that its pages belong together
 
 
 class RowChanges(msgspec.Struct, array_like=True):

@@ -23,6 +23,7 @@ from coterie.actors.state.actors.commands import (
     Mail,
     Message,
     SendMail,
+    Shelf,
     TimerChange,
     Waiting,
     fields_in,
@@ -371,11 +372,13 @@ class Keys:
             self.rows.set_state(head, state, self._clock.revision)
         self._release(head)
 
-    def overwrite(self, head: Head, state: bytes | None, timers: Sequence[TimerChange]) -> None:
-        """Replace both the state and the timers, likewise."""
+    def overwrite(self, head: Head, state: bytes | None, timers: Sequence[TimerChange], shelves: Mapping[str, Shelf]) -> None:
+        """Replace the state, the timers and the rows, likewise."""
         self._stop(head)
         self._erase(head)
         self.rows.set_state(head, state, self._clock.revision)
+        for name, shelf in shelves.items():
+            self.rows.set_shelf(head, name, shelf)
         for change in timers:
             head.timers += self._post.change_timer(self.record, head.key, change, True, self.record.letters)
         self._release(head)
@@ -414,9 +417,13 @@ class Keys:
     def drop_some(self) -> int:
         """Remove some keys of a class without workers. Returns how many are left."""
         budget = DELETE_STEP
+        user = self.rows.user
+        while budget > 0 and (staged := user.staged.first()) is not None:  # no import may finish with rows that a later step removes
+            user.discard(staged)
+            budget -= 1
         while budget > 0 and (first := self.rows.heads.first()) is not None:
             head = self.rows.head(first.key)
-            budget -= 1 + head.timers
+            budget -= 1 + head.timers + len(head.shelves)
             self._stop(head)
             self._erase(head)
             self._post.asks.forget(Party(self.record.name, head.key), lambda origin: True)
@@ -424,7 +431,7 @@ class Keys:
                 self._post.outputs.discard(self.rows.pop(head))
                 budget -= 1
             self._release(head)
-        return len(self.rows.heads)
+        return len(self.rows.heads) + len(user.staged)
 
     # -- snapshots --------------------------------------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final
 
-from coterie.actors.state.actors import cancels, repairs, requeues
+from coterie.actors.state.actors import cancels, repairs, requeues, row_imports
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import (
     ENDED,
@@ -27,7 +27,6 @@ from coterie.actors.state.actors.commands import (
     label_in,
     mark_of,
     unknown_actor,
-    wrong_address,
 )
 from coterie.actors.state.actors.journals import journal_key
 from coterie.actors.state.actors.key_rows import Head
@@ -35,6 +34,7 @@ from coterie.actors.state.actors.keys import Keys
 from coterie.actors.state.actors.letters import Failed, letter_for
 from coterie.actors.state.actors.outputs import is_topic
 from coterie.actors.state.actors.receipts import owner_of
+from coterie.actors.state.actors.row_imports import misaddressed
 from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.commands import NOTHING, Conflict, Declined, Done, Progress, Refused, Result, Stepped
 from coterie.proto.erasure import erasure_headers
@@ -47,10 +47,6 @@ DELETED: Final = "an operator has deleted the key while this message was half do
 # After an unexpected error, an asking actor would retry, and so run the message again on the first state.
 _DELETED_REPLY: Final = Output("error", ENDED, DELETED.encode(), {ERROR_DETAILS: '{"deliberate":true}'})
 ERASED: Final = "an operator has erased the key that this error was about"
-
-
-def _misaddressed(table: ActorTable, name: str, key: str) -> str:
-    return wrong_address(name, name in table.keyed, key) if name in table else unknown_actor(name)
 
 
 # -- states -------------------------------------------------------------------------------------------------------------------------
@@ -83,7 +79,7 @@ def _replace_named(table: ActorTable, actor: ActorRecord, state: bytes, index: i
 
 def change_key(table: ActorTable, command: ChangeKey, index: int) -> Result:
     name = command.actor
-    if refusal := _misaddressed(table, name, command.key):
+    if refusal := misaddressed(table, name, command.key):
         return Refused(refusal)
     keys = table.keyed[name]
     head = keys.rows.find(command.key)
@@ -124,7 +120,7 @@ def _interrupt(table: ActorTable, keys: Keys, head: Head) -> None:
 
 def correct_state(table: ActorTable, command: repairs.CorrectState, index: int) -> Result:
     name = command.actor
-    if refusal := _misaddressed(table, name, command.key):
+    if refusal := misaddressed(table, name, command.key):
         return Refused(refusal)
     head = table.keyed[name].rows.find(command.key) if command.key else None
     revision = repairs.revision_of_state(table.state_of(name) if head is None else table.keyed[name].rows.state_of(head))
@@ -148,24 +144,35 @@ def _is_half_done(table: ActorTable, party: Party) -> bool:
 
 def import_keys(table: ActorTable, command: repairs.ImportKeys, index: int) -> Result:
     for each in command.keys:
-        if refusal := _misaddressed(table, command.actor, each.key):
+        if refusal := misaddressed(table, command.actor, each.key):
             return Refused(refusal)
+    wanted = command.shelves or {}
+    complete = {}
+    if wanted and len({each.key for each in command.keys}) < len(command.keys):
+        return Refused("a key is repeated; import each key once")
+    for each in command.keys:
+        rows = table.keyed[command.actor].rows
+        if each.key in wanted and not row_imports.is_kept(rows.find(each.key), command.overwrites):
+            shelves = row_imports.complete_shelves(rows.user, each.key, command.stamp, wanted[each.key])
+            if shelves is None or (shelves and each.state is None):
+                return Refused(row_imports.INCOMPLETE)
+            complete[each.key] = shelves
     kept = []
     for place, each in enumerate(command.keys):
         keys = table.keyed[command.actor]
         head = keys.rows.find(each.key) or keys.rows.create(each.key)
-        if (head.version or head.timers) and not command.overwrites:
+        if row_imports.is_kept(head, command.overwrites, knows_rows=each.key in wanted):
             kept.append(place)
-        else:
-            _interrupt(table, keys, head)
-            keys.overwrite(head, each.state, each.timers)
+            continue
+        _interrupt(table, keys, head)
+        keys.overwrite(head, each.state, each.timers, row_imports.take(keys.rows.user, each.key, complete.get(each.key, {})))
     return Declined(kept) if kept else Done(index)
 
 
 def erase_traces(table: ActorTable, command: repairs.EraseTraces, index: int) -> Result:
     name = command.actor
     key = command.key
-    if refusal := _misaddressed(table, name, key):
+    if refusal := misaddressed(table, name, key):
         return Refused(refusal)
     if command.after > AWAITS_OUTBOX:
         return Stepped({}, command.after if table.sent < command.after - AWAITS_OUTBOX else None)
@@ -221,7 +228,7 @@ def pause_actor(table: ActorTable, command: repairs.PauseActor, index: int) -> R
 
 def retry_actor(table: ActorTable, command: repairs.RetryActor, index: int) -> Result:
     name = command.actor
-    if (command.key or name not in table) and (refusal := _misaddressed(table, name, command.key)):
+    if (command.key or name not in table) and (refusal := misaddressed(table, name, command.key)):
         return Refused(refusal)
     if (keys := table.keyed.get(name)) is None:
         table[name].retry_at = 0.0
@@ -235,7 +242,7 @@ def retry_actor(table: ActorTable, command: repairs.RetryActor, index: int) -> R
 
 
 def skip_message(table: ActorTable, command: repairs.SkipMessage, index: int) -> Result:
-    if refusal := _misaddressed(table, command.actor, command.key):
+    if refusal := misaddressed(table, command.actor, command.key):
         return Refused(refusal)
     actor = table[command.actor]
     if _ignores_orders(table, actor) or (actor.topics and not actor.keeps_outcomes):
@@ -339,6 +346,8 @@ OPERATIONS: Final[dict[type, Callable[[ActorTable, Any, int], Result]]] = {
     DismissLetters: dismiss_letters,
     repairs.CorrectState: correct_state,
     repairs.ImportKeys: import_keys,
+    repairs.StageRows: row_imports.stage_rows,
+    repairs.EraseRows: row_imports.erase_rows,
     repairs.EraseTraces: erase_traces,
     repairs.RingTimers: ActorTable.ring_timers,
     repairs.PauseActor: pause_actor,

@@ -12,7 +12,19 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from coterie.actors.state.actors.commands import MAX_KEY, ActorRecord, Key, Message, Name, Number, State, Text, Ticket, TimerChange
+from coterie.actors.state.actors.commands import (
+    MAX_KEY,
+    ActorRecord,
+    Key,
+    Message,
+    Name,
+    Number,
+    RowChanges,
+    State,
+    Text,
+    Ticket,
+    TimerChange,
+)
 from coterie.actors.state.declarations import Effect, declare
 from coterie.proto.formats import FORMAT_11, FORMAT_13
 from coterie.transport.tokens import Role
@@ -136,6 +148,22 @@ class ImportedKey(NamedTuple):
     timers: tuple[TimerChange, ...] = ()  # a periodic one has both `at` and `every`
 
 
+class ImportedShelf(NamedTuple):
+    is_text: bool
+    rows: Number
+    last: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+
+
+@declare("stage_rows", since=FORMAT_13, role=Role.NODE, effect=Effect.ADDS)
+class StageRows(NamedTuple):
+    """Store rows for a later `ImportKeys` with this stamp. Returns Done or Refused."""
+
+    actor: Name
+    stamp: Name
+    rows: Annotated[list[tuple[Key, RowChanges]], Meta(max_length=MAX_STEP)]
+    overwrites: bool = False
+
+
 @declare("import_keys", since=FORMAT_11, role=Role.NODE, effect=Effect.ADDS)
 class ImportKeys(NamedTuple):
     """Store keys. Returns Done, Refused, or Declined with those that it has kept."""
@@ -143,6 +171,18 @@ class ImportKeys(NamedTuple):
     actor: Name
     keys: Annotated[list[ImportedKey], Meta(max_length=MAX_STEP)]
     overwrites: bool = False
+    # From format 13 on, by key. A key that is missing here knows nothing of rows, and replaces no key that has some.
+    shelves: dict[Key, dict[Name, ImportedShelf]] | None = None
+    stamp: Text = ""
+
+
+@declare("erase_rows", since=FORMAT_13, role=Role.NODE, effect=Effect.MAINTAINS)
+class EraseRows(NamedTuple):
+    """Sweep some deleted or staged rows of a key. Returns Stepped or Refused."""
+
+    actor: Name
+    key: Key
+    most: Rows = 1024
 
 
 @declare("erase_traces", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)

@@ -610,6 +610,10 @@ class ActorTable(dict[str, ActorRecord]):
         self.receipts.expire(command.most)
         for name in sorted(self.journals):
             self.journals.expire(name)
+        for name, keys in sorted(self.keyed.items()):
+            for staged in keys.rows.user.abandoned(self.clock.milliseconds):
+                keys.rows.user.discard(staged)
+                self.stirred[name] = None
         return Done(index)
 
     # -- asks -------------------------------------------------------------------------------------------------------------------
@@ -696,8 +700,12 @@ class ActorTable(dict[str, ActorRecord]):
         keys = self.keyed.get(name)
         if (holder := self.holder(name) or (next(iter(keys.grants.workers.values()), None) if keys is not None else None)) is not None:
             return Refused(f"a process on {holder.node!r} has the actor {name!r}; stop the processes that have it, and then delete it")
-        if keys is not None and (left := keys.drop_some()):
-            return Counted(left)
+        if keys is not None:
+            left = keys.drop_some()
+            if keys.rows.user.retired:  # the next step may never come
+                self.unreviewed.add(name)
+            if left:
+                return Counted(left)
         after_step = actor.mail_bytes - command.step_bytes
         while actor.handled < actor.received:
             if actor.mail_bytes < after_step:

@@ -77,7 +77,8 @@ class TimerFiring:
 
     def _expire(self, table: ActorTable, now: float, wall: float) -> None:
         self._expiry_due = now + EXPIRY_PAUSE
-        if table.receipts.expiring or any(table.journals.first_expired(name, wall) for name in table):
+        has_abandoned = any(keys.rows.user.abandoned(wall) for keys in table.keyed.values())
+        if has_abandoned or table.receipts.expiring or any(table.journals.first_expired(name, wall) for name in table):
             self._review_at = math.inf
             self._ports.when_done(self._propose(ExpireRows(), None), self._reviewed)
 

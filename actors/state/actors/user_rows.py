@@ -7,6 +7,7 @@ only retires the space, however many rows it has. Later commands sweep them in s
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
 import msgspec
@@ -21,6 +22,8 @@ TOP: Final = b"\xff"  # above every id
 SPACE_BYTES: Final = 16
 ROW_OVERHEAD: Final = 64  # bytes that a row counts besides its id and its value
 SWEEP_BYTES: Final = 4096  # of a value that cost a sweep as much as a further row
+STAGED_FOR: Final = 600_000  # milliseconds without a further row of its key, after which an import counts as abandoned
+STAGED_STEP: Final = 256  # staged spaces that one command looks at
 
 
 class Owner(NamedTuple):
@@ -28,12 +31,22 @@ class Owner(NamedTuple):
     name: str
 
 
+class Staged(NamedTuple):
+    """A shelf that an import is filling. See `row_imports`."""
+
+    shelf: Shelf
+    stamp: str  # of the import
+    at: int  # milliseconds
+
+
 # By space and id
 ROWS: Final = Kind[bytes](b"ur", scope=Scope.ACTOR, salvage=Copied("rows"))
-# By space, unless that is retired
+# By space, unless that is retired or staged
 OWNERS: Final = Kind[Owner](b"uo", pack, msgspec.msgpack.Decoder(Owner).decode, scope=Scope.ACTOR, salvage=Copied("owners of rows"))
 # {space: the id at which its sweep continues}
 RETIRED: Final = Kind[bytes](b"ux", scope=Scope.ACTOR, salvage=Copied("deleted rows"))
+# By space
+STAGED: Final = Kind[Staged](b"us", pack, msgspec.msgpack.Decoder(Staged).decode, scope=Scope.ACTOR, salvage=Copied("unfinished imports"))
 
 
 def number_id(number: int) -> bytes:
@@ -62,6 +75,10 @@ def spaces_of(key: str) -> bytes:
     return text_key(key)[: SPACE_BYTES // 2]
 
 
+def space_for(owner: Owner, stamp: str) -> bytes:
+    return (spaces_of(owner.key) + text_key(*owner, stamp))[:SPACE_BYTES]
+
+
 class UserRows:
     """The caller keeps the shelves that these methods return."""
 
@@ -69,10 +86,11 @@ class UserRows:
         self.rows = tables.open(ROWS, name)
         self.owners = tables.open(OWNERS, name)
         self.retired = tables.open(RETIRED, name)
+        self.staged = tables.open(STAGED, name)
 
     def open_shelf(self, owner: Owner, stamp: str) -> Shelf:
         """Return an empty shelf. The stamp must be new for this owner."""
-        space = (spaces_of(owner.key) + text_key(*owner, stamp))[:SPACE_BYTES]
+        space = space_for(owner, stamp)
         self.owners.add(space, owner)
         return Shelf(space)
 
@@ -91,7 +109,8 @@ class UserRows:
                 self.rows.remove(shelf.space + row)
             count += (data is not None) - (old is not None)
             size += size_of_row(row, data) - size_of_row(row, old)
-        return shelf._replace(last=max(shelf.last, changes.last), rows=count, size=size, is_text=changes.is_text)
+        edits = shelf.edits + any(changes.is_text or row <= highest for row in changes.rows)
+        return shelf._replace(last=max(shelf.last, changes.last), rows=count, size=size, is_text=changes.is_text, edits=edits)
 
     def between(self, space: bytes, low: bytes = b"", high: bytes = TOP, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Yield the ids with `low <= id < high`, and their values."""
@@ -101,6 +120,23 @@ class UserRows:
     def retire(self, space: bytes) -> None:
         self.owners.remove(space)
         self.retired.add(space, b"")
+
+    def staged_for(self, key: str) -> list[Staged]:
+        prefix = spaces_of(key)
+        return [staged for _, staged in self.staged.items(prefix, prefix + TOP * SPACE_BYTES)] if self.staged else []
+
+    def abandoned(self, milliseconds: float) -> list[Staged]:
+        """Return some staged shelves whose import has stopped. The clock may have stepped."""
+        return [each for each in islice(self.staged, STAGED_STEP) if abs(milliseconds - each.at) > STAGED_FOR] if self.staged else []
+
+    def discard(self, staged: Staged) -> None:
+        self.staged.remove(staged.shelf.space)
+        self.retired.add(staged.shelf.space, b"")
+
+    def has_remains(self, key: str) -> bool:
+        """Return whether a key has staged or retired spaces."""
+        prefix = spaces_of(key)
+        return bool(self.staged_for(key)) or any(self.retired.items(prefix, prefix + TOP * SPACE_BYTES))
 
     def sweep(self, most: int, prefix: bytes = b"") -> int:
         """Remove rows of the retired spaces with a prefix.

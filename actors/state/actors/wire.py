@@ -19,7 +19,7 @@ from coterie.actors.state.actors.commands import (
     cron_in,
     is_of_format_10,
 )
-from coterie.actors.state.actors.repairs import SkipMessage
+from coterie.actors.state.actors.repairs import ImportKeys, SkipMessage
 from coterie.actors.state.declarations import DECLARED
 from coterie.proto.command import UnknownCommand
 from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, NEWEST_FORMAT, VERSIONS
@@ -29,7 +29,7 @@ from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FOR
 _APPENDED: Final[dict[int, dict[type[Any], str]]] = {
     FORMAT_11: {Checkpoint: "retry", KeyCommit: "notes", KeyCommits: "waiting_methods"},
     FORMAT_12: {SendMail: "ask_limits", SkipMessage: "message"},
-    FORMAT_13: {Checkpoint: "reads", KeyCommit: "rows", KeyCommits: "reads"},
+    FORMAT_13: {Checkpoint: "reads", ImportKeys: "shelves", KeyCommit: "rows", KeyCommits: "reads"},
 }
 _FIELDS_IN_9: Final[dict[type[Any], int]] = {RegisterActor: 3, SendMail: 4, Checkpoint: 16}
 _FORMAT_OF: Final = {version: form for form, version in VERSIONS.items() if form >= FORMAT_9}
