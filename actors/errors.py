@@ -224,7 +224,8 @@ class CallCancelled(HandlerFailed):
 class StateFull(HandlerFailed):
     """A message can begin no step or ask, because its actor's state is full.
 
-    Nothing has run or was sent. Shrink the state, or delete the key.
+    Nothing has run or was sent. Shrink the state, or delete the key. With the `reason` `"rows_full"`, the rows of its class have
+    reached their `row_budget` instead, so it can add no row either.
     """
 
 

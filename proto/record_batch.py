@@ -44,8 +44,11 @@ REACHED_HEADER: Final = "\x1fw"  # the time that that timer had reached before t
 RUNG_HEADER: Final = "\x1fr"  # the due time in milliseconds of a timer that a test has fired early
 SHIFT_HEADER: Final = "\x1fz"  # the milliseconds by which a test's frozen clock was ahead when it set a timer
 REMOVED_HEADER: Final = "\x1fx"  # the revision at which a cancel has removed a message. No call gets such a message
+BUDGET_HEADER: Final = "\x1fb"  # the budget that the rows of its class had reached when an outside ask arrived
 _OF_TICKS: Final = (REACHED_HEADER, SHIFT_HEADER, CRON_HEADER, PLAN_HEADER, UNPLANNED_HEADER, RUNG_HEADER)
-HIDDEN_HEADERS: Final = frozenset((*_OF_TICKS, CLASS_HEADER, ORDER_HEADER, KEY_HEADER, TIMER_HEADER, NUMBER_HEADER, ERASES_HEADER))
+HIDDEN_HEADERS: Final = frozenset(
+    (*_OF_TICKS, CLASS_HEADER, ORDER_HEADER, KEY_HEADER, TIMER_HEADER, NUMBER_HEADER, ERASES_HEADER, BUDGET_HEADER)
+)
 IDENTITY_HEADER: Final = "dead-letter-identity"  # of an actor's message that runs again. A requeue publishes it, so it isn't hidden
 
 EntryKind = Literal["batch", "roster", "topics", "unknown"]

@@ -440,6 +440,12 @@ ACTOR_LETTERS: Final = Kind(
 ACTOR_LARGE: Final = Kind(
     "actor_large", WORK, WARNING, "An actor's state is near its limit.", "Remove old data, or divide it among more keys."
 )
+ACTOR_MANY_ROWS: Final = Kind(
+    "actor_many_rows", WORK, WARNING, "The rows of a class are near their budget.", "Delete rows or keys, or raise `row_budget`."
+)
+ACTOR_ROWS_FULL: Final = Kind(
+    "actor_rows_full", WORK, WARNING, "A class refuses tells and new rows from outside.", "Delete rows or keys, or raise `row_budget`."
+)
 ACTOR_DROPPED: Final = Kind("actor_dropped", WORK, WARNING, "An actor has dropped a tell.", "Give each message its own `message_id`.")
 ACTOR_UNUSED: Final = Kind(
     "actor_unused",

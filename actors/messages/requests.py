@@ -24,6 +24,7 @@ from coterie.actors.messages.fields import (
     as_name,
     as_names,
     as_records,
+    as_size,
     as_start_at,
     as_switch,
     as_text,
@@ -332,6 +333,7 @@ class RegisterHandler(Request[bool]):
         concurrency: With `each="key"`, how many calls run at a time in this process. None: 16 threads, or 1,000 coroutines.
         backoff: For a class, the pause before the first retry. It doubles, and has jitter. None: `Config.repl_retry`.
         max_backoff: For a class, the longest pause before a retry. None: ten minutes, or `backoff` if that is longer.
+        row_budget: For a class with rows, the size that those of all its keys may have, such as "10GiB". None: 1 GiB.
         timeout: For an `AsyncClusterActor`, the time after which a call is cancelled, and has failed. None: no limit.
         start, topic: Other names for `start_at` and `topics`.
 
@@ -354,6 +356,7 @@ class RegisterHandler(Request[bool]):
     concurrency: int | None = attrs.field(default=None, kw_only=True, metadata=_LOCAL)
     backoff: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     max_backoff: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
+    row_budget: int | None = attrs.field(default=None, kw_only=True, converter=as_size, metadata=_LOCAL)
     timeout: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     start: StartAt | None = attrs.field(default=None, kw_only=True, repr=False, converter=as_start_at, metadata=_LOCAL)
     topic: str | None = attrs.field(default=None, kw_only=True, repr=False, converter=as_name, metadata=_LOCAL)

@@ -341,6 +341,9 @@ class ActorStatus:
         unkept_letters: Those of `dead_letters` that only the topic has. Retention may have removed them.
         calls: Calls that have ended so far, including retries. Processes before version 0.8.0 report none.
         failed_calls: Those that have raised, apart from subclasses of `HandlerFailed` in an `ask`.
+        rows: The rows of all its keys. None unless it is a class with rows, like the next two.
+        row_bytes: Their size, as the budget counts it.
+        row_budget: The size from which it refuses tells and new rows from outside.
     """
 
     name: str
@@ -370,6 +373,9 @@ class ActorStatus:
     unkept_letters: int = 0
     calls: int = 0
     failed_calls: int = 0
+    rows: int | None = None
+    row_bytes: int | None = None
+    row_budget: int | None = None
 
 
 @attrs.define(frozen=True)

@@ -58,6 +58,9 @@ class NamedActorMetrics(Collector):
             if count is not None
         }
         yield gauge_family(PREFIX + "keys", "Keys of a class. The stored ones include the others", ["name", "state"], keys)
+        yield gauge("rows", "Rows of all keys of a class", lambda actor: actor.rows)
+        yield gauge("row_bytes", "Size of the rows, as the budget counts it", lambda actor: actor.row_bytes)
+        yield gauge("row_budget_bytes", "Size from which a class refuses new rows; 0 if it declares none", lambda actor: actor.row_budget)
         missed = {actor.name: actor.missed for actor in classes}
         yield counter_family(PREFIX + "missed_records", "Records that retention removed before the actor got them", ["name"], missed)
         problems = {(actor.name, problem): 1 for actor in actors for problem in actor.problems}

@@ -259,6 +259,7 @@ class Decorators:
         retries: float | None = None,
         backoff: Duration | None = None,
         max_backoff: Duration | None = None,
+        row_budget: int | str | None = None,
         timeout: Duration | None = None,
         grace: Duration | None = None,
     ) -> Callable[[C], C]:
@@ -297,6 +298,7 @@ class Decorators:
                 retries=retries,
                 backoff=backoff,
                 max_backoff=max_backoff,
+                row_budget=row_budget,
                 timeout=timeout,
             )
             self._functions.add_actor(message)

@@ -489,7 +489,7 @@ class Declined(_Result, frozen=True, tag=8):
     Attributes:
         places: It was full, unless `reused` or `limited` has the place too.
         reused: {place: why}, if another method has used the `message_id`. Version 0.7.0 reads only `places`, so that has the asks too.
-        limited: {place: "mailbox" or "line"}, for the asks that their `AskLimit` has refused.
+        limited: {place: "mailbox" or "line"}, for the asks that their `AskLimit` has refused. "rows", for a tell at the budget.
     """
 
     places: list[int]

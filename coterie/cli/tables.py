@@ -177,6 +177,9 @@ def _actor_totals(actor: Document) -> str:
     parts = []
     if actor.get("Keys") is not None:
         parts.append(f"keys: {actor['Keys']:,} stored, {actor['ActiveKeys']:,} active, {actor['StuckKeys']:,} stuck")
+    if actor.get("Rows") is not None:
+        budget = f" of {_size(actor['RowBudget'])}" if actor["RowBudget"] else ""
+        parts.append(f"rows: {actor['Rows']:,}, {_size(actor['RowBytes'])}{budget}")
     if actor.get("WaitsFor"):
         asking = (
             "waits" if actor["AskingKeys"] is None else "1 key waits" if actor["AskingKeys"] == 1 else f"{actor['AskingKeys']:,} keys wait"

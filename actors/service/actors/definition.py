@@ -34,6 +34,8 @@ MAX_RETRIES: Final = 1_000_000
 THREADS: Final = 16  # calls of keys at a time in one process
 COROUTINES: Final = 1000
 MAX_CONCURRENCY: Final = 100_000
+ROW_BUDGET: Final = 1 << 30  # bytes
+MAX_ROW_BUDGET: Final = 1 << 62
 
 
 class CallOptions(NamedTuple):
@@ -45,6 +47,7 @@ class CallOptions(NamedTuple):
     finish: bool = False
     max_backoff: float | None = None
     unfit: Unfit = "wait"
+    row_budget: int = 0  # bytes. 0: the class has no rows
 
     def waits_if_unfit(self, is_record: bool) -> bool:
         """Return whether a new tell or record that doesn't fit waits for a deploy."""
@@ -175,7 +178,20 @@ def _call_options(message: RegisterHandler) -> CallOptions:
     max_backoff = _seconds("max_backoff", message.max_backoff)
     if max_backoff is not None and max_backoff < SHORTEST_PAUSE:
         raise InvalidRequest(f"max_backoff={max_backoff:g}: give at least 1 ms, or None for ten minutes")
-    return CallOptions(message.retries, _seconds("backoff", message.backoff), timeout, message.finish, max_backoff, message.unfit)
+    backoff = _seconds("backoff", message.backoff)
+    return CallOptions(message.retries, backoff, timeout, message.finish, max_backoff, message.unfit, _row_budget(message))
+
+
+def _row_budget(message: RegisterHandler) -> int:
+    given: object = message.row_budget
+    has_rows = bool(declarations_in(message.ref))
+    if given is None:
+        return ROW_BUDGET if has_rows else 0
+    if type(given) is not int or not 0 < given <= MAX_ROW_BUDGET:
+        raise InvalidRequest(f'row_budget={given!r:.80}: give a size above zero, such as "10GiB", or None for 1 GiB')
+    if not has_rows:
+        raise InvalidRequest(f"{message.ref.__name__} declares no rows, and its states have no budget; leave out `row_budget`")
+    return given
 
 
 def _concurrency(message: RegisterHandler) -> int:

@@ -581,6 +581,7 @@ class KeyCommits(NamedTuple):
     reads: Number = 0  # this and the next one are as in `Checkpoint`
     finish: bool = False
     held_up_limit: Number = 0  # its limit of calls whose callee is stuck, while that is a cause of `only_awaited`
+    row_budget: Number = 0  # the option of the class, in bytes. 0: it declares no rows
 
 
 @declare("recall_keys", since=FORMAT_10, role=Role.NODE, effect=Effect.MAINTAINS)

@@ -33,6 +33,7 @@ class Worker(msgspec.Struct, array_like=True):
     keeps_outcomes: bool = False  # likewise. False: its process has version 0.7.0
     reads: int = 0  # from format 13 on, as in `KeyCommits`
     held_up_limit: int = 0  # likewise. Only the status reads it
+    row_budget: int = 0  # likewise
 
     def takes(self, label: str | None) -> bool:
         """Return whether it takes a message that no actor waits for. None: any such one."""

@@ -92,6 +92,7 @@ class Counters(msgspec.Struct, array_like=True):
     # From format 13 on, the sums of all shelves:
     row_count: int = 0
     row_bytes: int = 0
+    row_budget: int = 0  # for `row_bytes`. It outlasts the workers that have stated it. 0: none has
 
 
 # By `row_key`, like the next two

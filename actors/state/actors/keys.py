@@ -37,13 +37,14 @@ from coterie.actors.state.actors.journals import Journals
 from coterie.actors.state.actors.key_rows import Counters, Head, KeyRows
 from coterie.actors.state.actors.outputs import Outputs
 from coterie.actors.state.actors.receipts import owner_of
+from coterie.actors.state.actors.row_budget import restricts
 from coterie.actors.state.actors.schedule import Schedule
 from coterie.actors.state.actors.timers import Due, Timers
 from coterie.actors.state.actors.tombstones import has_run_removed, removed_at
 from coterie.actors.state.locks import LockRequest
 from coterie.actors.state.tables import Tables, pack, text_key
 from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13
-from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER
+from coterie.proto.record_batch import BUDGET_HEADER, IDENTITY_HEADER, KEY_HEADER
 
 GRANT_MESSAGES: Final = 128  # that a worker gets with one grant
 GRANT_BYTES: Final = 256 << 10  # they end with the message that exceeds this
@@ -152,6 +153,8 @@ class Keys:
         head = head or self.rows.create(key)
         headers = dict(mail.headers or ())
         headers.pop(KEY_HEADER, None)
+        if limits is not None and restricts(self.rows.counters, mail):
+            headers[BUDGET_HEADER] = str(self.rows.counters.row_budget)
         message = Message(self._clock.entry, order, "", seq, self._clock.time, mail.data, headers or None, mail.asks)
         self.rows.append(head, Waiting(message, mail.ticket, mail.keep))
         if mail.asks and self._clock.format >= FORMAT_12:
@@ -223,6 +226,9 @@ class Keys:
         if self._clock.format >= FORMAT_11:  # earlier snapshots lack it
             self.record.letters = command.letters
         worker.held_up_limit = command.held_up_limit
+        if worker.row_budget != command.row_budget:
+            worker.row_budget = command.row_budget
+            self._choose_budget()
         worker.only_awaited = command.only_awaited
         worker.waiting_methods = command.waiting_methods
         self.record.needs_state = command.needs_state
@@ -245,6 +251,11 @@ class Keys:
                 grant.commit = commit.number
                 self._commit(worker, grant, commit, command)
         return refused
+
+    def _choose_budget(self) -> None:
+        """Use the largest one, or the last commit of a leaving worker could undo a raise."""
+        counters = self.rows.counters
+        counters.row_budget = max((each.row_budget for each in self.grants.workers.values()), default=0) or counters.row_budget
 
     def _has_run_removed(self, grant: Grant, commit: KeyCommit) -> bool:
         mailbox = (each.message for each in self.rows.messages(self.rows.head(commit.key)))
@@ -358,6 +369,7 @@ class Keys:
     def dismiss(self, lock: str, died: bool) -> None:
         self.recall(lock, 0, died)
         self.grants.remove_worker(lock)
+        self._choose_budget()
         if self._clock.format >= FORMAT_11:  # the others may have declined a key only to leave it to this one
             self.grants.unpark()
 

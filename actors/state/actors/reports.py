@@ -23,6 +23,7 @@ from coterie.actors.state.actors.commands import KEYS, LARGE_STATE, MAX_DATA, UN
 from coterie.actors.state.actors.findings import explain
 from coterie.actors.state.actors.key_queries import HUNG, MAX_CALLEES, needs_retry, patience_for
 from coterie.actors.state.actors.keys import Keys
+from coterie.actors.state.actors.row_budget import budget_warnings
 from coterie.actors.state.actors.table import DELETED, ActorTable
 from coterie.actors.state.actors.timers import NEVER
 from coterie.actors.state.locks import LockRequest
@@ -76,6 +77,9 @@ class KeyFacts(NamedTuple):
     held_up_limit: int = 0  # of calls whose callee is stuck, if one of those workers has reached it
     needs_retry: bool = False  # the key with `error` waits for an operator
     asks_in_line: int = 0  # keys
+    rows: int = 0
+    row_bytes: int = 0
+    row_budget: int = 0
 
 
 class AskFacts(NamedTuple):
@@ -221,6 +225,9 @@ def _key_facts(keys: Keys, asking: Container[str]) -> KeyFacts:
         held_up_limit=max((worker.held_up_limit for worker in keys.grants.workers.values()), default=0),
         needs_retry=stuck is not None and needs_retry(stuck),
         asks_in_line=rows.asks_in_line(""),
+        rows=rows.counters.row_count,
+        row_bytes=rows.counters.row_bytes,
+        row_budget=rows.counters.row_budget,
     )
 
 
@@ -365,6 +372,8 @@ class ActorMonitor:
             stuck_keys=keys.stuck,
             asking_keys=asks.callers,
         )
+        if keys.rows or keys.row_budget:
+            row = attrs.evolve(row, rows=keys.rows, row_bytes=keys.row_bytes, row_budget=keys.row_budget or None)
         limit = HUNG + record.timeout
         grants = () if record.paused_at else keys.grants
         hung = [grant for grant in grants if self._lasted(now, "granted", grant.lock, grant.number) >= limit]
@@ -540,6 +549,8 @@ def _risks(record: ActorRecord, keys: KeyFacts | None, wall: float) -> Iterator[
         yield warning_kinds.ACTOR_LARGE(f"has keys ({keys.large:,}) whose state is {limit}; {see}, then {remedy}")
     elif (record.state_bytes or 0) > LARGE_STATE:
         yield warning_kinds.ACTOR_LARGE(f"has a state of {record.state_bytes:,} bytes, which is {limit}; {remedy}")
+    if keys is not None:
+        yield from budget_warnings(keys.row_bytes, keys.row_budget)
     if record.dropped and wall < record.dropped_at + DROPPED_FOR:
         yield warning_kinds.ACTOR_DROPPED(f"has dropped a tell of {_short(record.dropped)}; give each message its own message_id")
     if record.unused and wall < record.unused_at + UNUSED_FOR:

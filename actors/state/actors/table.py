@@ -54,6 +54,7 @@ from coterie.actors.state.actors.mailbox import PAGE_MESSAGES, Mailbox
 from coterie.actors.state.actors.outputs import OUTBOX, Outgoing, OutputChange, Outputs, Unkept, are_valid
 from coterie.actors.state.actors.receipts import Receipts
 from coterie.actors.state.actors.repairs import RingTimers
+from coterie.actors.state.actors.row_budget import restricts
 from coterie.actors.state.actors.schedule import Schedule
 from coterie.actors.state.actors.timers import TimerCounts, Timers, timer_key
 from coterie.actors.state.actors.tombstones import RAN_REMOVED, has_run_removed, removed_at
@@ -313,6 +314,7 @@ class ActorTable(dict[str, ActorRecord]):
         reused = {}
         limited: dict[int, str] = {}
         limits = command.ask_limits or {}
+        keyed = self.keyed.get(actor.name)
         for place, mail in enumerate(command.mail):
             if self.receipts.knows(mail.ticket):
                 if why := self.check_repeat(actor, mail):
@@ -321,6 +323,9 @@ class ActorTable(dict[str, ActorRecord]):
             elif mail.asks and place in limits and (queue := self._refuse_ask(actor, keys[place], mail, limits[place])):
                 declined.append(place)
                 limited[place] = queue
+            elif keyed is not None and not mail.asks and restricts(keyed.rows.counters, mail):
+                declined.append(place)
+                limited[place] = "rows"
             elif not self.append(actor, keys[place], mail, limits=command):
                 declined.append(place)
             elif mail.headers and REQUEUED in mail.headers:

@@ -125,6 +125,6 @@ def _send(tells: Sequence[HeldTell]) -> None:
         for tell, reply in replies.items():
             tell.error = reply.error
             tell.stored = reply.error is None
-            is_mailbox_full = isinstance(reply.error, Overloaded) and reply.error.reason == "mailbox_full"
-            if not (is_mailbox_full or isinstance(reply.error, InvalidRequest)):  # those concern only one actor
+            is_full = isinstance(reply.error, Overloaded) and reply.error.reason in ("mailbox_full", "rows_full")
+            if not (is_full or isinstance(reply.error, InvalidRequest)):  # those concern only one actor
                 outage = outage or reply.error

@@ -347,6 +347,9 @@ class Mailer:
             elif place in reused:
                 _log.warning("%s", reused[place])
                 self._end(call, None)
+            elif limited.get(place) == "rows":
+                call.sent_at = before
+                self._refuse(call, over_budget(call.actor))
             elif place in limited:
                 call.sent_at = before
                 self._shed(call, in_line=limited[place] == "line")
@@ -436,6 +439,14 @@ def _too_slow(call: Call, in_line: bool) -> Overloaded:
     return Overloaded(
         f"{subject} has more asks than it can answer in time, so nothing was sent; retry later or with a longer timeout, and {remedy}",
         reason="too_slow",
+    )
+
+
+def over_budget(actor: str) -> Overloaded:
+    return Overloaded(
+        f"the rows of the actor {actor!r} have reached their budget, so the tell was not sent; "
+        "delete rows or keys with an ask, or raise the class's `row_budget`",
+        reason="rows_full",
     )
 
 

@@ -192,6 +192,8 @@ class ActorCall:
         with self._lock:
             self.check_open("delete_key")
             self.deletes = True
+            if self.rows is not None:
+                self.rows.note_deletion()
 
     def give_lead(self, passes: int = LEAD_PASSES, lead: LightFuture[None] | None = None) -> LightFuture[None]:
         """Let a callee's error end this call before its tasks begin asks or steps.

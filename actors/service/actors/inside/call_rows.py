@@ -7,7 +7,7 @@ from collections import OrderedDict
 from collections.abc import Coroutine, Mapping
 from typing import Any, Final, NamedTuple, Protocol
 
-from coterie.actors.errors import InvalidRequest, PayloadTooLarge
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, StateFull
 from coterie.actors.service.actors.encoding.failures import unstorable
 from coterie.actors.service.actors.encoding.rows import RowCodec
 from coterie.actors.service.actors.turns.key_turn import READ_AFTER_CALL, RowRead
@@ -59,12 +59,14 @@ class CallRows:
         unawaited: The reads of an async class that have not begun, by any token.
     """
 
-    def __init__(self, keeper: RowKeeper) -> None:
+    def __init__(self, keeper: RowKeeper, reached_budget: str = "") -> None:
         self.keeper = keeper
         self.stored = keeper.stored_rows
         self.changes: dict[str, RowChanges] = {}
         self.size = 0
         self._is_open = True
+        self._reached_budget = reached_budget  # see `check_budget`
+        self._was_refused = False
         self.unawaited: dict[object, tuple[str, Coroutine[Any, Any, object]]] = {}
         self._copies: OrderedDict[int, _Copy] = OrderedDict()  # by the identity of their value, oldest first
         self._copies_of: dict[tuple[str, bytes], set[int]] = {}  # the same, by name and id
@@ -82,6 +84,22 @@ class CallRows:
         """Return the highest number that these rows have ever had, or 0."""
         known = self.changes.get(name) or self.stored.row_changes.get(name) or self.stored.shelves.get(name)
         return 0 if known is None else known.last
+
+    # -- the budget -------------------------------------------------------------------------------------------------------------
+
+    def check_budget(self) -> None:
+        """Raise StateFull if its ask came at the budget, and it has deleted nothing."""
+        if self._reached_budget:
+            self._was_refused = True
+            raise StateFull(
+                f"the rows of this class have reached their budget of {self._reached_budget} bytes, so an ask from outside must delete "
+                "rows before it adds any, or begins a step or an ask; delete rows or keys, or raise the class's `row_budget`",
+                reason="rows_full",
+            )
+
+    def note_deletion(self) -> None:
+        if not self._was_refused:  # if it could begin a step now, its retry would pass the refusal, and take another branch
+            self._reached_budget = ""
 
     # -- changes ----------------------------------------------------------------------------------------------------------------
 
@@ -104,6 +122,7 @@ class CallRows:
 
     def put(self, codec: RowCodec, row_id: int | str, value: object, data: bytes) -> None:
         row = codec.encode_id(row_id)
+        self.check_budget()
         is_copy = id(value) in self._copies
         changes = self._set(codec, row, data)
         if isinstance(row_id, int):
@@ -118,6 +137,7 @@ class CallRows:
         row = codec.encode_id(row_id)
         if self._has_had_rows(codec.name) and not (isinstance(row_id, int) and row_id > self.last(codec.name)):
             self._set(codec, row, None)
+            self.note_deletion()
 
     def clear(self, codec: RowCodec) -> None:
         if not self._has_had_rows(codec.name):  # so it creates no key
@@ -126,6 +146,7 @@ class CallRows:
         self.size -= size_of_changes([changes])
         changes.rows = {}
         changes.clears = True
+        self.note_deletion()
         for identity in [identity for identity, each in self._copies.items() if each.codec is codec]:
             self._forget(identity)
 

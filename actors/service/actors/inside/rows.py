@@ -88,6 +88,7 @@ class _OwnRows(Generic[K, V]):
         Raises:
             InvalidRequest: The id or the value doesn't fit its type.
             PayloadTooLarge: The id has over 400 bytes, the value over 1 MiB, or the call's changes over 10 MiB.
+            StateFull: The call's ask came from outside while the class was at its `row_budget`.
         """
         data = self._codec.encode(value)
         with self._call.changing_rows(self._label) as rows:

@@ -39,6 +39,7 @@ from coterie.actors.service.actors.turns.turn import Effects
 from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change, warn_of_lost_context
 from coterie.actors.service.link import Link
 from coterie.actors.state.actors.commands import MAX_DATA, MAX_GROWN_STATE, Output, TimerChange, size_of
+from coterie.proto.record_batch import BUDGET_HEADER
 from coterie.transport.interruptions import ignoring_errors
 
 MAX_UNFIT: Final = 350  # characters of the cause, so that the status still shows the remedy
@@ -52,6 +53,7 @@ class Work(NamedTuple):
         replies: The types of its reply. None: nobody waits for one.
         unknown: The fields of its message that the classes of this process lack, such as "Item.gift".
         method: The application's method, whose name the hooks get. None: `on_receive`.
+        reached_budget: The budget for rows that restricts the call, or "".
     """
 
     function: Callable[[], object]
@@ -59,6 +61,7 @@ class Work(NamedTuple):
     replies: Classes | None = None
     unknown: tuple[str, ...] = ()
     method: object = None
+    reached_budget: str = ""
 
 
 class UnreadableState(UndecodablePayload):
@@ -176,6 +179,8 @@ class Instance:
         """
         if not call.has_message:  # a start must succeed, or no message could shrink the state
             return
+        if call.rows is not None and not has_begun:  # a `put` after the step would fail, with half of the work done
+            call.rows.check_budget()
         size = len(self._state)
         limit = limit_for(size, self._memory.cap)
         if self._work is WorkPhase.NONE:
@@ -221,9 +226,11 @@ class Instance:
                 raise
             remedy = 'deploy a class that takes it, or register the class with unfit="letter" to set such messages aside'
             raise unfit(f"{str(error)[:MAX_UNFIT]}; {remedy}") from error
+        budget = headers.get(BUDGET_HEADER, "") if asks and headers else ""
         if isinstance(content, MethodCall):
-            return Work(partial(content.method, self.actor, *content.args, **content.kwargs), record, replies, unknown, content.method)
-        return Work(partial(self.actor.on_receive, content), record, replies, unknown)
+            function = partial(content.method, self.actor, *content.args, **content.kwargs)
+            return Work(function, record, replies, unknown, content.method, budget)
+        return Work(partial(self.actor.on_receive, content), record, replies, unknown, None, budget)
 
     # -- calls. Each returns its result and its effects. If it raises, it has none -----------------------------------------------
 
@@ -320,7 +327,7 @@ class Instance:
         self._work = WorkPhase.NONE
         call = ActorCall(self._definition.cls, self.actor.actor_inbox, self._key, work.record is not None, self._note_late_read)
         if self._rows is not None:
-            call.rows = CallRows(self._rows)
+            call.rows = CallRows(self._rows, work.reached_budget)
         return call
 
     def _note_late_read(self, state: object) -> None:

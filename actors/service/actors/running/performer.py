@@ -286,6 +286,8 @@ class Performer:
         for field in work.unknown:
             self._decline()
             self._warn_of_field(field)
+        if work.reached_budget and self._turn.has_begun_work:  # it must finish, even if a deploy has removed its deletion
+            return work._replace(reached_budget="")
         return work
 
     def _decline(self) -> None:

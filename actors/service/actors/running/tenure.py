@@ -62,6 +62,7 @@ class Tenure(abc.ABC):
             has_format_13=lambda: engine.has_format_13,
             alert=self._alert,
             max_backoff=definition.options.max_backoff,
+            row_budget=definition.options.row_budget,
             retries=definition.options.retries,
             timeout=definition.options.timeout or 0.0,
             finish=definition.options.finish,

@@ -107,6 +107,7 @@ class LocalActors:
         retries: float | None = None,
         backoff: Duration | None = None,
         max_backoff: Duration | None = None,
+        row_budget: int | str | None = None,
         timeout: Duration | None = None,
     ) -> None:
         """Register a class, and start it unless it has keys.
@@ -130,6 +131,7 @@ class LocalActors:
                 retries=retries,
                 backoff=backoff,
                 max_backoff=max_backoff,
+                row_budget=row_budget,
                 timeout=timeout,
             )
         )

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import LightFuture
+from coterie.actors.service.actors.calling.mailer import over_budget
 from coterie.actors.service.actors.running.tenure import LOG
 from coterie.actors.service.actors.testing.local_clock import LocalClock, Origin
 from coterie.actors.service.actors.testing.repeats import Points
@@ -77,6 +78,7 @@ class LocalNode:
         self.numbers = itertools.count(1)
         self.tokens: dict[str, int] = {}  # of each actor's lock
         self._finishes: dict[str, bool] = {}  # the option of each class
+        self._row_budgets: dict[str, int] = {}  # likewise
         self._topics: dict[str, str] = {}  # the pattern of each actor that has one
         self._seqs: Counter[str] = Counter()  # by topic
         self.records: dict[str, deque[actors.Message]] = {}  # that each actor has yet to handle
@@ -127,8 +129,9 @@ class LocalNode:
 
     # -- turns ------------------------------------------------------------------------------------------------------------------
 
-    def register(self, name: str, keyed: bool, topics: str, finish: bool) -> None:
+    def register(self, name: str, keyed: bool, topics: str, finish: bool, row_budget: int = 0) -> None:
         self._finishes[name] = finish
+        self._row_budgets[name] = row_budget
         self.lock(name, actors.KEYS if keyed else PREFIX)
         self.do(SetLimits())  # after the lock, so that the first token is 1
         self.do(actors.BEGIN_FORMAT[NEWEST_FORMAT]())
@@ -148,7 +151,7 @@ class LocalNode:
 
     def store_keys(self, name: str, *steps: actors.KeyCommit) -> None:
         command = actors.KeyCommits(name, actors.KEYS + name, self.tokens[name], UNLIMITED, list(steps), RULES.letters)
-        self.do(command._replace(keeps_outcomes=True, reads=NEWEST_FORMAT, finish=self._finishes[name]))
+        self.do(command._replace(keeps_outcomes=True, reads=NEWEST_FORMAT, finish=self._finishes[name], row_budget=self._row_budgets[name]))
 
     def take_grant(self, party: Party) -> actors.GrantedKey | None:
         name = party.actor
@@ -163,10 +166,12 @@ class LocalNode:
     # -- messages ---------------------------------------------------------------------------------------------------------------
 
     def send(self, name: str, mail: actors.Mail) -> None:
-        """Add a message of the test. Raises InvalidRequest."""
+        """Add a message of the test. Raises InvalidRequest or Overloaded."""
         self.clock.begin_message()
         self.entry += 1
         if isinstance(result := self.do(actors.SendMail(name, [without_margin(mail)])), commands.Declined):
+            if result.limited:
+                raise over_budget(name)
             if mail.asks:
                 raise InvalidRequest(result.reused[0])
             LOG.warning("a tell was dropped: %s", result.reused[0])

@@ -62,7 +62,7 @@ class Scheduler:
         if offer.name in self._classes:
             raise InvalidRequest(f"an actor with the name {offer.name!r} is registered already; pass another name=…")
         self._classes[offer.name] = definition
-        self.node.register(offer.name, bool(offer.concurrency), offer.topics, definition.options.finish)
+        self.node.register(offer.name, bool(offer.concurrency), offer.topics, definition.options.finish, definition.options.row_budget)
         if not offer.concurrency:
             self.runner(Party(offer.name, "")).post(None)
 

@@ -556,7 +556,9 @@ class KeyWorker:
         if self._around.has_format_11():
             command = command._replace(needs_state=self.needs_state, keeps_outcomes=True, timeout=self._around.timeout)
         if self._around.has_format_13():
-            command = command._replace(reads=NEWEST_FORMAT, finish=self._around.finish, held_up_limit=capacity.held_up_limit)
+            command = command._replace(
+                reads=NEWEST_FORMAT, finish=self._around.finish, held_up_limit=capacity.held_up_limit, row_budget=self._around.row_budget
+            )
         self.committer.send(command, growth, partial(self._sent, chosen, capacity, now))
 
     def _choose(self) -> tuple[list[_Unsent], int]:

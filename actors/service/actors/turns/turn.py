@@ -116,6 +116,7 @@ class Surroundings(NamedTuple):
     has_format_12: Callable[[], bool] = lambda: False  # True: the rules know `Notes.started`
     has_format_13: Callable[[], bool] = lambda: False  # True: no node of 0.9.0 remains
     max_backoff: float | None = None  # the option of the class
+    row_budget: int = 0  # likewise. 0: it has no rows
 
 
 class CallPhase(Enum):
