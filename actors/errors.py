@@ -313,6 +313,13 @@ class UndecodablePayload(CoterieError, ValueError):
     """
 
 
+class RowsReset(CoterieError):
+    """The followed rows were cleared, deleted, imported or restored since a cursor.
+
+    Drop the rows that you have, and follow again without `after`.
+    """
+
+
 class RevisionConflict(CoterieError):
     """The key's revision differs from `if_revision`, so nothing was changed.
 

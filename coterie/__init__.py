@@ -35,7 +35,7 @@ _NAMES = {
     "coterie.actors.config": "Config",
     "coterie.actors.errors": (
         "AccessDenied AlreadyApplied AlreadyMember BindFailed CallCancelled ConfigError CoterieError DeadlineExceeded Deadlock DiskFull "
-        "GaveUp HandlerFailed StateFull "
+        "GaveUp HandlerFailed RowsReset StateFull "
         "Indeterminate InvalidRequest LockLost LockTimeout NoQuorum NotDelivered NotLeader Overloaded PayloadTooLarge RejectRecord "
         "RevisionConflict RunLost BatchFailed HookFailed Retry TaskCancelled TaskFailed TaskTimeout UnknownTask "
         "SessionExpired StorageError UndecodablePayload UnknownMember Unreachable VersionMismatch"
@@ -53,6 +53,8 @@ _NAMES = {
     ),
     "coterie.actors.service.actors.actor": "AsyncClusterActor ClusterActor",
     "coterie.actors.service.actors.calling.address": "ActorAddress AsyncActorAddress",
+    "coterie.actors.service.actors.calling.followers": "AsyncFollower Follower",
+    "coterie.actors.service.actors.following.positions": "FollowedRow",
     "coterie.actors.service.actors.calling.rows": "AsyncRowReader RowReader",
     "coterie.actors.service.actors.inside.rows": "AsyncOwnRows OwnRows",
     "coterie.actors.service.actors.rows": "Rows",

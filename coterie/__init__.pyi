@@ -25,6 +25,7 @@ from coterie.actors.errors import PayloadTooLarge as PayloadTooLarge
 from coterie.actors.errors import RejectRecord as RejectRecord
 from coterie.actors.errors import Retry as Retry
 from coterie.actors.errors import RevisionConflict as RevisionConflict
+from coterie.actors.errors import RowsReset as RowsReset
 from coterie.actors.errors import RunLost as RunLost
 from coterie.actors.errors import SessionExpired as SessionExpired
 from coterie.actors.errors import StateFull as StateFull
@@ -94,8 +95,11 @@ from coterie.actors.service.actors.actor import AsyncClusterActor as AsyncCluste
 from coterie.actors.service.actors.actor import ClusterActor as ClusterActor
 from coterie.actors.service.actors.calling.address import ActorAddress as ActorAddress
 from coterie.actors.service.actors.calling.address import AsyncActorAddress as AsyncActorAddress
+from coterie.actors.service.actors.calling.followers import AsyncFollower as AsyncFollower
+from coterie.actors.service.actors.calling.followers import Follower as Follower
 from coterie.actors.service.actors.calling.rows import AsyncRowReader as AsyncRowReader
 from coterie.actors.service.actors.calling.rows import RowReader as RowReader
+from coterie.actors.service.actors.following.positions import FollowedRow as FollowedRow
 from coterie.actors.service.actors.inside.rows import AsyncOwnRows as AsyncOwnRows
 from coterie.actors.service.actors.inside.rows import OwnRows as OwnRows
 from coterie.actors.service.actors.rows import Rows as Rows

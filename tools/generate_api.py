@@ -41,7 +41,7 @@ MESSAGES = "Messages and replies"  # also gets each public name that no other se
 SECTIONS = (
     Section("The node", "Cluster AsyncCluster ClusterSupervisor SupervisorRef Config"),
     Section("Actors", "ClusterActor AsyncClusterActor ActorAddress AsyncActorAddress CancelOutcome ActorRun"),
-    Section("Rows", "Rows OwnRows AsyncOwnRows RowReader AsyncRowReader"),
+    Section("Rows", "Rows OwnRows AsyncOwnRows RowReader AsyncRowReader FollowedRow Follower AsyncFollower"),
     Section("Tasks and jobs", "Task TaskResult Run current_run"),
     Section("Maps", "maps.Map maps.View maps.Watch maps.Snapshot maps.Put maps.Deleted maps.Expired maps.Entry maps.AsyncMap"),
     Section(

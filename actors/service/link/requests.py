@@ -397,7 +397,7 @@ def _harmless(message: object) -> bool:
 def _waits_for_news(message: object) -> bool:
     """Return whether a healthy node keeps a read open until something happens."""
     request = _untraced(message)
-    return isinstance(request, FetchMessages) or (isinstance(request, StateRead) and request.op in ("mail", "outcomes", "orders"))
+    return isinstance(request, FetchMessages) or (isinstance(request, StateRead) and request.op in ("mail", "outcomes", "orders", "news"))
 
 
 def _repeatable(message: object) -> bool:

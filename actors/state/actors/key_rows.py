@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from coterie.actors.state.actors.commands import LARGE_STATE, Attempt, RowChanges, Shelf, Waiting, size_of
+from coterie.actors.state.actors.followed import Followed
 from coterie.actors.state.actors.user_rows import Owner, UserRows
 from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
 from coterie.actors.state.tables import Table, Tables, number_key, pack, text_key
@@ -121,7 +122,9 @@ def mail_key(key: str, position: int) -> bytes:
 class KeyRows:
     """Methods that take a head change it. The caller saves it."""
 
-    def __init__(self, tables: Tables, actor: str, counters: Counters) -> None:
+    def __init__(self, tables: Tables, actor: str, counters: Counters, followed: Followed) -> None:
+        self._actor = actor
+        self._followed = followed
         self.counters = counters
         self._tables = tables
         self._name = text_key(actor)
@@ -173,6 +176,7 @@ class KeyRows:
         self.count_state(head.key, head.state_bytes, size)
         head.state_bytes = size
         head.version = 0 if state is None else version
+        self._followed.note_change(self._actor, head.key)
 
     def count_state(self, key: str, before: int, size: int) -> None:
         counters = self.counters
@@ -220,6 +224,7 @@ class KeyRows:
 
     def set_shelf(self, head: Head, name: str, shelf: Shelf | None) -> None:
         """Replace or remove a shelf. A space that it no longer uses is retired."""
+        self._followed.note_change(self._actor, head.key)
         if (before := head.shelves.pop(name, None)) is not None:
             self.counters.row_count -= before.rows
             self.counters.row_bytes -= before.size

@@ -32,6 +32,7 @@ from coterie.actors.state.actors.commands import (
     is_of_format_11,
     size_of,
 )
+from coterie.actors.state.actors.followed import Followed
 from coterie.actors.state.actors.grants import Clock, Grant, Grants, KeysGranted, Worker
 from coterie.actors.state.actors.journals import Journals
 from coterie.actors.state.actors.key_rows import Counters, Head, KeyRows
@@ -60,6 +61,7 @@ class Post(Protocol):
     journals: Journals
     schedule: Schedule
     outputs: Outputs
+    followed: Followed
 
     def failures_of(self, party: Party) -> int: ...
     def change_timer(self, actor: ActorRecord, key: str, change: TimerChange, may_add: bool, letters: str) -> int: ...
@@ -74,7 +76,7 @@ class Keys:
         self, record: ActorRecord, counters: Counters, timers: Timers, tables: Tables, post: Post, changed: Callable[[KeysGranted], object]
     ) -> None:
         self.record = record
-        self.rows = KeyRows(tables, record.name, counters)
+        self.rows = KeyRows(tables, record.name, counters, post.followed)
         self.timers = timers
         self.grants = Grants(
             record,

@@ -6,6 +6,7 @@
     journal   [name, key, topic, seq]                     [`Recorded`, …], or nil if that message has no journal
     key_page  [name, prefix, after, most, which, states]  a `KeyPage`
     rows      a `RowQuery`                                a `RowPage`
+    news      a `NewsQuery`, with `wait`                  `News`
     mail      [name, after, wait]                         a `Page`, with all commands that the node had when it got the read
     grants    [name, lock, after, wait]                   the `GrantPage` of a worker
     orders    [name, lock, after, wait]                   `Orders`. They count as empty unless `ActorRecord.ordered` is above `after`
@@ -29,7 +30,7 @@ from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded, late_error
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.actors import key_queries, letter_queries, pending, row_queries
+from coterie.actors.state.actors import key_queries, letter_queries, news, pending, row_queries
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.cancels import cancels_for
 from coterie.actors.state.actors.commands import MAX_MAIL, GrantedKey, GrantPage, Number, Output, SentOutbox, Ticket, size_of
@@ -49,7 +50,7 @@ from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.tables import pack, text_key
 
 _WAITING_QUERIES: Final = ("mail", "outcomes", "answers", "grants", "orders")
-_OWN_QUERIES: Final = ("actor", "journal", "journal_page", *_WAITING_QUERIES)
+_OWN_QUERIES: Final = ("actor", "journal", "journal_page", news.QUERY, *_WAITING_QUERIES)
 QUERIES: Final = (*_OWN_QUERIES, *key_queries.QUERIES, *letter_queries.QUERIES, *pending.QUERIES, row_queries.QUERY)
 MAX_WAITERS: Final = 65_536
 MAX_WARNINGS: Final = 1000  # different ones about dropped tells
@@ -89,6 +90,7 @@ class ActorReads:
         self._by_subject: dict[str | bytes, dict[_Waiter, None]] = {}
         self._due: dict[_Waiter, None] = {}  # they may have an answer
         self._expire_at = math.inf
+        self._news = news.NewsReads(state)
         self._letters = LetterLog(ports)
         self._warned: set[str] = set()
 
@@ -98,7 +100,8 @@ class ActorReads:
             if waiter.needs <= self._progress.applied:
                 return -math.inf
         actors = self._state.actors
-        return min(self._expire_at, self.sender.due_at(actors), self._firing.wake_at(actors), self._silent.wake_at, self._letters.wake_at)
+        reads_at = min(self._expire_at, self._news.wake_at)
+        return min(reads_at, self.sender.due_at(actors), self._firing.wake_at(actors), self._silent.wake_at, self._letters.wake_at)
 
     def set_topology(self, topology: Topology) -> None:
         self._topology = topology
@@ -108,8 +111,10 @@ class ActorReads:
     def restored(self, state: SharedState) -> None:
         self._state = state
         self._due.update(self._waiters)
+        self._news.restored(state)
 
     def applied(self, changes: Iterable[Change]) -> None:
+        self._news.applied()
         for change in changes:
             if isinstance(change, (MailArrived, Settled, KeysGranted, Ordered)):
                 self._due.update(self._by_subject.get(change[0], {}))
@@ -134,10 +139,15 @@ class ActorReads:
             self._expire_at = max(now + TICK, min((waiter.deadline for waiter in self._waiters), default=math.inf))
         for waiter in tuple(self._due):
             self._serve(waiter, now)
+        if now >= self._news.wake_at:  # last, so that grants and replies never wait for followers
+            self._news.check(now)
 
     def read(self, op: str, data: bytes, reply: LightFuture) -> None:
         """Answer one of `QUERIES`, now or later."""
         now = self._ports.now()
+        if op == news.QUERY:
+            self._news.read(data, reply, now)
+            return
         try:
             if op in ("journal", "journal_page"):
                 self._read_journal(op, data, reply)
@@ -274,6 +284,7 @@ class ActorReads:
                 del self._by_subject[subject]
 
     def stop(self) -> None:
+        self._news.fail_all("the node is stopping")
         self._letters.end_period()
         for waiter in tuple(self._waiters):
             self._remove(waiter)

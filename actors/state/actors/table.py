@@ -46,6 +46,7 @@ from coterie.actors.state.actors.commands import (
     unknown_actor,
     wrong_address,
 )
+from coterie.actors.state.actors.followed import Followed
 from coterie.actors.state.actors.grants import Clock, KeysGranted
 from coterie.actors.state.actors.journals import Journals
 from coterie.actors.state.actors.keys import DELETE_STEP, Keys
@@ -122,6 +123,7 @@ class ActorTable(dict[str, ActorRecord]):
         self.numbered = 0  # the highest number of a key's message, or of one in a deleted mailbox
         self.schedule = Schedule(self.timers, self.clock)
         self.unreviewed: set[str] = set()  # the classes with `needs_review`
+        self.followed = Followed()
         self.outputs = Outputs(self, changed, enqueue)
 
     @property
@@ -497,6 +499,7 @@ class ActorTable(dict[str, ActorRecord]):
     def store(self, actor: ActorRecord, state: bytes) -> None:
         self.states.replace(text_key(actor.name), state)
         actor.state_bytes = len(state)
+        self.followed.note_change(actor.name, "")
 
     def move(self, command: MovePositions, index: int) -> Result:
         """Move the positions of a function, unless an actor with state has its name."""
@@ -722,6 +725,7 @@ class ActorTable(dict[str, ActorRecord]):
         if self.format >= FORMAT_13 and (left := self._drop_other_rows(name, command.step_bytes)):
             return Counted(left)
         self.states.remove(text_key(name))
+        self.followed.note_change(name, "")
         self.timers.pop(name).clear("")
         self.asks.forget(Party(name, ""), lambda origin: True)
         if self.format >= FORMAT_11:  # a key may have asked with the commit that removed its head

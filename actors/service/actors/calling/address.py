@@ -20,6 +20,7 @@ from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.futures import gather, succeeded, then
 from coterie.actors.service.actors.actor import AsyncClusterActor
 from coterie.actors.service.actors.calling import held
+from coterie.actors.service.actors.calling.followers import AsyncFollower, Follower
 from coterie.actors.service.actors.calling.mailer import Call
 from coterie.actors.service.actors.calling.rows import AsyncRowReader, RowReader
 from coterie.actors.service.actors.calling.sending import is_declared, submit
@@ -29,6 +30,7 @@ from coterie.actors.service.actors.encoding.mistakes import no_attribute
 from coterie.actors.service.actors.encoding.names import check_actor_name, check_key
 from coterie.actors.service.actors.encoding.outputs import mail_of
 from coterie.actors.service.actors.encoding.replies import replies_of, reply_decoder
+from coterie.actors.service.actors.following.positions import StatePosition
 from coterie.actors.service.actors.hints import AddressOf, Awaited, Keeps, Key, M, M_contra, P, R_co, Receives, S, S_co, T
 from coterie.actors.service.actors.inside.rows import K, V
 from coterie.actors.service.actors.rows import Rows
@@ -169,6 +171,9 @@ class _Address(Generic[M_contra, R_co, S_co]):
                     if not (refusal.text == unknown_actor(self.name) and is_declared(link, self.name)):
                         raise InvalidRequest(refusal.text)
                     found.append(CancelOutcome.UNKNOWN)
+
+    def _position(self) -> StatePosition[Any]:
+        return StatePosition(Party(self.name, self.key), partial(read_state, self._cls), self._timeout)
 
     def _reading(self, found: list[bytes | None]) -> deferred.Steps:
         """Add the stored state to a list."""
@@ -327,6 +332,20 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         deferred.run(self._reading(found))
         return read_state(self._cls, *found)
 
+    @overload
+    def watch(self: AddressOf[Never]) -> Follower[S_co]: ...
+    @overload
+    def watch(self: AddressOf[Keeps[Never, object, S]]) -> Follower[S]: ...
+    @overload
+    def watch(self) -> Follower[S_co]: ...
+
+    def watch(self) -> Follower[Any]:
+        """Yield the committed state now, and again after it has changed.
+
+        It may skip to the latest state, and never returns to an earlier one. The loop has the errors of `state`.
+        """
+        return Follower(self._link, self._position())
+
     def rows(self, rows: Rows[K, V]) -> RowReader[K, V]:
         """Return a reader for rows of this key, as in `rows(Account.entries)`."""
         return RowReader(self._link, Party(self.name, self.key), self._cls, rows, self._timeout)
@@ -392,6 +411,17 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
         found: list[bytes | None] = []
         await deferred.arun(self._reading(found))
         return read_state(self._cls, *found)
+
+    @overload
+    def watch(self: AddressOf[Never]) -> AsyncFollower[S_co]: ...
+    @overload
+    def watch(self: AddressOf[Keeps[Never, object, S]]) -> AsyncFollower[S]: ...
+    @overload
+    def watch(self) -> AsyncFollower[S_co]: ...
+
+    def watch(self) -> AsyncFollower[Any]:
+        """Yield the state to an `async for`. See `ActorAddress.watch`."""
+        return AsyncFollower(self._link, self._position())
 
     def rows(self, rows: Rows[K, V]) -> AsyncRowReader[K, V]:
         """Return a reader for rows of this key, as in `rows(Account.entries)`."""

@@ -8,8 +8,10 @@ from typing import Any, Generic
 from msgspec.structs import replace
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
+from coterie.actors.service.actors.calling.followers import AsyncFollower, Follower
 from coterie.actors.service.actors.calling.sending import is_declared
 from coterie.actors.service.actors.encoding.rows import why_unreadable
+from coterie.actors.service.actors.following.positions import FollowedRow, RowPosition
 from coterie.actors.service.actors.inside.rows import K, Reading, V, afinish, check_limit, finish, rest_of
 from coterie.actors.service.actors.rows import Rows, codecs_for
 from coterie.actors.service.link import Link, first_call
@@ -44,6 +46,9 @@ class _RowReader(Generic[K, V]):
         if why := why_unreadable({name: page.shelves[name]} if name in page.shelves else page.shelves, self._declared):
             raise UndecodablePayload(why)
         return page
+
+    def _position(self, after: object) -> RowPosition:
+        return RowPosition(self._party, self._codec, self._declared, after, self._timeout)
 
     def _get(self, row_id: K) -> Reading[V | None]:
         row = self._codec.encode_id(row_id)
@@ -85,6 +90,18 @@ class RowReader(_RowReader[K, V]):
         """
         return finish(self._items(self._codec.range_of(after, before, reverse), check_limit(limit)))
 
+    def follow(self, *, after: str | int | None = None) -> Follower[FollowedRow[V]]:
+        """Yield each appended row that still exists, once and in order, and wait for more.
+
+        Args:
+            after: The `cursor` or the `id` of the last row that you have. None: begin with the first row.
+
+        Raises:
+            InvalidRequest: The ids are text, or `after` is no cursor of these rows.
+            RowsReset: In the loop, if the rows were cleared, deleted, imported or restored since its position.
+        """
+        return Follower(self._link, self._position(after))
+
 
 class AsyncRowReader(_RowReader[K, V]):
     """A `RowReader` with coroutines."""
@@ -98,3 +115,7 @@ class AsyncRowReader(_RowReader[K, V]):
     ) -> list[tuple[K, V]]:
         """Return ids and their rows. See `RowReader.items`."""
         return await afinish(self._items(self._codec.range_of(after, before, reverse), check_limit(limit)))
+
+    def follow(self, *, after: str | int | None = None) -> AsyncFollower[FollowedRow[V]]:
+        """Yield each appended row to an `async for`. See `RowReader.follow`."""
+        return AsyncFollower(self._link, self._position(after))

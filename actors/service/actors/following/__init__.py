@@ -1,0 +1,1 @@
+"""Follows rows and watches states from outside their actors."""
