@@ -76,7 +76,7 @@ class _Step:
         self._view = view
         self._report = report
         self._findings = findings
-        self._references = References(view, report)
+        self._references = References(view, report, COUNT_SECONDS)
         self._end = time.monotonic() + seconds
 
     def run(self, position: Position) -> Position | None:

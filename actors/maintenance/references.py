@@ -6,6 +6,7 @@ See docs/internals/formats.md, from "Tables" on. A reference costs one look-up, 
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
@@ -17,10 +18,12 @@ from coterie.actors.buffer.format import KEY_SHARED, block_key, unpack_document,
 from coterie.actors.disk.lmdb_env import META, unpack_sealed, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.maintenance.findings import Reporter
+from coterie.actors.maintenance.row_check import CHECKED, RowCheck
 from coterie.actors.state import state as _state  # noqa: F401 - it imports all declarations of tables
 from coterie.actors.state.actors import asks, journals, key_rows, letters, mailbox, receipts, timers
 from coterie.actors.state.actors.commands import ActorRecord
 from coterie.actors.state.actors.key_rows import mail_key, row_key
+from coterie.actors.state.actors.keys import decode_row
 from coterie.actors.state.actors.letters import FATES, FATES_IN_ROW, NUMBERS, OPEN_LETTERS, Fate
 from coterie.actors.state.actors.table import NAMED_STATES
 from coterie.actors.state.actors.timers import Due, due_key, timer_key
@@ -45,11 +48,14 @@ Targets = Iterator[tuple[bytes, bytes | None]]  # each key that a row needs, wit
 class References:
     """The stored state of one transaction.
 
+    Args:
+        seconds: After this time, it leaves out the sums over the rows of a key or a class.
+
     Attributes:
         table: LMDB's table with the rows. None if there is none, or if the state is unreadable, which other checks report.
     """
 
-    def __init__(self, view: LmdbView, report: Reporter) -> None:
+    def __init__(self, view: LmdbView, report: Reporter, seconds: float = math.inf) -> None:
         self._view = view
         self._report = report
         self.table: str | None = None
@@ -62,10 +68,12 @@ class References:
         self._checked: Counter[bytes] = Counter()  # rows of letters and fates, by table
         self._open_fates = 0  # in those
         self._unknown: set[str] = set()  # the tables that were reported as such
+        self._counters: dict[bytes, key_rows.Counters] = {}  # by the digest of their class
         try:
             self._load(view.get(META, KEY_SHARED) or b"")
         except _UNDECODABLE:
             self.table = None
+        self._row_check = RowCheck(view, self.table or "", report, seconds)
 
     def _load(self, sealed: bytes) -> None:
         head = unpack_sealed(KEY_SHARED, sealed, unpack_rows_head)
@@ -82,6 +90,8 @@ class References:
                 self._in_memory.update(task[_ID] for task in unpack(row[0]))
             elif kind == "actors_11":
                 self._last_letter = row[1]
+            elif kind == "actor_keys":
+                self._counters[text_key(row[0])] = decode_row(row[1])[0]
             elif kind == "actor":
                 actor = msgspec.msgpack.decode(row[0], type=ActorRecord)
                 self._letter_bytes[OPEN_LETTERS.letter + text_key(actor.name)] = actor.letter_bytes
@@ -107,6 +117,8 @@ class References:
             row = kind.decode(body)
             targets = list(self._targets(kind, key, row))
             self._check_letters(self.table, key, body)
+            if kind in CHECKED:
+                self._row_check.check_row(kind, key, row)
         except _UNDECODABLE:
             self._report.damage("reference", f"a row of {table_name(key)} can't be decoded")
             return
@@ -212,6 +224,8 @@ class References:
         for index in KINDS.values():
             if index.index_of and totals[index] != (rows := sum(totals[each] for each in index.index_of)):
                 self._report.damage("count", f"{table_name(index.letter)} has {totals[index]} rows, but is the index of {rows}")
+        for actor, counters in self._counters.items():
+            self._row_check.check_counters(actor, counters)
         # The sums say nothing unless this object has decoded all of their rows.
         if all(self._checked[prefix] == found[prefix] for prefix in (FATES.letter, *self._letter_bytes)):
             name = table_name(OPEN_LETTERS.letter)

@@ -12,6 +12,7 @@ from typing import Final
 
 from coterie.actors.maintenance.salvage.losses import Loss
 from coterie.actors.maintenance.salvage.part import Remains, first_texts
+from coterie.actors.maintenance.salvage.rows import OldRows
 from coterie.actors.maintenance.salvage.timers import OldTimers, message_of
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import NO_STATE, STATE_IS_LOST, KeyCommit, KeyCommits, Message, Waiting, size_of
@@ -58,6 +59,8 @@ class OldKeys:
         self._keys = state.actors.keyed[name]
         self._rows = self._keys.rows
         self._timers = timers
+        self.user_rows = OldRows(old, state, name)
+        self._headless: list[str] = []  # the keys with a state whose heads were built again
         self._lost_states: list[str] = []
         self._unnamed_states = 0
         self._unnamed_mail = 0
@@ -75,10 +78,13 @@ class OldKeys:
         rows.lines.clear()
         rows.counters.mail_bytes = rows.counters.state_bytes = rows.counters.large = 0
         for _, body in old.rows(self._table(HEADS.letter)):
-            self._add(HEADS.decode(body), counts_timers=True)
+            head = HEADS.decode(body)
+            yield from self.user_rows.add(head)
+            self._add(head, counts_timers=True)
             yield
         if missing := old.missing(self._table(HEADS.letter)):
             yield from self._load_lost_heads(missing)
+        yield from self.user_rows.load_rest(self._headless, self._unnamed_states)
         if any(worker.waiting_methods for worker in self._keys.grants.workers.values()):
             self.note_choice_by_label()
 
@@ -162,6 +168,7 @@ class OldKeys:
         for head in heads:
             if head.key in with_state or states > len(with_state):  # then each of these keys may have had a lost one
                 head.version = self._revision
+                self._headless.append(head.key)
             self._find_mailbox(head)
             self._add(head, counts_timers=False)
             yield
@@ -191,6 +198,7 @@ class OldKeys:
         yield from (timer.key for timer in self._timers.intact())
         yield from (due.key for due in self._timers.index())
         yield from self._keys.grants
+        yield from (owner.key for _, owner in self.user_rows.owners())
         for row in old.damaged:  # a damaged head counts if its key and its value agree
             yield from (key for key in first_texts(row, 1) if row[0] == self._table(HEADS.letter) + row_key(key))
 
@@ -239,6 +247,7 @@ class OldKeys:
 
     def finish(self) -> Iterator[Loss]:
         rows = self._rows
+        yield from self.user_rows.finish()
         for key in self._lost_states:
             if (head := rows.find(key)) is not None and rows.state_of(head) == NO_STATE:  # no later commit has had a state
                 rows.set_error(head, STATE_IS_LOST)

@@ -57,6 +57,8 @@ def answer(table: ActorTable, query: RowQuery) -> RowPage:
         return RowPage(refusal="its node is behind, or the key has gone to another process")
     head = keys.rows.find(query.key)
     page = RowPage(shelves={} if head is None else head.shelves)
+    if query.token and any(shelf.is_damaged for shelf in page.shelves.values()):  # the turn of a client can outlast a recovery
+        return RowPage(refusal="damage on a disk has destroyed some of them")
     if (shelf := page.shelves.get(query.wanted.name)) is not None and shelf.rows:
         _fill(page, keys.rows.user, shelf.space, query.wanted)
     return page

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from coterie.actors.state.actors.commands import RowChanges, Shelf
-from coterie.actors.state.table_kinds import Copied, Kind, Scope
+from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
 from coterie.actors.state.tables import Tables, number_key, pack, text_key
 
 NUMBER: Final = b"i"  # begins an id that is a number
@@ -40,13 +40,13 @@ class Staged(NamedTuple):
 
 
 # By space and id
-ROWS: Final = Kind[bytes](b"ur", scope=Scope.ACTOR, salvage=Copied("rows"))
+ROWS: Final = Kind[bytes](b"ur", scope=Scope.ACTOR, salvage=REBUILT)
 # By space, unless that is retired or staged
-OWNERS: Final = Kind[Owner](b"uo", pack, msgspec.msgpack.Decoder(Owner).decode, scope=Scope.ACTOR, salvage=Copied("owners of rows"))
+OWNERS: Final = Kind[Owner](b"uo", pack, msgspec.msgpack.Decoder(Owner).decode, scope=Scope.ACTOR, salvage=REBUILT)
 # {space: the id at which its sweep continues}
-RETIRED: Final = Kind[bytes](b"ux", scope=Scope.ACTOR, salvage=Copied("deleted rows"))
+RETIRED: Final = Kind[bytes](b"ux", scope=Scope.ACTOR, salvage=REBUILT)
 # By space
-STAGED: Final = Kind[Staged](b"us", pack, msgspec.msgpack.Decoder(Staged).decode, scope=Scope.ACTOR, salvage=Copied("unfinished imports"))
+STAGED: Final = Kind[Staged](b"us", pack, msgspec.msgpack.Decoder(Staged).decode, scope=Scope.ACTOR, salvage=REBUILT)
 
 
 def number_id(number: int) -> bytes:

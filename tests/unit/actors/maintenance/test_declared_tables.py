@@ -16,7 +16,7 @@ from coterie.actors.maintenance.check import inspect
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.state.actors import repairs
 from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import BEGIN_FORMAT, Ask, DeleteActor, FireTimers, Output, RegisterActor, TimerChange
+from coterie.actors.state.actors.commands import BEGIN_FORMAT, Ask, DeleteActor, FireTimers, Output, RegisterActor, RowChanges, TimerChange
 from coterie.actors.state.actors.journals import ORPHANS
 from coterie.actors.state.actors.keys import DELETE_STEP
 from coterie.actors.state.commands import Counted, Done, decode_result, encode
@@ -108,6 +108,9 @@ class EveryTable(History):
         # An ask from outside any message has no journal.
         calls.commit(TILL, asks=(Ask(text_key("price"), "", 0, b"", "cart", mail_for(BOB)),))
         calls.reply(BOB)
+        for changes in (RowChanges("items", True, {b"s%d" % id_: b"1" for id_ in range(9)}), RowChanges("items", True, {}, clears=True)):
+            carts.send("shelved")
+            carts.handle("shelved", state=b"1", rows=(changes,))
         carts.send("parked")
         carts.handle("parked", handled=0, ending="park", error="boom")
         self.checkpoint(b"111", 3)
