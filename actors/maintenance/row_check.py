@@ -15,13 +15,26 @@ import msgspec
 from coterie.actors.disk.lmdb_env import unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.maintenance.findings import Reporter
+from coterie.actors.state.actors.commands import Shelf
 from coterie.actors.state.actors.key_rows import HEADS, Counters, Head, row_key
-from coterie.actors.state.actors.user_rows import NUMBER, OWNERS, RETIRED, ROWS, SPACE_BYTES, TEXT, TOP, Owner, number_id, size_of_row
+from coterie.actors.state.actors.user_rows import (
+    NUMBER,
+    OWNERS,
+    RETIRED,
+    ROWS,
+    SPACE_BYTES,
+    STAGED,
+    TEXT,
+    TOP,
+    Owner,
+    number_id,
+    size_of_row,
+)
 from coterie.actors.state.table_kinds import Kind
 
 V = TypeVar("V")
 
-CHECKED: Final = frozenset((HEADS, OWNERS, ROWS, RETIRED))
+CHECKED: Final = frozenset((HEADS, OWNERS, ROWS, RETIRED, STAGED))
 
 
 class _NoVerdict(Exception):
@@ -49,8 +62,13 @@ class RowCheck:
                 self._check_owner(actor, rest, row)
             elif kind is ROWS:
                 self._check_space(actor, rest[:SPACE_BYTES], rest[SPACE_BYTES:])
-            elif self._get(OWNERS, actor + rest) is not None:
+            elif kind is STAGED:
+                self._check_shelf(actor, row.shelf, "an unfinished import")
+            elif self._is_in_use(actor + rest):
                 self._report.damage("reference", "rows of a key are both in use and deleted")
+
+    def _is_in_use(self, space: bytes) -> bool:
+        return self._get(OWNERS, space) is not None or self._get(STAGED, space) is not None
 
     def _check_head(self, actor: bytes, head: Head) -> None:
         for name, shelf in head.shelves.items():
@@ -62,22 +80,27 @@ class RowCheck:
         shelf = None if head is None else head.shelves.get(owner.name)
         if shelf is None or shelf.space != space:
             self._report.damage("reference", f"the rows {owner.name!r} belong to a key that doesn't have them")
-            return
+        elif self._get(STAGED, actor + space) is not None:
+            self._report.damage("reference", f"the rows {owner.name!r} belong both to a key and to an unfinished import")
+        else:
+            self._check_shelf(actor, shelf, f"a key's {owner.name!r}")
+
+    def _check_shelf(self, actor: bytes, shelf: Shelf, whose: str) -> None:
         lowest, highest = (TEXT, TEXT + TOP) if shelf.is_text else (NUMBER, number_id(shelf.last))
         count = size = strays = 0
-        for row, data in self._scan(ROWS, actor + space):
+        for row, data in self._scan(ROWS, actor + shelf.space):
             count += 1
             size += size_of_row(row, data)
             strays += not lowest <= row <= highest
         if strays:  # an append would overwrite one
-            self._report.damage("reference", f"the rows {owner.name!r} of a key have ids of another type, or above their last number")
-        self._compare(f"a key's {owner.name!r}", (count, size), (shelf.rows, shelf.size))
+            self._report.damage("reference", f"{whose} has ids of another type, or above its last number")
+        self._compare(whose, (count, size), (shelf.rows, shelf.size))
 
     def _check_space(self, actor: bytes, space: bytes, row: bytes) -> None:
         if actor + space == self._space:
             return
         self._space = actor + space
-        if self._get(OWNERS, actor + space) is None:
+        if not self._is_in_use(actor + space):
             start = self._get(RETIRED, actor + space)
             if start is None or row < start:
                 self._report.damage("reference", "some rows belong to no key, and no sweep would remove them")

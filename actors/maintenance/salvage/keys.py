@@ -82,7 +82,7 @@ class OldKeys:
             yield from self.user_rows.add(head)
             self._add(head, counts_timers=True)
             yield
-        if missing := old.missing(self._table(HEADS.letter)):
+        if missing := max(old.missing(self._table(HEADS.letter)), self.user_rows.count_headless()):
             yield from self._load_lost_heads(missing)
         yield from self.user_rows.load_rest(self._headless, self._unnamed_states)
         if any(worker.waiting_methods for worker in self._keys.grants.workers.values()):

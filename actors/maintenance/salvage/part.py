@@ -38,7 +38,8 @@ class Remains(NamedTuple):
 def first_texts(row: Row, count: int) -> tuple[str, ...]:
     """Return the texts that seem to begin a damaged value. They may be wrong."""
     unpacker = msgpack.Unpacker()
-    unpacker.feed(row[1][5:])  # after the checksum and the head of the list
+    is_long = row[1][4:5] == b"\xdc"  # a list of 16 or more items, such as a head with shelves
+    unpacker.feed(row[1][7 if is_long else 5 :])  # after the checksum and the head of the list
     with suppress(ValueError, TypeError, msgpack.UnpackException):
         return tuple(str(unpacker.unpack()) for _ in range(count))
     return ()

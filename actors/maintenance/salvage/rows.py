@@ -13,7 +13,19 @@ from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.salvage.part import Remains
 from coterie.actors.state.actors.commands import Shelf
 from coterie.actors.state.actors.key_rows import Head
-from coterie.actors.state.actors.user_rows import OWNERS, RETIRED, ROWS, SPACE_BYTES, TEXT, TOP, Owner, read_id, size_of_row, spaces_of
+from coterie.actors.state.actors.user_rows import (
+    OWNERS,
+    RETIRED,
+    ROWS,
+    SPACE_BYTES,
+    STAGED,
+    TEXT,
+    TOP,
+    Owner,
+    read_id,
+    size_of_row,
+    spaces_of,
+)
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import END
 
@@ -43,6 +55,10 @@ class OldRows:
 
     def owners(self) -> Iterator[tuple[bytes, Owner]]:
         return ((space, OWNERS.decode(body)) for space, body in self._old.rows(self._new.owners.prefix))
+
+    def count_headless(self) -> int:
+        """Return how many keys own rows, and have no head yet."""
+        return len({owner.key for _, owner in self.owners() if self._keys.find(owner.key) is None})
 
     def add(self, head: Head) -> Iterator[None]:
         """Copy the rows of an intact head, and correct its shelves. The caller saves it."""
@@ -93,6 +109,7 @@ class OldRows:
         lacks_names = len(new.owners) < self._old.counts.get(new.owners.prefix, 0)
         if lacks_names and unnamed > 0:  # that key would begin again, and take its rows for absent
             raise Unsalvageable(f"a key of the actor {self._name!r} may have had rows, but all copies of its name are damaged")
+        yield from self._load_staged()
         yield from self._load_retired()
         for space in self._unknown_spaces():
             key = by_prefix.get(space[: SPACE_BYTES // 2]) if lacks_names else None
@@ -119,11 +136,25 @@ class OldRows:
         self._shelve(head, owner.name, shelf._replace(is_damaged=True))
         self._keys.save(head)
 
+    def _load_staged(self) -> Iterator[None]:
+        """Discard an unfinished import that lacks a row. Its last command then fails."""
+        new = self._new
+        for space, body in self._old.rows(new.staged.prefix):
+            if not self._is_known(space):
+                staged = STAGED.decode(body)
+                found = yield from self._copy(space)
+                new.staged.add(space, staged)
+                if (found.rows, found.size) != (staged.shelf.rows, staged.shelf.size):
+                    new.discard(staged)
+
+    def _is_known(self, space: bytes) -> bool:
+        return any(table.get(space) is not None for table in (self._new.owners, self._new.staged, self._new.retired))
+
     def _load_retired(self) -> Iterator[None]:
         """Copy deleted rows too, so that later sweeps take the steps that they took."""
         new = self._new
         for space, body in self._old.rows(new.retired.prefix):
-            if new.owners.get(space) is None:
+            if not self._is_known(space):
                 first, _ = next(self._old.rows(new.rows.prefix + space), (TOP, b""))
                 new.retired.add(space, min(first, RETIRED.decode(body)))
                 yield from self._copy(space)
@@ -134,7 +165,7 @@ class OldRows:
         low = prefix = new.rows.prefix
         while found := self._old.storage.range(low, prefix + END, 1):
             space = found[0][0][len(prefix) :][:SPACE_BYTES]
-            if new.owners.get(space) is None and new.retired.get(space) is None:
+            if not self._is_known(space):
                 yield space
             low = prefix + space + TOP
 
@@ -156,7 +187,7 @@ class OldRows:
         if name == NAMELESS:
             return "all rows of an unknown name may be lost"
         if name.startswith(NAMELESS):
-            return f"{name!r} has rows whose name is lost, and which may have been deleted"
+            return f"{name!r} has rows whose name is lost, and which may be deleted ones or part of an unfinished import"
         if shelf.space in self._lacking:
             return f"{name!r} has lost {self._lacking[shelf.space]} of its rows"
         return f"{name!r} may have lost rows"

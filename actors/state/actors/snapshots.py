@@ -15,6 +15,7 @@ from coterie.actors.state.actors.outputs import Unkept
 from coterie.actors.state.actors.receipts import Counters
 from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.actors.timers import Due, Timer, TimerCounts, due_row, timer_row
+from coterie.actors.state.actors.user_rows import RETIRED
 from coterie.actors.state.table_kinds import Scope
 from coterie.actors.state.tables import Table, Tables, pack
 from coterie.proto.command import UnknownCommand
@@ -102,7 +103,10 @@ class ActorSnapshots:
             actors.asks.load(row[0])
         else:
             prefix, key, value = row
-            self._tables.at(prefix).add(key, value)
+            table = self._tables.at(prefix)
+            table.add(key, value)
+            if table.kind is RETIRED and len(table) == 1:  # its class was loaded before it had anything to sweep
+                actors.unreviewed.update(name for name, keys in actors.keyed.items() if keys.rows.user.retired)
 
 
 def _plain(value: object) -> object:

@@ -99,9 +99,13 @@ class UserRows:
         highest = number_id(shelf.last)
         count = shelf.rows
         size = shelf.size
+        is_gap_checked = False
         for row, data in changes.rows.items():
-            is_new = not shelf.rows or (not changes.is_text and row > highest)  # so an append reads no disk
-            old = None if is_new else self.rows.get(shelf.space + row)
+            is_new = not shelf.rows or (not changes.is_text and row > highest)
+            # All new rows fill one gap, and a look-up checks both of its ends. A damaged key there would mislead the write, and
+            # later look-ups would take that key's row for absent.
+            old = None if is_new and is_gap_checked else self.rows.get(shelf.space + row)
+            is_gap_checked |= is_new
             if data is not None:
                 store = self.rows.add if old is None else self.rows.replace
                 store(shelf.space + row, data)

@@ -111,6 +111,7 @@ class EveryTable(History):
         for changes in (RowChanges("items", True, {b"s%d" % id_: b"1" for id_ in range(9)}), RowChanges("items", True, {}, clears=True)):
             carts.send("shelved")
             carts.handle("shelved", state=b"1", rows=(changes,))
+        self.do(repairs.StageRows("cart", "stamp", [("imported", RowChanges("items", True, {b"s1": b"1"}))]))
         carts.send("parked")
         carts.handle("parked", handled=0, ending="park", error="boom")
         self.checkpoint(b"111", 3)

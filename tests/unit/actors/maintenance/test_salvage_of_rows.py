@@ -9,7 +9,7 @@ import pytest
 
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import read_node
-from coterie.actors.disk.lmdb_env import Damaged, seal
+from coterie.actors.disk.lmdb_env import Damaged
 from coterie.actors.maintenance import live_check
 from coterie.actors.maintenance.check import inspect
 from coterie.actors.maintenance.salvage.losses import Unsalvageable
@@ -17,9 +17,10 @@ from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.state.actors import repairs
 from coterie.actors.state.actors.commands import ChangeKey, ReviewActors, RowChanges
 from coterie.actors.state.actors.row_queries import RowQuery, RowRange, answer
-from coterie.actors.state.actors.user_rows import number_id
+from coterie.actors.state.actors.user_rows import number_id, spaces_of
 from coterie.actors.state.commands import encode
 from coterie.actors.state.state import SharedState
+from coterie.actors.state.tables import text_key
 from tests.support.cores.keys import Carts
 from tests.support.cores.ledgers import LONG, Ledgers, entries
 from tests.support.cores.salvaging import damage, salvaged, state_in
@@ -28,6 +29,7 @@ from tests.support.cores.stored import change, rows
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_readers")]
 
 KEYS = ("ada", "bob", LONG)
+BOB = text_key("cart") + spaces_of("bob")
 
 
 def page_of(state, key, name="entries", token=0, **bounds):
@@ -147,6 +149,22 @@ def test_a_worker_from_before_the_salvage_cannot_continue(tmp_path):
         assert state.actors.keyed["cart"].rows.head("bob").version not in (granted.version, granted.token)
 
 
+class Importing(Ledgers):
+    def before_commit(self):
+        super().before_commit()
+        self.do(repairs.StageRows("cart", "stamp", [("bob", entries("staged", 1, 2)), ("eve", entries("new", 1))], overwrites=True))
+
+
+@pytest.mark.parametrize(("harms", "finishes"), [([(b"H", b"bob")], True), ([(b"ur", b"staged-1")], False), ([(b"us" + BOB,)], False)])
+def test_an_unfinished_import_stays_invisible_and_finishes_only_with_all_rows(tmp_path, harms, finishes):
+    assert not inspect(Importing().store(tmp_path / "intact")).damage
+    with state_in(salvaged(damaged(Importing(), tmp_path, *harms))[0]) as state:
+        assert (len(values_of(state, "bob")), values_of(state, "eve")) == (3, set())
+        shelves = {"bob": {"entries": repairs.ImportedShelf(False, 2, 2)}}
+        state.apply(state.index + 1, *encode(repairs.ImportKeys("cart", [repairs.ImportedKey("bob", b"1")], True, shelves, "stamp")))
+        assert (len(values_of(state, "bob")), marked(state)) == (2 if finishes else 3, set())
+
+
 # -- the check ----------------------------------------------------------------------------------------------------------------------
 
 
@@ -171,7 +189,7 @@ def lose_a_row(keys, space):
     [
         (lose_a_row, "'entries' has 2 rows of 160 bytes, but has counted 3 of 240"),
         (lambda keys, space: keys.user.rows.replace(space + number_id(2), b"1"), "has 3 rows of 234 bytes"),
-        (lambda keys, space: keys.user.rows.add(space + number_id(4), b"1"), "above their last number"),
+        (lambda keys, space: keys.user.rows.add(space + number_id(4), b"1"), "above its last number"),
         (lambda keys, space: keys.user.owners.remove(space), "have no owner"),
         (lambda keys, space: keys.heads.remove(b"bob"), "a key that doesn't have them"),
         (lambda keys, space: keys.user.retired.add(space, b""), "both in use and deleted"),
@@ -220,7 +238,13 @@ def test_a_read_raises_if_a_damaged_key_hides_its_row(tmp_path, prefix, text, nu
 
 def test_an_append_does_not_bury_a_damaged_key(tmp_path):
     """Row 4 would land between row 2 and the damaged one, and so prove 3 absent."""
-    path = Ledgers().store(tmp_path / "n1")
+
+    class Swept(Ledgers):  # a sweep could come across the damage
+        def before_commit(self):
+            super().before_commit()
+            self.do(ReviewActors())
+
+    path = Swept().store(tmp_path / "n1")
     misplace(path, b"ur", b"bob-3", b"\xfe")
     with state_in(path) as state:
         carts = Carts(lambda: state, lambda command: state.apply(state.index + 1, *encode(command)))
