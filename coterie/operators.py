@@ -74,16 +74,15 @@ class _Operator:
         def get(route: str, /, **fields: str) -> Document:
             return self._send(Call(route, fields))
 
-        yield from Export(get).pages(prefix)
+        export = Export(get)
+        yield from export.pages(prefix)
+        export.check()
 
-    def _import(self, source: Source, overwrite: bool) -> ImportResult:
+    def _import(self, source: Source, overwrite: bool, drop_rows: bool) -> ImportResult:
         with IMPORTING:
             from coterie.actors.management.key_import import import_keys
 
-        def send(lines: bytes) -> Document:
-            return self._send(Call("import-keys", {"data": base64.b64encode(lines).decode(), "overwrite": overwrite}))
-
-        return import_keys(send, source)
+        return import_keys(lambda fields: self._send(Call("import-keys", fields)), source, overwrite, drop_rows)
 
 
 class ActorOperator(_Operator):
@@ -159,6 +158,22 @@ class ActorOperator(_Operator):
         """Return the `state` with its `revision`, the `messages`, `timers` and more."""
         return self._run(_show(_key(key)))
 
+    def rows(
+        self,
+        name: str,
+        *,
+        key: Key,
+        after: int | str | None = None,
+        before: int | str | None = None,
+        limit: int = 100,
+        reverse: bool = False,
+    ) -> Document:
+        """Return a page of a key's rows with this name: up to 1,000, or about 1 MiB.
+
+        The answer has `items`, each with its `id` and `value`. Pass its `next` as `after`, or with `reverse` as `before`, until it is None.
+        """
+        return _with_values(self._run(actor_calls.rows(name, check_key(key), after, before, limit, reverse)))
+
     def replace(self, state: object, *, key: Key | None = None, if_revision: int | None = None) -> Document:
         """Replace a state by JSON values, in the form that `show` returns.
 
@@ -168,27 +183,34 @@ class ActorOperator(_Operator):
         return self._run(actor_calls.replace(_key(key), *_encoded(state), if_revision))
 
     def delete(self, *, key: Key | None = None, erase: bool = False, everything: bool = False) -> Document:
-        """Delete the state and the timers of a key, or else the whole actor.
+        """Delete the state, timers and rows of a key, or else the whole actor.
 
         A key's half-done message ends too. The answer then has the fields of `skip`, which name its steps.
 
         Args:
-            erase: Also remove the key's letters, its replies, and errors that quote it.
+            erase: Also remove the key's letters, its replies, and errors that quote it. Wait until its rows have left the tables.
             everything: Confirms a call without a key, which deletes all states and messages. No process may have the actor.
         """
         return self._run(_delete(_key(key), erase, everything))
 
     def export_keys(self, prefix: str = "") -> Iterator[str]:
-        """Yield a line of JSON for each stored key, with its state and timers."""
-        return (line.decode() for page in self._pages(prefix) for line in page)
-
-    def import_keys(self, source: Source, *, overwrite: bool = False) -> ImportResult:
-        """Load the lines of an export, or the file with this path.
+        """Yield a line of JSON for each stored key, and for each of its rows.
 
         Raises:
-            InvalidRequest: A line is wrong, so nothing has changed.
+            Overloaded: After the last line, if a key kept changing its rows. Pause the class, and export again.
         """
-        return self._import(source, overwrite)
+        return (line.decode() for page in self._pages(prefix) for line in page)
+
+    def import_keys(self, source: Source, *, overwrite: bool = False, drop_rows: bool = False) -> ImportResult:
+        """Load the lines of an export, or the file with this path.
+
+        Args:
+            drop_rows: Overwrite a key that has rows even if its line doesn't mention rows. That deletes them.
+
+        Raises:
+            InvalidRequest: A line is wrong, so nothing has changed. Or some keys need `drop_rows`, and only the others are imported.
+        """
+        return self._import(source, overwrite, drop_rows)
 
     def _run(self, calls: Calls[T]) -> T:
         return actor_calls.run(calls, self._send)
@@ -235,24 +257,37 @@ class AsyncActorOperator(_Operator):
         """Return the `state` with its `revision`, the `messages`, `timers` and more."""
         return await self._run(_show(_key(key)))
 
+    async def rows(
+        self,
+        name: str,
+        *,
+        key: Key,
+        after: int | str | None = None,
+        before: int | str | None = None,
+        limit: int = 100,
+        reverse: bool = False,
+    ) -> Document:
+        """Return a page of a key's rows with this name: up to 1,000, or about 1 MiB."""
+        return _with_values(await self._run(actor_calls.rows(name, check_key(key), after, before, limit, reverse)))
+
     async def replace(self, state: object, *, key: Key | None = None, if_revision: int | None = None) -> Document:
         """Replace a state by JSON values, in the form that `show` returns."""
         return await self._run(actor_calls.replace(_key(key), *_encoded(state), if_revision))
 
     async def delete(self, *, key: Key | None = None, erase: bool = False, everything: bool = False) -> Document:
-        """Delete the state and the timers of a key, or else the whole actor."""
+        """Delete the state, timers and rows of a key, or else the whole actor."""
         return await self._run(_delete(_key(key), erase, everything))
 
     async def export_keys(self, prefix: str = "") -> AsyncIterator[str]:
-        """Yield a line of JSON for each stored key, with its state and timers."""
+        """Yield a line of JSON for each stored key, and for each of its rows."""
         pages = self._pages(prefix)
         while (page := await asyncio.to_thread(lambda: next(pages, None))) is not None:
             for line in page:
                 yield line.decode()
 
-    async def import_keys(self, source: Source, *, overwrite: bool = False) -> ImportResult:
+    async def import_keys(self, source: Source, *, overwrite: bool = False, drop_rows: bool = False) -> ImportResult:
         """Load the lines of an export, or a file. A cancellation doesn't stop it."""
-        return await asyncio.to_thread(self._import, source, overwrite)
+        return await asyncio.to_thread(self._import, source, overwrite, drop_rows)
 
     async def _ask(self, call: Call) -> bytes:
         link = self._link()
@@ -282,8 +317,14 @@ def _key(key: Key | None) -> str | None:
     return None if key is None else check_key(key)
 
 
+def _with_values(page: Document) -> Document:
+    return page | {"items": [each | {"value": json.loads(state_as_json(base64.b64decode(each["data"])))} for each in page["items"]]}
+
+
 def _show(key: str | None) -> Calls[Document]:
     answer = yield from actor_calls.show(key)
+    if "rows" in answer:
+        answer["rows"] = list(map(_with_values, answer["rows"]))
     return answer | {"state": None if answer["data"] is None else json.loads(state_as_json(base64.b64decode(answer["data"])))}
 
 

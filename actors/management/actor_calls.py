@@ -138,6 +138,10 @@ def show(key: str | None) -> Calls[Document]:
     return answer
 
 
+def rows(name: str, key: str, after: int | str | None, before: int | str | None, limit: int, reverse: bool) -> Calls[Document]:
+    return call("actor-rows", rows=name, key=key, after=after, before=before, limit=limit, reverse=reverse)
+
+
 def revision_in(answer: Document) -> int:
     """Return the revision from an answer of /actor-key."""
     if "revision" not in answer:
@@ -152,9 +156,16 @@ def replace(key: str | None, field: str, state: bytes, if_revision: int | None) 
     return (yield from call(route, key=key, ifRevision=if_revision, **{field: base64.b64encode(state).decode()}))
 
 
+def _erase(key: str) -> Calls[Document]:
+    step = answer = yield from call("erase-key", key=key, stepwise=True)
+    while step.pop("rowsLeft", False):
+        step = yield from repeated("erase-rows", key=key)
+    return answer
+
+
 def delete(key: str | None, erase: bool) -> Calls[Document]:
     if key is not None:
-        return (yield from call("erase-key" if erase else "delete-key", key=key))
+        return (yield from _erase(key) if erase else call("delete-key", key=key))
     if erase:
         raise InvalidRequest("erase is for one key; name the key")
     answer = yield from call("delete-actor")

@@ -11,13 +11,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Literal
 
+import msgspec
+
 from coterie.actors.errors import Indeterminate, InvalidRequest, Overloaded
 from coterie.actors.management import actors_api
 from coterie.actors.management.actors_api import actor_name, key_of, name_of, text_of
 from coterie.actors.management.audit import log_act
 from coterie.actors.management.field_names import named
+from coterie.actors.management.key_import import import_document, import_request
 from coterie.actors.management.requests import Document, Operation, letter_document, optional, parse_object
 from coterie.actors.management.shown_letters import MAX_LETTERS, MAX_SEQ, letter_of_row
+from coterie.actors.management.shown_rows import bound_in, rows_document
 from coterie.actors.management.state_api import revision_of
 from coterie.actors.messages import Applied
 from coterie.actors.messages.requests import Operate
@@ -25,19 +29,22 @@ from coterie.actors.replication.publish_checks import check_name, check_timeout
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import switch
 from coterie.actors.runtime.procedures import Procedure
+from coterie.actors.state.actors import row_queries
 from coterie.actors.state.actors.commands import METHOD, ChangeKey, DismissLetters, ticket_of
-from coterie.actors.state.actors.key_queries import decode_key
+from coterie.actors.state.actors.key_queries import decode_key, decode_key_details
 from coterie.actors.state.actors.letter_queries import LetterList, decode_letters
-from coterie.actors.state.actors.repairs import CancelMessage, ChangeLetters, EraseTraces, PauseActor, RetryActor, SkipMessage
+from coterie.actors.state.actors.repairs import CancelMessage, ChangeLetters, EraseRows, EraseTraces, PauseActor, RetryActor, SkipMessage
+from coterie.actors.state.actors.user_rows import TOP
 from coterie.actors.state.commands import Command, Refused, Stepped, decode_result
 from coterie.actors.state.messages import StateCommand, StateRead, request
 from coterie.proto.packing import pack
-from coterie.proto.untrusted import dump_json, shown
+from coterie.proto.untrusted import decode_base64, dump_json, shown
 
 # Seconds.
 BATCHES_END: Final = 0.25  # five times `BATCH_TIME`, for which a process may keep handled messages before it commits them
 ORDER_ARRIVES: Final = 0.5  # for the long polls of all processes to return
 SKIP_PATIENCE: Final = 3.0
+SWEEP_TIME: Final = 1.0  # for which one request sweeps rows
 DISCARD_STEP: Final = 1024  # letters. Closing one takes less time than requeueing it
 MESSAGE_ID: Final = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")  # see `id_of_message`
 
@@ -118,11 +125,51 @@ def _state(node: Node, query: Document) -> Procedure[Document]:
 
 def _keys(node: Node, query: Document) -> Procedure[Document]:
     read, whole = actors_api.read_keys(query)
-    return actors_api.keys_document((yield node.read(read)), whole)
+    page = actors_api.keys_document((yield node.read(read)), whole)
+    if whole and not optional(_fields(query, "knowsRows"), "knowsRows", switch) and any("rowCount" in key for key in page["keys"]):
+        remedy = "export with coterie 0.10.0 or later, or pass knowsRows=true and read /actor-rows"
+        raise InvalidRequest(f"some keys have rows, which this export would leave out; {remedy}")
+    return page
 
 
 def _key(node: Node, query: Document) -> Procedure[Document]:
     return actors_api.key_document((yield node.read(actors_api.read_key(query))))
+
+
+def _rows(node: Node, query: Document) -> Procedure[Document]:
+    fields = _fields(query, "key", "rows", "after", "before", "limit", "reverse")
+    name = text_of(fields, "rows", required=True)
+    limit = _whole(fields, "limit", 100, 1, row_queries.PAGE_ROWS)
+    page = yield from _row_page(node, fields, row_queries.RowRange(name, high=b"\0"))  # no row, but the type of the ids
+    if (shelf := page.shelves.get(name)) is not None:
+        after = bound_in(fields, "after", shelf)
+        low = b"" if after is None else after + b"\0"
+        high = bound_in(fields, "before", shelf) or TOP
+        page = yield from _row_page(node, fields, row_queries.RowRange(name, low, high, limit, bool(optional(fields, "reverse", switch))))
+    if name not in page.shelves:
+        return {"name": name, "count": 0, "edition": None, "items": [], "more": False, "next": None}
+    return rows_document(name, page.shelves[name], page)
+
+
+def _row_page(node: Node, fields: Document, wanted: row_queries.RowRange) -> Procedure[row_queries.RowPage]:
+    query = row_queries.RowQuery(name_of(fields), text_of(fields, "key", required=True), wanted)
+    page = row_queries.decode_row_page((yield node.read(StateRead(row_queries.QUERY, msgspec.msgpack.encode(query)))))
+    if page.refusal:
+        raise actors_api.refusal(page.refusal)
+    return page
+
+
+def _import(node: Node, document: Document) -> Procedure[Document]:
+    fields = _fields(document, "data", "overwrite", "dropRows", "importId")
+    lines = optional(fields, "data", decode_base64) or b""
+    overwrite = bool(optional(fields, "overwrite", switch))
+    drop_rows = bool(optional(fields, "dropRows", switch))
+    stamp = None if fields.get("importId") is None else check_name("importId", fields["importId"])
+    answer = import_document((yield node.send(import_request(name_of(fields), lines, overwrite, drop_rows, stamp))))
+    if overwrite and answer["kept"] and stamp is None:  # the command of 0.9.0 would report a success
+        cause = f"some keys ({len(answer['kept'])}) have rows, which their lines don't mention, so they were not overwritten"
+        raise InvalidRequest(f"{cause}; import with coterie 0.10.0 or later, which names them, or pass dropRows to delete their rows")
+    return answer
 
 
 def _one_command(operation: Operation, node: Node, document: Document) -> Procedure[Document]:
@@ -130,9 +177,14 @@ def _one_command(operation: Operation, node: Node, document: Document) -> Proced
 
 
 def _erase(node: Node, document: Document) -> Procedure[Document]:
-    fields = _fields(document, "key")
+    fields = _fields(document, "key", "stepwise")
+    is_stepwise = optional(fields, "stepwise", switch)
     try:
-        return (yield from _erase_key(node, name_of(fields), text_of(fields, "key", required=True)))
+        answer = yield from _erase_key(node, name_of(fields), text_of(fields, "key", required=True))
+        while (yield from _erase_rows(node, fields))["rowsLeft"]:
+            if is_stepwise:
+                return answer | {"rowsLeft": True}
+        return answer
     except Indeterminate as error:
         raise Indeterminate(f"the erasure may be incomplete, so repeat it on a healthy node; it stopped at this step: {error}") from error
 
@@ -145,6 +197,21 @@ def _erase_key(node: Node, name: str, key: str) -> Procedure[Document]:
     yield from _all_steps(node, EraseTraces(name, key, letters=node.letter_topic))
     head = decode_key((yield node.read(StateRead("key", pack((name, key, False)))))).head
     return deleted | {"letters": letters, "waiting": 0 if head is None else head.waiting}
+
+
+def _erase_rows(node: Node, document: Document) -> Procedure[Document]:
+    """Sweep the deleted and the staged rows of a key for a while."""
+    fields = _fields(document, "key")
+    command = EraseRows(name_of(fields), text_of(fields, "key", required=True))
+    details = decode_key_details((yield node.read(actors_api.read_key(fields))))
+    if details.report.refusal:
+        raise actors_api.refusal(details.report.refusal)
+    until = time.monotonic() + SWEEP_TIME
+    # Without rows, it sends no command. So an erasure works while nodes of 0.9.0 remain.
+    while details.has_remains and (yield from node.step(command)).next is not None:
+        if time.monotonic() > until:
+            return {"rowsLeft": True}
+    return {"rowsLeft": False}
 
 
 def _all_steps(node: Node, command: ChangeLetters | EraseTraces) -> Procedure[int]:
@@ -281,10 +348,18 @@ def _pause(is_paused: bool, node: Node, document: Document) -> Procedure[Documen
 
 
 Route = Callable[[Node, Document], Procedure[Document]]
-READS: Final[dict[str, Route]] = {"actor-state": _state, "actor-keys": _keys, "actor-key": _key, "actor-letters": _letters}
+READS: Final[dict[str, Route]] = {
+    "actor-state": _state,
+    "actor-keys": _keys,
+    "actor-key": _key,
+    "actor-rows": _rows,
+    "actor-letters": _letters,
+}
 CHANGES: Final[dict[str, Route]] = {
     **{name: partial(_one_command, operation) for name, operation in actors_api.ACTOR_OPERATIONS.items()},
+    "import-keys": _import,
     "erase-key": _erase,
+    "erase-rows": _erase_rows,
     "requeue-letters": _requeue,
     "dismiss-letters": _dismiss,
     "retry-actor": _retry,

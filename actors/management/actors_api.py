@@ -9,8 +9,8 @@ from typing import Final
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, RevisionConflict
 from coterie.actors.management.field_names import named
-from coterie.actors.management.key_import import import_document, import_request
 from coterie.actors.management.requests import Document, Operation, optional, refusal_document
+from coterie.actors.management.shown_rows import rows_document
 from coterie.actors.management.state_api import revision_of
 from coterie.actors.messages import Applied
 from coterie.actors.runtime.arguments import switch
@@ -90,19 +90,21 @@ def state_document(name: str, answer: bytes) -> Document:
     return {"data": None if state is None else encode_base64(state)}
 
 
-@named("actor", "key", "after", name="actor")
+@named("actor", "key", "after", "firstRows", name="actor")
 def read_key(query: Document) -> StateRead:
     """Convert the query of GET /actor-key."""
     key = text_of(query, "key", required="key" in query)
-    return StateRead("key_details", pack((name_of(query), key, True, text_of(query, "after"))))
+    return StateRead("key_details", pack((name_of(query), key, True, text_of(query, "after"), bool(optional(query, "firstRows", switch)))))
 
 
 def key_document(answer: bytes) -> Document:
-    report, outcomes, has_more, activity = decode_key_details(answer)
+    report, outcomes, has_more, activity, pages, _ = decode_key_details(answer)
     if report.refusal:
         raise refusal(report.refusal)
     summary = _summary(report) if report.head is not None else {"key": None, "waitsFor": _callees(report)}
     details = {"outcomes": [_outcome(each) for each in outcomes], "moreOutcomes": has_more, "revision": revision_of_state(report.state)}
+    if report.head is not None and pages:
+        summary["rows"] = [rows_document(name, report.head.shelves[name], page) for name, page in pages.items()]
     return summary | _contents(report) | _activity(activity) | details
 
 
@@ -175,6 +177,7 @@ def _summary(report: KeyReport) -> Document:
     return {
         "key": head.key,
         "stateBytes": head.state_bytes if head.version else None,
+        **({"rowCount": sum(shelf.rows for shelf in head.shelves.values())} if head.shelves else {}),
         "timerCount": head.timers,
         "waiting": head.waiting,
         "node": report.node or None,
@@ -256,12 +259,6 @@ def _delete_key(document: Document) -> StateCommand:
     return request(ChangeKey(name_of(document), text_of(document, "key", required=True)))
 
 
-@named("actor", "data", "overwrite", name="actor")
-def _import(document: Document) -> StateCommand:
-    lines = optional(document, "data", decode_base64) or b""
-    return import_request(name_of(document), lines, bool(optional(document, "overwrite", switch)))
-
-
 def _state(document: Document) -> bytes:
     data = optional(document, "data", decode_base64) or b""
     raw = optional(document, "bytes", decode_base64)  # the state of a `ClusterActor[bytes]`
@@ -297,6 +294,5 @@ ACTOR_OPERATIONS: Final[dict[str, Operation]] = {
     "replace-actor": Operation(Role.OPERATE, _replace, _replaced, refusal_document),
     "delete-actor": Operation(Role.OPERATE, lambda document: request(DeleteActor(actor_name(document))), _deleted, refusal_document),
     "replace-key": Operation(Role.OPERATE, _replace_key, _replaced, refusal_document),
-    "import-keys": Operation(Role.OPERATE, _import, import_document, refusal_document),
     "delete-key": Operation(Role.OPERATE, _delete_key, deleted_key_document, refusal_document),
 }

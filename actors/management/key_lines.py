@@ -12,15 +12,26 @@ import re
 import unicodedata
 from collections.abc import Iterable
 from hashlib import blake2b
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta, Raw
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.management.actor_calls import Document
-from coterie.actors.state.actors.commands import MAX_DATA, MAX_GROWN_STATE, MAX_KEY, METHOD, NO_STATE, TimerChange, calendar_digest
-from coterie.actors.state.actors.repairs import ImportedKey
+from coterie.actors.state.actors.commands import (
+    MAX_DATA,
+    MAX_GROWN_STATE,
+    MAX_KEY,
+    MAX_ROW_ID,
+    MAX_SHELVES,
+    METHOD,
+    NO_STATE,
+    TimerChange,
+    calendar_digest,
+)
+from coterie.actors.state.actors.repairs import ImportedKey, ImportedShelf
+from coterie.actors.state.actors.user_rows import TEXT, number_id
 from coterie.actors.state.jobs import schedules
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import CLASS_HEADER, CRON_HEADER, MAX_NAME, UNPLANNED_HEADER
@@ -58,25 +69,81 @@ class _Timer(msgspec.Struct, forbid_unknown_fields=True, rename={"cls": "class"}
     digest: Annotated[str, Meta(pattern=r"^[0-9a-f]{0,32}\Z")] = ""
 
 
+class _Shelf(msgspec.Struct, forbid_unknown_fields=True):
+    ids: Literal["int", "str"]
+    count: Annotated[int, Meta(ge=0, le=1 << 62)]
+    last: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] | None = None
+    lost: bool = False
+
+
+class _Row(msgspec.Struct, forbid_unknown_fields=True):
+    key: str | int
+    of: str
+    id: str | Annotated[int, Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
+    value: Raw
+
+
+class _AnyLine(msgspec.Struct):
+    of: Raw = Raw()  # only a row has it
+
+
 class _Line(msgspec.Struct, forbid_unknown_fields=True):
     key: str | int
     state: Raw = Raw()  # empty if it is missing, whereas null is a state
     lost: bool = False
     timers: Annotated[list[_Timer], Meta(max_length=MAX_TIMERS)] = []
+    rows: dict[str, _Shelf] | None = None
+    inconsistent: bool = False
+
+
+class KeyLine(NamedTuple):
+    imported: ImportedKey
+    shelves: dict[str, ImportedShelf] | None  # None: the line knows nothing of rows
+
+
+class RowLine(NamedTuple):
+    key: str
+    name: str
+    row: bytes
+    data: bytes
+
+    @property
+    def is_text(self) -> bool:
+        return self.row.startswith(TEXT)
+
+
+class Marked(ValueError):
+    """The export has marked a line, so a person must decide. The text says how."""
 
 
 _LINE: Final = msgspec.json.Decoder(_Line)
+_ROW: Final = msgspec.json.Decoder(_Row)
+_ANY_LINE: Final = msgspec.json.Decoder(_AnyLine)
 _ARGUMENTS: Final = msgspec.json.Decoder(list[_Argument])
 
 
 # -- writing ----------------------------------------------------------------------------------------------------------------------
 
 
-def write_line(key: Document, timers: Iterable[Document]) -> bytes:
-    """Return the line for a key and its timers, as GET /actor-keys has them."""
+def write_line(key: Document, timers: Iterable[Document], is_consistent: bool = True) -> bytes:
+    """Return the line for a key and its timers, as GET /actor-key has them."""
     state = b"" if key["data"] is None else b',"state":' + state_as_json(base64.b64decode(key["data"]))
     state += b',"lost":true' if "lost" in key else b""
+    state += b"" if is_consistent else b',"inconsistent":true'
+    if "rows" in key:
+        state += b',"rows":' + _compact({shelf["name"]: _written_shelf(shelf) for shelf in key["rows"]})
     return b'{"key":%b%b,"timers":[%b]}\n' % (_compact(key["key"]), state, b",".join(map(_written_timer, timers)))
+
+
+def _written_shelf(shelf: Document) -> Document:
+    fields = {field: shelf[field] for field in ("ids", "count", "last") if shelf[field] is not None}
+    return fields | {"lost": True} if shelf["lost"] else fields
+
+
+def write_rows(key: str, name: str, items: Iterable[Document]) -> list[bytes]:
+    """Return a line for each item of GET /actor-rows."""
+    start = b'{"key":%b,"of":%b' % (_compact(key), _compact(name))
+    return [b'%b,"id":%b,"value":%b}\n' % (start, _compact(each["id"]), state_as_json(base64.b64decode(each["data"]))) for each in items]
 
 
 def _written_timer(timer: Document) -> bytes:
@@ -101,17 +168,20 @@ def _compact(value: object) -> bytes:
 # -- reading ----------------------------------------------------------------------------------------------------------------------
 
 
-def read_line(text: bytes) -> ImportedKey:
+def read_line(text: bytes) -> KeyLine | RowLine:
     """Check and convert a line in UTF-8. Raises ValueError."""
     _check_size("it", text, MAX_LINE)
     try:
-        line = _LINE.decode(compact_json(text))
+        compact = compact_json(text)
+        line = _ROW.decode(compact) if _ANY_LINE.decode(compact).of else _LINE.decode(compact)
     except json.JSONDecodeError as error:
         raise ValueError(f"it is no complete JSON object ({error.msg}: column {error.colno})") from None
     except msgspec.DecodeError as error:
         raise ValueError(str(error)) from None
     key = str(line.key)
     _check_size("its key", key.encode(), MAX_KEY, least=1)
+    if isinstance(line, _Row):
+        return _read_row(key, line)
     if line.lost and line.state:
         raise ValueError('it has both "state" and "lost"')
     if not (line.lost or line.state or line.timers):  # overwriting would delete the key
@@ -120,7 +190,34 @@ def read_line(text: bytes) -> ImportedKey:
         raise ValueError("two of its timers have the same name")
     state = state_from_json(bytes(line.state))[1] if line.state else None
     _check_size("its state", state or b"", MAX_GROWN_STATE)
-    return ImportedKey(key, NO_STATE if line.lost else state, tuple(map(_read_timer, line.timers)))
+    return KeyLine(ImportedKey(key, NO_STATE if line.lost else state, tuple(map(_read_timer, line.timers))), _read_shelves(line))
+
+
+def _read_row(key: str, line: _Row) -> RowLine:
+    _check_size("the name of its rows", line.of.encode(), MAX_NAME, least=1)
+    row = TEXT + line.id.encode() if isinstance(line.id, str) else number_id(line.id)
+    _check_size("its id", row[1:], MAX_ROW_ID)
+    data = state_from_json(bytes(line.value))[1]
+    _check_size("its value", data, MAX_DATA)
+    return RowLine(key, line.of, row, data)
+
+
+def _read_shelves(line: _Line) -> dict[str, ImportedShelf] | None:
+    if line.inconsistent:
+        remedy = 'pause the class and export again, or check the key and remove "inconsistent":true'
+        raise Marked(f"the key changed during its export, so its state and its rows may disagree; {remedy}")
+    if line.rows is None:
+        return None
+    if line.rows and not (line.state or line.lost):
+        raise ValueError('it has "rows", but no "state"')
+    for name, shelf in line.rows.items():
+        if shelf.lost:
+            remedy = 'add the missing rows or correct the state, and remove "lost":true from its "rows"'
+            raise Marked(f"damage on a disk has destroyed some of the rows {name!r:.80}; {remedy}")
+        _check_size("the name of its rows", name.encode(), MAX_NAME, least=1)
+    if sum(shelf.count > 0 for shelf in line.rows.values()) > MAX_SHELVES:
+        raise ValueError(f"it has rows with more than {MAX_SHELVES} names")
+    return {name: ImportedShelf(shelf.ids == "str", shelf.count, shelf.last or 0) for name, shelf in line.rows.items()}
 
 
 def _check_size(what: str, data: bytes, most: int, least: int = 0) -> None:

@@ -83,7 +83,7 @@ def list_keys(target: Target, name: str, prefix: str, stuck: bool, largest: bool
 @target_options("15s")
 @OUTPUT
 def show(target: Target, name: str, key: str | None, output: str | None) -> None:
-    """Show the messages, process, timers, asks and steps of a key or a named actor.
+    """Show the messages, process, timers, rows, asks and steps of a key or an actor.
 
     Exit code 1: the key has no state, timers, waiting messages or outcomes.
     """
@@ -95,6 +95,33 @@ def show(target: Target, name: str, key: str | None, output: str | None) -> None
     if answer["key"] is None:
         del answer["key"]
     print_answer(answer, "key_view", output)
+
+
+@actors.command("rows", epilog=examples("actors rows", "account entries --key ada", "account entries --key ada --after 100"))
+@NAME
+@click.argument("rows")
+@flag("key", "The key that has the rows.", variable=False, required=True, metavar="KEY")
+@flag("after", "Only the rows with a higher id.", variable=False, metavar="ID")
+@flag("before", "Only the rows with a lower id.", variable=False, metavar="ID")
+@flag("reverse", "The highest id first.", variable=False, is_flag=True)
+@flag("limit", "Maximum number of rows to show.", variable=False, type=click.IntRange(1, PAGE), default=100, show_default=True, metavar="N")
+@target_options("15s")
+@OUTPUT
+def list_rows(
+    target: Target, name: str, rows: str, key: str, after: str | None, before: str | None, reverse: bool, limit: int, output: str | None
+) -> None:
+    """List a page of the rows of a key.
+
+    ROWS is their name, which `show` lists. Exit code 1: the key has no rows with that name.
+    """
+    from coterie.actors.management import actor_calls
+
+    page = _run(target, name, actor_calls.rows(rows, key, after, before, limit, reverse))
+    if page["edition"] is None:
+        raise CommandError(f"actor {name}: this key has no rows {rows!r}; `coterie actors show` lists their names", REFUSED)
+    print_answer(page, "rows_view", output)
+    if page["next"] is not None:
+        print_note(f"for further rows, give {'--before' if reverse else '--after'} {shlex.quote(page['next'])}")
 
 
 actors.add_command(key_files.export_keys)
@@ -182,7 +209,7 @@ def delete_actor(
 
     On a single host, this also works while no node runs. The node's next start then begins with an empty cache.
 
-    With --key, it deletes only the state and the timers of that key, while the application runs.
+    With --key, it deletes only the state, the timers and the rows of that key, while the application runs.
     A half-done message ends as with `skip`, and other waiting messages stay.
     """
     from coterie.actors.management import actor_calls

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 from functools import partial
 from typing import Final
 
@@ -22,15 +21,23 @@ MAX_SHOWN: Final = 10  # kept keys in the note
 @flag("prefix", "Only the keys that begin with this text.", variable=False, default="", metavar="TEXT")
 @target_options("15s")
 def export_keys(target: Target, name: str, prefix: str) -> None:
-    """Print the keys of a class as JSON Lines, with their states and timers.
+    """Print the keys of a class as JSON Lines, with their states, timers and rows.
 
-    The application may run meanwhile, but then the lines are from different moments. They don't have the waiting messages.
+    The application may run meanwhile, but then the keys are from different moments. They don't have the waiting messages.
+    Exit code 1: a key kept changing its rows, so pause the class and export again.
     """
+    from coterie.actors.errors import CoterieError
     from coterie.actors.management.key_export import Export
 
     export = Export(partial(_get, target, name))
-    for lines in export.pages(prefix):
-        print_bytes(b"".join(lines))
+    try:
+        for lines in export.pages(prefix):
+            print_bytes(b"".join(lines))
+        export.check()
+    except CoterieError as error:
+        raise CommandError(f"export {name}: {error}", REFUSED) from None
+    if export.damaged:
+        print_note(f'damage on a disk has destroyed rows of some keys ({export.damaged:,}); their lines have "lost":true in "rows"')
     if export.lost:
         print_note(f'damage on a disk has destroyed the states of some keys ({export.lost:,}); their lines have "lost":true')
     if export.waiting:
@@ -55,21 +62,22 @@ def _get(target: Target, name: str, route: str, /, **fields: str) -> Document:
 @click.command("import", epilog=examples("actors import", "cart carts.jsonl", "basket - < carts.jsonl", "cart carts.jsonl --overwrite"))
 @click.argument("name")
 @click.argument("file", type=click.Path(allow_dash=True))
-@flag("overwrite", "Also replace the state and the timers of the keys that exist.", variable=False, is_flag=True)
+@flag("overwrite", "Also replace the state, the timers and the rows of the keys that exist.", variable=False, is_flag=True)
+@flag("drop-rows", "With --overwrite: delete the rows of a key whose line doesn't mention rows.", variable=False, is_flag=True)
 @target_options("15s")
 @OUTPUT
-def import_keys(target: Target, name: str, file: str, overwrite: bool, output: str | None) -> None:
-    """Load the keys that `export` has printed, with their states and timers.
+def import_keys(target: Target, name: str, file: str, overwrite: bool, drop_rows: bool, output: str | None) -> None:
+    """Load the keys that `export` has printed, with their states, timers and rows.
 
     FILE has the lines, and - is standard input. If a line is wrong, nothing changes. After an interruption, run the command again.
     """
     from coterie.actors.errors import CoterieError
     from coterie.actors.management.key_import import import_lines, lines_in
 
-    send = partial(_send, target.require_http(AVAILABLE), name, overwrite)
+    send = partial(_send, target.require_http(AVAILABLE), name)
     try:
         with click.open_file(file, "rb") as content:
-            result = import_lines(send, lines_in(content), partial(progress(), "keys"))
+            result = import_lines(send, lines_in(content), overwrite, drop_rows, partial(progress(), "lines"))
     except CoterieError as error:
         raise CommandError(f"import {name}: {error}", REFUSED) from None
     except OSError as error:
@@ -85,8 +93,8 @@ def import_keys(target: Target, name: str, file: str, overwrite: bool, output: s
     print_result(answer, f"{name}: {result.imported:,} imported, {result.kept:,} kept", output)
 
 
-def _send(target: Target, name: str, overwrite: bool, lines: bytes) -> Document:
-    answer = target.post("import-keys", {"actor": name, "data": base64.b64encode(lines).decode(), "overwrite": overwrite})
+def _send(target: Target, name: str, fields: Document) -> Document:
+    answer = target.post("import-keys", {"actor": name, **fields})
     if "error" in answer:
         raise refusal(f"import {name}", answer)
     return answer

@@ -19,6 +19,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from coterie.cli.output import FAILED, OK, REFUSED, Document, format_value, is_celery, named, printable, program, status_code
+from coterie.transport.state_json import state_as_json
 
 _VERDICTS = {OK: ("healthy", "green"), REFUSED: ("degraded", "bold yellow"), FAILED: ("no quorum", "bold red")}
 _COLOURS = {"alive": "green", "suspect": "yellow", "failed": "red", "unknown": "red", "left": "dim"}
@@ -252,7 +253,20 @@ def key_view(document: Document) -> RenderableType:
     state = "-" if document["data"] is None else f"{_preview(base64.b64decode(document['data']))} ({_size(document['stateBytes'])})"
     state = "destroyed by damage on a disk" if "lost" in document else state
     facts = ("key", document["key"]), ("condition", _key_condition(document)), ("waiting", document["waiting"]), ("state", state)
-    return Group(_facts((*facts, *waits)), Text(), lists)
+    rows = (Group(Text(), rows_view(each, is_whole=False)) for each in document.get("rows", ()))
+    return Group(_facts((*facts, *waits)), Text(), lists, *rows)
+
+
+def rows_view(document: Document, is_whole: bool = True) -> RenderableType:
+    """Format the answer of GET /actor-rows."""
+    last = "" if document["last"] is None else f", last number {document['last']}"
+    lost = "; damage on a disk has destroyed some" if document["lost"] else ""
+    title = Text(f"rows {document['name']}: {document['count']:,} ({_size(document['bytes'])}){last}{lost}")
+    table = _table("id", "value")
+    for each in document["items"]:
+        value = state_as_json(base64.b64decode(each["data"]))
+        table.add_row(Text(str(each["id"])), Text(value.decode() if is_whole else _preview(value), overflow="fold"))
+    return Group(title, table) if document["items"] else title
 
 
 def _activity_facts(document: Document) -> list[tuple[str, object]]:

@@ -19,6 +19,7 @@ from coterie.actors.state.actors.keys import Keys
 from coterie.actors.state.actors.letters import place_of
 from coterie.actors.state.actors.mailbox import PAGE_BYTES
 from coterie.actors.state.actors.operations import progress_of_first
+from coterie.actors.state.actors.row_queries import PAGE_ROWS, RowPage, first_pages
 from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.actors.timers import Timer, Timers, timer_key
 from coterie.actors.state.commands import Progress
@@ -31,6 +32,7 @@ MAX_PAGE: Final = 1000  # keys that one read looks at
 MAX_TIMERS: Final = 1000  # in one report
 MAX_OUTCOMES: Final = 1000  # likewise
 MAX_MESSAGES: Final = 100  # likewise
+LATEST_ROWS: Final = 5  # of each name, in one report
 MAX_CALLEES: Final = 16  # in one report, or one row of the status
 HUNG: Final = 30.0  # seconds beyond any `timeout`, after which the status reports a key that has kept its grant, or an ask
 
@@ -93,6 +95,8 @@ class KeyDetails(NamedTuple):
     outcomes: list[Outcome]
     has_more: bool
     activity: Activity
+    rows: dict[str, RowPage] | None = None
+    has_remains: bool = False  # see `UserRows.has_remains`
 
 
 class KeyPage(NamedTuple):
@@ -106,6 +110,7 @@ class _KeyQuery(NamedTuple):
     key: str
     with_timers: bool
     after: str = ""  # the name of a timer
+    first_rows: bool = False  # in the details, instead of the latest few
 
 
 _KEY: Final = msgspec.msgpack.Decoder(_KeyQuery)
@@ -132,7 +137,7 @@ def answer(
         return _unnumbered(table, _NUMBERS.decode(data))
     if op == "key_details":
         return _details(table, _KEY.decode(data))
-    return _key(table, *_KEY.decode(data)) if op == "key" else _page(table, wall, *_PAGE.decode(data))
+    return _key(table, *_KEY.decode(data)[:4]) if op == "key" else _page(table, wall, *_PAGE.decode(data))
 
 
 def needs_retry(head: Head) -> bool:
@@ -155,7 +160,7 @@ def patience_for(table: ActorTable, name: str) -> float:
 
 
 def _details(table: ActorTable, query: _KeyQuery) -> KeyDetails:
-    report = _key(table, *query)
+    report = _key(table, *query[:4])
     if report.refusal:
         return KeyDetails(report, [], False, Activity())
     if not query.key:
@@ -167,7 +172,13 @@ def _details(table: ActorTable, query: _KeyQuery) -> KeyDetails:
         progress=progress_of_first(table, Party(query.name, query.key)),
         skips_by_id=table.format >= FORMAT_12 and not table[query.name].topics,
     )
-    return KeyDetails(report, sorted(found[:MAX_OUTCOMES], key=lambda each: each[:3]), len(found) > MAX_OUTCOMES, activity)
+    details = KeyDetails(report, sorted(found[:MAX_OUTCOMES], key=lambda each: each[:3]), len(found) > MAX_OUTCOMES, activity)
+    if not query.key:
+        return details
+    user = table.keyed[query.name].rows.user
+    shelves = {} if report.head is None else report.head.shelves
+    pages = first_pages(user, shelves, PAGE_ROWS if query.first_rows else LATEST_ROWS, reverse=not query.first_rows)
+    return details._replace(rows=pages, has_remains=user.has_remains(query.key))
 
 
 def _first(messages: Iterator[Message]) -> tuple[Message, ...]:

@@ -8,7 +8,7 @@ import msgspec
 
 from coterie.actors.state.actors.commands import MAX_ROW_ID, Shelf, unknown_actor, wrong_address
 from coterie.actors.state.actors.table import ActorTable
-from coterie.actors.state.actors.user_rows import TOP, UserRows
+from coterie.actors.state.actors.user_rows import TOP, UserRows, size_of_row
 
 QUERY: Final = "rows"
 PAGE_ROWS: Final = 1000
@@ -64,7 +64,19 @@ def answer(table: ActorTable, query: RowQuery) -> RowPage:
     return page
 
 
-def _fill(page: RowPage, rows: UserRows, space: bytes, wanted: RowRange) -> None:
+def first_pages(rows: UserRows, shelves: dict[str, Shelf], most: int, reverse: bool) -> dict[str, RowPage]:
+    """Return a page for each name. Together they have the bytes of one page."""
+    pages = {}
+    room = PAGE_BYTES
+    for name, shelf in sorted(shelves.items()):
+        page = pages[name] = RowPage(more=room <= 0)
+        if room > 0:
+            _fill(page, rows, shelf.space, RowRange(name, most=most, reverse=reverse), room)
+            room -= sum(size_of_row(*each) for each in page.rows)
+    return pages
+
+
+def _fill(page: RowPage, rows: UserRows, space: bytes, wanted: RowRange, room: int = PAGE_BYTES) -> None:
     if wanted.high == wanted.low + b"\0":  # a look-up needs no sorted overlay
         if (found := rows.rows.get(space + wanted.low)) is not None:
             page.rows.append((wanted.low, found))
@@ -73,6 +85,6 @@ def _fill(page: RowPage, rows: UserRows, space: bytes, wanted: RowRange) -> None
     for row, data in rows.between(space, wanted.low, wanted.high, wanted.reverse):
         page.rows.append((row, data))
         size += len(data)
-        if len(page.rows) == wanted.most or size >= PAGE_BYTES:
+        if len(page.rows) == wanted.most or size >= room:
             page.more = True
             return

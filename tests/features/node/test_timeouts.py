@@ -69,6 +69,7 @@ def command_lines(group, home, path=()):
         "actors cancel": ["cart", "--message-id", "1"],
         "actors import": ["cart", str(home / "keys.jsonl")],
         "actors replace": ["till", str(home / "state.json")],
+        "actors rows": ["cart", "orders", "--key", "1"],
         "backup": [str(home / "backup")],
         "join": ["--id", "n2"],
         "leave": ["--id", "n2"],

@@ -17,7 +17,7 @@ import pytest
 from google.protobuf.descriptor import ServiceDescriptor
 from starlette.routing import Route
 
-from coterie import Cluster, Config, ConfigError, HandlerActor
+from coterie import Cluster, ClusterActor, Config, ConfigError, HandlerActor, Rows
 from coterie.actors.event_bus import EventStream
 from coterie.actors.management.access import Access, guarded_services
 from coterie.actors.management.http_app import http_app
@@ -63,6 +63,8 @@ HTTP = {
     **{f"POST /{action}-job": OPERATE for action in ("run", "pause", "resume", "cancel", "remove")},
     "GET /actor-state": OPERATE,
     "GET /actor-keys": OPERATE,
+    "GET /actor-rows": OPERATE,
+    "POST /erase-rows": OPERATE,
     "GET /actor-key": OPERATE,
     "GET /actor-letters": OPERATE,
     **{f"POST /{action}-actor": OPERATE for action in ("retry", "pause", "resume")},
@@ -359,6 +361,33 @@ def test_role_read_does_not_see_the_texts_of_handler_exceptions(nodes: Nodes) ->
     assert ("Failing" in text, "customers" in text, "Alice" in text) == (True, True, False)
     request = cluster_pb2.GetStatusRequest().SerializeToString()
     assert nodes.grpc(nodes.guarded, "client", TOKENS["read"], "cluster.v1.Management/GetStatus", request)[0] == "OK"
+
+
+class Patient(ClusterActor[int]):
+    doses = Rows[str, int]()
+
+    def look(self) -> None:
+        self.doses.items()
+
+
+def test_role_read_sees_no_row_and_no_id(nodes: Nodes) -> None:
+    """The error about an unreadable row quotes its id."""
+    node = nodes.guarded
+    lines = [
+        '{"key":"ada","state":0,"rows":{"doses":{"ids":"str","count":1}}}',
+        '{"key":"ada","of":"doses","id":"insulin","value":"insulin daily"}',
+    ]
+    node.actor_operator("patient").import_keys(lines)
+    node.register(Patient, name="patient", each="key")
+    node.actor_named("patient", Patient, key="ada").tell(Patient.look)
+
+    def shows(role: str, route: str) -> bool:
+        query = "actor=patient&key=ada" + ("&rows=doses" if route == "GET /actor-rows" else "")
+        return "insulin" in nodes.http(node, "client", TOKENS[role], f"{route}?{query}")[1]
+
+    eventually(lambda: shows("operate", "GET /status"))
+    assert shows("operate", "GET /actor-key") and shows("operate", "GET /actor-rows")
+    assert [route for route in HTTP if route.startswith("GET") and route != "GET /events" and shows("read", route)] == []
 
 
 def test_only_role_operate_sees_the_reason_in_a_dead_letter_event(tmp_path: Path) -> None:
