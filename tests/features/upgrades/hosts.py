@@ -6,6 +6,7 @@ import contextlib
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
 
@@ -54,3 +55,17 @@ class Hosts:
         self.stop(host)
         self.launch(host, Node.source, *arguments)
         self.wait_ready(host)
+
+
+@contextlib.contextmanager
+def worker(hosts: Hosts, name: str, source: Path, *arguments: str) -> Iterator[None]:
+    """Run the program of the hosts as their client."""
+    directory = hosts.home / name
+    directory.mkdir()
+    program = shutil.copy(hosts.program.__file__, directory)
+    settings = {"COTERIE_HOSTS": hosts.entries, "COTERIE_SECRET": hosts.secret}
+    with running(directory, sys.executable, program, *arguments, PYTHONPATH=str(source), **settings) as process:
+        eventually(lambda: "registered all" in printed_in(directory), within=WAIT)
+        yield
+        process.terminate()
+        assert process.wait(WAIT) == 0

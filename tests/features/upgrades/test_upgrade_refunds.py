@@ -5,9 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import shutil
-import sys
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
 
@@ -17,28 +15,14 @@ from coterie import Cluster
 from tests.chaos.examples import books
 from tests.chaos.examples.checks import check_books
 from tests.features.upgrades import refunding
-from tests.features.upgrades.hosts import HOSTS, WAIT, Hosts
+from tests.features.upgrades.hosts import HOSTS, WAIT, Hosts, worker
 from tests.features.upgrades.refunding import CLASSES, PRICE, STAGES, Warehouse
 from tests.support.processes.nodes import Node
-from tests.support.processes.programs import printed_in, running
 from tests.support.releases import checkout
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 FAULTS = (("charge", "lost"), ("ship", "lost"), ("refund", "lost"), ("refund", "down"))
-
-
-@contextlib.contextmanager
-def worker(hosts: Hosts, name: str, source: Path) -> Iterator[None]:
-    directory = hosts.home / name
-    directory.mkdir()
-    program = shutil.copy(refunding.__file__, directory)
-    settings = {"COTERIE_HOSTS": hosts.entries, "COTERIE_SECRET": hosts.secret}
-    with running(directory, sys.executable, program, PYTHONPATH=str(source), **settings) as process:
-        eventually(lambda: "registered all" in printed_in(directory), within=WAIT)
-        yield
-        process.terminate()
-        assert process.wait(WAIT) == 0
 
 
 class Shop:

@@ -1,0 +1,35 @@
+"""A worker whose notes have rows if its version has them. Its arguments name the classes to run."""
+
+import signal
+import sys
+
+import coterie
+from coterie import Cluster, ClusterActor
+
+HAS_ROWS = hasattr(coterie, "Rows")
+
+
+class Counter(ClusterActor[int]):
+    def add(self) -> tuple[int, bool]:
+        self.state += 1
+        return self.state, HAS_ROWS
+
+
+class Notes(ClusterActor[int]):
+    if HAS_ROWS:
+        notes = coterie.Rows[int, str]()
+
+    def add(self, text: str) -> bool:
+        self.state += 1
+        if HAS_ROWS:
+            self.notes.append(text)
+        return HAS_ROWS
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    with Cluster.from_env() as cluster:
+        for name in sys.argv[1:]:
+            cluster.register({"counter": Counter, "notes": Notes}[name], name=name, each="key")
+        print("registered all", flush=True)
+        signal.pause()
