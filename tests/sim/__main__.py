@@ -5,7 +5,7 @@ Each seed runs in these worlds: `raft` (elections, replication, quorum changes, 
 `clients` (the same with processes that move between the nodes), `tasks` (tasks that misbehave, and workers that differ),
 `actors` (actors that the cluster runs, with their turns, mailboxes and outbox), `keys` (an actor for each key, and timers),
 `asks` (actors that wait for each other), `steps` (messages that run again), `finish` (orders that must end),
-`refunds` (orders that undo their work, give up or are cancelled), `membership` (gossip),
+`refunds` (orders that undo their work, give up or are cancelled), `rows` (a key's rows and their followers), `membership` (gossip),
 `founding` (identical replicas with partial DNS answers), `joining` (their replacement) and `cache`.
 A failing seed prints the end of its trace and the command that repeats it; `--smaller` removes faults as long as the seed still fails.
 At the end, a campaign counts how often each feature occurred, and fails if one never did in 1000 seeds.
@@ -32,6 +32,7 @@ from tests.sim.kernel import InvariantViolated
 from tests.sim.membership_world import run_membership
 from tests.sim.raft_world import RaftWorld, size_of
 from tests.sim.registers import Registers
+from tests.sim.rows import world as row_world
 from tests.sim.smaller import smaller
 from tests.sim.state import actor_world, ask_world, finish_world, key_world, refund_world, step_world, task_world
 from tests.sim.state import world as state
@@ -50,6 +51,7 @@ ON_RAFT = {
     "refunds": refund_world.RefundWorld,
     "joining": joining_world.JoiningWorld,
 }
+WITHOUT_RAFT = {"cache": cache_world.world_of, "founding": founding_world.FoundingWorld, "rows": row_world.RowWorld}
 WORLDS = (
     "raft",
     "publish",
@@ -62,6 +64,7 @@ WORLDS = (
     "steps",
     "finish",
     "refunds",
+    "rows",
     "membership",
     "founding",
     "joining",
@@ -74,6 +77,7 @@ SIZES = {
     "steps": key_world.size_of,
     "finish": key_world.size_of,
     "refunds": key_world.size_of,
+    "rows": lambda seed: row_world.NODES,
     "tasks": task_world.size_of,
     "cache": cache_world.size_of,
     "state": state.size_of,
@@ -82,7 +86,7 @@ SIZES = {
     "joining": joining_world.size_of,
 }
 # Among all worlds, these run only some seeds: others share most of their code.
-EVERY = {"clients": 5, "joining": 9, "tasks": 3, "actors": 3, "keys": 3, "asks": 7, "steps": 7, "finish": 7, "refunds": 7}
+EVERY = {"clients": 5, "joining": 9, "tasks": 3, "actors": 3, "keys": 3, "asks": 7, "steps": 7, "finish": 7, "refunds": 7, "rows": 3}
 REPORT_EVERY = 15.0  # seconds
 
 
@@ -137,7 +141,9 @@ def arguments() -> argparse.Namespace:
 def attempt(job: Job) -> Outcome:
     """Run one seed in one world, and explain a failure."""
     with planted(job.bug) if job.bug else nullcontext():
-        return {"membership": membership, "founding": without_raft, "cache": without_raft}.get(job.world, raft)(job)
+        if job.world in WITHOUT_RAFT:
+            return without_raft(job)
+        return membership(job) if job.world == "membership" else raft(job)
 
 
 def membership(job: Job) -> Outcome:
@@ -150,7 +156,7 @@ def membership(job: Job) -> Outcome:
 
 
 def without_raft(job: Job) -> Outcome:
-    world = (cache_world.world_of if job.world == "cache" else founding_world.FoundingWorld)(job.seed, job.nodes)
+    world = WITHOUT_RAFT[job.world](job.seed, job.nodes)
     try:
         world.run()
     except Exception as problem:  # noqa: BLE001 - any exception is a finding

@@ -23,6 +23,7 @@ from tests.sim.cache_bugs import CACHE_BUGS
 from tests.sim.founding_bugs import FOUNDING_BUGS
 from tests.sim.joining_bugs import JOINING_BUGS
 from tests.sim.reads import ReadRequest, ReadRequests
+from tests.sim.rows.bugs import ROW_BUGS
 from tests.sim.state.actor_bugs import ACTOR_BUGS
 from tests.sim.state.ask_bugs import ASK_BUGS
 from tests.sim.state.bugs import STATE_BUGS, Patch
@@ -410,6 +411,7 @@ ALL_BUGS = (
     | STEP_BUGS
     | FINISH_BUGS
     | REFUND_BUGS
+    | ROW_BUGS
     | FOUNDING_BUGS
     | JOINING_BUGS
     | CACHE_BUGS

@@ -335,6 +335,13 @@ REFUNDS = {
     ),
     "faults": (*FINISH["faults"], "calls timed out", "processes killed by a call"),
 }
+ROWS = {
+    "rows": ("appends", "puts", "deletes", "clears", "gets", "ranges", "steps of sweeps"),
+    "calls": ("calls after changes of their turn", "calls failed", "keys deleted by a call", "keys deleted by an operator"),
+    "followers": ("rows followed", "states watched", "cursors resumed", "resets", "reads repeated"),
+    "faults": ("takeovers", "nodes stalled", "reads on lagging nodes", "failed reads", "commits repeated"),
+    "storage": ("commits to disk", "restarts", "snapshots"),
+}
 ACTORS = {
     "turns": ("turns begun", "turns lost", "turns handed over", "failed starts", "checkpoints stored", "checkpoints without the turn"),
     "calls": ("messages handled", "records handled", "timers fired", "calls failed", "calls discarded"),
@@ -354,6 +361,7 @@ def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
         "steps": STEPS,
         "finish": FINISH,
         "refunds": REFUNDS,
+        "rows": ROWS,
         "actors": ACTORS,
         "keys": KEYS,
         "asks": ASKS,

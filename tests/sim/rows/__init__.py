@@ -1,0 +1,1 @@
+"""The `rows` world, which compares rows and their followers with plain dictionaries."""
