@@ -31,6 +31,7 @@ from coterie.actors.state.actors.commands import (
     Message,
     Output,
     ReviewActors,
+    SendMail,
     SentOutbox,
     Waiting,
     size_of,
@@ -174,6 +175,8 @@ class Actors(Part):
         elif isinstance(command, ReviewActors):
             for each in self._timers.values():
                 each.note_review()
+        elif isinstance(command, SendMail) and command.actor in self._keys:
+            self._keys[command.actor].user_rows.screen(command)
         elif isinstance(command, FireTimers):
             self._miscounted.update(name for name, timers in self._timers.items() if timers.lost_from <= self._actors.clock.milliseconds)
         elif isinstance(command, Checkpoint) and command.actor in self._miscounted:

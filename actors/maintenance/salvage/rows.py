@@ -11,7 +11,7 @@ from typing import Final
 
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.maintenance.salvage.part import Remains
-from coterie.actors.state.actors.commands import Shelf
+from coterie.actors.state.actors.commands import SendMail, Shelf
 from coterie.actors.state.actors.key_rows import Head
 from coterie.actors.state.actors.user_rows import (
     OWNERS,
@@ -34,11 +34,7 @@ ROWS_ARE_LOST: Final = "damage on a disk has destroyed some of its rows, or thei
 
 
 class OldRows:
-    """Call `add` for each intact head, and then `load_rest`.
-
-    Attributes:
-        lost_bytes: How much lower the class's sum of rows is than it was.
-    """
+    """Call `add` for each intact head, and then `load_rest`."""
 
     def __init__(self, old: Remains, state: SharedState, name: str) -> None:
         self._old = old
@@ -48,7 +44,8 @@ class OldRows:
         self._new = self._keys.user
         counters = self._keys.counters
         self._unclaimed = counters.row_count  # the rows of the shelves that are still unknown
-        self.lost_bytes = counters.row_bytes
+        self._lost_bytes = counters.row_bytes  # less those of the new shelves
+        self._nameless_bytes = 0
         counters.row_count = counters.row_bytes = 0
         self._damaged: set[str] = set()  # keys
         self._lacking: dict[bytes, int] = {}  # {space: how many rows it has lost}, if that is known
@@ -88,7 +85,9 @@ class OldRows:
         head.shelves[name] = shelf
         self._keys.counters.row_count += shelf.rows
         self._keys.counters.row_bytes += shelf.size
-        self.lost_bytes -= shelf.size
+        self._lost_bytes -= shelf.size
+        if name.startswith(NAMELESS):
+            self._nameless_bytes += shelf.size
         if shelf.is_damaged:
             self._damaged.add(head.key)
 
@@ -169,7 +168,15 @@ class OldRows:
                 yield space
             low = prefix + space + TOP
 
-    # -- after the later commands -----------------------------------------------------------------------------------------------
+    # -- later commands ---------------------------------------------------------------------------------------------------------
+
+    def screen(self, command: SendMail) -> None:
+        """Refuse if lost rows may have decided whether the budget took a tell."""
+        counters = self._keys.counters
+        margin = abs(self._lost_bytes) + self._nameless_bytes
+        is_near = max(0, counters.row_bytes - margin) < counters.row_budget <= counters.row_bytes + margin
+        if is_near and not all(mail.asks for mail in command.mail):
+            raise Unsalvageable(f"the actor {self._name!r} has lost rows near its budget, so it is unknown which later tells it accepted")
 
     def finish(self) -> Iterator[Loss]:
         for head in filter(None, map(self._keys.find, sorted(self._damaged))):

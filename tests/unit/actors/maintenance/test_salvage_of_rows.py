@@ -140,6 +140,16 @@ def test_random_damage_changes_only_keys_that_the_report_names(tmp_path, seed):
     outcome(ledgers, path)
 
 
+def test_a_lost_row_makes_no_room_for_a_tell_that_the_budget_has_refused(tmp_path):
+    ledgers = Ledgers()
+    ledgers.carts.work("p", row_budget=ledgers.carts.keys.rows.counters.row_bytes)
+    ledgers.carts.send("ada")
+    assert ledgers.carts.waiting("ada") == []
+    assert outcome(ledgers, damaged(ledgers, tmp_path / "other", (b"uo",))) == (set(), set())
+    with pytest.raises(Unsalvageable, match="near its budget"):
+        salvaged(damaged(ledgers, tmp_path, (b"ur", b"bob-2")))
+
+
 def test_a_worker_from_before_the_salvage_cannot_continue(tmp_path):
     ledgers = Ledgers()
     ledgers.carts.send("bob")
