@@ -1,6 +1,6 @@
 """Damages copies of used data directories: `make chaos-damage`.
 
-It flips a bit, zeroes a page or cuts a file in 200 copies of used data directories, which also have keys of actors and timers. Each copy
+It flips a bit, zeroes a page or cuts a file in 200 copies of used data directories, which also have keys, rows and timers. Each copy
 must be harmless, or `coterie check` must find the damage. Twenty then run as one replica of three, which must repair itself. Twenty run
 as a single host, which must start after `coterie recover`, unless that command names `restore`. No answer may be wrong.
 """
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import json
 import random
 import shutil
 import signal
@@ -22,10 +23,12 @@ from pathlib import Path
 
 from coterie import Cluster, CoterieError
 from coterie.actors.maintenance.check import check_directory
-from tests.chaos.damage.contents import Answers, fill, read_all
+from coterie.actors.raft.lmdb_log import LAYOUT
+from tests.chaos.damage.contents import ENTRY, Answers, fill, read_all
 from tests.chaos.damage.files import Harm, choose, fingerprint
 from tests.chaos.filling import ROOT, Server
 from tests.chaos.full import addresses, digests
+from tests.support.cores.stored import rows
 from tests.support.ports import free_address
 from tests.support.waiting import eventually
 
@@ -75,6 +78,8 @@ def prepare(home: Path, size: int) -> list[Server]:
     for server in servers:
         assert is_sound(server.directory), "the check has raised a false alarm"
         copy(server.directory, original(server))
+        for place in [("buffer", "batches"), *(("raft", table) for table in LAYOUT.all_databases)]:
+            assert not any(ENTRY.encode() in value for _, value in rows(server.directory, *place)), f"{place} could replace lost rows"
     return servers
 
 
@@ -114,7 +119,7 @@ def first_answers(server: Server) -> Answers:
         return None
 
     answers = eventually(attempt, "the node listens or ends", within=PATIENCE)
-    assert not answers.missing + answers.changed, f"wrong answers: {answers!s:.500}"
+    assert not answers.missing + answers.changed + answers.stopped, f"wrong answers: {answers!s:.500}"
     return answers
 
 
@@ -164,7 +169,9 @@ def as_single_host(servers: list[Server]) -> str:
         after = read_all(server.connect())
     assert not after.changed and len(after.missing) <= ROWS_OF_A_PAGE, f"{after!s:.500}"
     assert all(text.startswith("actor") and "total" in recovery.stdout for text in after.refused), after.refused
-    return f"recovered, without {len(after.missing)} values"
+    named = [loss["id"] for loss in json.loads(recovery.stdout).get("lost") or () if loss["table"] == "rows"]
+    assert after.stopped == named, f"the report names {named}, but {after.stopped} have stopped"
+    return f"recovered, without {len(after.missing)} values, and with {len(named)} stopped ledgers"
 
 
 def main() -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import random
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -16,7 +17,8 @@ import lmdb
 
 PAGE = 4096
 STORES = ("buffer", "raft")
-KINDS = ("flipped bit", "flipped bit", "flipped bit in a header", "zeroed page", "zeroed page", "cut file")
+AIMED = "flipped bit at a ledger"
+KINDS = ("flipped bit", "flipped bit", "flipped bit in a header", "zeroed page", "zeroed page", "cut file", AIMED, AIMED)
 HEADER = 32  # bytes that include LMDB's flags and its first pointers
 
 
@@ -45,6 +47,10 @@ class Harm(NamedTuple):
 def choose(directory: Path, rng: random.Random) -> Harm:
     """Choose a harm for a page that has ever been written."""
     kind = rng.choice(KINDS)
+    if kind == AIMED:  # few pages have its rows, and fewer its head, its state and its owners
+        pattern = rng.choice((rb"(?<=of )ledger-\d", rb"srequest \d", rb"(?<!of )ledger-\d"))
+        found = rng.choice(list(re.finditer(pattern, (directory / "buffer" / "data.mdb").read_bytes())))
+        return Harm(kind, "buffer", found.start() + rng.randrange(-32, 16), rng.randrange(8))
     store = rng.choices(STORES, weights=(4, 1))[0]
     data = (directory / store / "data.mdb").read_bytes()
     page = rng.choice([start for start in range(0, len(data), PAGE) if any(data[start : start + PAGE])])
