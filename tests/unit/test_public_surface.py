@@ -322,3 +322,61 @@ def test_pyright_checks_the_arguments_of_steps(tmp_path: Path) -> None:
     report = json.loads(check("pyright", tmp_path, "--outputjson", "--pythonpath", sys.executable, text=STEPS))
     errors = {found["range"]["start"]["line"] + 1 for found in report["generalDiagnostics"] if found["severity"] == "error"}
     assert errors == WRONG_STEPS, report
+
+
+ROWS = """
+from typing import assert_type
+
+from coterie import AsyncCluster, AsyncClusterActor, Cluster, ClusterActor, Rows
+from coterie.testing import LocalActor
+
+class Account(ClusterActor[int]):
+    entries = Rows[int, float]()
+    booked = Rows[str, int]()
+
+    def book(self) -> None:
+        assert_type(self.entries.append(1.5), int)
+        assert_type(self.booked.get("a"), int | None)
+        assert_type(self.entries.items(after=1, limit=2), list[tuple[int, float]])
+        self.booked.append(1)  # wrong
+        self.booked.put(1, 1)  # wrong
+        self.entries.append("a")  # wrong
+
+class Chat(AsyncClusterActor[str]):
+    lines = Rows[int, str]()
+
+    async def say(self) -> str | None:
+        assert_type(await self.lines.get(self.lines.append("a")), str | None)
+        return self.lines.get(1)  # wrong
+
+def read(cluster: Cluster) -> None:
+    ada = cluster.actor_named("account", Account, key="ada")
+    assert_type(ada.rows(Account.booked).items(), list[tuple[str, int]])
+    assert_type(next(ada.rows(Account.entries).follow()).value, float)
+    assert_type(next(ada.watch()), int)
+    assert_type(LocalActor(Account, key="a", rows={Account.entries: {1: 1.5}}).rows(Account.entries).get(1), float | None)
+    ada.rows(Account.booked).get(1)  # wrong
+
+async def aread(cluster: AsyncCluster) -> None:
+    chat = cluster.actor_named("chat", Chat, key="a")
+    assert_type(await chat.rows(Chat.lines).get(1), str | None)
+    assert_type(await anext(chat.watch()), str)
+    async for row in chat.rows(Chat.lines).follow(after=1):
+        assert_type(row.value, str)
+"""
+WRONG_ROWS = {number for number, line in enumerate(ROWS.splitlines(), 1) if line.endswith("# wrong")}
+
+
+@pytest.mark.long
+def test_strict_mypy_infers_the_types_of_rows(tmp_path: Path) -> None:
+    report = check("mypy", tmp_path, "--strict", "--follow-imports=silent", text=ROWS)
+    assert set(map(int, re.findall(r"program\.py:(\d+): error", report))) == WRONG_ROWS, report
+
+
+@pytest.mark.long
+def test_pyright_infers_the_types_of_rows(tmp_path: Path) -> None:
+    if shutil.which("node") is None:
+        pytest.skip("pyright needs Node.js")
+    report = json.loads(check("pyright", tmp_path, "--outputjson", "--pythonpath", sys.executable, text=ROWS))
+    errors = {found["range"]["start"]["line"] + 1 for found in report["generalDiagnostics"] if found["severity"] == "error"}
+    assert errors == WRONG_ROWS, report

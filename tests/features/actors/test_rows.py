@@ -283,7 +283,7 @@ def test_rows_that_a_deploy_cannot_read_stop_their_key(cluster, run, name, rows,
     address = cluster.actor_named(name, bad, key="k")
     reply = address.submit(bad.total)
 
-    eventually(lambda: cause in cluster.actor_operator(name).show(key="k")["error"])
+    eventually(lambda: cause in str(cluster.actor_operator(name).show(key="k")["reason"]))
     with pytest.raises(UndecodablePayload, match=cause):
         address.rows(bad.payments).items()
 
@@ -318,7 +318,7 @@ def test_an_unreadable_row_lets_a_running_step_finish(cluster, run):
     bad = version(lambda stored: has_met_row.set())
     run(bad, "payer", each="key", finish=True)
     reply = cluster.actor_named("payer", bad, key="k").submit(bad.pay)
-    eventually(lambda: "can't be read" in cluster.actor_operator("payer").show(key="k")["error"])
+    eventually(lambda: "can't be read" in str(cluster.actor_operator("payer").show(key="k")["reason"]))
 
     run(version(as_payment), "payer", each="key", finish=True)
     assert (reply.get(), charges) == (5, [5])

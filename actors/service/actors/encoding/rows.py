@@ -25,6 +25,7 @@ class RowCodec:
         self._values = StateCodec(hint, "row", "Rows(migrate=…)")
         self._migrate = migrate
         self.glimpse = self._values.glimpse
+        self.encode_unloaded = self._values.encode_unloaded
 
     def encode_id(self, given: object) -> bytes:
         """Raises InvalidRequest."""

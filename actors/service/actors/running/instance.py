@@ -161,7 +161,7 @@ class Instance:
             limit += f" ({ceiling:,} after a step or an ask)"
         elif self._stored is not None and len(self._state) > MAX_DATA:
             limit += f" (a state that a deploy or begun work has enlarged may keep its size, up to {MAX_GROWN_STATE:,} with version 0.8.0 on all nodes)"
-        remedy = 'remove old items in the same call, or divide the data among more keys, with each="key"'
+        remedy = 'remove old items in the same call, or divide the data among more keys, with each="key", or among Rows'
         return PayloadTooLarge(f"the state has {len(state):,} bytes, and the limit is {limit}; {remedy}")
 
     def send(self, outputs: list[Output]) -> bool:

@@ -14,15 +14,19 @@ import pykka
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.service.actors.actor import S, StatefulActor
+from coterie.actors.service.actors.calling.rows import RowReader
 from coterie.actors.service.actors.definition import ActorClass, CallOptions
 from coterie.actors.service.actors.encoding.methods import encode_content, read_call
 from coterie.actors.service.actors.encoding.names import check_key
 from coterie.actors.service.actors.encoding.outputs import mail_of
 from coterie.actors.service.actors.encoding.state import encode_given
 from coterie.actors.service.actors.hints import Awaited, Key, P, T
+from coterie.actors.service.actors.inside.rows import K, V
+from coterie.actors.service.actors.rows import Rows
 from coterie.actors.service.actors.running.contexts import in_context
 from coterie.actors.service.actors.running.instance import Instance, Work
 from coterie.actors.service.actors.testing.local_node import LocalNode
+from coterie.actors.service.actors.testing.local_rows import GivenRows, LocalRowReader, store_given
 from coterie.actors.service.actors.testing.local_runner import LocalRunner, awaited
 from coterie.actors.service.calls.loop import EventLoop
 from coterie.actors.state.actors.asks import Party
@@ -67,6 +71,7 @@ class LocalActor(Generic[S]):
     Args:
         state: The stored state, as a value or as the plain JSON of an earlier version. None: there is none.
         key: The key of a class that is registered with `each="key"`.
+        rows: Its stored rows, as in `{Account.entries: {1: Entry(500)}}`. A value may be plain JSON too.
         args, kwargs, type: As in `RegisterHandler`.
         finish: Likewise, but retries follow at once. After ten attempts, the test gets the error, and the message keeps its place.
 
@@ -85,6 +90,7 @@ class LocalActor(Generic[S]):
         state: object = None,
         *,
         key: Key | None = None,
+        rows: GivenRows | None = None,
         args: Sequence[object] = (),
         kwargs: Mapping[str, object] | None = None,
         type: object = None,  # noqa: A002 - as in `RegisterHandler`
@@ -102,6 +108,8 @@ class LocalActor(Generic[S]):
         self._party = Party(cls.__name__, check_key(key))
         self._node = LocalNode()
         self._node.register(cls.__name__, bool(self._party.key), "*", finish)
+        if rows:
+            store_given(self._node, self._party, cls, rows)
         self.broadcasts = self._node.broadcasts
         self._runner = LocalRunner(self._node, self._party, self._definition, self._show)
         self._unhandled = 0  # messages. Between the test's calls, a stuck one and those behind it
@@ -138,6 +146,10 @@ class LocalActor(Generic[S]):
         """The actor's current state."""
         state: S = self._instance.actor.state
         return state
+
+    def rows(self, rows: Rows[K, V]) -> RowReader[K, V]:
+        """Return a reader for its committed rows, as in `rows(Account.entries)`."""
+        return LocalRowReader(self._node.read, self._party, self._definition.cls, rows)
 
     @overload
     def ask(self, method: Callable[Concatenate[Any, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...

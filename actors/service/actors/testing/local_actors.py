@@ -19,12 +19,17 @@ from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.runtime.futures import refused, succeeded
 from coterie.actors.service.actors.actor import StatefulActor
 from coterie.actors.service.actors.calling.address import ActorAddress
+from coterie.actors.service.actors.calling.followers import Follower
+from coterie.actors.service.actors.calling.rows import RowReader
 from coterie.actors.service.actors.definition import ActorClass, Offer, read_state
 from coterie.actors.service.actors.encoding.failures import error_of
 from coterie.actors.service.actors.encoding.names import check_actor_name
 from coterie.actors.service.actors.encoding.outputs import mail_of, outputs_of
 from coterie.actors.service.actors.hints import Awaited, Keeps, Key, M, M_contra, R_co, Receives, S, S_co, T
+from coterie.actors.service.actors.inside.rows import K, V
+from coterie.actors.service.actors.rows import Rows
 from coterie.actors.service.actors.testing.local_node import RULES
+from coterie.actors.service.actors.testing.local_rows import LocalFollower, LocalRowReader
 from coterie.actors.service.actors.testing.local_runner import no_node
 from coterie.actors.service.actors.testing.scheduler import Scheduler, too_late
 from coterie.actors.service.actors.testing.waiting import raise_all
@@ -294,6 +299,15 @@ class _LocalAddress(ActorAddress[M_contra, R_co, S_co]):
         command = CancelMessage(self.name, self.key, self._ticket_to_cancel(message_id))
         outcome: CancelOutcome = self._actors._do(partial(self._actors._scheduler.cancel, command))
         return outcome
+
+    def _read(self, op: str, data: bytes) -> LightFuture[bytes]:
+        return succeeded(self._actors._do(lambda: self._actors._node.read(op, data).get(timeout=0)))
+
+    def watch(self) -> Follower[Any]:
+        return LocalFollower(self._read, self._position())
+
+    def rows(self, rows: Rows[K, V]) -> RowReader[K, V]:
+        return LocalRowReader(self._read, Party(self.name, self.key), self._cls, rows)
 
     def state(self) -> S_co:
         return cast(S_co, read_state(self._cls, self._actors._do(partial(self._actors._node.state_of, Party(self.name, self.key)))))

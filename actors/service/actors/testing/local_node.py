@@ -19,6 +19,7 @@ from coterie.actors.service.actors.testing.local_clock import LocalClock, Origin
 from coterie.actors.service.actors.testing.repeats import Points
 from coterie.actors.state import commands
 from coterie.actors.state.actors import commands as actors
+from coterie.actors.state.actors import row_queries
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.key_queries import decode_key
 from coterie.actors.state.actors.node import ActorReads
@@ -126,6 +127,12 @@ class LocalNode:
         if report.refusal:
             raise InvalidRequest(report.refusal)
         return report.state if party.key else self.table.state_of(party.actor)
+
+    def read_rows(self, party: Party, wanted: row_queries.RowRange) -> row_queries.RowPage:
+        page = row_queries.answer(self.table, row_queries.RowQuery(*party, wanted))
+        if page.refusal:
+            raise InvalidRequest(page.refusal)
+        return page
 
     # -- turns ------------------------------------------------------------------------------------------------------------------
 

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextvars import Context
 from functools import partial
-from typing import Any, Final, Never
+from typing import Any, Final, NamedTuple, Never
 
 import msgpack
 
@@ -28,20 +28,22 @@ from coterie.actors.service.actors.definition import ActorClass
 from coterie.actors.service.actors.encoding.failures import reply_for
 from coterie.actors.service.actors.encoding.outputs import Sent, outputs_of
 from coterie.actors.service.actors.inside.call import ActorCall, WaitControls
+from coterie.actors.service.actors.inside.call_rows import CallRows, StoredRows
 from coterie.actors.service.actors.running.instance import Instance, Work
 from coterie.actors.service.actors.testing.local_node import NAME, RULES, LocalNode, without_margin
-from coterie.actors.service.actors.turns.asks import Answers, Asked, Beginning, StepResult
+from coterie.actors.service.actors.turns.asks import Answers, Asked, AttemptEnded, Beginning, StepResult
 from coterie.actors.service.actors.turns.commits import BATCH_TIME
-from coterie.actors.service.actors.turns.key_turn import KeyTurn
+from coterie.actors.service.actors.turns.key_turn import KeyTurn, RowRead
 from coterie.actors.service.actors.turns.named_turn import NamedTurn
 from coterie.actors.service.actors.turns.replay_order import ORDER_WAIT
 from coterie.actors.service.actors.turns.turn import CallPhase, Effects, Surroundings, Turn
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.cancels import cancels_for
-from coterie.actors.state.actors.commands import KEYS, MAILBOX, UNTIL_RETRY, Identity, Message, Output, decode_actor
+from coterie.actors.state.actors.commands import KEYS, MAILBOX, UNTIL_RETRY, Identity, Message, Output, RowChanges, Shelf, decode_actor
 from coterie.actors.state.actors.key_queries import needs_retry
 from coterie.actors.state.actors.repairs import CancelMessage, CancelOutcome, RetryActor, id_of_message
+from coterie.actors.state.actors.row_queries import RowRange
 from coterie.actors.state.actors.tombstones import removed_at
 from coterie.actors.state.messages import FetchMessages, StateRead
 from coterie.proto.record_batch import visible
@@ -50,6 +52,11 @@ from coterie.transport.interruptions import ignoring_errors
 MAX_ATTEMPTS: Final = 10  # at one message with `finish`, after which the test gets its error
 ROUNDING: Final = 1e-6  # seconds by which a sum of times may fall short
 REPEAT_SLACK: Final = 0.1  # seconds that a repeat may pause, beyond twice the time of its first attempt
+
+
+class _CommittedRows(NamedTuple):
+    shelves: dict[str, Shelf]
+    row_changes: dict[str, RowChanges]
 
 
 class LocalRunner:
@@ -96,6 +103,7 @@ class LocalRunner:
         self._began = 0.0  # the latest call, in real time
         self._patience = 0.0  # the real seconds that stand for ORDER_WAIT
         self._takeovers = 0
+        self._unreadable: Exception | None = None  # why a row would stop the key at its current call
         self.must_repeat = False  # `hand_over` must end the call, since it has passed the point of `repeat_after`, or its callee is stuck
         self.stuck: BaseException | None = None  # the error of the latest attempt, if no further one follows at once
         self.gives_up_at: int | None = None  # the `LocalNode.passed` at which a wait of its stuck message raises `GaveUp`
@@ -117,17 +125,21 @@ class LocalRunner:
         token = self._node.tokens[self.party.actor] if self.turn is None else self.turn.token
         self.stored = stored
         send = partial(self._send, self._takeovers)
-        self.instance = Instance(self.definition, stored, token, no_node, send, key=self.party.key, keeper=self)
+        rows = self if self.party.key else None
+        self.instance = Instance(self.definition, stored, token, no_node, send, key=self.party.key, keeper=self, rows=rows)
         return self.instance
 
     def call(self, work: Work) -> object:
         assert self.instance is not None
         self._values.clear()
+        self._unreadable = None
         self.gives_up_at = None
         self._began = time.monotonic()
         return self._acall(self.instance, work) if self.definition.is_async else self.instance.call(work, self._check_attempt)
 
     def _check_attempt(self) -> None:
+        if self._unreadable is not None:
+            raise self._unreadable
         if self.turn is not None:
             self.turn.check_attempt()
 
@@ -153,6 +165,21 @@ class LocalRunner:
             end_step=partial(self._soon, self._change, self._end_step, turn, call),
             report=partial(self._soon, self._change, turn.note_event, wait),
         )
+
+    @property
+    def stored_rows(self) -> StoredRows:
+        if isinstance(self.turn, KeyTurn):
+            return self.turn
+        return _CommittedRows(self._node.read_rows(self.party, RowRange("")).shelves, {})  # a `LocalActor` starts its key without a turn
+
+    def read_rows(self, call: CallRows, wanted: RowRange) -> RowRead:
+        read: RowRead = LightFuture()
+        self._soon(read.settle, partial(self._node.read_rows, self.party, wanted))
+        return read
+
+    def stop_for_row(self, call: CallRows, error: Exception) -> RowRead:
+        self._unreadable = error
+        return succeeded(AttemptEnded(str(error)))
 
     def _prepare_ask(self, asked: Asked) -> None:
         raise InvalidRequest(f"a LocalActor is alone, so it can't ask the actor {asked.ask.actor!r}; test both in one LocalActors")
@@ -369,7 +396,8 @@ class LocalRunner:
 
     def failure_for(self, error: BaseException) -> BaseException:
         """Return the error with which a call fails that has raised this one."""
-        return error if self.turn is None else self.turn.failure or error
+        unreadable, self._unreadable = self._unreadable, None
+        return unreadable or (error if self.turn is None else self.turn.failure or error)
 
     def fail(self, error: BaseException) -> bool:
         """End a call that has had no effect. Returns whether its message keeps its place.
