@@ -1,33 +1,34 @@
-"""A chat in which each conversation calls a slow model and a tool in steps, and streams its words to WebSockets.
+"""A chat in which each conversation calls a slow model and a tool in steps, and streams its words to browsers.
 
 Run it with `uvicorn examples.chat.app:app --workers 2`.
 """
 
 import asyncio
+import json
 import pathlib
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Annotated
 
 from fastapi import Body, FastAPI, Header, Path, Request, WebSocket, WebSocketDisconnect
-from fastapi.responses import FileResponse, JSONResponse
+from fastapi.responses import FileResponse, JSONResponse, StreamingResponse
 
-from coterie import AsyncCluster, AsyncClusterActor, CoterieError, InvalidRequest, Publish
+from coterie import AsyncCluster, AsyncClusterActor, CoterieError, InvalidRequest, Rows, RowsReset
 
 from . import model
 
-# JSON needs up to 6 bytes for a character, so a history stays below the 1 MiB of a state.
-KEPT = 40  # exchanges
 LONGEST = 2000  # characters of a question, and of an answer
+STREAM_TIME = 15  # seconds, after which the browser connects again. So no stream keeps a server from stopping
 
 cluster = AsyncCluster.from_env()
 
 
 @dataclass
 class Exchange:
-    number: int
-    question: str = ""
+    id: str  # lets the page match a draft with its stored exchange
+    question: str
     answer: str = ""
 
 
@@ -39,23 +40,18 @@ class Draft:
     exchange: Exchange
 
 
-def next_number(history: list[Exchange]) -> int:
-    return history[-1].number + 1 if history else 1
+@cluster.actor(name="chat", each="key", finish=True, timeout="10m", grace="30s")
+class Conversation(AsyncClusterActor[None]):
+    exchanges = Rows[int, Exchange]()
 
-
-@cluster.actor(name="conversation", each="key", finish=True, timeout="10m", grace="30s")
-class Conversation(AsyncClusterActor[list[Exchange]]):
     async def answer(self, question: str) -> None:
-        exchange = Exchange(next_number(self.state), question[:LONGEST])
+        exchange = Exchange(str(self.node.uuid("exchange")), question[:LONGEST])
         self._show(exchange)  # after a takeover, this empties the unfinished answer
         # A retry or a takeover gets the results of the finished steps. A step without a stored result runs again.
         query = await self.node.step("plan", model.plan, exchange.question)
         found = await self.node.step("search", model.search, query)  # a plain function runs in a thread
         exchange.answer = await self.node.step("answer", self._stream, exchange, found)
-        self.state = [*self.state, exchange][-KEPT:]
-        self.node.tell(Publish("exchanges", {self.key: exchange}))  # for an archive of the older ones
-        # This leaves after the commit, so it tells the readers that the answer is stored.
-        self.node.broadcast(f"chat.{self.key}", Draft(self.token, Exchange(exchange.number + 1)))
+        self.exchanges.append(exchange)
 
     async def _stream(self, exchange: Exchange, found: str) -> str:
         answer = ""
@@ -94,36 +90,47 @@ async def page() -> FileResponse:
 
 @app.post("/chats/{key}", status_code=202)
 async def ask(key: Key, question: Question, request_id: RequestId = None) -> None:
-    await cluster.actor_named("conversation", Conversation, key=key).using(message_id=request_id).tell(Conversation.answer, question)
+    await cluster.actor_named("chat", Conversation, key=key).using(message_id=request_id).tell(Conversation.answer, question)
 
 
 @app.get("/chats/{key}")
 async def history(key: Key) -> list[Exchange]:
-    return await cluster.actor_named("conversation", Conversation, key=key).state()  # doesn't wait for the running answer
+    rows = cluster.actor_named("chat", Conversation, key=key).rows(Conversation.exchanges)
+    return [exchange for _, exchange in await rows.items()]  # doesn't wait for the running answer
+
+
+@app.get("/chats/{key}/events")
+async def follow(key: Key, last_event_id: Annotated[str | None, Header()] = None) -> StreamingResponse:
+    return StreamingResponse(events(key, last_event_id), media_type="text/event-stream", headers={"Cache-Control": "no-store"})
+
+
+async def events(key: str, cursor: str | None) -> AsyncIterator[str]:
+    """Send each stored exchange once. When this ends, the browser resumes on any host."""
+    yield "retry: 250\n\n"
+    end = time.monotonic() + STREAM_TIME
+    with suppress(TimeoutError, CoterieError):
+        try:
+            follower = cluster.actor_named("chat", Conversation, key=key).rows(Conversation.exchanges).follow(after=cursor)
+            while (left := end - time.monotonic()) > 0:
+                row = await follower.get(timeout=left)
+                yield f"id: {row.cursor}\ndata: {json.dumps(asdict(row.value))}\n\n"
+        except (RowsReset, InvalidRequest):  # the cursor is outdated or wrong, and an empty id makes the browser forget it
+            yield "id:\nevent: reset\ndata: null\n\n"
 
 
 @app.websocket("/chats/{key}")
-async def follow(socket: WebSocket, key: Key) -> None:
-    await socket.accept()
+async def show_drafts(socket: WebSocket, key: Key) -> None:
     async with asyncio.TaskGroup() as tasks:
+        await socket.accept()
         forwarding = tasks.create_task(forward(socket, key))
         await socket.receive()  # the page sends nothing, so this returns when it leaves
         forwarding.cancel()
 
 
 async def forward(socket: WebSocket, key: str) -> None:
-    """Send the history, and the drafts of its next exchange. The draft of a later one means that the history has grown."""
-    shown = None
     with suppress(WebSocketDisconnect):
-        try:
+        with suppress(CoterieError):
             async with cluster.listen(f"chat.{key}", Draft) as drafts:
-                while True:
-                    stored = await history(key)
-                    if stored != shown:
-                        await socket.send_json({"history": [asdict(exchange) for exchange in stored]})
-                        shown = stored
-                    with suppress(TimeoutError):  # the announcement may get lost
-                        while (draft := await drafts.get(timeout="5s")).exchange.number <= next_number(stored):
-                            await socket.send_json(asdict(draft))
-        except CoterieError:
-            await socket.close()  # the page connects again
+                async for draft in drafts:
+                    await socket.send_json(asdict(draft))
+        await socket.close()  # the page connects again

@@ -7,7 +7,7 @@ from httpx import ASGITransport, AsyncClient
 from coterie.testing import in_memory
 
 from . import model
-from .app import KEPT, LONGEST, Conversation, Draft, app, cluster
+from .app import LONGEST, Conversation, Draft, Exchange, app, cluster
 
 pytestmark = pytest.mark.anyio
 
@@ -25,6 +25,11 @@ async def client(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
             yield client
 
 
+async def first_exchange() -> Exchange:
+    follower = cluster.actor_named("chat", Conversation, key="ada").rows(Conversation.exchanges).follow()
+    return (await follower.get(timeout="60s")).value
+
+
 async def test_the_history_can_be_read_while_an_answer_streams(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     may_finish = asyncio.Event()
 
@@ -40,19 +45,19 @@ async def test_the_history_can_be_read_while_an_answer_streams(client: AsyncClie
         assert (await client.get("/chats/ada")).json() == []
         may_finish.set()
         assert (await anext(drafts)).exchange.answer == "Hello Ada"
-        assert (await anext(drafts)).exchange.number == 2
-        assert (await client.get("/chats/ada")).json() == [{"number": 1, "question": "Hi", "answer": "Hello Ada"}]
+        stored = await first_exchange()
+        assert (await client.get("/chats/ada")).json() == [{"id": stored.id, "question": "Hi", "answer": "Hello Ada"}]
 
 
-async def test_the_largest_history_fits_into_a_state(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_history_can_be_larger_than_a_state(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     async def generate(question: str, found: str) -> AsyncIterator[str]:
         yield question * 2
 
     monkeypatch.setattr(model, "generate", generate)
-    conversation = cluster.actor_named("conversation", Conversation, key="ada")
-    for _ in range(KEPT + 5):
+    conversation = cluster.actor_named("chat", Conversation, key="ada")
+    for _ in range(45):
         await conversation.ask(Conversation.answer, "\x01" * LONGEST)  # 6 bytes of JSON each
-    assert [exchange.number for exchange in await conversation.state()] == list(range(6, KEPT + 6))
+    assert [number for number, _ in await conversation.rows(Conversation.exchanges).items()] == list(range(1, 46))
 
 
 async def test_a_retry_repeats_only_the_step_that_has_failed(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,9 +75,7 @@ async def test_a_retry_repeats_only_the_step_that_has_failed(client: AsyncClient
 
     monkeypatch.setattr(model, "search", search)
     monkeypatch.setattr(model, "generate", generate)
-    async with cluster.listen("chat.ada", Draft) as drafts:
-        await client.post("/chats/ada", json={"question": "Hi"})
-        while (await drafts.get(timeout="60s")).exchange.number == 1:  # the next number follows the commit
-            pass
+    await client.post("/chats/ada", json={"question": "Hi"})
+    stored = await first_exchange()
     assert calls == ["search", "generate", "generate"]
-    assert (await client.get("/chats/ada")).json() == [{"number": 1, "question": "Hi", "answer": "Yes."}]
+    assert (await client.get("/chats/ada")).json() == [{"id": stored.id, "question": "Hi", "answer": "Yes."}]

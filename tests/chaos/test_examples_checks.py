@@ -8,7 +8,7 @@ from tests.chaos.examples.checks import check_books, check_chat, check_fleet, ch
 from tests.chaos.examples.flaky import Run
 
 ORDER = {"customer": "ada", "articles": {"book": 2}}
-EXCHANGE = {"number": 1, "question": "Why?", "answer": "Process 7 has read “Why?”. It depends."}
+EXCHANGE = {"id": "1", "question": "Why?", "answer": "Process 7 has read “Why?”. It depends."}
 UNFINISHED = EXCHANGE | {"answer": "Process 7 has read “Why?”. It"}
 SHIPPED = Account(5, is_shipped=True)
 STATUSES = {"1": "shipped", "2": "refunded"}
@@ -18,7 +18,7 @@ LAST = Run("charge", "1", "b", 110, "returned", 111, "key")
 RIGHT = {
     check_steps: {"wanted": {("charge", "1")}, "runs": [FAILED, AT_KILL, LAST], "kills": {"a": 100}},
     check_shop: {"delivered": {"book": 5}, "receipts": [ORDER], "shelves": {"book": Shelf(3, {}, 2)}, "orders": [ORDER]},
-    check_chat: {"asked": {"a": ["Why?"]}, "seen": [("a", EXCHANGE)], "histories": {"a": [EXCHANGE]}, "records": [{"a": EXCHANGE}]},
+    check_chat: {"asked": {"a": ["Why?"]}, "seen": {"a": [EXCHANGE]}, "histories": {"a": [EXCHANGE]}},
     check_fleet: {"silent": {"1"}, "late": {"2"}, "alarms": [{"device": "1"}, {"device": "2"}]},
     check_books: {"placed": {"1": 5, "2": 7}, "statuses": STATUSES, "accounts": {"1": SHIPPED, "2": Account(7, 7)}},
     check_saga: {
@@ -36,10 +36,10 @@ WRONG = {
     "differ from the customers' receipts": (check_shop, {"orders": [ORDER, ORDER]}),
     "the shelf of book": (check_shop, {"shelves": {"book": Shelf(1, {}, 4)}}),
     "oversold": (check_shop, {"delivered": {"book": 1}, "shelves": {"book": Shelf(-1, {}, 2)}}),
-    "the questions of a": (check_chat, {"records": [{"a": EXCHANGE}, {"a": EXCHANGE | {"number": 2}}]}),
-    "differs from its records": (check_chat, {"histories": {"a": []}}),
-    "broken answer": (check_chat, {"histories": {"a": [UNFINISHED]}, "records": [{"a": UNFINISHED}]}),
-    "a reader of a": (check_chat, {"seen": [("a", UNFINISHED)]}),
+    "the questions of a": (check_chat, {"histories": {"a": [EXCHANGE, EXCHANGE]}}),
+    "a reader of a has": (check_chat, {"seen": {"a": [EXCHANGE, EXCHANGE]}}),
+    "broken answer": (check_chat, {"histories": {"a": [UNFINISHED]}}),
+    "a reader of a": (check_chat, {"seen": {"a": [UNFINISHED]}}),
     "have no alarm": (check_fleet, {"alarms": []}),
     "punctual devices": (check_fleet, {"late": set()}),
     "repeated alarms": (check_fleet, {"alarms": [{"device": "1"}] * 2}),

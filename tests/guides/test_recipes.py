@@ -26,6 +26,8 @@ class Browser:
 
     def __init__(self, app: Any, room: int = 1, query: str = "") -> None:
         self._sent, self._received = asyncio.Queue[Any](), asyncio.Queue[Any]()
+        self._updates: list[dict[str, Any]] = []
+        self.cursor = ""
         scope = {"type": "websocket", "path": f"/chat/{room}", "headers": [], "query_string": query.encode(), "subprotocols": []}
         self._sent.put_nowait({"type": "websocket.connect"})
         self._connection = asyncio.ensure_future(app(scope, self._sent.get, self._received.put))
@@ -40,10 +42,17 @@ class Browser:
     async def receive(self) -> str:
         return str((await self._received.get())["text"])
 
-    async def update(self) -> tuple[list[str], list[str]]:
-        """Return who is online and the texts, from the room's next update."""
-        self.last = json.loads(await self.receive())
-        return self.last["online"], [message["text"] for message in self.last["messages"]]
+    async def take(self, kind: str) -> Any:
+        """Return the room's next update of one kind. Presence and messages have no common order."""
+        while not any(kind in each for each in self._updates):
+            self._updates.append(json.loads(await self.receive()))
+        update = next(each for each in self._updates if kind in each)
+        self._updates.remove(update)
+        self.cursor = update.get("cursor", self.cursor)
+        return update[kind]
+
+    async def texts(self, count: int) -> list[str]:
+        return [(await self.take("message"))["text"] for _ in range(count)]
 
     async def close(self) -> None:
         self._sent.put_nowait({"type": "websocket.disconnect", "code": 1000})
@@ -148,54 +157,32 @@ def test_a_message_that_the_cluster_refuses_answers_503(load: Any, error: type[E
     assert (response.status_code, response.headers["Retry-After"]) == (503, "5")
 
 
-async def join(rooms: Any, user: str, after: int = 0) -> Browser:
-    return await Browser(rooms.app, query=f"user={user}&after={after}").accepted()
+async def join(rooms: Any, user: str, after: str = "") -> Browser:
+    return await Browser(rooms.app, query=f"user={user}&after={after}" if after else f"user={user}").accepted()
 
 
 def test_a_browser_that_reconnects_catches_up(load: Any) -> None:
     rooms = load("rooms.md", "rooms")
-    rooms.KEEP = 2
+    rooms.LATEST = 2
 
     async def story() -> None:
         ada = await join(rooms, "ada")
-        assert await ada.update() == (["ada"], [])
+        assert await ada.take("online") == ["ada"]
         bob = await join(rooms, "bob")
-        assert await ada.update() == await bob.update() == (["ada", "bob"], [])
+        assert await ada.take("online") == await bob.take("online") == ["ada", "bob"]
         ada.send("one")
-        assert await ada.update() == await bob.update() == (["ada", "bob"], ["one"])
+        assert await ada.texts(1) == await bob.texts(1) == ["one"]
         await bob.close()
-        assert await ada.update() == (["ada"], [])
-        for text in ("two", "three"):
+        assert await ada.take("online") == ["ada"]
+        missed = ["two", "three", "four"]
+        for text in missed:
             ada.send(text)
-            assert await ada.update() == (["ada"], [text])
-        for after, truncated in ((bob.last["number"], False), (0, True)):
+        assert await ada.texts(3) == missed
+        for after, texts in ((bob.cursor, missed), ("", missed[1:]), ("nonsense", missed[1:])):
             bob = await join(rooms, "bob", after)
-            assert await bob.update() == (["ada", "bob"], ["two", "three"])
-            assert bob.last["truncated"] is truncated
+            assert await bob.texts(len(texts)) == texts
             await bob.close()
-        await ada.close()
-
-    run_app(rooms, story)
-
-
-@pytest.mark.parametrize(("heartbeat", "texts"), [(600, ["lost", "next"]), (0.2, ["lost"])], ids=["next-broadcast", "heartbeat"])
-def test_a_lost_broadcast_is_caught_up(load: Any, monkeypatch: pytest.MonkeyPatch, heartbeat: float, texts: list[str]) -> None:
-    rooms = load("rooms.md", "rooms")
-    rooms.HEARTBEAT = heartbeat
-    get = rooms.AsyncListener.get
-
-    async def lossy_get(self: Any, timeout: float) -> Any:
-        update = await get(self, timeout)
-        return await get(self, timeout) if [message.text for message in update.messages] == ["lost"] else update
-
-    monkeypatch.setattr(rooms.AsyncListener, "get", lossy_get)
-
-    async def story() -> None:
-        ada = await join(rooms, "ada")
-        await ada.update()
-        for text in texts:
-            ada.send(text)
-        assert await ada.update() == (["ada"], texts)
+        assert await bob.take("reset")
         await ada.close()
 
     run_app(rooms, story)
@@ -225,14 +212,14 @@ def test_the_users_of_a_killed_process_go_offline(load: Any, monkeypatch: pytest
     async def main() -> None:
         async with rooms.lifespan(rooms.app):
             ada = await join(rooms, "ada")
-            assert await ada.update() == (["ada"], [])
+            assert await ada.take("online") == ["ada"]
             other = await asyncio.create_subprocess_exec(sys.executable, "-c", BOB)
             try:
-                assert await ada.update() == (["ada", "bob"], [])
+                assert await ada.take("online") == ["ada", "bob"]
             finally:
                 other.kill()
                 await other.wait()
-            assert await ada.update() == (["ada"], [])
+            assert await ada.take("online") == ["ada"]
             await ada.close()
 
     asyncio.run(asyncio.wait_for(main(), 50))

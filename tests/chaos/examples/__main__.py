@@ -37,7 +37,7 @@ from tests.chaos.examples.hosts import PATIENCE, Hosts, install
 from tests.chaos.examples.loads import Chat, Fleet, Load, Saga, Shop, insist
 from tests.support.waiting import eventually
 
-ACTORS: Final = {"shop": ("cart", "stock"), "chat": ("conversation",), "fleet": ("device",), "saga": ("order", "payment")}
+ACTORS: Final = {"shop": ("cart", "stock"), "chat": ("chat",), "fleet": ("device",), "saga": ("order", "payment")}
 ROUNDS: Final = 5  # the loss, the replacement, and three deploys
 
 

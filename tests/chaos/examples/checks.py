@@ -7,7 +7,6 @@ from collections import Counter, defaultdict
 from collections.abc import Collection
 from typing import Any, Final
 
-from examples.chat.app import KEPT
 from examples.chat.model import VERDICTS
 from examples.shop.app import Shelf
 from tests.chaos.examples.books import Account
@@ -31,21 +30,15 @@ def check_shop(delivered: dict[str, int], receipts: list[Json], shelves: dict[st
         assert shelves[article] == expected, f"the shelf of {article} is {shelves[article]}, not {expected}"
 
 
-def check_chat(asked: dict[str, list[str]], seen: list[tuple[str, Json]], histories: dict[str, list[Json]], records: list[Json]) -> None:
-    """Each question has one whole answer, in order, and no reader has seen another one in a history."""
-    archive = defaultdict(list)
-    for record in records:
-        ((key, exchange),) = record.items()
-        archive[key].append(exchange)
+def check_chat(asked: dict[str, list[str]], seen: dict[str, list[Json]], histories: dict[str, list[Json]]) -> None:
+    """Each question has one whole answer, in order, and each reader has got exactly those."""
     for key, questions in asked.items():
-        found = [(exchange["number"], exchange["question"]) for exchange in archive[key]]
-        assert found == list(enumerate(questions, 1)), f"the questions of {key} are {found}"
-        assert histories[key] == archive[key][-KEPT:], f"the history of {key} differs from its records"
-        for exchange in archive[key]:
+        found = [exchange["question"] for exchange in histories[key]]
+        assert found == questions, f"the questions of {key} are {found}"
+        for exchange in histories[key]:
             whole = re.fullmatch(rf"Process \d+ has read “{re.escape(exchange['question'])}”\. (.*)", exchange["answer"])
             assert whole and whole[1] in VERDICTS, f"{key} has a broken answer: {exchange}"
-    for key, exchange in seen:
-        assert exchange in archive[key], f"a reader of {key} has seen {exchange}"
+        assert seen[key] == histories[key], f"a reader of {key} has seen {seen[key]}"
 
 
 def check_fleet(silent: set[str], late: set[str], alarms: list[Json]) -> None:

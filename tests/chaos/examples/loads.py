@@ -22,6 +22,7 @@ from tests.chaos.examples.books import ALL, CARD_LIMIT, EXPRESS, Books, Fault
 from tests.chaos.examples.checks import Json, check_books, check_chat, check_fleet, check_saga, check_shop, check_steps
 from tests.chaos.examples.flaky import read_runs
 from tests.chaos.examples.hosts import PATIENCE, Hosts
+from tests.support.event_source import EventSource
 from tests.support.waiting import eventually
 from tests.support.websocket import WebSocket
 
@@ -188,14 +189,14 @@ class Shop(Load):
 
 
 class Chat(Load):
-    """Each user has a conversation, and follows it on a WebSocket of any host."""
+    """Each user has a conversation, and follows its rows and its drafts on any host."""
 
     def __init__(self, hosts: Hosts, client: Cluster, seed: int) -> None:
         super().__init__(hosts, client, seed)
         self.asked: dict[str, list[str]] = {str(user): [] for user in range(self.users)}
-        self.shown: dict[str, list[Json]] = {key: [] for key in self.asked}  # the latest history on each socket
-        self.seen: set[tuple[str, str]] = set()  # the exchanges in all those histories, as JSON
-        self.drafts: set[tuple[str, int, int]] = set()  # the key, the number and the token
+        self.shown: dict[str, list[Json]] = {key: [] for key in self.asked}  # all that each reader has got
+        self.sources = {key: EventSource(f"/chats/{key}/events") for key in self.asked}
+        self.drafts: set[tuple[str, str, int]] = set()  # the key, the exchange and the token
 
     def start(self) -> None:
         super().start()
@@ -210,18 +211,24 @@ class Chat(Load):
                     self._receive(key, json.loads(socket.receive()))
 
     def _receive(self, key: str, update: dict[str, Any]) -> None:
-        if "history" in update:
-            self.shown[key] = update["history"]
-            self.seen.update((key, json.dumps(exchange)) for exchange in update["history"])
-        elif update["exchange"]["answer"]:
-            self.drafts.add((key, update["exchange"]["number"], update["token"]))
+        if update["exchange"]["answer"]:
+            self.drafts.add((key, update["exchange"]["id"], update["token"]))
+
+    def _sees_answer(self, key: str) -> bool:
+        """Resume on any host. Returns False if that connection ends before the answer."""
+        for kind, exchange in self.sources[key].read(self.hosts.port_of("chat"), PATIENCE):
+            assert kind == "message", f"the reader of {key} has got a {kind}"
+            self.shown[key].append(exchange)
+            if self._is_answered(key, [exchange]):
+                return True
+        return False
 
     def visit(self, user: int, number: int, rng: random.Random) -> None:
         key = str(user)
         question = f"Is <b>{number}</b> prime?"
         assert self.hosts.request("chat", "POST", f"/chats/{key}", {"question": question}, request_id=str(number))[0] == 202
         self.asked[key].append(question)
-        eventually(lambda: self.stopping.is_set() or self._is_answered(key, self.shown[key]), f"{key} sees its answer", PATIENCE)
+        eventually(lambda: self._sees_answer(key), f"{key} sees its answer", PATIENCE)
 
     def _is_answered(self, key: str, history: list[Json]) -> bool:
         return any(exchange["question"] == self.asked[key][-1] for exchange in history)
@@ -232,8 +239,8 @@ class Chat(Load):
     def check(self) -> dict[str, int]:
         eventually(lambda: all(self._is_answered(key, self._history(key)) for key in self.asked), "all answers end", PATIENCE)
         histories = read_all(self._history, list(self.asked))
-        check_chat(self.asked, [(key, json.loads(exchange)) for key, exchange in self.seen], histories, self.records("exchanges"))
-        streamed = {(key, number) for key, number, _ in self.drafts}
+        check_chat(self.asked, self.shown, histories)
+        streamed = {(key, exchange) for key, exchange, _ in self.drafts}
         assert streamed, "no word has reached a WebSocket"
         steps = set(itertools.product(("plan", "search", "generate"), itertools.chain(*self.asked.values())))
         return {

@@ -7,14 +7,20 @@ import json
 import os
 import re
 import signal
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from itertools import islice
 from pathlib import Path
 
+import httpx
 import pytest
 
+from benchmarks.hosts import kill_node
 from coterie import Cluster
+from coterie.transport.secret import new_secret
 from tests.support.browser import CHROMIUM, Browser
+from tests.support.event_source import EventSource
 from tests.support.ports import free_entry, free_port
 from tests.support.processes.commands import CLUSTERCTL, Program
 from tests.support.processes.nodes import node_of
@@ -92,7 +98,7 @@ def test_the_page_of_the_chat_drops_the_unfinished_answer_after_a_takeover(start
         cluster.broadcast("chat.ada", stale)
         browser.wait_for(f"Process {second.process.pid} has", "#history .answer", TIMEOUT)
 
-        (stored,) = cluster.actor_named("conversation", key="ada").state()
+        (stored,) = httpx.get(f"http://127.0.0.1:{port}/chats/ada", trust_env=False, timeout=TIMEOUT).json()
         assert re.fullmatch(rf"Process {second.process.pid} has read “{re.escape(question)}”\. [\w ]+\.", stored["answer"])
         assert (browser.text("#history .question"), browser.text("#history .answer")) == (question, stored["answer"])
         assert browser.text("#draft") == ""
@@ -106,3 +112,51 @@ def test_the_page_of_the_chat_drops_the_unfinished_answer_after_a_takeover(start
         browser.wait_for("has read “And a second question?”", "#history", TIMEOUT)
         (tmp_path / "chat.png").write_bytes(browser.picture("png"))
     assert "Traceback" not in web.text + second.text
+
+
+@pytest.mark.long
+def test_a_browser_resumes_by_last_event_id_after_its_host_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ports = {host: free_port() for host in "abc"}
+    monkeypatch.setenv("COTERIE_HOSTS", ",".join(free_entry() for _ in ports))
+    monkeypatch.setenv("COTERIE_SECRET", new_secret())
+    monkeypatch.setenv("CHAT_PAUSE", "0")
+    questions = [f"Question {number}" for number in range(6)]
+    browser = EventSource("/chats/ada/events")
+    shown = []
+
+    def ask(question: str) -> None:
+        request = {"json": {"question": question}, "headers": {"Idempotency-Key": question}, "trust_env": False, "timeout": TIMEOUT}
+        eventually(lambda: httpx.post(f"http://127.0.0.1:{ports['c']}/chats/ada", **request).is_success, "a quorum has it", TIMEOUT)
+
+    def follow(host: str) -> Iterator[str]:
+        while servers[host].process.poll() is None:  # the server ends each stream after a while
+            yield from (exchange["question"] for _, exchange in browser.read(ports[host], TIMEOUT))
+
+    with contextlib.ExitStack() as stack:
+        servers = {}
+        for host, port in ports.items():
+            command = sys.executable, "-m", "uvicorn", "examples.chat.app:app", "--port", str(port)
+            servers[host] = Program("env", f"COTERIE_ID={host}", f"COTERIE_DATA={tmp_path / host}", *command)
+            stack.callback(kill_node, tmp_path / host)
+            stack.callback(servers[host].kill)
+        for host, server in servers.items():
+            server.wait_line("Uvicorn running on", TIMEOUT)
+            subprocess.run([CLUSTERCTL, "probe", "ready", "--wait", "60s", "--data", tmp_path / host], check=True)
+        stream = follow("a")
+        for question in questions[:2]:
+            ask(question)
+            shown.append(next(stream))
+
+        ask(questions[2])
+        servers["a"].process.send_signal(signal.SIGSTOP)  # or it would start its node again
+        kill_node(tmp_path / "a")
+        servers["a"].kill()
+        shown += stream
+        for question in questions[3:]:
+            ask(question)
+        shown += islice(follow("b"), len(questions) - len(shown))
+        assert shown == questions
+
+        browser = EventSource("/chats/ada/events", last_id="nonsense")
+        assert list(browser.read(ports["b"], TIMEOUT)) == [("reset", None)]
+        assert list(islice(follow("b"), len(questions))) == questions

@@ -5,6 +5,7 @@ A follower reads only when its caller wants an item. It keeps an unfinished read
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable
 from typing import Generic, Self
@@ -27,7 +28,7 @@ class _Follower(Generic[T_co]):
     def __init__(self, connect: Callable[[], Link], position: Position[T_co]) -> None:
         self._connect = connect
         self._position = position
-        self._link: Link | None = None  # kept, so that a follower never starts a stopped cluster again
+        self._link: Link | None = None  # kept until it ends
         self._read: LightFuture[Outcome] | None = None
         self._asked_at = 0.0
         self._forks = forks.count  # when that read began
@@ -59,13 +60,19 @@ class _Follower(Generic[T_co]):
 
     def _take(self, link: Link, outcome: Outcome) -> None:
         if outcome is None:
-            if not self._is_closed and link.ended.done and (failure := link.ended.get()) is not None:
-                raise failure
-            self._is_closed = True
+            self._is_closed = self._is_closed or not self._replace_link(link)
         elif isinstance(outcome, BaseException):
             self._position.failed(outcome, self._asked_at, clock.now())
         else:
             self._position.take(outcome, bool(outcome.refusal) and is_declared(link, self._position.party.actor))
+
+    def _replace_link(self, ended: Link) -> bool:
+        """Return whether it can continue, as with another node of a `LocalCluster`."""
+        if ended.ended.done and (failure := ended.ended.get()) is not None:
+            raise failure
+        with contextlib.suppress(RuntimeError):  # no node is running
+            self._link = self._connect()
+        return self._link is not ended
 
     def _item(self) -> T_co:
         if self._is_closed:
