@@ -1,15 +1,23 @@
 """A service follows the rows of a key, and watches states."""
 
 import asyncio
+import shutil
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from urllib.parse import quote
 
 import pytest
 
-from coterie import AsyncCluster, Cluster, ClusterActor, InvalidRequest, Rows, RowsReset, UndecodablePayload
+from coterie import AsyncCluster, Cluster, ClusterActor, InvalidRequest, NoQuorum, Rows, RowsReset, UndecodablePayload
 from coterie.actors.service.actors.following import positions
-from coterie.testing import in_memory
+from coterie.actors.state.actors.commands import ChangeKey
+from coterie.actors.state.messages import request as command_request
+from coterie.testing import LocalCluster, in_memory
+from tests.support.ports import free_address
+from tests.support.processes.commands import ROOT
+from tests.support.processes.services import ALONE, clusterctl
 from tests.support.waiting import TIMEOUT
 
 
@@ -132,6 +140,9 @@ def test_a_watch_yields_changes_and_skips_to_the_latest(cluster, log):
 
     log.ask(Log.write, 1)
     assert_quiet(watch)
+    cluster.ref.ask(command_request(ChangeKey("log", log.key, b"77"), TIMEOUT))  # as an operator does
+    assert watch.get(TIMEOUT) == 77
+    assert_quiet(watch)
     log.ask(Log.close)
     assert watch.get(TIMEOUT) == 0
 
@@ -173,3 +184,71 @@ def test_cancelled_waits_lose_no_row_and_each_follower_has_its_own_copy():
 
     with in_memory(cluster):
         asyncio.run(main())
+
+
+@pytest.mark.long
+def test_a_follower_outlasts_its_leader_and_reports_a_lost_quorum(monkeypatch):
+    monkeypatch.setattr(positions, "WAIT", 0.2)
+    with LocalCluster(3) as cluster:
+        cluster["n2"].register(Log, name="log", each="key")
+        log = cluster.actor_named("log", Log, key="a")
+        followers = [each.actor_named("log", Log, key="a").rows(Log.lines).follow() for each in (cluster, cluster["n3"])]
+        log.using(timeout=TIMEOUT).ask(Log.write, 1)
+        assert [each.get(TIMEOUT).value for each in followers] == [[1], [1]]
+        assert_quiet(followers[0])
+        cluster.kill("n1")
+        log.using(timeout=TIMEOUT).ask(Log.write, 2)
+        assert [each.get(TIMEOUT).value for each in followers] == [[2], [2]]
+
+        monkeypatch.setattr(positions, "PATIENCE", 0)
+        cluster.kill("n2")
+        with pytest.raises(NoQuorum):
+            followers[1].get(120)
+
+
+@pytest.mark.long
+def test_a_cursor_outlasts_a_restart_but_no_restore(tmp_path):
+    data = tmp_path / "data"
+    backup = str(tmp_path / "backup")
+    address = free_address()
+
+    def write_and_follow(after):
+        with Cluster(**{**ALONE, "raft_addr": address, "data_dir": data}) as cluster:
+            cluster.register(Log, name="log", each="key")
+            log = cluster.actor_named("log", Log, key="a").using(timeout=TIMEOUT)
+            log.ask(Log.write, 1, 2)
+            return next(log.rows(Log.lines).follow(after=after))
+
+    first = write_and_follow(None)
+    clusterctl("backup", str(data), backup)
+    row = write_and_follow(first.cursor)
+    assert row.id == 2
+    for _ in range(2):
+        shutil.rmtree(data)
+        clusterctl("restore", backup, str(data), "--id", "n1", "--raft-addr", address)
+        with pytest.raises(RowsReset):
+            write_and_follow(row.cursor)
+        row = write_and_follow(None)
+
+
+FORKING = """
+import os
+from coterie import Cluster
+from tests.features.actors.test_following import TIMEOUT, Log, assert_quiet
+
+with Cluster.from_env() as cluster:
+    cluster.register(Log, name="log", each="key")
+    log = cluster.actor_named("log", Log, key="a").using(timeout=TIMEOUT)
+    follower = log.rows(Log.lines).follow()
+    assert_quiet(follower)
+    if not (child := os.fork()):
+        os._exit(follower.get(TIMEOUT).value[0])
+    log.ask(Log.write, 7)
+    assert follower.get(TIMEOUT).value == [os.WEXITSTATUS(os.waitpid(child, 0)[1])] == [7]
+"""
+
+
+@pytest.mark.long
+def test_both_sides_of_a_fork_continue(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    subprocess.run([sys.executable, "-c", FORKING], cwd=tmp_path, check=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload, describe
@@ -73,6 +74,10 @@ class RowCodec:
             raise_if_interrupted(error)
             cause = str(error) if isinstance(error, UndecodablePayload) else f"migrate has raised {describe(error)}"
             raise UndecodablePayload(f"the row {read_id(row)!r:.100} of {self.name!r} can't be read: {cause}") from error
+
+    def copier(self, row: bytes, data: bytes) -> Callable[[], Any]:
+        """Return a function that loads a new copy for each of many readers."""
+        return self._values.copier(data) or partial(self.load, row, data, only_reads=True)
 
 
 def _bad_id(text: str) -> Exception:

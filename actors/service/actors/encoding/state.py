@@ -171,6 +171,14 @@ class StateCodec:
                 return self._whole(data, only_reads)
             raise
 
+    def copier(self, data: bytes) -> Callable[[], Any] | None:
+        """Return a quick way to repeat `load`, or None unless the data fit as they are."""
+        try:
+            self._whole(data)
+        except UndecodablePayload:
+            return None
+        return self._exact.copier(data)
+
     def _migrated(self, data: bytes, migrated: object, only_reads: bool) -> object:
         try:
             return self._whole(self._encode_keeping_key(migrated) if is_unmarked(data) else self.encode_unloaded(migrated), only_reads)

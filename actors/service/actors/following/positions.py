@@ -10,6 +10,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import pykka
@@ -57,6 +58,17 @@ class FollowedRow(Generic[T_co]):
     cursor: str
 
 
+_Prepared = dict[int, tuple[Callable[[], Any], str]]  # by id: what copies the value, and the cursor
+
+
+class SharedNews(News, dict=True):
+    """An answer for many followers, of which only the first checks each row."""
+
+    @cached_property
+    def prepared(self) -> dict[RowCodec, _Prepared]:
+        return {}
+
+
 class NextRead(NamedTuple):
     """Followers with equal reads can share one."""
 
@@ -90,7 +102,7 @@ class Position(ABC, Generic[T_co]):
         return NextRead(query, self.timeout if self._revision is None else wait + ATTEMPT, self._needs_fresh)
 
     def take(self, news: News, is_declared: bool = False) -> None:
-        """Accept the answer to `next_read`, without changing it.
+        """Accept the answer to `next_read`.
 
         Args:
             is_declared: This process knows the class, so the cluster needn't know it yet.
@@ -161,6 +173,7 @@ class RowPosition(Position[FollowedRow[Any]]):
         self._declared = declared
         self._subject = text_key(*party, codec.name)[:4].hex()
         self._rows: list[tuple[int, bytes]] = []  # the next one is last
+        self._prepared: _Prepared = {}
         if isinstance(after, int) and not isinstance(after, bool):
             codec.encode_id(after)  # checks its range
             self._after = int(after)
@@ -187,12 +200,16 @@ class RowPosition(Position[FollowedRow[Any]]):
         if self._after is not None and self._after > (0 if shelf is None else shelf.last):
             raise RowsReset(f"the rows {self._name!r} have not reached the id {self._after}, so they may have begun anew; {remedy}")
         self._rows = news.rows[::-1]
+        self._prepared = news.prepared.setdefault(self._codec, {}) if isinstance(news, SharedNews) else {}
         self.has_item = bool(news.rows)
 
     def pop(self) -> FollowedRow[Any]:
         number, data = self._rows[-1]
-        value = self._codec.load(number_id(number), data, True)  # first, so that an unreadable row is never skipped
+        if number not in self._prepared:
+            self._prepared[number] = self._codec.copier(number_id(number), data), f"{self._subject}.{self._mark}.{number}"
+        copy, cursor = self._prepared[number]
+        value = copy()  # first, so that an unreadable row is never skipped
         self._rows.pop()
         self._after = number
         self.has_item = bool(self._rows)
-        return FollowedRow(number, value, f"{self._subject}.{self._mark}.{number}")
+        return FollowedRow(number, value, cursor)

@@ -21,6 +21,11 @@ _actors: Final[weakref.WeakKeyDictionary[Link, Ref[NextRead]]] = weakref.WeakKey
 _starting: Final = forks.ProcessLock()
 
 
+class _Reply(LightFuture[Outcome]):
+    def fail(self, error: BaseException) -> None:
+        resolve(self, error)  # the actor has stopped, and the follower decides what that means
+
+
 class Following(Actor[NextRead]):
     """Runs no code of the application: each follower decodes its own values."""
 
@@ -66,11 +71,6 @@ def begin(link: Link, read: NextRead) -> LightFuture[Outcome]:
                 _actors[link] = Following.start(link)
                 link.ended.on_done(partial(_actors[link].stop, block=False))
             ref = _actors[link]
-    asked: LightFuture[Outcome] = LightFuture()
-    reply: LightFuture[Outcome] = LightFuture()
-    try:
-        ref.ask_for(read, asked)
-    except pykka.ActorDeadError:
-        return succeeded()
-    asked.on_done(lambda: resolve(reply, asked.error or asked.get()))
+    reply = _Reply()
+    ref.ask_for(read, reply)
     return reply

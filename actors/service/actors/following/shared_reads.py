@@ -14,14 +14,16 @@ from functools import partial
 from typing import Final
 
 import attrs
+import msgspec
 
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.following.positions import NextRead
+from coterie.actors.service.actors.following.positions import NextRead, SharedNews
 from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.news import News, decode_news
+from coterie.actors.state.actors.news import News
 
-PAUSE: Final = 0.0005  # seconds for each follower that has got an answer
+PAUSE: Final = 0.001  # seconds for each follower that has got an answer
 MAX_PAUSE: Final = 0.25  # seconds, also after an error
+_decode: Final = msgspec.msgpack.Decoder(SharedNews).decode
 
 Outcome = News | BaseException | None  # None: the follower or its link has ended
 _Subject = tuple[str, str, str]
@@ -96,7 +98,7 @@ class SharedReads:
             self._ports.when_done(answer, partial(self._answered, read))
 
     def _answered(self, read: NextRead, answer: LightFuture) -> None:
-        outcome = decode_news(answer.get()) if answer.error is None else answer.error
+        outcome = _decode(answer.get()) if answer.error is None else answer.error
         replies = self._sent.pop(answer)
         self._joinable.pop(read, None)
         subject = _subject_of(read)

@@ -93,6 +93,14 @@ class ExactCodec:
             raise_if_interrupted(error)
             raise UndecodablePayload(explain(error)) from None
 
+    def copier(self, data: bytes) -> Callable[[], Any]:
+        """Return the quickest way to repeat a `decode` that has succeeded."""
+        if self._read_untagged is not None and not is_tagged(data):
+            with ignoring_errors():  # then `decode` has needed another form
+                self._read_untagged(data)
+                return partial(self._read_untagged, data)
+        return partial(self.decode, data)
+
     def _untagged_reader(self) -> Callable[[bytes], object]:
         if self._is_raw:
             return bytes
