@@ -1,4 +1,4 @@
-"""Compares the rows of keys with their shelves, owners, retired spaces and counters.
+"""Compares the rows of keys with their shelves, owners and counters.
 
 It keeps nothing for a key or a row. Each comparison stays within one transaction, so it also serves the steps of a running node's check.
 """

@@ -1,4 +1,4 @@
-"""Salvages the rows that the keys of one class keep, so that no lost one looks absent.
+"""Salvages the rows of one class's keys, so that no lost one looks absent.
 
 A shelf counts its rows, and an owner repeats its shelf's name. A shelf that lacks a row, or that was lost with its head, is marked before
 the later commands run. They keep that mark, unless they replace all of its rows.
@@ -58,7 +58,7 @@ class OldRows:
         return len({owner.key for _, owner in self.owners() if self._keys.find(owner.key) is None})
 
     def add(self, head: Head) -> Iterator[None]:
-        """Copy the rows of an intact head, and correct its shelves. The caller saves it."""
+        """Copy an intact head's rows, and correct its shelves. The caller saves it."""
         for name, stored in tuple(head.shelves.items()):
             found = yield from self._copy(stored.space)
             self._unclaimed -= stored.rows
