@@ -12,25 +12,32 @@ LEAST_STEP: Final = 32
 MOST_STEP: Final = 4096
 STEP_TIME: Final = 0.5  # seconds that a step may take beyond the time of a small one
 MOST_FIXED: Final = 1.0  # seconds of a small step that disks and the network may explain
+MOST_CONSTANT: Final = 2.0  # the same, if no step has ever been faster
 SAMPLES: Final = 8  # small steps, of which the fastest counts
 
 
 class Pace:
     """Raises a step while the node is fast, and cuts it when the node is slow.
 
+    Args:
+        begins_idle: Whether the first step precedes the worker's own load, and so shows the time of the disks.
+
     Attributes:
         step: The keys or tasks that a worker may take, or finish, at a time.
     """
 
-    def __init__(self, first: int) -> None:
+    def __init__(self, first: int, begins_idle: bool = False) -> None:
         self.step = first
         self._small: deque[float] = deque(maxlen=SAMPLES)  # seconds. Smaller steps would not save this time
+        self._most_fixed = MOST_CONSTANT if begins_idle else MOST_FIXED
 
     def took(self, seconds: float, size: int) -> None:
         """Note how long the node has needed for so many keys or tasks."""
         if min(size, self.step) <= LEAST_STEP:
             self._small.append(seconds)
-        excess = seconds - min(MOST_FIXED, min(self._small, default=0.0))
+        # Behind the commands of other workers, small steps are slow too. But such a node was faster before its backlog.
+        self._most_fixed = max(MOST_FIXED, min(self._most_fixed, seconds))
+        excess = seconds - min(self._most_fixed, min(self._small, default=0.0))
         if excess > STEP_TIME:
             self.step = max(LEAST_STEP, int(self.step * STEP_TIME / excess))
         elif excess < STEP_TIME / 2:

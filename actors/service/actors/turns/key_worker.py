@@ -166,7 +166,7 @@ class KeyWorker:
         self._returns = 0  # since a call has ended or begun to wait
         self._reserve = Reserve(around.ports.now)
         self._ahead = 0  # its size at the latest command
-        self._pace = Pace(FIRST_STEP)
+        self._pace = Pace(FIRST_STEP, begins_idle=True)
 
     def _move(self, turn: KeyTurn, phase: KeyPhase | None, until: float = math.inf) -> None:
         """Let a turn enter a phase. None: it is gone."""

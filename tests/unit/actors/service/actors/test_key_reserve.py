@@ -117,6 +117,20 @@ def test_a_slow_node_gets_short_commands_and_stays_busy():
     assert max(seconds) < 1.5
 
 
+@pytest.mark.parametrize("commit", [1.4, 1.9])
+def test_very_slow_disks_get_large_commands(commit):
+    site = Site(0.001, lambda keys: commit, concurrency=500)
+    site.run(8 * commit)
+    assert site.run(2 * commit) > 250 / commit
+
+
+@pytest.mark.parametrize(("at_first", "later"), [(0.01, 1.9), (3.0, 3.0)])
+def test_a_node_with_a_queue_of_other_commands_gets_small_ones(at_first, later):
+    site = Site(0.001, lambda keys: later if site.offers else at_first, concurrency=500)
+    site.run(60)
+    assert max(site.offers[-5:]) <= 64
+
+
 def test_long_calls_reach_their_concurrency_on_a_slow_node():
     site = Site(600.0, lambda keys: 2.0, concurrency=300)
     site.run(60)
