@@ -104,6 +104,7 @@ nav:
           - Actors in detail: reference/actor-details.md
           - Keys and timers in detail: reference/key-details.md
           - Rows in detail: reference/rows.md
+          - The history of calls: reference/history.md
           - Following rows and states: reference/following.md
           - Asks and steps in detail: reference/ask-details.md
           - Failed messages of actors: reference/letter-details.md

@@ -6,6 +6,7 @@ import asyncio
 import base64
 import json
 from collections.abc import AsyncIterator, Callable, Iterator
+from datetime import datetime
 from typing import TYPE_CHECKING, TypeVar
 from uuid import UUID
 
@@ -174,6 +175,30 @@ class ActorOperator(_Operator):
         """
         return _with_values(self._run(actor_calls.rows(name, check_key(key), after, before, limit, reverse)))
 
+    def history(
+        self,
+        *,
+        key: Key | None = None,
+        message_id: str | UUID | None = None,
+        method: str | None = None,
+        outcome: str | None = None,
+        suspect: bool = False,
+        since: datetime | Duration | None = None,
+        until: datetime | Duration | None = None,
+        oldest_first: bool = False,
+        after: str | None = None,
+        limit: int = 100,
+    ) -> Document:
+        """Return the `records` of finished messages, the latest first.
+
+        Args:
+            suspect: Only those that may have repeated an effect, or are half done. They are recorded even without `history`.
+            since: A `datetime` with its zone, Unix seconds, or an age such as "2h" or a `timedelta`. So is `until`.
+            after: The `next` of the previous answer.
+        """
+        filters = {"key": _key(key), "messageId": as_id(message_id), "method": method, "outcome": outcome, "suspect": suspect}
+        return self._run(actor_calls.history(limit, after, since=_time(since), until=_time(until), oldestFirst=oldest_first, **filters))
+
     def replace(self, state: object, *, key: Key | None = None, if_revision: int | None = None) -> Document:
         """Replace a state by JSON values, in the form that `show` returns.
 
@@ -270,6 +295,26 @@ class AsyncActorOperator(_Operator):
         """Return a page of a key's rows with this name: up to 1,000, or about 1 MiB."""
         return _with_values(await self._run(actor_calls.rows(name, check_key(key), after, before, limit, reverse)))
 
+    async def history(
+        self,
+        *,
+        key: Key | None = None,
+        message_id: str | UUID | None = None,
+        method: str | None = None,
+        outcome: str | None = None,
+        suspect: bool = False,
+        since: datetime | Duration | None = None,
+        until: datetime | Duration | None = None,
+        oldest_first: bool = False,
+        after: str | None = None,
+        limit: int = 100,
+    ) -> Document:
+        """Return the `records` of finished messages, the latest first."""
+        filters = {"key": _key(key), "messageId": as_id(message_id), "method": method, "outcome": outcome, "suspect": suspect}
+        return await self._run(
+            actor_calls.history(limit, after, since=_time(since), until=_time(until), oldestFirst=oldest_first, **filters)
+        )
+
     async def replace(self, state: object, *, key: Key | None = None, if_revision: int | None = None) -> Document:
         """Replace a state by JSON values, in the form that `show` returns."""
         return await self._run(actor_calls.replace(_key(key), *_encoded(state), if_revision))
@@ -311,6 +356,10 @@ class AsyncActorOperator(_Operator):
         except StopIteration as end:
             result: T = end.value
             return result
+
+
+def _time(given: datetime | Duration | None) -> str | None:
+    return None if given is None else str(given)
 
 
 def _key(key: Key | None) -> str | None:

@@ -142,6 +142,17 @@ def rows(name: str, key: str, after: int | str | None, before: int | str | None,
     return call("actor-rows", rows=name, key=key, after=after, before=before, limit=limit, reverse=reverse)
 
 
+def history(limit: int, after: str | None, **filters: object) -> Calls[Document]:
+    if type(limit) is not int or limit < 1:
+        raise InvalidRequest(f"limit={limit!r:.80}: give a whole number above zero")
+    found: list[Document] = []
+    while True:
+        page = yield from call("actor-history", after=after, limit=min(PAGE, limit - len(found)), **filters)
+        found += page["records"]
+        if (after := page["next"]) is None or len(found) >= limit:
+            return page | {"records": found}
+
+
 def revision_in(answer: Document) -> int:
     """Return the revision from an answer of /actor-key."""
     if "revision" not in answer:

@@ -14,7 +14,7 @@ from typing import Final, Literal
 import msgspec
 
 from coterie.actors.errors import Indeterminate, InvalidRequest, Overloaded
-from coterie.actors.management import actors_api
+from coterie.actors.management import actors_api, shown_history
 from coterie.actors.management.actors_api import actor_name, key_of, name_of, text_of
 from coterie.actors.management.audit import log_act
 from coterie.actors.management.field_names import named
@@ -29,7 +29,7 @@ from coterie.actors.replication.publish_checks import check_name, check_timeout
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import switch
 from coterie.actors.runtime.procedures import Procedure
-from coterie.actors.state.actors import row_queries
+from coterie.actors.state.actors import history_queries, row_queries
 from coterie.actors.state.actors.commands import METHOD, ChangeKey, DismissLetters, ticket_of
 from coterie.actors.state.actors.key_queries import decode_key, decode_key_details
 from coterie.actors.state.actors.letter_queries import LetterList, decode_letters
@@ -157,6 +157,15 @@ def _row_page(node: Node, fields: Document, wanted: row_queries.RowRange) -> Pro
     if page.refusal:
         raise actors_api.refusal(page.refusal)
     return page
+
+
+def _history(node: Node, document: Document) -> Procedure[Document]:
+    fields = _fields(document, "limit", *shown_history.FIELDS)
+    query = shown_history.history_query(fields, _whole(fields, "limit", 100, 1, history_queries.PAGE_RECORDS), time.time())
+    page = history_queries.decode_history_page((yield node.read(StateRead(history_queries.QUERY, msgspec.msgpack.encode(query)))))
+    if page.refusal:
+        raise actors_api.refusal(page.refusal)
+    return shown_history.history_document(page)
 
 
 def _import(node: Node, document: Document) -> Procedure[Document]:
@@ -353,6 +362,7 @@ READS: Final[dict[str, Route]] = {
     "actor-keys": _keys,
     "actor-key": _key,
     "actor-rows": _rows,
+    "actor-history": _history,
     "actor-letters": _letters,
 }
 CHANGES: Final[dict[str, Route]] = {

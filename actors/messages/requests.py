@@ -334,6 +334,8 @@ class RegisterHandler(Request[bool]):
         backoff: For a class, the pause before the first retry. It doubles, and has jitter. None: `Config.repl_retry`.
         max_backoff: For a class, the longest pause before a retry. None: ten minutes, or `backoff` if that is longer.
         row_budget: For a class with rows, the size that those of all its keys may have, such as "10GiB". None: 1 GiB.
+        history: For a class, how long the cluster keeps a record of each finished message, such as "7d". None: it keeps no history.
+        history_budget: The size of that history, beyond which the oldest records go. None: 256 MiB.
         timeout: For an `AsyncClusterActor`, the time after which a call is cancelled, and has failed. None: no limit.
         start, topic: Other names for `start_at` and `topics`.
 
@@ -357,6 +359,8 @@ class RegisterHandler(Request[bool]):
     backoff: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     max_backoff: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     row_budget: int | None = attrs.field(default=None, kw_only=True, converter=as_size, metadata=_LOCAL)
+    history: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
+    history_budget: int | None = attrs.field(default=None, kw_only=True, converter=as_size, metadata=_LOCAL)
     timeout: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     start: StartAt | None = attrs.field(default=None, kw_only=True, repr=False, converter=as_start_at, metadata=_LOCAL)
     topic: str | None = attrs.field(default=None, kw_only=True, repr=False, converter=as_name, metadata=_LOCAL)

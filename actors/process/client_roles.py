@@ -47,6 +47,7 @@ QUERIES: Final[dict[str, Role]] = {
     **dict.fromkeys(("grants", "key", "key_details", "key_page", "orders", "open_letters", "latest_letters", "letter_fates"), Role.OPERATE),
     **dict.fromkeys(("pending_work", "pending_timers", "ask_queues", "awaited_keys", "stuck_callees", "contested", "rows"), Role.OPERATE),
     "news": Role.OPERATE,
+    "history": Role.OPERATE,
 }
 COMMANDS: Final = frozenset(op for op, kind in OPS.items() if DECLARED[kind].role is Role.OPERATE)  # only nodes may send the others
 # A reader must know the key. Every change of the cache is a `CacheChange`.

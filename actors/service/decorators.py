@@ -260,6 +260,8 @@ class Decorators:
         backoff: Duration | None = None,
         max_backoff: Duration | None = None,
         row_budget: int | str | None = None,
+        history: Duration | None = None,
+        history_budget: int | str | None = None,
         timeout: Duration | None = None,
         grace: Duration | None = None,
     ) -> Callable[[C], C]:
@@ -299,6 +301,8 @@ class Decorators:
                 backoff=backoff,
                 max_backoff=max_backoff,
                 row_budget=row_budget,
+                history=history,
+                history_budget=history_budget,
                 timeout=timeout,
             )
             self._functions.add_actor(message)

@@ -124,6 +124,34 @@ def list_rows(
         print_note(f"for further rows, give {'--before' if reverse else '--after'} {shlex.quote(page['next'])}")
 
 
+@actors.command("history", epilog=examples("actors history", "cart --key ada", "cart --suspect", "cart --outcome failed --since 2h"))
+@NAME
+@KEY
+@flag("record", "Show the record with this id, with its attempts and steps.", variable=False, metavar="ID")
+@flag("message-id", "Only the messages that were sent with this id.", variable=False, metavar="ID")
+@flag("method", "Only the calls of this method, or the messages of this class.", variable=False, metavar="NAME")
+@flag("outcome", "Only this outcome, such as succeeded, failed or letter.", variable=False, metavar="NAME")
+@flag("suspect", "Only the messages that may have repeated an effect, or are half done.", variable=False, is_flag=True)
+@flag("since", "Only the records from this time on, such as 2h or 2026-03-01T12:00Z.", variable=False, metavar="TIME")
+@flag("until", "Only the records before this time.", variable=False, metavar="TIME")
+@flag("oldest-first", "The oldest record first.", variable=False, is_flag=True)
+@flag("after", "Continue after the record with this id.", variable=False, metavar="ID")
+@flag("limit", "Maximum number of records.", variable=False, type=click.IntRange(min=1), default=100, show_default=True, metavar="N")
+@target_options("15s")
+@OUTPUT
+def history(target: Target, name: str, after: str | None, limit: int, output: str | None, **filters: object) -> None:
+    """List the finished messages of an actor or a class, the latest first.
+
+    A class without the option `history` records only the messages that may have repeated an effect.
+    """
+    from coterie.actors.management import actor_calls
+
+    page = _run(target, name, actor_calls.history(limit, after, **filters))
+    print_answer(page, "record_view" if filters["record"] and page["records"] else "history_view", output)
+    if page["next"] is not None:
+        print_note(f"for further records, give --after {page['next']}")
+
+
 actors.add_command(key_files.export_keys)
 actors.add_command(key_files.import_keys)
 

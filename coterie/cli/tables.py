@@ -269,6 +269,72 @@ def rows_view(document: Document, is_whole: bool = True) -> RenderableType:
     return Group(title, table) if document["items"] else title
 
 
+def history_view(document: Document) -> RenderableType:
+    """Format the answer of GET /actor-history."""
+    table = _table("record", "time", "key", "call", "outcome", "state")
+    for each in document["records"]:
+        outcome = "; ".join(filter(None, (each["outcome"], each["error"], *each["findings"])))
+        cells = (each["id"], _moment(each["time"]), each["key"] or "", _past_call(each, 60), outcome, _past_state(each, 60))
+        table.add_row(*(Text(cell, overflow="fold") for cell in cells))
+    notice = [Text(document["notice"])] if document["notice"] else []
+    return Group(table if document["records"] else Text("no records"), *notice)
+
+
+def record_view(document: Document) -> RenderableType:
+    """Format the only record in an answer of GET /actor-history."""
+    record = document["records"][0]
+    facts = {
+        "key": record["key"],
+        "call": _past_call(record),
+        "sender": " ".join(filter(None, (record["sender"][name] for name in ("kind", "name", "key")))),
+        "message id": record["messageId"],
+        "trace": record["traceId"],
+        "arrived": record["arrived"] and _moment(record["arrived"]),
+        record["outcome"]: _moment(record["time"]),
+        "error": record["error"],
+        "suspect": "; ".join(record["findings"]),
+        "reply": _past_value(record["reply"]),
+        "state": _past_state(record),
+        "changed rows": record["changedRows"],
+        "unlisted attempts": record["unlistedAttempts"],
+        "unlisted steps": record["unlistedSteps"],
+    }
+    table = _table("part", "seconds", "outcome", "result")
+    for each in record["attempts"] + record["steps"]:
+        name = " ".join(str(word) for word in (each.get("kind", "attempt"), *map(each.get, ("number", "actor", "key", "name"))) if word)
+        outcome = each["outcome"] + (" in an earlier attempt" if each.get("earlier") else "")
+        outcome += f" (began {each['starts']} times)" if each.get("starts", 1) > 1 else ""
+        cells = (
+            name,
+            "" if each["seconds"] is None else f"{each['seconds']:.3f}",
+            outcome,
+            _past_value(each.get("result")) or each["error"],
+        )
+        table.add_row(*(Text(cell or "", overflow="fold") for cell in cells))
+    return Group(_facts((name, value) for name, value in facts.items() if value), *([table] if table.rows else []))
+
+
+def _past_value(value: Document | None, most: int | None = None) -> str:
+    if value is None:
+        return ""
+    text: str = value["text"][:most]
+    return text + "…" if value["cut"] or text != value["text"] else text
+
+
+def _past_call(record: Document, most: int | None = None) -> str:
+    if record["kind"] == "operator":
+        return "an operator"
+    return f"{record['method'] or 'on_receive'}({_past_value(record['arguments'], most) if record['hasValues'] else '…'})"
+
+
+def _past_state(record: Document, most: int | None = None) -> str:
+    if record["deletedKey"]:
+        return "deleted"
+    if record["changedRows"] is None or not record["hasValues"]:
+        return "unknown"
+    return "unchanged" if record["state"] is None else _past_value(record["state"], most)
+
+
 def _activity_facts(document: Document) -> list[tuple[str, object]]:
     """Return the facts that nodes before 0.8.0 don't report."""
     facts = {

@@ -46,6 +46,16 @@ class Copies(Part):
             if len(table) < count:
                 actor = actors.get(kind.actor_in(prefix), "")
                 self._losses.append(Loss(kind.salvage.title, actor, "", f"rows are lost: {count - len(table)}"))
+        yield from self._index_histories()
+
+    def _index_histories(self) -> Iterator[None]:
+        """Index the intact records anew, so that an erasure finds them all."""
+        for rows in self._state.actors.histories.values():
+            rows.actor.history_bytes = 0
+            for table in (rows.records, rows.suspects):
+                for _, body in self._old.rows(table.prefix):
+                    rows.count(table, table.kind.decode(body))
+                    yield
 
     def screen(self, command: Command) -> Command:
         return command

@@ -24,7 +24,7 @@ from coterie.actors.service.actors.encoding.names import check_actor_name
 from coterie.actors.service.actors.encoding.replies import receive_annotation, replies_of
 from coterie.actors.service.actors.encoding.state import StateCodec
 from coterie.actors.service.actors.rows import codecs_in, declarations_in
-from coterie.actors.state.actors.commands import RegisterActor
+from coterie.actors.state.actors.commands import HISTORY_BUDGET, RegisterActor
 from coterie.actors.state.messages import DeliveryRules
 
 GRACE: Final = 10.0  # seconds
@@ -48,6 +48,8 @@ class CallOptions(NamedTuple):
     max_backoff: float | None = None
     unfit: Unfit = "wait"
     row_budget: int = 0  # bytes. 0: the class has no rows
+    history: int = 0  # milliseconds. 0: it keeps none
+    history_budget: int = 0  # bytes
 
     def waits_if_unfit(self, is_record: bool) -> bool:
         """Return whether a new tell or record that doesn't fit waits for a deploy."""
@@ -179,7 +181,21 @@ def _call_options(message: RegisterHandler) -> CallOptions:
     if max_backoff is not None and max_backoff < SHORTEST_PAUSE:
         raise InvalidRequest(f"max_backoff={max_backoff:g}: give at least 1 ms, or None for ten minutes")
     backoff = _seconds("backoff", message.backoff)
-    return CallOptions(message.retries, backoff, timeout, message.finish, max_backoff, message.unfit, _row_budget(message))
+    return CallOptions(
+        message.retries, backoff, timeout, message.finish, max_backoff, message.unfit, _row_budget(message), *_history(message)
+    )
+
+
+def _history(message: RegisterHandler) -> tuple[int, int]:
+    age = _seconds("history", message.history)
+    budget: object = HISTORY_BUDGET if message.history_budget is None else message.history_budget
+    if age is None and message.history_budget is not None:
+        raise InvalidRequest('history_budget needs a history; add history="7d", or leave it out')
+    if age is not None and age < 1:
+        raise InvalidRequest(f'history={age:g}: give at least a second, such as "7d", or None for no history')
+    if type(budget) is not int or not 0 < budget <= MAX_ROW_BUDGET:
+        raise InvalidRequest(f'history_budget={budget!r:.80}: give a size above zero, such as "2GiB", or None for 256 MiB')
+    return (0, 0) if age is None else (round(age * 1000), budget)
 
 
 def _row_budget(message: RegisterHandler) -> int:

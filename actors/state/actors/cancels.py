@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Final
 
 from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import ENDED, ActorRecord, Identity, Message, Output, Waiting, size_of
+from coterie.actors.state.actors.commands import ENDED, ActorRecord, Identity, Message, Output, Run, Waiting, size_of
 from coterie.actors.state.actors.keys import GRANT_MESSAGES
 from coterie.actors.state.actors.mailbox import PAGE_BYTES, PAGE_MESSAGES
 from coterie.actors.state.actors.repairs import CancelMessage, CancelOutcome, Cancels, id_of_message
@@ -115,6 +115,7 @@ def _remove(table: ActorTable, party: Party, position: int, waiting: Waiting) ->
         rows.save(head)
     else:
         table.mailboxes[actor.name].replace(tombstone)
+    table.histories.end_message(party, waiting.message, Run("cancelled", *Identity.of(waiting.message)[:2], error=_TEXT, rows=0))
     table.outputs.answer_at_once(actor, waiting, REMOVAL)
 
 

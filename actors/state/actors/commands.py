@@ -40,6 +40,10 @@ MAX_COMMITS: Final = 4096  # in one command
 MAX_ASKS: Final = 20_000  # asks and steps of one message
 MAX_METHODS: Final = 256  # in `KeyCommits.waiting_methods`
 SUSPICIOUS: Final = 2  # turns without progress, after which a message may be what ends them
+KEPT_BYTES: Final = 1024  # of each value in a history
+KEPT_TEXT: Final = 500  # characters of each error there
+KEPT_STEPS: Final = 100  # steps, asks and tells in one record: the first half of them, and the last
+HISTORY_BUDGET: Final = 256 << 20  # bytes of an actor's history, unless its class gives a size
 OVERHEAD: Final = 128  # bytes that a message or an output counts besides its data and headers
 
 NO_STATE: Final = b"\0lost"  # `coterie recover` stores this for a lost state. It is no JSON, so no class can read it
@@ -363,6 +367,41 @@ class RowChanges(msgspec.Struct, array_like=True):
     clears: bool = False  # before these changes
 
 
+class Cut(NamedTuple):
+    """The beginning of a value, and its whole size."""
+
+    data: Annotated[bytes, Meta(max_length=KEPT_BYTES)]
+    size: Number
+
+
+def cut(data: bytes) -> Cut:
+    return Cut(data[:KEPT_BYTES], len(data))
+
+
+# "resumed": an attempt begins with a journal. "retried" and "stopped" end an attempt, and the others its message. "passed": it needs no call.
+RunEvent = Literal["resumed", "retried", "stopped", "passed", "succeeded", "failed", "letter", "skipped", "cancelled", "unknown"]
+
+
+class Run(NamedTuple):
+    """The facts about an attempt that only its process knows. See `history`."""
+
+    event: RunEvent
+    topic: Text  # this and `seq` are those of the message's `Identity`
+    seq: Number
+    mail: Number = 0  # its number in the mailbox. 0: it is a topic's record
+    attempt: Number = 0
+    seconds: Timeout | None = None  # None: no call has ended
+    error: Text = ""
+    state: Cut | None = None  # None: unchanged
+    rows: Number | None = None  # that it has changed. None: its effects are unknown
+    deletes: bool = False
+    outputs: tuple[Number, Number] = (0, 0)  # its range among those of the commit
+    errors: tuple[tuple[Ticket, Text], ...] = ()  # the id and the latest error of each step that has raised
+    findings: tuple[Text, ...] = ()  # as in `Notes.unused`
+    message: Message | None = None  # its beginning, where the rules may lack it
+    size: Number = 0  # of that message's whole data
+
+
 class GrantedKey(NamedTuple):
     """A grant on its way to a worker. See `key_rows.Head` and `grants.Grant`."""
 
@@ -458,6 +497,12 @@ class ActorRecord(msgspec.Struct, array_like=True):
     # From format 13 on, for a named actor:
     last_cancelled: int = 0  # no later message of its mailbox is cancelled
     spares_pause: bool = False  # a cancel has come since its latest pause began, so the current attempt may not know of it
+    # From format 13 on. The first three are as in its commits:
+    history: int = 0
+    history_budget: int = 0
+    lacks_space: bool = False
+    history_bytes: int = 0
+    recorded: int = 0  # the number of its latest record
 
 
 @declare("register_actor", since=FORMAT_9, role=Role.OPERATE, effect=Effect.MAINTAINS)
@@ -531,6 +576,10 @@ class Checkpoint(NamedTuple):
     # From format 13 on:
     reads: Number = 0  # the newest format that the process knows. 0: it has version 0.9.0 or earlier
     finish: bool = False  # the option of the class
+    history: Number = 0  # likewise, in milliseconds
+    history_budget: Number = 0  # likewise, in bytes. 0: `HISTORY_BUDGET`
+    lacks_space: bool = False  # the disks have refused this command, so the history must not grow
+    runs: tuple[Run, ...] = ()
 
 
 class KeyCommit(NamedTuple):
@@ -553,6 +602,7 @@ class KeyCommit(NamedTuple):
     asks: tuple[Ask, ...] = ()
     notes: Notes | None = None  # from format 11 on
     rows: Annotated[tuple[RowChanges, ...], Meta(max_length=MAX_SHELVES)] = ()  # from format 13 on
+    runs: tuple[Run, ...] = ()  # likewise
 
 
 @declare("key_steps", since=FORMAT_10, role=Role.OPERATE, effect=Effect.COMMITS)
@@ -582,6 +632,9 @@ class KeyCommits(NamedTuple):
     finish: bool = False
     held_up_limit: Number = 0  # its limit of calls whose callee is stuck, while that is a cause of `only_awaited`
     row_budget: Number = 0  # the option of the class, in bytes. 0: it declares no rows
+    history: Number = 0  # this and the next two are as in `Checkpoint`
+    history_budget: Number = 0
+    lacks_space: bool = False
 
 
 @declare("recall_keys", since=FORMAT_10, role=Role.NODE, effect=Effect.MAINTAINS)

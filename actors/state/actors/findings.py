@@ -8,12 +8,17 @@ from __future__ import annotations
 from typing import Final
 
 from coterie.actors.state.actors.commands import SAME_NAMES
+from coterie.transport.escaping import as_argument
 
 UNUSED: Final = " has ended without the outcome of "
 REORDERED: Final = " has run again, and has got its outcomes in another order, beginning with "
 DEADLOCKED: Final = " has ended with Deadlock after "
 CANCELLED: Final = " has ended with CallCancelled after "
 FORGOTTEN: Final = " keeps failing outside its asks and steps, so its next attempt forgets the failure of "
+
+
+def where_to_look(actor: str) -> str:
+    return f"; `coterie actors history {as_argument(actor)} --suspect` lists each such message with its key"
 
 
 def explain(note: str) -> str:

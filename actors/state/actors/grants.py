@@ -39,6 +39,9 @@ class Worker(msgspec.Struct, array_like=True):
         """Return whether it takes a message that no actor waits for. None: any such one."""
         return not self.only_awaited or (bool(self.waiting_methods) and label not in self.waiting_methods)
 
+    history: int = 0  # this and the next one are as in `KeyCommits`
+    history_budget: int = 0
+
 
 class Grant(msgspec.Struct, array_like=True):
     key: str

@@ -129,7 +129,9 @@ def journal_key(key: str, topic: str, seq: int) -> bytes:
 
 
 class Journals(dict[str, JournalRows]):
-    """The journals of all actors. For each commit, call `end_messages` first.
+    """The journals of all actors.
+
+    For each commit, call `take_notes` and `end_messages` first.
 
     Args:
         error_of: Returns the error with which an actor keeps failing, or "".
@@ -252,7 +254,7 @@ class Journals(dict[str, JournalRows]):
         # All journals of a key share `kept`, so an id that another one uses must not get a second outcome.
         return entry_id in self._asks.open.get(party, ()) or self._asks.outcome(party, entry_id, b"") is not None
 
-    def _take_notes(self, party: Party, notes: Notes) -> None:
+    def take_notes(self, party: Party, notes: Notes) -> None:
         """Store the results of steps, and the order in which calls have got outcomes."""
         name = party.actor
         entries = self[name].entries
@@ -389,8 +391,6 @@ class Journals(dict[str, JournalRows]):
         """
         if self._clock.format < FORMAT_11:
             return effects.outputs
-        if effects.notes is not None:
-            self._take_notes(party, effects.notes)
         kept: set[tuple[str, int]] = set()
         for waiting in handled:
             reply = effects.replies.get(waiting.message.seq)

@@ -231,6 +231,8 @@ class Keys:
         if worker.row_budget != command.row_budget:
             worker.row_budget = command.row_budget
             self._choose_budget()
+        if command.reads:
+            self._choose_history(worker, command)
         worker.only_awaited = command.only_awaited
         worker.waiting_methods = command.waiting_methods
         self.record.needs_state = command.needs_state
@@ -258,6 +260,19 @@ class Keys:
         """Use the largest one, or the last commit of a leaving worker could undo a raise."""
         counters = self.rows.counters
         counters.row_budget = max((each.row_budget for each in self.grants.workers.values()), default=0) or counters.row_budget
+
+    def _choose_history(self, worker: Worker, command: KeyCommits) -> None:
+        worker.history = command.history
+        worker.history_budget = command.history_budget
+        self.record.lacks_space = command.lacks_space
+        if command.history or self.record.history:
+            self._merge_histories()
+
+    def _merge_histories(self) -> None:
+        """Use the largest options, or an old worker would remove records in a deploy."""
+        if workers := [each for each in self.grants.workers.values() if each.reads]:
+            self.record.history = max([each.history for each in workers])
+            self.record.history_budget = max([each.history_budget for each in workers])
 
     def _has_run_removed(self, grant: Grant, commit: KeyCommit) -> bool:
         mailbox = (each.message for each in self.rows.messages(self.rows.head(commit.key)))
@@ -371,6 +386,7 @@ class Keys:
     def dismiss(self, lock: str, died: bool) -> None:
         self.recall(lock, 0, died)
         self.grants.remove_worker(lock)
+        self._merge_histories()
         self._choose_budget()
         if self._clock.format >= FORMAT_11:  # the others may have declined a key only to leave it to this one
             self.grants.unpark()

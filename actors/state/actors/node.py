@@ -6,6 +6,7 @@
     journal   [name, key, topic, seq]                     [`Recorded`, …], or nil if that message has no journal
     key_page  [name, prefix, after, most, which, states]  a `KeyPage`
     rows      a `RowQuery`                                a `RowPage`
+    history   a `HistoryQuery`                            a `HistoryPage`
     news      a `NewsQuery`, with `wait`                  `News`
     mail      [name, after, wait]                         a `Page`, with all commands that the node had when it got the read
     grants    [name, lock, after, wait]                   the `GrantPage` of a worker
@@ -30,7 +31,7 @@ from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded, late_error
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.actors import key_queries, letter_queries, news, pending, row_queries
+from coterie.actors.state.actors import history_queries, key_queries, letter_queries, news, pending, row_queries
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.cancels import cancels_for
 from coterie.actors.state.actors.commands import MAX_MAIL, GrantedKey, GrantPage, Number, Output, SentOutbox, Ticket, size_of
@@ -50,7 +51,7 @@ from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.tables import pack, text_key
 
 _WAITING_QUERIES: Final = ("mail", "outcomes", "answers", "grants", "orders")
-_OWN_QUERIES: Final = ("actor", "journal", "journal_page", news.QUERY, *_WAITING_QUERIES)
+_OWN_QUERIES: Final = ("actor", "journal", "journal_page", news.QUERY, history_queries.QUERY, *_WAITING_QUERIES)
 QUERIES: Final = (*_OWN_QUERIES, *key_queries.QUERIES, *letter_queries.QUERIES, *pending.QUERIES, row_queries.QUERY)
 MAX_WAITERS: Final = 65_536
 MAX_WARNINGS: Final = 1000  # different ones about dropped tells
@@ -189,6 +190,8 @@ class ActorReads:
         table = self._state.actors
         if op in key_queries.QUERIES:
             return key_queries.answer(table, op, data, self._ports.wall())
+        if op == history_queries.QUERY:
+            return history_queries.answer(table, history_queries.decode_history_query(data), self._ports.wall())
         if op == row_queries.QUERY:
             return row_queries.answer(table, row_queries.decode_row_query(data))
         if op in letter_queries.QUERIES:

@@ -24,6 +24,7 @@ from coterie.actors.state.actors.commands import (
     Message,
     Output,
     ReplaceState,
+    Run,
     label_in,
     mark_of,
     unknown_actor,
@@ -71,6 +72,7 @@ def _replace_named(table: ActorTable, actor: ActorRecord, state: bytes, index: i
     if table.format >= FORMAT_10 and actor.state_bytes is None and not actor.needs_state:
         return Refused(f"the actor {actor.name!r} has no state to replace; only a ClusterActor that has started has one")
     table.store(actor, state)
+    table.histories.note_change(Party(actor.name, ""), "replaced", state)
     table.fence(actor)
     actor.gave_up = None
     actor.lost = ""
@@ -96,8 +98,16 @@ def change_key(table: ActorTable, command: ChangeKey, index: int) -> Result:
         first = table.first_mail(party)
         if first is not None and table.journals.find(party, *Identity.of(first)[:2]) is not None:
             return _delete_half_done(table, party, head, first, index)
+    if command.state is None:
+        table.histories.note_change(Party(name, command.key), "deleted", None, _row_count(head))
+    else:
+        table.histories.note_change(Party(name, command.key), "replaced", command.state)
     keys.replace(head, command.state)
     return Done(index)
+
+
+def _row_count(head: Head) -> int:
+    return sum(shelf.rows for shelf in head.shelves.values())
 
 
 def _delete_half_done(table: ActorTable, party: Party, head: Head, first: Message, index: int) -> Result:
@@ -107,7 +117,9 @@ def _delete_half_done(table: ActorTable, party: Party, head: Head, first: Messag
     if first.asks:
         effects.replies[first.seq] = _DELETED_REPLY
     table[party.actor].fenced = index
+    row_count = _row_count(head)
     table.keyed[party.actor].skip(head, effects._replace(ending="delete"))
+    table.histories.note_change(party, "deleted", None, row_count)
     return Stepped({"ask" if first.asks else "letter": 1}, None, label_in(first.headers), progress)
 
 
@@ -166,6 +178,7 @@ def import_keys(table: ActorTable, command: repairs.ImportKeys, index: int) -> R
             continue
         _interrupt(table, keys, head)
         keys.overwrite(head, each.state, each.timers, row_imports.take(keys.rows.user, each.key, complete.get(each.key, {})))
+        table.histories.note_change(Party(command.actor, each.key), "imported", each.state, _row_count(head))
     return Declined(kept) if kept else Done(index)
 
 
@@ -175,6 +188,9 @@ def erase_traces(table: ActorTable, command: repairs.EraseTraces, index: int) ->
     if refusal := misaddressed(table, name, key):
         return Refused(refusal)
     if command.after > AWAITS_OUTBOX:
+        # This comes last, so that no record decides which step adds to the outbox. A salvage may have lost some.
+        if table.histories.erase(Party(name, key), lambda text: _quotes(text, key), command.most):
+            return Stepped({}, command.after)
         return Stepped({}, command.after if table.sent < command.after - AWAITS_OUTBOX else None)
     owner = owner_of(name, key)
     for actor in table.values():  # a caller's error quotes that of its callee
@@ -315,6 +331,9 @@ def _skipping(table: ActorTable, party: Party, message: Message, reason: str = S
     """Return the effects of a call that would have rejected this message."""
     actor = table[party.actor]
     effects = KeyCommit(party.key, 0, 0, 1, None, {}, [])
+    if table.format >= FORMAT_13:
+        run = Run("passed" if message.data is None else "skipped", *Identity.of(message)[:2], message.seq, error=reason, rows=0)
+        effects = effects._replace(runs=(run,))
     if message.asks:
         effects.replies[message.seq] = Output("error", "", reason.encode())
     elif message.data is not None:

@@ -24,6 +24,7 @@ from coterie.actors.state.actors.commands import (
     key_in,
 )
 from coterie.actors.state.actors.grants import Clock
+from coterie.actors.state.actors.history import Histories
 from coterie.actors.state.actors.journals import Journals
 from coterie.actors.state.actors.letters import OpenLetters, failed_mail, with_timers
 from coterie.actors.state.actors.receipts import Receipts, Settled, owner_of
@@ -81,6 +82,7 @@ class Actors(Protocol):
     clock: Clock
     asks: Asks
     journals: Journals
+    histories: Histories
     open_letters: OpenLetters
     receipts: Receipts
     schedule: Schedule
@@ -112,7 +114,16 @@ class Outputs:
     def send_effects(self, party: Party, effects: Checkpoint | KeyCommit, handled: Sequence[Waiting], letters: str, is_new: bool) -> None:
         """Send the outputs and the replies of the messages that a commit has removed."""
         actor = self._table[party.actor]
+        histories = self._table.histories
+        is_recorded = bool(actor.history or effects.runs or histories[actor.name].drafts)
+        if is_recorded:
+            histories.note_attempts(party, effects)
+        if effects.notes is not None and self._clock.format >= FORMAT_11:
+            self._table.journals.take_notes(party, effects.notes)
+        if is_recorded:
+            histories.end_messages(party, effects, handled, letters)
         if outputs := self._table.journals.end_messages(party, effects, handled, letters, is_new):
+            outputs = histories.with_senders(party, outputs, effects.runs)
             for output in with_timers(outputs, self.failed_in(actor, effects, letters), handled):
                 self.emit(actor, output, letters)
         owner = owner_of(*party) if party.key and effects.replies and self._clock.format >= FORMAT_11 else None

@@ -20,7 +20,7 @@ from coterie.actors.state.actors.ask_rates import INTERVAL, AskRates, Sample, wh
 from coterie.actors.state.actors.asks import Waiters
 from coterie.actors.state.actors.calls import FAILED, FAILED_AGAIN, Tally
 from coterie.actors.state.actors.commands import KEYS, LARGE_STATE, MAX_DATA, UNTIL_RETRY, ActorRecord, SendMail, lost_to_damage
-from coterie.actors.state.actors.findings import explain
+from coterie.actors.state.actors.findings import explain, where_to_look
 from coterie.actors.state.actors.key_queries import HUNG, MAX_CALLEES, needs_retry, patience_for
 from coterie.actors.state.actors.keys import Keys
 from coterie.actors.state.actors.row_budget import budget_warnings
@@ -554,15 +554,15 @@ def _risks(record: ActorRecord, keys: KeyFacts | None, wall: float) -> Iterator[
     if record.dropped and wall < record.dropped_at + DROPPED_FOR:
         yield warning_kinds.ACTOR_DROPPED(f"has dropped a tell of {_short(record.dropped)}; give each message its own message_id")
     if record.unused and wall < record.unused_at + UNUSED_FOR:
-        yield _why_unused(record.unused)
+        yield _why_unused(record.unused, where_to_look(record.name) if record.recorded else "")
 
 
-def _why_unused(unused: str) -> StatusWarning:
+def _why_unused(unused: str, see: str) -> StatusWarning:
     """The name of a step may quote the application's data, so it counts as an error."""
     public, has_step, _ = unused.partition("the step ")
     if has_step:
-        return warning_kinds.ACTOR_UNUSED(explain(f"{_short(public)}a step") + ACTOR_ERROR, detail=_short(unused))
-    return warning_kinds.ACTOR_UNUSED(explain(_short(unused)))
+        return warning_kinds.ACTOR_UNUSED(explain(f"{_short(public)}a step") + see + ACTOR_ERROR, detail=_short(unused))
+    return warning_kinds.ACTOR_UNUSED(explain(_short(unused)) + see)
 
 
 def _why_at_limit(keys: KeyFacts, asks: AskFacts) -> str:

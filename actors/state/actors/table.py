@@ -48,6 +48,7 @@ from coterie.actors.state.actors.commands import (
 )
 from coterie.actors.state.actors.followed import Followed
 from coterie.actors.state.actors.grants import Clock, KeysGranted
+from coterie.actors.state.actors.history import Histories, as_recorded, call_id
 from coterie.actors.state.actors.journals import Journals
 from coterie.actors.state.actors.keys import DELETE_STEP, Keys
 from coterie.actors.state.actors.letters import OpenLetters
@@ -66,7 +67,7 @@ from coterie.actors.state.positions import NEXT, PREFIX
 from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
 from coterie.actors.state.tables import Tables, text_key
 from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13
-from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER
+from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER, PROCESS_HEADER
 
 DELETED: Final = "deleted"  # a key in the map of positions
 
@@ -113,6 +114,7 @@ class ActorTable(dict[str, ActorRecord]):
         self.clock = Clock()  # the caller sets it
         self.receipts = Receipts(tables, self.clock)
         self.journals = Journals(tables, self, self.asks, self.clock, self._error_of)
+        self.histories = Histories(tables, self.journals, self.asks, self.clock)
         self.open_letters = OpenLetters(tables, self, self.clock)
         self.keyed: dict[str, Keys] = {}  # the classes with keys. Their own mailbox and state stay empty
         self.timers: dict[str, Timers] = {}
@@ -296,6 +298,7 @@ class ActorTable(dict[str, ActorRecord]):
         self.mailboxes[actor.name] = Mailbox(actor, timers, self._tables, self.clock)
         self.asks.add_actor(actor.name)
         self.journals.add_actor(actor.name)
+        self.histories.add_actor(actor)
         self.open_letters.add_actor(actor.name)
 
     def add_keys(self, name: str, counters: key_rows.Counters) -> Keys:
@@ -367,6 +370,9 @@ class ActorTable(dict[str, ActorRecord]):
 
     def append(self, actor: ActorRecord, key: str, mail: Mail, order: int = 0, limits: SendMail | None = None) -> bool:
         """Add a message, unless that exceeds the limits of an outside sender."""
+        if self.clock.format >= FORMAT_13:
+            first = limits.mail[0].headers if limits is not None and limits.mail else None
+            mail = as_recorded(actor, mail, first.get(PROCESS_HEADER, "") if first else "")
         if (keys := self.keyed.get(actor.name)) is not None:
             if not keys.append(key, mail, self._next_seq(actor), order, limits):
                 return False
@@ -474,6 +480,10 @@ class ActorTable(dict[str, ActorRecord]):
         actor.timeout = command.timeout
         actor.reads = command.reads
         actor.finish = command.finish
+        if command.reads:  # a process of 0.9.0 doesn't say
+            actor.history = command.history
+            actor.history_budget = command.history_budget
+            actor.lacks_space = command.lacks_space
         if command.retry != actor.retry:  # a new turn repeats it, which must not prolong the pause
             if self.format >= FORMAT_13 and command.finish:  # its process has survived the attempt, and may pass the turn on
                 actor.fruitless = 0
@@ -616,6 +626,7 @@ class ActorTable(dict[str, ActorRecord]):
     def expire_rows(self, command: ExpireRows, index: int) -> Result:
         self.receipts.follow(self.time)
         self.receipts.expire(command.most)
+        self.histories.expire(command.most)
         for name in sorted(self.journals):
             self.journals.expire(name)
         for name, keys in sorted(self.keyed.items()):
@@ -649,6 +660,8 @@ class ActorTable(dict[str, ActorRecord]):
                 self.journals.begin_ask(caller, ask, notes.meanings.get(ask.id, b"")) if ask.seq and self.format >= FORMAT_11 else ask
             )
             if (output := self.asks.ask(caller, self.token_of(caller), recorded)) is not None:
+                if self.histories.is_recorded(output):
+                    output = self.histories.signed(caller, output, call_id(ask.topic, ask.seq), ask.id.hex())
                 self.outputs.emit(self[caller.actor], output, letters)
 
     def hurry(self, party: Party) -> None:
@@ -722,6 +735,8 @@ class ActorTable(dict[str, ActorRecord]):
         self.timers[name].forget_failed(None, DELETE_STEP)
         if left := self.journals.drop_some(name) + self.open_letters.drop_some(name) + len(self.timers[name].failed):
             return Counted(left)
+        if left := self.histories[name].drop_some(DELETE_STEP):
+            return Counted(left)
         if self.format >= FORMAT_13 and (left := self._drop_other_rows(name, command.step_bytes)):
             return Counted(left)
         self.states.remove(text_key(name))
@@ -733,7 +748,7 @@ class ActorTable(dict[str, ActorRecord]):
                 self.asks.forget(caller, lambda origin: True)
         del self.asks.answers[name], self.asks.kept[name], self.asks.waiters[name], self.journals[name], self.open_letters[name]
         self.keyed.pop(name, None)
-        del self.calls[name]
+        del self.calls[name], self.histories[name]
         self.uncounted.discard(name)
         self.unreviewed.discard(name)
         self.schedule.unreviewed.pop(name, None)

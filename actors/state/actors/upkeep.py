@@ -23,6 +23,7 @@ REVIEW_PAUSE: Final = 0.05  # seconds between two steps of a review, so that oth
 RETRY_PAUSE: Final = 0.2  # seconds
 CLOCK_CHECK: Final = 1.0  # seconds between two looks at the wall clock, which may step
 EXPIRY_PAUSE: Final = MAX_STEP / 1000  # seconds between two commands that move the clock of tickets
+HISTORY_SLACK: Final = 5000  # milliseconds for which an expired record waits for a commit of its actor to remove it
 SILENCE: Final = 2.5  # seconds after which a worker that hasn't asked for further grants loses those that it hasn't confirmed
 
 
@@ -78,7 +79,10 @@ class TimerFiring:
     def _expire(self, table: ActorTable, now: float, wall: float) -> None:
         self._expiry_due = now + EXPIRY_PAUSE
         has_abandoned = any(keys.rows.user.abandoned(wall) for keys in table.keyed.values())
-        if has_abandoned or table.receipts.expiring or any(table.journals.first_expired(name, wall) for name in table):
+        has_old_records = table.histories.is_due(wall - HISTORY_SLACK)
+        if has_old_records:  # one command may not remove all
+            self._expiry_due = now
+        if has_old_records or has_abandoned or table.receipts.expiring or any(table.journals.first_expired(name, wall) for name in table):
             self._review_at = math.inf
             self._ports.when_done(self._propose(ExpireRows(), None), self._reviewed)
 

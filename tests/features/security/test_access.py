@@ -64,6 +64,7 @@ HTTP = {
     "GET /actor-state": OPERATE,
     "GET /actor-keys": OPERATE,
     "GET /actor-rows": OPERATE,
+    "GET /actor-history": OPERATE,
     "POST /erase-rows": OPERATE,
     "GET /actor-key": OPERATE,
     "GET /actor-letters": OPERATE,

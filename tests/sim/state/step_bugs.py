@@ -144,8 +144,8 @@ def letter_of_any_timer_is_outdated() -> Patch:
 
 def endless_retry_keeps_the_error() -> Patch:
     """Each endless retry gets the first error of a callee that has recovered."""
-    original = Journals._take_notes
-    return Journals, "_take_notes", lambda self, party, notes: original(self, party, msgspec.structs.replace(notes, retried=[]))
+    original = Journals.take_notes
+    return Journals, "take_notes", lambda self, party, notes: original(self, party, msgspec.structs.replace(notes, retried=[]))
 
 
 def old_confirmation_counts_as_fresh() -> Patch:

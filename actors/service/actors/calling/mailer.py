@@ -56,6 +56,7 @@ from coterie.actors.state.actors.key_queries import decode_key, needs_retry
 from coterie.actors.state.commands import Declined, Refused, decode_result
 from coterie.actors.state.messages import StateRead, outcomes_of, request
 from coterie.proto.packing import pack
+from coterie.proto.record_batch import PROCESS_HEADER
 from coterie.transport.logs import Log
 
 _log: Final = Log("coterie.actors")
@@ -137,6 +138,7 @@ class Mailer:
 
     Attributes:
         wake_at: As of the latest `flush`.
+        process: How histories name this sender.
         expected: The actors that this process is still registering. Their messages wait for that.
         declared: The actors whose class this process knows. Their first message may precede the first worker.
         offers: By class with keys, resolved once this process has offered to run it. Messages wait for that.
@@ -145,6 +147,7 @@ class Mailer:
     def __init__(self, ports: HolderPorts, settle: Callable[[Call, Output | BaseException | None], None] = settle) -> None:
         self._settle = settle
         self._ports = ports
+        self.process = ""
         self.expected: list[str] = []
         self.declared: dict[str, RegisterActor] = {}
         self.offers: dict[str, LightFuture[None]] = {}
@@ -315,7 +318,10 @@ class Mailer:
         if not calls:
             return
         lane.send_at = math.inf
-        command = SendMail(lane.actor, [call.mail for call in calls], ask_limits=self._limits(lane.actor, calls, now))
+        mail = [call.mail for call in calls]
+        if self.process:
+            mail[0] = Mail(mail[0].data, (mail[0].headers or {}) | {PROCESS_HEADER: self.process}, *mail[0][2:])
+        command = SendMail(lane.actor, mail, ask_limits=self._limits(lane.actor, calls, now))
         message = request(command, min(ATTEMPT, max(left - LAST_ATTEMPT, left / 2)))
         self._ports.when_done(self._ports.ask(message), partial(self._sent, lane, calls, lane.actor in self.expected))
 

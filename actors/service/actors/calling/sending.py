@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import math
 import os
+import socket
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -46,6 +47,7 @@ class Calls(Actor[Call | Callable[[], object]]):
         self._hand_over = self.ref.send if in_thread(link) else partial(self.ref.run, may_block=False)
         self._unsettled: deque[tuple[Call, Output | BaseException | None]] = deque()  # for this actor's own thread
         self._timer_at = math.inf
+        self._mailer.process = f"{os.getpid()}@{socket.gethostname()}".encode(errors="replace").decode()
         self._mailer.expected = _expected.setdefault(link, [])
         self._mailer.declared = _declared.setdefault(link, {})
         self._mailer.offers = _offers.setdefault(link, {})

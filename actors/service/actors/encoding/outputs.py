@@ -22,7 +22,7 @@ from coterie.actors.state.messages import DeliveryRules
 from coterie.actors.state.tasks.commands import Enqueue
 from coterie.actors.tracing import current_context, headers_of
 from coterie.proto.dead_letter import PARTIAL, letter_headers
-from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER, MAX_NAME
+from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER, MAX_NAME, MESSAGE_ID_HEADER
 
 
 class Tell(NamedTuple):
@@ -60,7 +60,8 @@ def mail_of(
         headers = (headers or {}) | {KEY_HEADER: key}
     if message_id is None:
         return Mail(data, _traced(headers), b"", keep, asks)
-    return Mail(data, _traced(headers), ticket_of(name, check_name("message_id", as_id(message_id)), key), ID_TIME + ID_MARGIN, asks)
+    text = check_name("message_id", as_id(message_id))
+    return Mail(data, _traced((headers or {}) | {MESSAGE_ID_HEADER: text}), ticket_of(name, text, key), ID_TIME + ID_MARGIN, asks)
 
 
 def ask_of(sent: Tell) -> Ask:

@@ -21,6 +21,7 @@ from coterie.actors.service.actors.turns.turn import Effects, Surroundings, Turn
 from coterie.actors.service.holder import HolderPorts
 from coterie.actors.service.link.reference import prompt_asker
 from coterie.actors.service.shared.keeper import Confirm, TaskLock
+from coterie.actors.state.actors.findings import where_to_look
 from coterie.actors.state.actors.repairs import Orders, decode_orders
 from coterie.actors.state.messages import DeliveryRules, StateRead
 from coterie.proto.packing import pack
@@ -63,6 +64,9 @@ class Tenure(abc.ABC):
             alert=self._alert,
             max_backoff=definition.options.max_backoff,
             row_budget=definition.options.row_budget,
+            history=definition.options.history,
+            history_budget=definition.options.history_budget,
+            where_to_look=where_to_look(offer.name),
             retries=definition.options.retries,
             timeout=definition.options.timeout or 0.0,
             finish=definition.options.finish,

@@ -113,6 +113,8 @@ class LocalActors:
         backoff: Duration | None = None,
         max_backoff: Duration | None = None,
         row_budget: int | str | None = None,
+        history: Duration | None = None,
+        history_budget: int | str | None = None,
         timeout: Duration | None = None,
     ) -> None:
         """Register a class, and start it unless it has keys.
@@ -137,6 +139,8 @@ class LocalActors:
                 backoff=backoff,
                 max_backoff=max_backoff,
                 row_budget=row_budget,
+                history=history,
+                history_budget=history_budget,
                 timeout=timeout,
             )
         )

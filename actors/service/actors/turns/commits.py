@@ -120,7 +120,7 @@ class Committer:
 
         If `then` gets None, the command may or may not have taken effect. Send its effects again, since the cluster recognizes a repeat.
         """
-        message = request(command, TIMEOUT)
+        message = request(command._replace(lacks_space=True) if self.is_full and command.reads else command, TIMEOUT)
         message.continues = True  # it is accepted work, which may use half of the reserve
         message.frees = self.is_full and growth <= self.room
         self.ready_at = None

@@ -277,6 +277,7 @@ class KeyTurn(Turn):
             asks=batch.seal(),
             notes=batch.noted if batch.noted is not None and self._around.has_format_11() else None,
             rows=tuple(batch.rows.values()),
+            runs=() if self._runs is None else self._take_runs(),
         )
         return commit, batch
 

@@ -557,7 +557,12 @@ class KeyWorker:
             command = command._replace(needs_state=self.needs_state, keeps_outcomes=True, timeout=self._around.timeout)
         if self._around.has_format_13():
             command = command._replace(
-                reads=NEWEST_FORMAT, finish=self._around.finish, held_up_limit=capacity.held_up_limit, row_budget=self._around.row_budget
+                reads=NEWEST_FORMAT,
+                finish=self._around.finish,
+                held_up_limit=capacity.held_up_limit,
+                row_budget=self._around.row_budget,
+                history=self._around.history,
+                history_budget=self._around.history_budget,
             )
         self.committer.send(command, growth, partial(self._sent, chosen, capacity, now))
 

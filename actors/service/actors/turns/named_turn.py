@@ -270,9 +270,16 @@ class NamedTurn(Turn):
             withdrawn=tuple(batch.withdrawn),
             asks=batch.seal(),
         )
+        runs = self._take_runs()
         self._has_named_format = self._around.has_format_13()
         if self._has_named_format:
-            checkpoint = checkpoint._replace(reads=NEWEST_FORMAT, finish=self._around.finish)
+            checkpoint = checkpoint._replace(
+                reads=NEWEST_FORMAT,
+                finish=self._around.finish,
+                history=self._around.history,
+                history_budget=self._around.history_budget,
+                runs=runs,
+            )
         self._is_known_as_new = self._around.has_format_11()
         if not self._is_known_as_new:
             return checkpoint

@@ -36,6 +36,8 @@ from coterie.actors.service.actors.turns.commits import BATCH_TIME, TIMEOUT, Bat
 from coterie.actors.service.actors.turns.finishing_waits import FinishingWaits
 from coterie.actors.service.actors.turns.pauses import pause_after
 from coterie.actors.service.actors.turns.replay import Replay
+from coterie.actors.service.actors.turns.row_changes import count_of
+from coterie.actors.service.actors.turns.runs import Runs
 from coterie.actors.service.actors.turns.suspects import Admission, Suspicion, at_once
 from coterie.actors.service.actors.turns.verdicts import FailedAttempt, Verdict, verdict_for
 from coterie.actors.service.actors.turns.waits import Waits
@@ -43,6 +45,7 @@ from coterie.actors.service.holder import HolderPorts
 from coterie.actors.state.actors.commands import (
     ENDED,
     MAILBOX,
+    SKIPPED,
     SUSPICIOUS,
     UNTIL_RETRY,
     ActorRecord,
@@ -52,6 +55,7 @@ from coterie.actors.state.actors.commands import (
     Message,
     Output,
     RowChanges,
+    Run,
     StoredRetry,
     TimerChange,
     decode_journal,
@@ -117,6 +121,9 @@ class Surroundings(NamedTuple):
     has_format_13: Callable[[], bool] = lambda: False  # True: no node of 0.9.0 remains
     max_backoff: float | None = None  # the option of the class
     row_budget: int = 0  # likewise. 0: it has no rows
+    history: int = 0  # this and the next one are as in `Checkpoint`
+    history_budget: int = 0
+    where_to_look: str = ""  # ends the log line of a finding that the cluster records
 
 
 class CallPhase(Enum):
@@ -151,7 +158,16 @@ class Turn:
         needs_state: Whether the instance can't start before an operator gives it a state.
     """
 
-    __slots__ = ("__dict__", "__weakref__", "_fresh_until", "_is_cancelled", "_removed", "_sent_at", "_taken_at")  # see `KeyTurn.__slots__`
+    __slots__ = (
+        "__dict__",
+        "__weakref__",
+        "_fresh_until",
+        "_is_cancelled",
+        "_removed",
+        "_runs",
+        "_sent_at",
+        "_taken_at",
+    )  # see `KeyTurn.__slots__`
 
     def __init__(self, around: Surroundings, answers: Answers, key: str, token: int, stored: ActorRecord | GrantedKey) -> None:
         self._around = around
@@ -190,6 +206,7 @@ class Turn:
         self._fresh_until = -math.inf  # until then, a step may rely on the latest commit
         self._state_bytes = stored.state_bytes or 0
         self._timers = ChangedTimers()
+        self._runs = Runs(has_values=True) if around.history else None  # see `_reports`
 
     # -- calls of the actor -----------------------------------------------------------------------------------------------------
 
@@ -251,6 +268,8 @@ class Turn:
         self.begin()
         self._taken_at = self._ports.now()
         self.current = self._messages[0]
+        if self._replay is not None and self._replay.stored:
+            self._reports.resume(self.current, self.attempt)
         return self.current
 
     def succeeded(self, effects: Effects, stored: Callable[[bool], object] | None = None) -> None:
@@ -267,6 +286,9 @@ class Turn:
         if self.current is not None:
             if self._replay is not None:
                 self._report_unused(self.current, self._replay)
+            if self._runs is not None:
+                end = len(self.batch().outputs)
+                self._runs.succeed(effects.state, count_of(effects.rows), effects.deletes, (end - len(effects.outputs), end))
             self._move_past(effects.reply)
         self._end_call()
 
@@ -289,6 +311,8 @@ class Turn:
         """Become IDLE. A message that the call has not ended stays the first one."""
         if self._suspicion is not None and self.current is not None:  # its process has survived it
             self._suspicion.retract()
+        if self._messages and self._messages[0] is self.current and self._paused_until is None and self.has_begun_work:
+            self._report_stop(self._messages[0])
         self.call = CallPhase.IDLE
         self.current = None
         if self._waits is not None:
@@ -390,6 +414,8 @@ class Turn:
         """Move past the first message, and return it."""
         message = self._messages.popleft()
         batch = self.batch()
+        if self._runs is not None:
+            self._end_run(message)
         self._forget_failures()
         self._replay = None
         self._is_cancelled = False
@@ -436,6 +462,8 @@ class Turn:
         waits = self._finishing
         if waits is not None and (guessed := waits.forget_failures(error)):
             self._report(message, FORGOTTEN + guessed)
+        if self._runs is not None or self._has_journal(message):
+            self._reports.fail("cancelled" if waits is not None and waits.is_own_cancel(error) else "failed", describe(error))
         match self._verdict(message, error, self.attempt):
             case Verdict.ANSWER:
                 if self._replay is not None:
@@ -470,6 +498,11 @@ class Turn:
             pause = UNTIL_RETRY / 1000  # each retry would repeat the effect of that step, and end in the same way
             self.note(describe(self._waits.unstorable))  # the call may have raised another error
         pause = min(pause, self.longest_pause)
+        if self._runs is not None:
+            if self._waits is not None and self._waits.unstorable is not None:
+                self._runs.findings += ("a step has run, but its result could not be stored, so each retry runs it again",)
+            self._runs.event = "retried"
+            self._end_run(message)
         self._replay = None  # it lacks the steps of the attempt that has just failed, so the next one reads the journal again
         self._pause(StoredRetry(message.topic, message.seq, self.attempt, round(pause * 1000)), pause)
 
@@ -489,6 +522,8 @@ class Turn:
             self._fail_for_good(message, reason)
 
     def _fail_for_good(self, message: Message, reason: str) -> None:
+        if self._reports.event != "cancelled":
+            self._reports.fail("skipped" if reason is SKIPPED else "failed" if message.asks else "letter", reason)
         if message.asks:
             self._move_past(Output("error", "", reason.encode()))
             return
@@ -538,6 +573,7 @@ class Turn:
             self._when_stored(lambda stored: stored and self._around.alert(text))  # after a pause, its successor may have run it
             self.note(f"it {text}")
             self._lacks_journal = False
+            self._reports.fail("failed", f"it {text}")
             self._move_past(Output("error", "", f"it {text}".encode()) if self._messages[0].asks else None)
             self._skip()
         self._waits_changed()
@@ -562,7 +598,32 @@ class Turn:
     def _report(self, message: Message, finding: str) -> None:
         text = f"{label_in(message.headers) or 'on_receive':.200}{finding}"
         self.batch().notes().unused = text
-        self._around.alert(explain(text))
+        self._reports.findings += (text,)
+        self._around.alert(explain(text) + (self._around.where_to_look if self._around.has_format_13() else ""))
+
+    # -- the history ------------------------------------------------------------------------------------------------------------
+
+    @property
+    def _reports(self) -> Runs:
+        """Without a history, a turn reports only once a message has had trouble."""
+        self._runs = self._runs or Runs(has_values=False)
+        return self._runs
+
+    def _end_run(self, message: Message) -> None:
+        seconds = max(0.0, self._ports.now() - self._taken_at) if message is self.current else None
+        self._reports.end(message, self.attempt, seconds, self.batch())
+
+    def _report_stop(self, message: Message) -> None:
+        """Report a dropped call. If a step still runs, the attempt counts as lost."""
+        if not self.lost and not (self._waits is not None and self._waits.runs_step):
+            self._reports.event = "stopped"
+            self._end_run(message)
+
+    def _take_runs(self) -> tuple[Run, ...]:
+        runs = () if self._runs is None else self._runs.take()
+        if not self._around.history and self.current is None:
+            self._runs = None
+        return runs if self._around.has_format_13() else ()
 
     # -- asks and steps of the current call ---------------------------------------------------------------------------------------
 
@@ -630,11 +691,17 @@ class Turn:
 
     def note_event(self, wait: Beginning, event: WaitEvent) -> None:
         """Take what has happened to a wait, unless its call has ended."""
+        if isinstance(event, StepFailed):
+            self._note_step_error(wait, event.error)
         if (waits := self._finishing) is not None and wait.belongs_to(waits):
             waits.report(wait, event, is_closing=self.phase is TurnPhase.CLOSING)
             self.follow_waits()
         elif isinstance(event, StepFailed):
             event.wait.resolve(event.error)
+
+    def _note_step_error(self, wait: Beginning, error: BaseException) -> None:
+        if isinstance(wait, StepStart) and self._waits is not None and self._waits.has_step(wait):
+            self._reports.fail_step(wait.entry_id, error)
 
     def read_outcome(self, wait: Beginning) -> None:
         self._answers.expect(self.key, wait)
@@ -642,6 +709,7 @@ class Turn:
     def stop_waiting(self, wait: Beginning, error: BaseException) -> None:
         """End a wait, because the call has timed out or cancelled it."""
         if self._waits is not None:
+            self._note_step_error(wait, error)
             self._waits.give_up(wait, error)
             self.follow_waits()
 

@@ -16,7 +16,17 @@ from coterie.actors.maintenance.check import inspect
 from coterie.actors.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.actors.state.actors import repairs
 from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import BEGIN_FORMAT, Ask, DeleteActor, FireTimers, Output, RegisterActor, RowChanges, TimerChange
+from coterie.actors.state.actors.commands import (
+    BEGIN_FORMAT,
+    Ask,
+    DeleteActor,
+    FireTimers,
+    Output,
+    RegisterActor,
+    RowChanges,
+    Run,
+    TimerChange,
+)
 from coterie.actors.state.actors.journals import ORPHANS
 from coterie.actors.state.actors.keys import DELETE_STEP
 from coterie.actors.state.commands import Counted, Done, decode_result, encode
@@ -112,6 +122,9 @@ class EveryTable(History):
             carts.send("shelved")
             carts.handle("shelved", state=b"1", rows=(changes,))
         self.do(repairs.StageRows("cart", "stamp", [("imported", RowChanges("items", True, {b"s1": b"1"}))]))
+        carts.send("suspect")
+        seq = self.state.actors.numbered
+        carts.handle("suspect", runs=(Run("succeeded", "", seq, seq, findings=("it has paid twice",)),))
         carts.send("parked")
         carts.handle("parked", handled=0, ending="park", error="boom")
         self.checkpoint(b"111", 3)

@@ -1,0 +1,73 @@
+"""Describes the attempts of a turn for the history. Pure code.
+
+Its reports join a commit that leaves anyway. Without a history they have no values, and concern only messages that run again.
+"""
+
+from __future__ import annotations
+
+from coterie.actors.errors import describe
+from coterie.actors.handler_messages import REQUEUED
+from coterie.actors.service.actors.turns.commits import Batch
+from coterie.actors.state.actors.commands import KEPT_BYTES, KEPT_STEPS, KEPT_TEXT, Cut, Identity, Message, Run, RunEvent, cut
+from coterie.actors.state.actors.history_rows import class_of
+from coterie.actors.state.tables import pack
+from coterie.proto.record_batch import CLASS_HEADER, IDENTITY_HEADER
+
+
+class Runs:
+    """Collects the facts about the current attempt, until `end` reports them."""
+
+    def __init__(self, has_values: bool) -> None:
+        self._has_values = has_values
+        self._unsent: list[Run] = []
+        self._clear()
+
+    def _clear(self) -> None:
+        self.event: RunEvent = "passed"
+        self.findings: tuple[str, ...] = ()
+        self._error = ""
+        self._errors: dict[bytes, str] = {}
+        self._effects: tuple[Cut | None, int, bool, tuple[int, int]] = (None, 0, False, (0, 0))
+
+    def _text(self, error: str) -> str:
+        return error[:KEPT_TEXT] if self._has_values else class_of(error[:KEPT_TEXT])
+
+    def resume(self, message: Message, attempt: int) -> None:
+        """Note that an attempt begins with the journal of an earlier one."""
+        identity = Identity.of(message)
+        self._unsent.append(Run("resumed", identity.topic, identity.seq, attempt=attempt))
+
+    def fail_step(self, step: bytes, error: BaseException) -> None:
+        if len(self._errors) < KEPT_STEPS:
+            self._errors[step] = self._text(describe(error))
+
+    def fail(self, event: RunEvent, error: str) -> None:
+        self.event = event
+        self._error = self._text(error)
+
+    def succeed(self, state: bytes | None, rows: int, deletes: bool, outputs: tuple[int, int]) -> None:
+        self.event = "succeeded"
+        self._effects = cut(state) if state is not None and self._has_values and not deletes else None, rows, deletes, outputs
+
+    def end(self, message: Message, attempt: int, seconds: float | None, batch: Batch) -> None:
+        """Report an attempt, or with `seconds=None` a message that ends without a call."""
+        topic, seq, *_ = Identity.of(message)
+        mail = 0 if message.topic else message.seq
+        run = Run(self.event, topic, seq, mail, attempt, seconds, self._error, *self._effects, tuple(self._errors.items()), self.findings)
+        if message.topic or self.findings:
+            run = run._replace(message=self._excerpt(message), size=len(message.data or b""))
+        self._unsent.append(run)
+        self._clear()
+        size = len(pack(run))
+        batch.size += size  # so that the command stays within its limit
+        batch.growth -= size  # a history doesn't grow on a full disk
+
+    def _excerpt(self, message: Message) -> Message:
+        given = message.headers or {}
+        headers = {name: given[name][:KEPT_TEXT] for name in (CLASS_HEADER, IDENTITY_HEADER, REQUEUED, "traceparent") if name in given}
+        return message._replace(data=message.data and message.data[: KEPT_BYTES if self._has_values else 0], headers=headers)
+
+    def take(self) -> tuple[Run, ...]:
+        runs = tuple(self._unsent)
+        self._unsent.clear()
+        return runs

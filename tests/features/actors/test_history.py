@@ -1,0 +1,209 @@
+"""Operators read what has happened to a key or a named actor."""
+
+import pytest
+
+from coterie import ClusterActor, HandlerFailed, InvalidRequest, Rows
+from coterie.actors.management.actor_calls import call
+from coterie.testing import LocalCluster
+from tests.support.processes.commands import clusterctl
+from tests.support.waiting import TIMEOUT, eventually
+
+pytestmark = pytest.mark.ci
+OUTAGES: list[str] = []
+
+
+def mail() -> str:
+    if OUTAGES:
+        raise ConnectionError(OUTAGES.pop())
+    return "sent"
+
+
+class Account(ClusterActor[int]):
+    def add(self, cents: int, note: str = "") -> int:
+        if cents < 0:
+            raise HandlerFailed("no debts")
+        self.state += cents
+        return self.state
+
+    def bill(self, renames: bool = False) -> None:
+        self.node.step("pay" if renames and not OUTAGES else "charge", lambda: "receipt-1")
+        self.node.step("mail", mail)
+
+    def send(self, name: str, key: str) -> None:
+        other = self.node.actor_named(name, Account, key=key)
+        other.using(message_id=f"to-{key}").ask(Account.add, 1, self.key)
+        other.tell(Account.add, 2)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with LocalCluster(1, directory=tmp_path_factory.mktemp("history"), request_timeout=TIMEOUT) as cluster:
+        yield cluster["n1"]
+
+
+@pytest.fixture
+def start(node, tmp_path):
+    def start(key="ada", cls=Account, **options):
+        options = {"history": "7d", "backoff": 0.01} | ({"each": "key"} if key else {}) | options
+        node.register(cls, name=tmp_path.name, **options)
+        return node.actor_named(tmp_path.name, cls, key=key), node.actor_operator(tmp_path.name)
+
+    OUTAGES.clear()
+    return start
+
+
+def records(operator, **query):
+    return operator._run(call("actor-history", **{"oldestFirst": True} | query))["records"]
+
+
+def fields(items, *names):
+    return [tuple(each[name] for name in names) for each in items]
+
+
+@pytest.mark.parametrize("key", ["ada", None])
+def test_a_record_has_the_call_its_attempts_and_its_steps(start, key):
+    ada, operator = start(key, finish=True)
+    ada.using(message_id="order-7").ask(Account.add, 5, "x" * 5000)
+    OUTAGES[:] = ["still down", "down"]
+    ada.ask(Account.bill)
+    with pytest.raises(HandlerFailed):
+        ada.ask(Account.add, -1)
+    added, billed, refused = records(operator, key=key)
+    assert fields([added], "key", "kind", "method", "outcome", "messageId") == [(key, "ask", "add", "succeeded", "order-7")]
+    assert added["sender"]["kind"] == "process" and added["reply"]["text"] == added["state"]["text"] == "5"
+    assert added["arguments"]["cut"] and added["arguments"]["text"].startswith('cents=5, note="xxx')
+    assert fields(billed["attempts"], "number", "error") == [(1, "ConnectionError: down"), (2, "ConnectionError: still down"), (3, None)]
+    assert fields(billed["steps"], "name", "starts", "earlier", "error") == [
+        ("charge", 1, True, None),
+        ("mail", 3, False, "ConnectionError: still down"),
+    ]
+    assert billed["steps"][0]["result"]["text"] == '"receipt-1"' and not billed["findings"]
+    assert fields([refused], "outcome", "error", "state") == [("failed", "HandlerFailed: no debts", None)]
+
+
+def test_records_link_callers_and_callees_until_one_is_erased(start, node):
+    ada, operator = start()
+    ada.ask(Account.send, ada.name, "grace")
+    node.actor_named(ada.name, Account, key="grace").ask(Account.send, ada.name, "linus")
+    (sent,) = records(operator, key="ada")
+    assert fields(sent["steps"], "kind", "key") == [("ask", "grace"), ("tell", "grace")]
+    for step, state in zip(sent["steps"], "13", strict=True):
+        (callee,) = records(operator, **step["link"])
+        assert callee["state"]["text"] == state
+        assert records(operator, **callee["sender"]["link"]) == [sent]
+    eventually(lambda: len(records(operator, key="linus")) == 2)
+    operator.delete(key="grace", erase=True)
+    assert fields(records(operator), "key") == [("ada",), ("linus",), ("linus",)]
+    assert "grace" not in str(records(operator))
+
+
+def run(node, *arguments):
+    done = clusterctl("actors", "history", *arguments, "--output", "table", "--addr", node.ref.addresses()["http"])
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize("key", ["ada", None])
+def test_without_a_history_only_a_repeated_effect_is_recorded(start, node, key):
+    ada, operator = start(key, history=None, finish=True)
+    OUTAGES[:] = ["secret"] * 3
+    ada.ask(Account.bill)
+    assert operator.history()["records"] == [] and 'history="7d"' in operator.history()["notice"]
+    OUTAGES[:] = ["secret"]
+    ada.using(message_id="secret").ask(Account.bill, True)
+    (record,) = operator.history(suspect=True)["records"]
+    assert record["key"] == key and "the step 'charge'" in record["findings"][0]
+    assert fields(record["attempts"], "error") == [("ConnectionError",), (None,)]
+    assert "secret" not in str(record) and "receipt" not in str(record)
+    eventually(lambda: any(f"coterie actors history {ada.name} --suspect" in each for each in node.status().warnings))
+
+
+class Diary(Account):
+    pages = Rows[int, str]()
+
+    def write(self) -> None:
+        self.pages.append("a")
+        self.pages.append("b")
+
+    def burn(self) -> None:
+        self.node.delete_key()
+
+
+def test_changes_of_operators_are_recorded_and_records_outlast_their_key(start, node):
+    ada, operator = start(cls=Diary)
+    ada.ask(Diary.add, 1)
+    ada.ask(Diary.write)
+    operator.replace(7, key="ada")
+    lines = list(operator.export_keys())
+    operator.delete(key="ada")
+    operator.import_keys(lines)
+    ada.ask(Diary.burn)
+    found = records(operator, key="ada")[1:]
+    assert fields(found, "outcome", "changedRows", "deletedKey") == [
+        ("succeeded", 2, False),
+        ("replaced", 0, False),
+        ("deleted", 2, True),
+        ("imported", 2, False),
+        ("succeeded", 0, True),
+    ]
+    assert [each["state"] and each["state"]["text"] for each in found] == [None, "7", None, "7", None]
+    assert "replaced" in run(node, ada.name, "--key", "ada", "--since", "1h")
+    assert "attempt 1" in run(node, ada.name, "--record", found[0]["id"])
+
+
+@pytest.mark.parametrize("key", ["ada", None])
+def test_skips_cancels_and_requeues_have_records(start, node, key):
+    ada, operator = start(key, finish=True, backoff="1h")
+    OUTAGES[:] = ["down"]
+    ada.using(message_id="first").tell(Account.bill)
+    ada.using(message_id="second").tell(Account.add, 1)
+    eventually(lambda: any(each.name == ada.name and "down" in str(each) for each in node.status().actors))
+    ada.cancel(message_id="second")
+    operator.skip(key=key)
+    operator.requeue()
+    ada.ask(Account.add, 0)
+    cancelled, skipped, requeued, _ = found = records(operator)
+    assert fields(found[:3], "outcome", "messageId") == [("cancelled", "second"), ("skipped", "first"), ("succeeded", "first")]
+    assert cancelled["attempts"] == [] and fields(skipped["steps"], "outcome") == [("succeeded",), ("failed",)]
+    assert requeued["call"] == skipped["call"] and requeued["sender"]["kind"] == "requeue"
+    assert fields(requeued["steps"], "earlier", "starts") == [(True, 1), (False, 2)]
+    assert records(operator, suspect=True) == []
+
+
+class Reader(ClusterActor[int]):
+    def on_receive(self, message: int) -> None:
+        self.state += 6 // message
+
+
+def test_records_of_a_topic_and_their_dead_letters_are_recorded(start, node):
+    _, operator = start(None, Reader, topics="numbers", retries=1)
+    node.publish_many("numbers", [0, 3])
+    eventually(lambda: len(records(operator)) == 2)
+    found = [(each["outcome"], each["sender"]["name"], each["arguments"]["text"], len(each["attempts"])) for each in records(operator)]
+    assert found == [("letter", "numbers", "0", 2), ("succeeded", "numbers", "3", 1)]
+
+
+def test_filters_and_pages_select_records(start):
+    ada, operator = start()
+    for number in range(5):
+        ada.using(message_id=f"m{number}").ask(Account.add, 1)
+    ada.ask(Account.bill)
+    whole = records(operator)
+    for key in ("ada", None):
+        for oldest_first, expected in ((True, whole), (False, whole[::-1])):
+            first = operator.history(key=key, oldest_first=oldest_first, limit=4)
+            rest = operator.history(key=key, oldest_first=oldest_first, after=first["next"])
+            assert first["records"] + rest["records"] == expected and rest["next"] is None
+    assert operator.history(message_id="m2")["records"] == [whole[2]]
+    assert operator.history(method="bill", since=whole[5]["time"])["records"] == [whole[5]]
+    for nothing in ({"key": "bob"}, {"outcome": "failed"}, {"until": "1h"}, {"until": whole[0]["time"]}):
+        assert operator.history(**nothing)["records"] == []
+    for name, bad in {"outcome": "ok", "since": "2026-03-01", "after": "x", "limit": 0, "method": ""}.items():
+        with pytest.raises(InvalidRequest, match=name):
+            operator.history(**{name: bad})
+
+
+@pytest.mark.parametrize("options", [{"history": True}, {"history": 0}, {"history_budget": 0}, {"history": None, "history_budget": "1MiB"}])
+def test_a_bad_option_is_refused(start, options):
+    with pytest.raises(InvalidRequest, match="history"):
+        start(**options)
