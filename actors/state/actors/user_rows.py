@@ -130,7 +130,7 @@ class UserRows:
         return [staged for _, staged in self.staged.items(prefix, prefix + TOP * SPACE_BYTES)] if self.staged else []
 
     def abandoned(self, milliseconds: float) -> list[Staged]:
-        """Return some staged shelves whose import has stopped. The clock may have stepped."""
+        """Return some shelves whose import has stopped. The clock may have stepped."""
         return [each for each in islice(self.staged, STAGED_STEP) if abs(milliseconds - each.at) > STAGED_FOR] if self.staged else []
 
     def discard(self, staged: Staged) -> None:
