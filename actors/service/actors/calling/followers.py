@@ -1,4 +1,4 @@
-"""The iterators that `follow` and `watch` return. A `Position` makes their decisions.
+"""The iterators that `follow` and `watch` return. A `Position` decides for them.
 
 A follower reads only when its caller wants an item. It keeps an unfinished read, so a timeout or a cancellation loses nothing.
 """

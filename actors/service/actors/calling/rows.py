@@ -91,7 +91,7 @@ class RowReader(_RowReader[K, V]):
         return finish(self._items(self._codec.range_of(after, before, reverse), check_limit(limit)))
 
     def follow(self, *, after: str | int | None = None) -> Follower[FollowedRow[V]]:
-        """Yield each appended row that still exists, once and in order, and wait for more.
+        """Yield each appended row that still exists, once and in order, without end.
 
         Args:
             after: The `cursor` or the `id` of the last row that you have. None: begin with the first row.

@@ -1,4 +1,4 @@
-"""Changes of rows that the node may lack: of a call, a batch or a turn. Pure code."""
+"""Changes of rows that the node may lack: of a call, batch or turn. Pure code."""
 
 from __future__ import annotations
 
