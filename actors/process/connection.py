@@ -337,6 +337,7 @@ class Connection:
             self._wake.put(None)
             self._writer.join()
             self._sock.close()
+            self._unpacker = None  # its buffer would wait for a full garbage collection, which is rare on a quiet node
             self._report_unanswered()
 
     def _read_frame(self, stream: IO[bytes], length: int) -> None:

@@ -6,6 +6,7 @@ Three node processes take 200 publishes per second over ten topics, and one hand
 Beside them, the processes and database connections of `tests.chaos.visitors` come and go on a fourth node. That needs PostgreSQL.
 Twice a minute we measure memory, descriptors, threads, log lines and disk. In the last third of the time, none may be higher than in the second third,
 apart from a small margin. Exit code 1 if something grows.
+The topics reach their retention after about eight minutes, so the disks still grow in a much shorter run.
 """
 
 from __future__ import annotations
