@@ -43,6 +43,7 @@ nav:
           - Keys and timers: guide/keys.md
           - Rows: guide/rows.md
           - Asks and steps: guide/asks.md
+          - What happened to a key: guide/history.md
           - Actors in Django: guide/django-actors.md
           - The supervisor: guide/supervisor.md
           - Topics: guide/topics.md

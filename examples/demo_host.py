@@ -98,7 +98,7 @@ def main() -> None:
         with cluster:
             cluster.ref.ask(RegisterHandler(warehouse, name="warehouse", topics="orders.*", type=Order, start_at="oldest"))
             cluster.ref.ask(RegisterHandler(Billing, name="billing", topics="orders.*"))
-            cluster.ref.ask(RegisterHandler(Cart, name="cart", each="key"))
+            cluster.ref.ask(RegisterHandler(Cart, name="cart", each="key", history=3600))
             print_line("READY")
             stopping.wait()
             complete.set()  # an interrupted demonstration must not wait for its reports

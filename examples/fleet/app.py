@@ -25,7 +25,7 @@ class Alarm:
     battery: int
 
 
-@cluster.actor(name="device", each="key")
+@cluster.actor(name="device", each="key", history="7d")
 class Device(ClusterActor[Health]):
     def report(self, battery: int, next_within: float) -> None:
         """Take a report, which promises the next one within so many seconds."""

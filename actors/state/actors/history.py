@@ -300,12 +300,12 @@ class Histories(dict[str, HistoryRows]):
 
 
 def call_id(topic: str, seq: int) -> str:
-    """Return the text for the `Identity` of a message, or "" for a call without one."""
+    """Return the text for a message's `Identity`, or "" for a call without one."""
     return f"{seq}-{text_key(topic)[:6].hex()}" if topic else str(seq or "")
 
 
 def as_recorded(actor: ActorRecord, mail: Mail, process: str) -> Mail:
-    """Return a message with the headers for a history only if its actor may have one."""
+    """Return a message that has its sender and id only if a history may need them."""
     headers = mail.headers or {}
     if actor.history or not actor.stored_at:  # its first process has yet to say
         return Mail(mail.data, headers | {PROCESS_HEADER: process}, *mail[2:]) if process else mail

@@ -197,7 +197,7 @@ class HistoryRows:
         return len(self.records) + len(self.suspects)
 
     def erase(self, party: Party, quotes: Callable[[str], bool], most: int) -> int:
-        """Remove a key's records, and its traces in others. Returns the rest of `most`."""
+        """Remove a key's records and traces. Returns the rest of `most`."""
         if party.actor == self.actor.name:
             own = text_key(party.key)
             for row in [row for row, _ in self.drafts.items(own, own + END)]:

@@ -1,5 +1,7 @@
 """Operators read what has happened to a key or a named actor."""
 
+import threading
+
 import pytest
 
 from coterie import ClusterActor, HandlerFailed, InvalidRequest, Rows
@@ -116,6 +118,42 @@ def test_without_a_history_only_a_repeated_effect_is_recorded(start, node, key):
     assert fields(record["attempts"], "error") == [("ConnectionError",), (None,)]
     assert "secret" not in str(record) and "receipt" not in str(record)
     eventually(lambda: any(f"coterie actors history {ada.name} --suspect" in each for each in node.status().warnings))
+
+
+class Slow(ClusterActor[int]):
+    began = threading.Event()
+    may_end = threading.Event()
+
+    def open(self) -> None:
+        self.state = 1
+
+    def bill(self, in_step: bool) -> None:
+        self.node.step("reserve", mail)
+        if not in_step:
+            self._wait()
+        self.node.step("charge", self._wait)
+
+    def _wait(self) -> None:
+        self.began.set()
+        assert self.may_end.wait(TIMEOUT)
+
+
+@pytest.mark.parametrize("in_step", [True, False])
+def test_a_step_that_a_lost_turn_may_have_run_is_suspect(start, in_step):
+    Slow.began.clear()
+    Slow.may_end.clear()
+    ada, operator = start(cls=Slow, history=None)
+    ada.ask(Slow.open)
+    billed = ada.submit(Slow.bill, in_step)
+    assert Slow.began.wait(TIMEOUT)
+    eventually(lambda: len(operator.show(key="ada")["outcomes"]) == 1 + in_step)
+    operator.replace(2, key="ada")  # this ends the turn
+    Slow.may_end.set()
+    billed.get()
+    (record,) = records(operator, suspect=True)
+    assert fields(record["attempts"], "outcome") == [("lost",), ("succeeded",)]
+    assert fields(record["steps"], "starts") == [(1,), (1 + in_step,)]
+    assert "the step 'charge'" in record["findings"][0]
 
 
 class Diary(Account):

@@ -25,6 +25,7 @@ class Runs:
     def _clear(self) -> None:
         self.event: RunEvent = "passed"
         self.findings: tuple[str, ...] = ()
+        self.has_cut_step = False  # something other than its own error has ended a running step
         self._error = ""
         self._errors: dict[bytes, str] = {}
         self._effects: tuple[Cut | None, int, bool, tuple[int, int]] = (None, 0, False, (0, 0))
@@ -50,7 +51,7 @@ class Runs:
         self._effects = cut(state) if state is not None and self._has_values and not deletes else None, rows, deletes, outputs
 
     def end(self, message: Message, attempt: int, seconds: float | None, batch: Batch) -> None:
-        """Report an attempt, or with `seconds=None` a message that ends without a call."""
+        """Report an attempt. With `seconds=None`, its message ends without a call."""
         topic, seq, *_ = Identity.of(message)
         mail = 0 if message.topic else message.seq
         run = Run(self.event, topic, seq, mail, attempt, seconds, self._error, *self._effects, tuple(self._errors.items()), self.findings)
@@ -64,7 +65,9 @@ class Runs:
 
     def _excerpt(self, message: Message) -> Message:
         given = message.headers or {}
-        headers = {name: given[name][:KEPT_TEXT] for name in (CLASS_HEADER, IDENTITY_HEADER, REQUEUED, "traceparent") if name in given}
+        headers = {
+            name: text[:KEPT_TEXT] for name, text in given.items() if name in (CLASS_HEADER, IDENTITY_HEADER, REQUEUED, "traceparent")
+        }
         return message._replace(data=message.data and message.data[: KEPT_BYTES if self._has_values else 0], headers=headers)
 
     def take(self) -> tuple[Run, ...]:

@@ -614,8 +614,9 @@ class Turn:
         self._reports.end(message, self.attempt, seconds, self.batch())
 
     def _report_stop(self, message: Message) -> None:
-        """Report a dropped call. If a step still runs, the attempt counts as lost."""
-        if not self.lost and not (self._waits is not None and self._waits.runs_step):
+        """Report a dropped call. If a step was cut off, the attempt counts as lost."""
+        runs_step = self._waits is not None and self._waits.runs_step
+        if not (self.lost or runs_step or self._reports.has_cut_step):
             self._reports.event = "stopped"
             self._end_run(message)
 
@@ -702,6 +703,7 @@ class Turn:
     def _note_step_error(self, wait: Beginning, error: BaseException) -> None:
         if isinstance(wait, StepStart) and self._waits is not None and self._waits.has_step(wait):
             self._reports.fail_step(wait.entry_id, error)
+            self._reports.has_cut_step |= self._waits.runs_step and not isinstance(error, Exception)
 
     def read_outcome(self, wait: Beginning) -> None:
         self._answers.expect(self.key, wait)
