@@ -17,7 +17,7 @@ from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
-from coterie.actors.service.actors.calling.sending import is_declared
+from coterie.actors.service.actors.calling.sending import is_known
 from coterie.actors.service.actors.following import reading
 from coterie.actors.service.actors.following.positions import Position, T_co
 from coterie.actors.service.actors.following.shared_reads import Outcome, resolve
@@ -64,7 +64,7 @@ class _Follower(Generic[T_co]):
         elif isinstance(outcome, BaseException):
             self._position.failed(outcome, self._asked_at, clock.now())
         else:
-            self._position.take(outcome, bool(outcome.refusal) and is_declared(link, self._position.party.actor))
+            self._position.take(outcome, bool(outcome.refusal) and is_known(link, self._position.party.actor))
 
     def _replace_link(self, ended: Link) -> bool:
         """Return whether it can continue, as with another node of a `LocalCluster`."""

@@ -135,3 +135,8 @@ def declaration(link: Link, name: str) -> RegisterActor | None:
 
 def is_declared(link: Link, name: str) -> bool:
     return name in _declared.get(link, ())
+
+
+def is_known(link: Link, name: str) -> bool:
+    """Return whether this process has the class, which the cluster may still lack."""
+    return is_declared(link, name) or name in _offers.get(link, ()) or name in _expected.get(link, ())
