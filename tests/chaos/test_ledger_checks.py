@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tests.chaos.ledger.accounts import Book, Entry, Order
-from tests.chaos.ledger.checks import check, check_till
+from tests.chaos.ledger.checks import check, check_rows, check_till, lagging_followers
 
 ORDERS = [Order("d", "a", "deposit", 100), Order("h", "a", "hold", 3.0), Order("c", "a", "close", "b")]
 DEPOSIT = Entry("a", "deposit", "d", 100, Book(1, 100), token=1, time=0.0)
@@ -39,3 +39,25 @@ def test_each_violation_is_found(text):
 def test_a_message_that_the_named_actor_counts_twice_is_found():
     with pytest.raises(AssertionError, match="counted as 3"):
         check_till([["n1.1", 1, 0.0], ["n1.1", 3, 0.0]])
+
+
+DEPOSITS = [Entry("a", "deposit", f"o{number}", 5, Book(number, 5 * number), 1, 0.0) for number in (1, 2)]
+FIRST = [1, "o1", "deposit", 5]
+SECOND = [2, "o2", "deposit", 5]
+
+
+@pytest.mark.parametrize("rows", [[FIRST], [FIRST, FIRST]])
+def test_rows_must_be_the_entries_of_their_balance(rows):
+    check_rows(DEPOSITS, {"a": Book(2, 10)}, {"a": [FIRST, SECOND]})
+    with pytest.raises(AssertionError, match="the rows of a"):
+        check_rows(DEPOSITS, {"a": Book(2, 10)}, {"a": rows})
+
+
+@pytest.mark.parametrize("wrong", [[SECOND], [FIRST, FIRST, SECOND], [FIRST, None, FIRST, SECOND]])
+def test_a_follower_must_get_each_row_once(wrong):
+    def lagging(*rows):
+        return lagging_followers(DEPOSITS, [["n1.2", "a", "cursor", row] for row in rows], [("n1", "a")])
+
+    assert (lagging(FIRST), lagging(FIRST, SECOND)) == ([("n1", "a")], [])
+    with pytest.raises(AssertionError, match="the follower of a"):
+        lagging(*wrong)

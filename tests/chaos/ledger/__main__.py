@@ -9,7 +9,8 @@ for the last node. Its 10,000 accounts then get deposits, transfers, holds that 
 cut off and deploy machines, fill one disk, and replace one replica.
 
 The money must add up exactly. Each hold must expire once and not early, unless it is cancelled or its account is deleted. The records on
-each node, the replies and the stored keys must agree.
+each node, the replies and the stored keys must agree. Each balance must be the sum of its rows. Each machine follows some accounts,
+resumes by its cursors after a restart, and must get each row once.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ import coterie
 from tests.chaos.__main__ import tell
 from tests.chaos.bank.__main__ import LONG, MOST_MEBIBYTES, SHORT
 from tests.chaos.bank.stage import CLIENT, MACHINES
-from tests.chaos.ledger.accounts import ACCOUNT, TILL, Order, orders_for
-from tests.chaos.ledger.checks import check, check_till, entry_of, is_complete
+from tests.chaos.ledger.accounts import ACCOUNT, FOLLOWED, TILL, Order, orders_for
+from tests.chaos.ledger.checks import check, check_rows, check_till, entry_of, is_complete, lagging_followers
 from tests.chaos.ledger.stage import PATIENCE, Ledger
 from tests.chaos.network import Network
 from tests.chaos.remote import NODES
@@ -101,13 +102,17 @@ def finish(ledger: Ledger, orders: list[Order], upgraded_at: float) -> dict[str,
     eventually(lambda: is_complete(orders, ledger.read(NODES[0])[0]), "all credits arrive, and all holds end", PATIENCE)
     with ThreadPoolExecutor() as pool:
         copies = pool.map(ledger.read, NODES[1:])
-        entries, books = ledger.read(NODES[0], "books")
-        assert all(copy == entries for copy, _ in copies), "the nodes have different records"
+        entries, books, rows = ledger.read(NODES[0], "books")
+        assert all(copy == entries for copy, *_ in copies), "the nodes have different records"
+    followers = [(machine, account) for machine in MACHINES for account in FOLLOWED]
+    eventually(lambda: not lagging_followers(entries, ledger.history()["followed"], followers), "all followers have all rows", PATIENCE)
     ledger.measure()
     ledger.check_logs()
     history = ledger.history()
     replies = {order: entry_of(reply) for _, order, reply in history["sent"] if reply is not None}
     check(orders, replies, entries, books)
+    check_rows(entries, books, rows)
+    assert not any(cents for _, cents, _ in history[ACCOUNT]), "a call has read rows that differ from its balance"
     check_till(history[TILL])
     assert min(entry.time for entry in entries) > upgraded_at, "a key has run beside a node of 0.6.0"
     refused = sum(error == "VersionMismatch" for _, _, error in history["repeated"])
@@ -128,6 +133,10 @@ def finish(ledger: Ledger, orders: list[Order], upgraded_at: float) -> dict[str,
         "deleted with their key": sum(len(entry.ended) for entry in entries if entry.kind == "close"),
         "deletions": kinds["close"],
         "stored keys": len(books),
+        "rows": sum(map(len, rows.values())),
+        "followers": len(followers),
+        "followed rows": sum(row is not None for *_, row in history["followed"]),
+        "resets of followers": sum(row is None for *_, row in history["followed"]),
         "replies of the named actor": len(history[TILL]),
         "calls refused during the upgrade": refused,
         "other repeated calls": len(history["repeated"]) - refused,

@@ -10,11 +10,13 @@ import time
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+import coterie
 from coterie import ClusterActor, Publish
 
 ACCOUNT: Final = "account"
 TILL: Final = "till"
 ENTRIES: Final = "ledger.entries"
+FOLLOWED: Final = tuple(map(str, range(12)))  # accounts. They include the hot ones, and some that are closed
 
 
 @dataclass
@@ -43,6 +45,9 @@ class Entry:
 
 
 class Account(ClusterActor[Book]):
+    if hasattr(coterie, "Rows"):
+        changes = coterie.Rows[int, tuple[str, str, int]]()  # the order, the kind and the change of each entry
+
     def deposit(self, order: str, cents: int) -> Entry:
         self.state.free += cents
         return self._enter("deposit", order, cents)
@@ -81,7 +86,8 @@ class Account(ClusterActor[Book]):
         return self._enter("close", order, -cents, *book.holds)
 
     def audit(self) -> int:
-        return self.state.total
+        """Return the cents by which its rows differ from its balance."""
+        return sum(cents for _, (_, _, cents) in self.changes.items()) - self.state.total
 
     def _take(self) -> int:
         cents = random.randint(0, self.state.free)
@@ -93,6 +99,7 @@ class Account(ClusterActor[Book]):
 
     def _enter(self, kind: str, order: str, change: int, *ended: str) -> Entry:
         self.state.entries += 1
+        self.changes.append((order, kind, change))
         entry = Entry(self.key, kind, order, change, self.state, self.token, time.time(), list(ended))
         self.node.tell(Publish(ENTRIES, entry))
         return entry

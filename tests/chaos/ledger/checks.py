@@ -10,6 +10,8 @@ from typing import Any
 
 from tests.chaos.ledger.accounts import Book, Entry, Order
 
+Row = list[Any]  # its id, order, kind and cents
+
 
 def entry_of(value: dict[str, Any]) -> Entry:
     return Entry(**value | {"book": Book(**value["book"])})
@@ -78,6 +80,48 @@ def check_holds(orders: list[Order], entries: list[Entry]) -> None:
         assert len(found) == 1, f"the hold {order.id} didn't end once: {found}"
         lasted = found[0].time - began[order.id]
         assert found[0].kind != "expire" or lasted >= order.argument - 0.001, f"{order} expired after {lasted:.3f} s"
+
+
+def lives_of(entries: list[Entry]) -> dict[str, list[list[Row]]]:
+    """Return the rows of each account before each of its deletions, and at the end."""
+    lives: dict[str, list[list[Row]]] = defaultdict(lambda: [[]])
+    for entry in entries:
+        if entry.kind == "close":
+            lives[entry.account].append([])
+        else:
+            lives[entry.account][-1].append([entry.book.entries, entry.order, entry.kind, entry.change])
+    return lives
+
+
+def check_rows(entries: list[Entry], books: dict[str, Book], rows: dict[str, list[Row]]) -> None:
+    """Check that each balance is the sum of its rows, which are its entries."""
+    lives = lives_of(entries)
+    for account, book in books.items():
+        total = sum(cents for *_, cents in rows[account])
+        assert total == book.total, f"the rows of {account} add up to {total}, but its balance is {book.total}"
+        assert rows[account] == lives[account][-1], f"the rows of {account} differ from its entries: {rows[account]}"
+
+
+def in_order(notes: list[list[Any]]) -> list[list[Any]]:
+    """Sort notes so that those of a machine's earlier process come first."""
+    return sorted(notes, key=lambda note: int(note[0].partition(".")[2]))
+
+
+def lagging_followers(entries: list[Entry], notes: list[list[Any]], followers: list[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Check that followers have each row once and in order. Returns the machines and accounts of those that lack the last rows."""
+    lives = lives_of(entries)
+    seen: dict[tuple[str, str], list[list[Row]]] = {follower: [[]] for follower in followers}  # divided by resets
+    for label, account, _, row in in_order(notes):
+        parts = seen[label.partition(".")[0], account]
+        if row is None:
+            parts.append([])
+        else:
+            parts[-1].append(row)
+    for (machine, account), parts in seen.items():
+        later = iter(lives[account])  # so each reset needs a deletion
+        for part in parts:
+            assert any(life[: len(part)] == part for life in later), f"the follower of {account} on {machine} has got {parts}"
+    return [(machine, account) for (machine, account), parts in seen.items() if parts[-1] != lives[account][-1]]
 
 
 def check_till(rows: list[list[Any]]) -> None:

@@ -24,7 +24,8 @@ import pykka
 
 import coterie
 from coterie import Cluster, CoterieError, DiskFull, Indeterminate, NoQuorum, Overloaded, Record, RegisterHandler, VersionMismatch
-from tests.chaos.ledger.accounts import ACCOUNT, ENTRIES, TILL, Account, Order, Till, orders_for
+from tests.chaos.ledger.accounts import ACCOUNT, ENTRIES, FOLLOWED, TILL, Account, Order, Till, orders_for
+from tests.chaos.ledger.checks import in_order
 from tests.chaos.remote_checks import read_history
 
 MACHINES: Final = ("n1", "n2", "n3", "c1")
@@ -86,6 +87,19 @@ class Worker:
                 address = self.cluster.actor_named(ACCOUNT, Account, key=random.randrange(self.accounts))
                 self.note(ACCOUNT, address.using(timeout=60).ask(Account.audit), began)
 
+    def follow(self, account: str, cursor: str | None) -> None:
+        """Note each row of an account, and None for a reset."""
+        rows = self.cluster.actor_named(ACCOUNT, Account, key=account).rows(Account.changes)
+        while not self.stopping.wait(0.3):
+            with contextlib.suppress(*TEMPORARY):
+                try:
+                    for row in rows.follow(after=cursor):
+                        cursor = row.cursor
+                        self.note("followed", account, cursor, [row.id, *row.value])
+                except coterie.RowsReset:
+                    cursor = None
+                    self.note("followed", account, None, None)
+
     def report(self) -> None:
         while not self.stopping.wait(0.5):
             began = time.monotonic()
@@ -97,7 +111,9 @@ class Worker:
         """Work until SIGTERM. The stop interrupts the calls that are under way."""
         signal.signal(signal.SIGTERM, lambda *_: self.stopping.set())
         self.note("imported", coterie.__file__)
-        done = {row[1] for row in read_history(self.directory.glob(f"{self.machine}.*.history"))["sent"]}
+        earlier = read_history(self.directory.glob(f"{self.machine}.*.history"))
+        done = {row[1] for row in earlier["sent"]}
+        cursors = {account: cursor for _, account, cursor, _ in in_order(earlier["followed"])}
         with self.cluster:
             self.cluster.ref.ask(RegisterHandler(Till, name=TILL))
             threads = [threading.Thread(target=self.count), threading.Thread(target=self.report)]
@@ -105,13 +121,14 @@ class Worker:
                 self.cluster.register(Account, name=ACCOUNT, each="key")
                 threads += [threading.Thread(target=self.send, args=(sender, done)) for sender in range(SENDERS)]
                 threads.append(threading.Thread(target=self.audit))
+                threads += [threading.Thread(target=self.follow, args=(account, cursors.get(account))) for account in FOLLOWED]
             for thread in threads:
                 thread.start()
             self.stopping.wait()
 
 
 def read(with_books: bool) -> None:
-    """Print the entries that this host's node has, and the state of each stored key."""
+    """Print the entries that this host's node has, and the state and the rows of each stored key."""
     records: queue.SimpleQueue[tuple[Record, bytes]] = queue.SimpleQueue()
     found: dict[int, bytes] = {}  # by sequence number, since a function may get a record twice
     with Cluster.from_env() as cluster, ThreadPoolExecutor(32) as pool:
@@ -126,7 +143,8 @@ def read(with_books: bool) -> None:
             record, data = records.get(timeout=60)
             found[record.seq] = data
         keys = list(cluster.actor_keys(ACCOUNT)) if with_books else []
-        books = list(pool.map(lambda key: asdict(cluster.actor_named(ACCOUNT, Account, key=key).state()), keys))
+        accounts = [cluster.actor_named(ACCOUNT, Account, key=key) for key in keys]
+        books = list(pool.map(lambda each: (asdict(each.state()), each.rows(Account.changes).items()), accounts))
     print(json.dumps([[value for data in found.values() if (value := json.loads(data))], dict(zip(keys, books, strict=True))]))
 
 

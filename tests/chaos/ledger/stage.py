@@ -18,7 +18,7 @@ from typing import Final
 
 from tests.chaos.bank.stage import CLIENT, MACHINES, Bank
 from tests.chaos.ledger.accounts import Book, Entry
-from tests.chaos.ledger.checks import entry_of
+from tests.chaos.ledger.checks import Row, entry_of
 from tests.chaos.network import Network
 from tests.chaos.remote import NODES
 from tests.support.processes.nodes import Node
@@ -125,9 +125,10 @@ class Ledger(Bank):
     def count_sent(self) -> int:
         return sum(path.read_bytes().count(b'["sent"') for path in self.directory.glob("*.history"))
 
-    def read(self, host: str, *options: str) -> tuple[list[Entry], dict[str, Book]]:
-        """Return a host's entries, and with "books" the state of each stored key."""
+    def read(self, host: str, *options: str) -> tuple[list[Entry], dict[str, Book], dict[str, list[Row]]]:
+        """Return a host's entries, and with "books" the state and the rows of each stored key."""
         ran = subprocess.run(self.command(host, "read", *options), env=self.environment, capture_output=True, text=True, check=False)
         assert ran.returncode == 0, ran.stderr
         entries, books = json.loads(ran.stdout)
-        return list(map(entry_of, entries)), {key: Book(**book) for key, book in books.items()}
+        rows = {key: [[number, *value] for number, value in items] for key, (_, items) in books.items()}
+        return list(map(entry_of, entries)), {key: Book(**book) for key, (book, _) in books.items()}, rows
