@@ -6,6 +6,7 @@ import threading
 import pytest
 
 from coterie import ClusterActor, InvalidRequest, Overloaded, Rows, StateFull
+from coterie.testing import LocalActors
 from tests.support.waiting import TIMEOUT, eventually
 
 TEXT = "x" * 25  # its row counts 100 bytes
@@ -102,6 +103,19 @@ def test_accepted_mail_timers_and_messages_of_actors_finish(cluster):
     notes.tell(Notes.add)
     MAY_FINISH.set()
     eventually(lambda: notes.ask(Notes.count) == 13)
+
+
+def test_local_actors_have_the_budget_too():
+    with LocalActors() as actors:
+        notes = notes_in(actors, "local")
+        notes.ask(Notes.add, 10)
+        with pytest.raises(Overloaded, match="row_budget"):
+            notes.tell(Notes.add)
+        with pytest.raises(StateFull):
+            notes.ask(Notes.add)
+        notes.ask(Notes.forget)
+        notes.tell(Notes.add)
+        assert notes.ask(Notes.count) == 1
 
 
 @pytest.mark.parametrize(("cls", "budget"), [(Notes, 0), (Notes, "much"), (Notes, True), (Notes, 1 << 70), (Plain, "1GiB")])
