@@ -14,7 +14,7 @@ from typing import Final, Literal
 import msgspec
 
 from coterie.actors.errors import Indeterminate, InvalidRequest, Overloaded
-from coterie.actors.management import actors_api, shown_history
+from coterie.actors.management import actors_api, shown_calls, shown_history
 from coterie.actors.management.actors_api import actor_name, key_of, name_of, text_of
 from coterie.actors.management.audit import log_act
 from coterie.actors.management.field_names import named
@@ -29,8 +29,8 @@ from coterie.actors.replication.publish_checks import check_name, check_timeout
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import switch
 from coterie.actors.runtime.procedures import Procedure
-from coterie.actors.state.actors import history_queries, row_queries
-from coterie.actors.state.actors.commands import METHOD, ChangeKey, DismissLetters, ticket_of
+from coterie.actors.state.actors import call_queries, history_queries, row_queries
+from coterie.actors.state.actors.commands import METHOD, ChangeKey, DismissLetters, ticket_of, unknown_actor
 from coterie.actors.state.actors.key_queries import decode_key, decode_key_details
 from coterie.actors.state.actors.letter_queries import LetterList, decode_letters
 from coterie.actors.state.actors.repairs import CancelMessage, ChangeLetters, EraseRows, EraseTraces, PauseActor, RetryActor, SkipMessage
@@ -160,12 +160,29 @@ def _row_page(node: Node, fields: Document, wanted: row_queries.RowRange) -> Pro
 
 
 def _history(node: Node, document: Document) -> Procedure[Document]:
-    fields = _fields(document, "limit", *shown_history.FIELDS)
+    fields = _fields(document, "limit", *shown_history.FIELDS, *shown_history.SEARCH_FIELDS)
     query = shown_history.history_query(fields, _whole(fields, "limit", 100, 1, history_queries.PAGE_RECORDS), time.time())
     page = history_queries.decode_history_page((yield node.read(StateRead(history_queries.QUERY, msgspec.msgpack.encode(query)))))
     if page.refusal:
         raise actors_api.refusal(page.refusal)
     return shown_history.history_document(page)
+
+
+def _calls(node: Node, document: Document) -> Procedure[Document]:
+    fields = _fields(document, "key", "limit")
+    query = call_queries.CallQuery(name_of(fields), key_of(fields), _whole(fields, "limit", 20, 1, call_queries.MAX_CALLS))
+    page = call_queries.decode_calls((yield node.read(StateRead(call_queries.CALLS, pack(query)))))
+    if page.refusal:
+        raise actors_api.refusal(page.refusal)
+    return shown_calls.calls_document(page, time.time())
+
+
+def _methods(node: Node, query: Document) -> Procedure[Document]:
+    name = actor_name(query)
+    tallies = call_queries.decode_methods((yield node.read(StateRead(call_queries.METHODS, pack(call_queries.CallQuery(name))))))
+    if tallies is None:
+        raise InvalidRequest(unknown_actor(name))
+    return shown_calls.methods_document(tallies, time.time())
 
 
 def _import(node: Node, document: Document) -> Procedure[Document]:
@@ -364,7 +381,10 @@ READS: Final[dict[str, Route]] = {
     "actor-rows": _rows,
     "actor-history": _history,
     "actor-letters": _letters,
+    "actor-calls": _calls,
+    "actor-methods": _methods,
 }
+TOTALS: Final = ("actor-methods",)  # the reads without keys and values, which HTTP allows to the role `read`
 CHANGES: Final[dict[str, Route]] = {
     **{name: partial(_one_command, operation) for name, operation in actors_api.ACTOR_OPERATIONS.items()},
     "import-keys": _import,

@@ -102,7 +102,11 @@ def key_document(answer: bytes) -> Document:
     if report.refusal:
         raise refusal(report.refusal)
     summary = _summary(report) if report.head is not None else {"key": None, "waitsFor": _callees(report)}
-    details = {"outcomes": [_outcome(each) for each in outcomes], "moreOutcomes": has_more, "revision": revision_of_state(report.state)}
+    details = {
+        "outcomes": [outcome_document(each) for each in outcomes],
+        "moreOutcomes": has_more,
+        "revision": revision_of_state(report.state),
+    }
     if report.head is not None and pages:
         summary["rows"] = [rows_document(name, report.head.shelves[name], page) for name, page in pages.items()]
     return summary | _contents(report) | _activity(activity) | details
@@ -136,15 +140,19 @@ def progress_document(progress: Progress | None) -> Document:
     return {"finishedSteps": list(progress.finished), "unfinishedSteps": list(progress.unfinished), "unlistedSteps": progress.unlisted}
 
 
-def _outcome(outcome: Outcome) -> Document:
+def outcome_document(outcome: Outcome) -> Document:
     actor, key = outcome.callee or ("", "")
+    is_running = outcome.owner == "message" and not outcome.failure and not outcome.has_ended
     return {
         "kind": "step" if outcome.label and not actor else "ask",
         "name": outcome.label or None,
         "actor": actor or None,
         "key": key or None,
-        "condition": "stored" if outcome.size else "running" if outcome.owner == "message" and not outcome.failure else "unfinished",
+        "condition": "stored" if outcome.size else "running" if is_running else "unfinished",
         **({"failure": outcome.failure} if outcome.failure else {}),
+        **({"error": outcome.error} if outcome.error else {}),
+        "began": outcome.since or None,
+        "seconds": outcome.took if outcome.size else None,
         "bytes": outcome.size,
         "topic": outcome.topic or None,
         "seq": outcome.seq,

@@ -114,7 +114,10 @@ def http_app(
         route("/locks", Role.READ, endpoints.locks),
         route("/tasks", Role.READ, endpoints.tasks),
         route("/task", Role.READ, endpoints.task),
-        *(route(f"/{name}", Role.OPERATE, partial(endpoints.read_actor, name)) for name in actor_routes.READS),
+        *(
+            route(f"/{name}", Role.READ if name in actor_routes.TOTALS else Role.OPERATE, partial(endpoints.read_actor, name))
+            for name in actor_routes.READS
+        ),
         route("/backup", Role.ADMIN, endpoints.backup),
         *(
             route(f"/{name}", operation.role, traced_endpoint(service.node_id, f"/{name}", endpoints.post(name, operation)), "POST")

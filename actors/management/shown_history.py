@@ -23,6 +23,7 @@ from coterie.proto.tagged_json import without_mark
 from coterie.proto.untrusted import shown
 
 FIELDS: Final = ("key", "record", "messageId", "method", "outcome", "suspect", "since", "until", "call", "sentBy", "after", "oldestFirst")
+SEARCH_FIELDS: Final = ("minDuration", "hadError", "changed", "contains")
 OUTCOMES: Final = ("succeeded", "failed", "letter", "skipped", "cancelled", "unfinished", "unknown", "replaced", "imported", "deleted")
 CLOCK_MARGIN: Final = 2.0  # seconds by which a link looks further back, since a new leader may have another time
 IS_OFF: Final = 'this actor records only messages that may have repeated an effect; register its class with history="7d" to record all'
@@ -48,6 +49,10 @@ def history_query(fields: Document, limit: int, now: float) -> HistoryQuery:
         call=text("call"),
         sent_by=text("sentBy"),
         only_suspects=bool(optional(fields, "suspect", switch)),
+        min_seconds=_duration_in(fields, "minDuration"),
+        only_errors=bool(optional(fields, "hadError", switch)),
+        only_changes=bool(optional(fields, "changed", switch)),
+        contains=text("contains"),
     )
     if place := _place_in(fields, "record"):
         query.low = max(query.low, place)
@@ -57,6 +62,15 @@ def history_query(fields: Document, limit: int, now: float) -> HistoryQuery:
     elif place:
         query.high = min(query.high, place)
     return query
+
+
+def _duration_in(fields: Document, field: str) -> float:
+    if (given := fields.get(field)) is None:
+        return 0.0
+    with contextlib.suppress(ValueError, OverflowError):
+        if (duration := seconds(str(given))) >= 0:
+            return duration
+    raise InvalidRequest(f"{field}={shown(given)}: give a duration such as '500ms' or '2s'")
 
 
 def _place_in(fields: Document, field: str) -> bytes | None:
@@ -109,6 +123,7 @@ def _record(record: Record) -> Document:
         "method": record.label.removesuffix(METHOD) or None,
         "outcome": record.outcome,
         "error": record.error or None,
+        "traceback": record.traceback or None,
         "findings": list(record.findings),
         "call": record.call or None,
         "arrived": record.arrived or None,
@@ -116,12 +131,12 @@ def _record(record: Record) -> Document:
         "messageId": record.message_id or None,
         "traceId": record.trace or None,
         "hasValues": record.has_values,
-        "arguments": _value(record.arguments, is_call),
-        "reply": _value(record.reply),
-        "state": _value(record.state),
+        "arguments": cut_document(record.arguments, is_call),
+        "reply": cut_document(record.reply),
+        "state": cut_document(record.state),
         "changedRows": record.rows,
         "deletedKey": record.deletes,
-        "attempts": [_attempt(each) for each in record.attempts],
+        "attempts": [attempt_document(each) for each in record.attempts],
         "unlistedAttempts": record.unlisted_attempts,
         "steps": [_step(each, min(record.arrived, record.first_arrived)) for each in record.steps],
         "unlistedSteps": record.unlisted_steps,
@@ -140,7 +155,7 @@ def _sender(sender: Sender) -> Document:
     return {"kind": sender.kind, "name": sender.name or None, "key": sender.key or None, "erased": sender.key is None, "link": link}
 
 
-def _attempt(attempt: PastAttempt) -> Document:
+def attempt_document(attempt: PastAttempt) -> Document:
     return {
         "number": attempt.number,
         "outcome": "failed" if attempt.ending in ("retried", "letter") else attempt.ending,
@@ -161,7 +176,7 @@ def _step(step: PastStep, arrived: float) -> Document:
         "began": step.time or None,
         "seconds": step.seconds,
         "outcome": step.outcome,
-        "result": _value(step.result),
+        "result": cut_document(step.result),
         "error": step.error or None,
         "starts": step.starts,
         "earlier": step.is_earlier,
@@ -169,7 +184,7 @@ def _step(step: PastStep, arrived: float) -> Document:
     }
 
 
-def _value(value: Cut | None, is_call: bool = False) -> Document | None:
+def cut_document(value: Cut | None, is_call: bool = False) -> Document | None:
     if value is None:
         return None
     is_cut = len(value.data) < value.size

@@ -48,6 +48,8 @@ QUERIES: Final[dict[str, Role]] = {
     **dict.fromkeys(("pending_work", "pending_timers", "ask_queues", "awaited_keys", "stuck_callees", "contested", "rows"), Role.OPERATE),
     "news": Role.OPERATE,
     "history": Role.OPERATE,
+    "open_calls": Role.OPERATE,
+    "method_totals": Role.OPERATE,
 }
 COMMANDS: Final = frozenset(op for op, kind in OPS.items() if DECLARED[kind].role is Role.OPERATE)  # only nodes may send the others
 # A reader must know the key. Every change of the cache is a `CacheChange`.

@@ -221,10 +221,10 @@ def _key_condition(key: Document) -> str:
     elif key.get("needsRetry"):
         condition = f"waits for `{program()} actors retry`"
     elif key["retryAt"]:
-        condition = f"attempt {key['failures'] + 1} at {_moment(key['retryAt'])}"
+        condition = f"next attempt (number {key['failures'] + 1}) at {_moment(key['retryAt'])}"
     else:
         condition = "waiting" if key["waiting"] else "idle"
-    return f"{condition}: {key['reason']}" if key["reason"] else condition
+    return f"{condition}; last error: {key['reason']}" if key["reason"] else condition
 
 
 def _callees(document: Document) -> list[str]:
@@ -364,9 +364,8 @@ def _outcome_lines(document: Document) -> list[RenderableType]:
     for each in document["outcomes"]:
         message = f"{each['topic'] or 'mailbox'} {each['seq']}"
         callee = (each["actor"] or "") + (f", key {each['key']}" if each["key"] else "")
-        table.add_row(
-            *map(Text, (message, each["keptBy"], each["kind"], each["name"] or "-", callee, each.get("failure", each["condition"])))
-        )
+        condition = each.get("failure") or (f"failed: {each['error']}" if "error" in each else each["condition"])
+        table.add_row(*map(Text, (message, each["keptBy"], each["kind"], each["name"] or "-", callee, condition)))
     return [Text(), table, *([Text("further outcomes are not shown")] if document["moreOutcomes"] else [])]
 
 

@@ -400,6 +400,7 @@ class Run(NamedTuple):
     findings: tuple[Text, ...] = ()  # as in `Notes.unused`
     message: Message | None = None  # its beginning, where the rules may lack it
     size: Number = 0  # of that message's whole data
+    traceback: Text = ""  # of its unexpected error, without values
 
 
 class GrantedKey(NamedTuple):

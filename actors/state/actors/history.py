@@ -148,7 +148,7 @@ class Histories(dict[str, HistoryRows]):
         if run.seconds is not None:
             draft = _with_attempt(draft, self._attempt(party, run))
         errors = tuple((dict(draft.errors) | dict(run.errors)).items())[-KEPT_STEPS:]
-        return _with_findings(draft, run.findings)._replace(errors=errors, is_open=False)
+        return _with_findings(draft, run.findings)._replace(errors=errors, is_open=False, traceback=run.traceback or draft.traceback)
 
     def _attempt(self, party: Party, run: Run) -> PastAttempt:
         return PastAttempt(run.attempt, run.event, self._clock.time, run.seconds, self[party.actor].actor.node, run.error)
@@ -240,6 +240,7 @@ class Histories(dict[str, HistoryRows]):
             steps=steps,
             unlisted_steps=unlisted,
             findings=draft.findings,
+            traceback=run.traceback or draft.traceback,
         )
         self._add(rows, record)
 

@@ -36,16 +36,44 @@ class HistoryQuery(msgspec.Struct, array_like=True):
     call: str = ""
     sent_by: str = ""
     only_suspects: bool = False
+    min_seconds: float = 0.0  # of all attempts together
+    only_errors: bool = False
+    only_changes: bool = False
+    contains: str = ""
 
     def matches(self, record: Record) -> bool:
         return (
             self.message_id in ("", record.message_id)
-            and self.method in ("", record.label, record.label.removesuffix(METHOD))
+            and self.method in ("", record.label, record.label.removesuffix(METHOD), _counted_as(record))
             and self.outcome in ("", record.outcome)
             and self.call in ("", record.call)
             and self.sent_by in ("", record.sender and record.sender.step)
             and (bool(record.findings) or not self.only_suspects)
+            and (not self.min_seconds or sum(each.seconds or 0 for each in record.attempts) >= self.min_seconds)
+            and (not self.only_errors or _had_error(record))
+            and (not self.only_changes or record.state is not None or record.rows != 0 or record.deletes)
+            and (not self.contains or _contains(record, self.contains))
         )
+
+
+def _counted_as(record: Record) -> str:
+    """Return the name under which the totals count a message without a method."""
+    return "" if record.label.endswith(METHOD) or record.kind == "operator" else "on_receive"
+
+
+def _had_error(record: Record) -> bool:
+    return (
+        bool(record.error)
+        or any(each.ending not in ("succeeded", "stopped") for each in record.attempts)
+        or any(each.error or each.outcome not in ("succeeded", "sent", "unknown") for each in record.steps)
+    )
+
+
+def _contains(record: Record, text: str) -> bool:
+    texts = [record.key, record.message_id, record.trace, record.error, *(each.error for each in record.attempts)]
+    texts += (part for each in record.steps for part in (each.name, each.error))
+    values = record.arguments, record.reply, record.state, *(each.result for each in record.steps)
+    return any(text in each for each in texts) or any(text.encode() in each.data for each in values if each is not None)
 
 
 class HistoryPage(msgspec.Struct, array_like=True):

@@ -83,6 +83,7 @@ class Record(NamedTuple):
     unlisted_steps: int = 0
     findings: tuple[str, ...] = ()  # a record with any is *suspect*
     has_values: bool = True
+    traceback: str = ""  # the latest `Run.traceback`
 
     @property
     def place(self) -> bytes:
@@ -102,6 +103,7 @@ class Draft(NamedTuple):
     resumed_at: int = 0  # the `Journal.count` when the latest attempt began
     is_open: bool = True  # the end of that attempt is not stored
     doubts_next_step: bool = False  # a lost attempt may have begun it without a commit
+    traceback: str = ""  # the latest `Run.traceback`
 
 
 _decode: Final = msgspec.msgpack.Decoder(Record).decode

@@ -14,6 +14,8 @@ from coterie.actors.state.actors import ask_queues, awaited_keys, stuck_callees
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import OVERHEAD, UNTIL_RETRY, Message, mark_of, size_of, unknown_actor, wrong_address
 from coterie.actors.state.actors.grants import Grant
+from coterie.actors.state.actors.history_rows import Draft
+from coterie.actors.state.actors.journals import Journal
 from coterie.actors.state.actors.key_rows import Head, row_key
 from coterie.actors.state.actors.keys import Keys
 from coterie.actors.state.actors.letters import place_of
@@ -73,6 +75,10 @@ class Outcome(NamedTuple):
     label: str
     size: int  # 0: it has no result
     failure: str = ""  # the kind of its latest stored failure
+    since: float = 0.0  # this and the next one are as in `Entry`
+    took: float = 0.0
+    has_ended: bool = False  # it is a step without a result, and its attempt is over
+    error: str = ""  # that such a step has raised
 
 
 class Activity(NamedTuple):
@@ -227,22 +233,37 @@ def _outcomes(table: ActorTable, name: str, key: str) -> Iterator[Outcome]:
     prefix = text_key(key)
     # The latest message comes first, so that old letters don't push it beyond the limit.
     for row, journal in table.journals[name].journals.items(prefix, prefix + END, reverse=True):
-        entries = list(table.journals.entries(name, row))
-        marks = sorted((each for each in entries if each.size and mark_of(each)), key=lambda each: each.begun)
-        failures = {each.digest: each.meaning.decode() for each in marks}
-        for entry in entries:
-            if mark_of(entry):
-                continue
-            yield Outcome(
-                topic=journal.topic,
-                seq=journal.seq,
-                begun=entry.begun,
-                owner="message" if journal.waits else "caller" if journal.holders else "letter",
-                callee=entry.callee,
-                label=entry.label,
-                size=entry.size,
-                failure=failures.get(entry.id, ""),
-            )
+        yield from outcomes_of(table, Party(name, key), row, journal)
+
+
+def outcomes_of(table: ActorTable, party: Party, row: bytes, journal: Journal) -> Iterator[Outcome]:
+    """Yield the asks and steps of one message."""
+    entries = list(table.journals.entries(party.actor, row))
+    marks = sorted((each for each in entries if each.size and mark_of(each)), key=lambda each: each.begun)
+    failures = {each.digest: each.meaning.decode() for each in marks}
+    draft = table.histories[party.actor].drafts.get(row) or Draft()
+    errors = dict(draft.errors)
+    last_attempt_ended = max((each.time for each in draft.attempts), default=-1.0)
+    has_turn = party.key in table.keyed[party.actor].grants if party.key else table.runs(table[party.actor])
+    for entry in entries:
+        if mark_of(entry):
+            continue
+        # An ask goes on in its callee, but a step ends with its attempt.
+        has_ended = entry.callee is None and not entry.size and (not has_turn or entry.since <= last_attempt_ended)
+        yield Outcome(
+            topic=journal.topic,
+            seq=journal.seq,
+            begun=entry.begun,
+            owner="message" if journal.waits else "caller" if journal.holders else "letter",
+            callee=entry.callee,
+            label=entry.label,
+            size=entry.size,
+            failure=failures.get(entry.id, ""),
+            since=entry.since,
+            took=entry.took,
+            has_ended=has_ended,
+            error=errors.get(entry.id, "") if has_ended else "",
+        )
 
 
 def _key(table: ActorTable, name: str, key: str, with_timers: bool, after: str) -> KeyReport:

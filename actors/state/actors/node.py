@@ -31,7 +31,7 @@ from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded, late_error
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.actors import history_queries, key_queries, letter_queries, news, pending, row_queries
+from coterie.actors.state.actors import call_queries, history_queries, key_queries, letter_queries, news, pending, row_queries
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.cancels import cancels_for
 from coterie.actors.state.actors.commands import MAX_MAIL, GrantedKey, GrantPage, Number, Output, SentOutbox, Ticket, size_of
@@ -51,7 +51,7 @@ from coterie.actors.state.state import Change, SharedState
 from coterie.actors.state.tables import pack, text_key
 
 _WAITING_QUERIES: Final = ("mail", "outcomes", "answers", "grants", "orders")
-_OWN_QUERIES: Final = ("actor", "journal", "journal_page", news.QUERY, history_queries.QUERY, *_WAITING_QUERIES)
+_OWN_QUERIES: Final = ("actor", "journal", "journal_page", news.QUERY, history_queries.QUERY, *call_queries.QUERIES, *_WAITING_QUERIES)
 QUERIES: Final = (*_OWN_QUERIES, *key_queries.QUERIES, *letter_queries.QUERIES, *pending.QUERIES, row_queries.QUERY)
 MAX_WAITERS: Final = 65_536
 MAX_WARNINGS: Final = 1000  # different ones about dropped tells
@@ -190,6 +190,8 @@ class ActorReads:
         table = self._state.actors
         if op in key_queries.QUERIES:
             return key_queries.answer(table, op, data, self._ports.wall())
+        if op in call_queries.QUERIES:
+            return call_queries.answer(table, op, data, self._ports.wall())
         if op == history_queries.QUERY:
             return history_queries.answer(table, history_queries.decode_history_query(data), self._ports.wall())
         if op == row_queries.QUERY:

@@ -64,6 +64,8 @@ HTTP = {
     "GET /actor-state": OPERATE,
     "GET /actor-keys": OPERATE,
     "GET /actor-rows": OPERATE,
+    "GET /actor-calls": OPERATE,
+    "GET /actor-methods": READ,
     "GET /actor-history": OPERATE,
     "POST /erase-rows": OPERATE,
     "GET /actor-key": OPERATE,

@@ -5,6 +5,9 @@ Its reports join a commit that leaves anyway. Without a history they have no val
 
 from __future__ import annotations
 
+import traceback
+from typing import Final
+
 from coterie.actors.errors import describe
 from coterie.actors.handler_messages import REQUEUED
 from coterie.actors.service.actors.turns.commits import Batch
@@ -12,6 +15,15 @@ from coterie.actors.state.actors.commands import KEPT_BYTES, KEPT_STEPS, KEPT_TE
 from coterie.actors.state.actors.history_rows import class_of
 from coterie.actors.state.tables import pack
 from coterie.proto.record_batch import CLASS_HEADER, IDENTITY_HEADER
+
+KEPT_FRAMES: Final = 8  # the innermost ones
+KEPT_TRACEBACK: Final = 2000  # characters
+
+
+def frames_of(error: BaseException) -> str:
+    """Return a traceback without the error's text, so that it needs no erasure."""
+    text = "".join(traceback.format_tb(error.__traceback__, -KEPT_FRAMES))
+    return text and f"{text}{type(error).__name__}"[-KEPT_TRACEBACK:].encode(errors="replace").decode()
 
 
 class Runs:
@@ -27,6 +39,7 @@ class Runs:
         self.findings: tuple[str, ...] = ()
         self.has_cut_step = False  # something other than its own error has ended a running step
         self._error = ""
+        self.traceback = ""
         self._errors: dict[bytes, str] = {}
         self._effects: tuple[Cut | None, int, bool, tuple[int, int]] = (None, 0, False, (0, 0))
 
@@ -55,6 +68,8 @@ class Runs:
         topic, seq, *_ = Identity.of(message)
         mail = 0 if message.topic else message.seq
         run = Run(self.event, topic, seq, mail, attempt, seconds, self._error, *self._effects, tuple(self._errors.items()), self.findings)
+        if self.traceback:
+            run = run._replace(traceback=self.traceback)
         if message.topic or self.findings:
             run = run._replace(message=self._excerpt(message), size=len(message.data or b""))
         self._unsent.append(run)

@@ -1,0 +1,94 @@
+"""Operators find the calls that run, fail or are slow, without knowing their keys."""
+
+import threading
+import time
+
+import pytest
+from rich.console import Console
+
+from coterie import ClusterActor, HandlerFailed, InvalidRequest
+from coterie.actors.management.actor_calls import call
+from coterie.actors.state.actors import call_queries
+from coterie.cli.tables import key_view
+from coterie.testing import LocalCluster
+from tests.support.waiting import TIMEOUT, eventually
+
+pytestmark = pytest.mark.ci
+GATE = threading.Event()
+
+
+def decline(card: str) -> None:
+    raise ConnectionError(card)
+
+
+class Account(ClusterActor[int]):
+    def pay(self, card: str) -> None:
+        self.node.step("reserve", lambda: 1)
+        self.node.step("charge", lambda: decline(card))
+
+    def check(self, card: str) -> None:
+        decline(card)
+
+    def hang(self) -> None:
+        self.node.step("wait", lambda: GATE.wait(TIMEOUT))
+
+    def add(self, cents: int, work: float = 0.0) -> None:
+        time.sleep(work)
+        self.state += cents
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with LocalCluster(1, directory=tmp_path_factory.mktemp("calls"), request_timeout=TIMEOUT) as cluster:
+        yield cluster["n1"]
+
+
+def read(node, route, actor, **query):
+    return node.actor_operator(actor)._run(call(route, **query))
+
+
+@pytest.mark.parametrize("key", ["ada", None])
+def test_a_failed_step_is_not_running_and_has_a_traceback_without_values(node, key):
+    name = f"failing-{key}"
+    node.register(Account, name=name, each=key and "key", finish=True, backoff=600)
+    node.actor_named(name, Account, key=key).tell(Account.pay, "card-4242")
+    (stuck,) = eventually(lambda: [each for each in read(node, "actor-calls", name)["calls"] if each["retryAt"]])
+    assert (stuck["key"], stuck["method"], stuck["node"]) == (key, "pay", None)
+    assert [(each["name"], each["condition"]) for each in stuck["steps"]] == [("reserve", "stored"), ("charge", "unfinished")]
+    assert "in decline" in stuck["traceback"] and "card-4242" not in stuck["traceback"]
+    if key:
+        console = Console(width=200, record=True)
+        console.print(key_view(read(node, "actor-key", name, key=key)))
+        shown = console.export_text()
+        assert "running" not in shown and "failed: ConnectionError" in shown and "next attempt (number 2) at" in shown
+
+
+def test_the_oldest_calls_come_first_and_stuck_ones_hide_no_running_one(node):
+    node.register(Account, name="mixed", each="key", retries=5, backoff=600)
+    for key in "cba":
+        node.actor_named("mixed", Account, key=key).tell(Account.check, "")
+        eventually(lambda key=key: any(each["traceback"] for each in read(node, "actor-calls", "mixed", key=key)["calls"]))
+    node.actor_named("mixed", Account, key="slow").tell(Account.hang)
+    eventually(lambda: read(node, "actor-calls", "mixed")["calls"][-1]["steps"])
+    page = read(node, "actor-calls", "mixed", limit=2)
+    GATE.set()
+    assert ([each["key"] for each in page["calls"]], page["more"]) == (["c", "b", "slow"], True)
+    assert page["calls"][-1]["steps"][0]["condition"] == "running"
+    eventually(lambda: {each["method"]: each["failed"] for each in read(node, "actor-methods", "mixed")["methods"]}.get("check") == 3)
+    with pytest.raises(InvalidRequest, match="limit"):
+        read(node, "actor-calls", "mixed", limit=call_queries.MAX_CALLS + 1)
+
+
+def test_a_history_is_searched_by_duration_error_change_and_text(node):
+    def keys(**query):
+        return [each["key"] for each in read(node, "actor-history", "past", **query)["records"]]
+
+    node.register(Account, name="past", each="key", history="1h")
+    node.actor_named("past", Account, key="slow").ask(Account.add, 7654321, 0.06)
+    with pytest.raises(HandlerFailed):
+        node.actor_named("past", Account, key="bad").ask(Account.check, "visa")
+    assert keys(minDuration="50ms", method="add") == keys(changed=True) == keys(contains="7654321") == ["slow"]
+    assert keys(hadError=True) == keys(contains="visa") == ["bad"]
+    assert keys(minDuration=3600) == []
+    with pytest.raises(InvalidRequest, match="give a duration"):
+        keys(minDuration="long")
