@@ -141,7 +141,8 @@ class Histories(dict[str, HistoryRows]):
             return _with_findings(draft, [f"the step {name!a:.200} had no outcome when its attempt was lost" for name in names])
         # Only a step that follows another step's result can begin without a commit.
         latest = max(entries, key=lambda entry: entry.arrived, default=None)
-        return draft._replace(doubts_next_step=latest is not None and latest.callee is None and all(each.size for each in entries))
+        follows_result = latest is not None and latest.callee is None and latest.size > 0
+        return draft._replace(doubts_next_step=follows_result and all(each.size for each in entries if each.callee))
 
     def _after(self, party: Party, run: Run, draft: Draft) -> Draft:
         """Return a draft with the end of an attempt."""
@@ -158,14 +159,16 @@ class Histories(dict[str, HistoryRows]):
         row = journal_key(party.key, step.topic, step.seq)
         if (draft := rows.drafts.get(row)) is None and not rows.actor.history:
             return
-        draft = draft or _NO_DRAFT
+        draft = before = draft or _NO_DRAFT
         if self._journals[party.actor].entries.get(row + step.id) is not None:
             restarts = dict(draft.restarts)
             restarts[step.id] = restarts.get(step.id, 0) + 1
-            self._save(party, row, draft._replace(restarts=tuple(restarts.items())[-KEPT_STEPS:]))
-        elif draft.doubts_next_step:
+            draft = draft._replace(restarts=tuple(restarts.items())[-KEPT_STEPS:])
+        if draft.doubts_next_step:
             finding = f"the step {step.name!a:.200} may have begun just before an attempt was lost"
-            self._save(party, row, _with_findings(draft, [finding])._replace(doubts_next_step=False))
+            draft = _with_findings(draft, [finding])._replace(doubts_next_step=False)
+        if draft is not before:
+            self._save(party, row, draft)
 
     # -- records ----------------------------------------------------------------------------------------------------------------
 

@@ -164,7 +164,7 @@ class Diary(Account):
         self.pages.append("b")
 
     def burn(self) -> None:
-        self.node.delete_key()
+        self.delete_key()
 
 
 def test_changes_of_operators_are_recorded_and_records_outlast_their_key(start, node):

@@ -71,7 +71,29 @@ def _judged(world: World) -> Run:
     found = list(violations(world.attempts))
     if not world.endings and _must_end(world):
         found.append("no end: the message is retried for ever, or hangs")
+    if world.endings and not IS_0_9 and world.fault.kind != "upgrade":
+        found += _faults_of_history(world)
     return Run(world, found[0] if found else "")
+
+
+def _faults_of_history(world: World) -> Iterator[str]:
+    rows = world.node.table.histories["order"]
+    if world.attempts[-1].ending not in ("done", "letter"):  # its requeue is endless
+        return
+    has_crashed = world.fault.kind in ("crash", "loss", "cancel and crash")
+    cut_off: set[tuple[str, str, int]] = set()
+    for attempt in world.attempts:
+        steps = [span for span in attempt.spans if span.kind == "step" and span.has_worked]
+        if not rows.suspects and (attempt.alerts or any(span.place in cut_off for span in steps)):
+            yield "unrecorded: it may have repeated an effect, but has no record"
+        if has_crashed and attempt.ending == "interrupted":
+            cut_off.update(span.place for span in steps if span.ended is None)
+    stopped = [span for attempt in world.attempts if attempt.ending == "interrupted" for span in attempt.spans]
+    has_cut_step = any(span.kind == "step" and not isinstance(span.error, Exception | None) and span.has_worked for span in stopped)
+    if rows.suspects and not (has_crashed or has_cut_step or any(attempt.alerts for attempt in world.attempts)):
+        yield "suspected: no attempt was lost or reported, but it has a record"
+    if rows.drafts:
+        yield "leak: the draft has outlasted its message"
 
 
 def _must_end(world: World) -> bool:
