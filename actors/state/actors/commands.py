@@ -382,7 +382,7 @@ def cut(data: bytes) -> Cut:
 RunEvent = Literal["resumed", "retried", "stopped", "passed", "succeeded", "failed", "letter", "skipped", "cancelled", "unknown"]
 
 
-class Run(NamedTuple):
+class Run(msgspec.Struct, array_like=True, gc=False):
     """The facts about an attempt that only its process knows. See `history`."""
 
     event: RunEvent

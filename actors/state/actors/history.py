@@ -41,12 +41,12 @@ from coterie.actors.state.actors.journals import Entry, Journals, journal_key
 from coterie.actors.state.actors.letters import failed_mail
 from coterie.actors.state.tables import Tables, text_key
 from coterie.proto.dead_letter import PREFIX as LETTER
-from coterie.proto.record_batch import CALLER_HEADER, MAX_NAME, MESSAGE_ID_HEADER, PROCESS_HEADER, TIMER_HEADER
+from coterie.proto.record_batch import CALLER_HEADER, IDENTITY_HEADER, MAX_NAME, MESSAGE_ID_HEADER, PROCESS_HEADER, TIMER_HEADER
 
 # These limits are part of the protocol.
 KEPT_ATTEMPTS: Final = 10  # the first half of them, and the latest
 KEPT_FINDINGS: Final = 5
-TRIM_STEP: Final = 8  # records that a new one may remove. `ExpireRows` does the rest
+TRIM_STEP: Final = 8  # records that a command may remove for each new one. `ExpireRows` does the rest
 MAX_HEADERS: Final = 64  # of a message that gets one more
 
 _CONTINUING: Final = ("resumed", "retried", "stopped")  # the events after which the message stays
@@ -74,6 +74,11 @@ class Histories(dict[str, HistoryRows]):
     def expire(self, most: int) -> None:
         for name in sorted(self):
             most = self[name].trim(self._clock.milliseconds, most)
+
+    def trim(self, actor: ActorRecord, recorded: int) -> None:
+        """Make room for the records that a command has added after this number."""
+        if actor.recorded > recorded:
+            self[actor.name].trim(self._clock.milliseconds, TRIM_STEP * (actor.recorded - recorded))
 
     def erase(self, party: Party, quotes: Callable[[str], bool], most: int) -> bool:
         """Erase some traces of a key. Returns whether any may be left."""
@@ -228,7 +233,7 @@ class Histories(dict[str, HistoryRows]):
             label=label_in(headers)[:MAX_NAME],
             call=call_id(run.topic, run.seq),
             arrived=message.time,
-            first_arrived=Identity.of(message).time,
+            first_arrived=Identity.of(message).time if IDENTITY_HEADER in headers else message.time,
             sender=_sender_of(message, headers),
             message_id=headers.get(MESSAGE_ID_HEADER, "")[:MAX_NAME],
             trace=headers.get("traceparent", "")[3:35],
@@ -252,7 +257,12 @@ class Histories(dict[str, HistoryRows]):
         rows = self[party.actor]
         if rows.actor.history:
             record = Record(max(0, self._clock.milliseconds), rows.actor.recorded + 1, party.key, "operator", outcome, rows=row_count)
-            self._add(rows, record._replace(sender=Sender("operator"), state=None if state is None else cut(state), deletes=state is None))
+            self._add(
+                rows,
+                msgspec.structs.replace(
+                    record, sender=Sender("operator"), state=None if state is None else cut(state), deletes=state is None
+                ),
+            )
 
     def _add(self, rows: HistoryRows, record: Record) -> None:
         size = rows.actor.history_bytes
@@ -260,7 +270,6 @@ class Histories(dict[str, HistoryRows]):
         rows.add(record)
         if rows.actor.lacks_space:  # the reserve of the disks is for the work that frees them
             rows.shrink_to(size)
-        rows.trim(record.at, TRIM_STEP + len(record.steps))
 
     def _entries(self, party: Party, topic: str, seq: int) -> tuple[list[Entry], dict[bytes, Entry]]:
         """Return a message's asks and steps, and the latest stored failure of each."""
@@ -312,7 +321,7 @@ def as_recorded(actor: ActorRecord, mail: Mail, process: str) -> Mail:
     """Return a message that has its sender and id only if a history may need them."""
     headers = mail.headers or {}
     if actor.history or not actor.stored_at:  # its first process has yet to say
-        return Mail(mail.data, headers | {PROCESS_HEADER: process}, *mail[2:]) if process else mail
+        return Mail(mail.data, headers | {PROCESS_HEADER: process}, mail.ticket, mail.keep, mail.asks) if process else mail
     if PROCESS_HEADER not in headers and MESSAGE_ID_HEADER not in headers:
         return mail
     headers = dict(headers)

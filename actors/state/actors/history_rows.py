@@ -6,6 +6,7 @@ Records sort by the time of their commit. A suspect record has a copy without va
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable
 from itertools import islice
 from typing import Final, NamedTuple
@@ -15,12 +16,13 @@ import msgspec
 from coterie.actors.state.actors.asks import Party
 from coterie.actors.state.actors.commands import HISTORY_BUDGET, ActorRecord, Cut
 from coterie.actors.state.table_kinds import DIGEST_BYTES, REBUILT, Copied, Kind, Scope
-from coterie.actors.state.tables import END, Table, Tables, number_key, pack, text_key
+from coterie.actors.state.tables import END, Table, Tables, pack, text_key
 
 # These limits are part of the protocol.
 SUSPECT_TIME: Final = 30 * 86_400_000  # milliseconds for which a suspect record stays at least
 ROW_BYTES: Final = 80  # that each row counts besides its value
 ERASED: Final = "(erased)"
+_place: Final = struct.Struct(">QQ").pack
 
 
 class Sender(NamedTuple):
@@ -56,7 +58,7 @@ class PastStep(NamedTuple):
     is_earlier: bool = False  # its outcome was stored before the last attempt began
 
 
-class Record(NamedTuple):
+class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A finished message, or a change by an operator. Times are Unix seconds."""
 
     at: int  # of its commit, in milliseconds
@@ -87,7 +89,7 @@ class Record(NamedTuple):
 
     @property
     def place(self) -> bytes:
-        return number_key(self.at) + number_key(self.number)
+        return _place(self.at, self.number)
 
 
 class Draft(NamedTuple):
@@ -154,7 +156,7 @@ class HistoryRows:
     def _footprint(self, table: Table[Record], record: Record) -> tuple[set[bytes], int]:
         """Return a record's rows in the index, and the bytes that it counts."""
         end = record.place + (b"\1" if table is self.suspects else b"\0")
-        rows = {text_key(step.actor, step.key) + end for step in record.steps if step.key}
+        rows = {text_key(step.actor, step.key) + end for step in record.steps if step.key} if record.steps else set()
         if record.key:
             rows.add(text_key(record.key) + end)
         if record.sender is not None and record.sender.key:
@@ -225,7 +227,8 @@ def class_of(error: str) -> str:
 
 
 def without_values(record: Record) -> Record:
-    return record._replace(
+    return msgspec.structs.replace(
+        record,
         message_id="",
         arguments=None,
         reply=None,
@@ -244,7 +247,8 @@ def _without_key(record: Record, party: Party, quotes: Callable[[str], bool]) ->
     elif sender is not None and sender.kind == "timer" and quotes(sender.name):
         sender = Sender(sender.kind, ERASED)
     steps = [each._replace(key=None, id="") if (each.actor, each.key) == party else each for each in record.steps]
-    return record._replace(
+    return msgspec.structs.replace(
+        record,
         sender=sender,
         steps=tuple(each._replace(name=ERASED, id="") if each.kind == "step" and quotes(each.name) else each for each in steps),
         findings=tuple(ERASED if quotes(each) else each for each in record.findings),

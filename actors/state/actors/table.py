@@ -414,7 +414,9 @@ class ActorTable(dict[str, ActorRecord]):
             self.store(actor, command.state)
         self.receipts.counters.budget = command.reply_bytes
         self.receipts.note_commit(16 + 2 * max(0, command.handled - actor.handled))  # so tickets go faster than they come
+        recorded = actor.recorded
         self.end_mail(actor, command, command.handled - actor.handled, command.letters, command.keeps_outcomes)
+        self.histories.trim(actor, recorded)
         for change in command.timers:
             self.change_timer(actor, "", change, len(self.timers[actor.name].rows) < command.most_timers, command.letters)
         if ends_calls:
@@ -535,7 +537,9 @@ class ActorTable(dict[str, ActorRecord]):
         self.receipts.counters.budget = command.reply_bytes
         self.receipts.note_commit(16 + 2 * sum([min(each.handled, PAGE_MESSAGES) for each in command.commits]))
         self.stirred[command.actor] = None
+        recorded = keys.record.recorded
         refused = keys.work(command, holder)
+        self.histories.trim(keys.record, recorded)
         return Declined(refused) if refused else Done(index)
 
     def recall_keys(self, command: RecallKeys, index: int) -> Result:

@@ -65,13 +65,14 @@ class Runs:
 
     def end(self, message: Message, attempt: int, seconds: float | None, batch: Batch) -> None:
         """Report an attempt. With `seconds=None`, its message ends without a call."""
-        topic, seq, *_ = Identity.of(message)
+        topic, seq = Identity.of(message)[:2]
         mail = 0 if message.topic else message.seq
         run = Run(self.event, topic, seq, mail, attempt, seconds, self._error, *self._effects, tuple(self._errors.items()), self.findings)
         if self.traceback:
             run = run._replace(traceback=self.traceback)
         if message.topic or self.findings:
-            run = run._replace(message=self._excerpt(message), size=len(message.data or b""))
+            run.message = self._excerpt(message)
+            run.size = len(message.data or b"")
         self._unsent.append(run)
         self._clear()
         size = len(pack(run))
