@@ -125,6 +125,10 @@ def test_an_unreadable_row_is_never_skipped(cluster, log):
         with pytest.raises(UndecodablePayload, match="the row 1 of"):
             next(follower)
 
+    log.ask(Log.remove, 1)
+    with pytest.raises(UndecodablePayload, match="the row 2 of"):
+        next(follower)
+
 
 def test_a_watch_yields_changes_and_skips_to_the_latest(cluster, log):
     for address in (cluster.actor_named("counter", Counter), log):
@@ -158,6 +162,13 @@ def test_a_loop_ends_with_its_follower_or_its_cluster():
             watches[0].close()
             assert loops[0].result(TIMEOUT) == [] and not loops[1].done()
         assert loops[1].result(TIMEOUT) == []
+
+
+def test_a_loop_that_was_busy_while_its_cluster_stopped_ends_too(config, log):
+    with Cluster(config) as other:
+        watch = other.actor_named("log", Log, key=log.key).watch()
+        assert next(watch) == 0
+    assert list(watch) == []
 
 
 def test_cancelled_waits_lose_no_row_and_each_follower_has_its_own_copy():

@@ -205,10 +205,15 @@ class RowPosition(Position[FollowedRow[Any]]):
 
     def pop(self) -> FollowedRow[Any]:
         number, data = self._rows[-1]
-        if number not in self._prepared:
-            self._prepared[number] = self._codec.copier(number_id(number), data), f"{self._subject}.{self._mark}.{number}"
-        copy, cursor = self._prepared[number]
-        value = copy()  # first, so that an unreadable row is never skipped
+        try:
+            if number not in self._prepared:
+                self._prepared[number] = self._codec.copier(number_id(number), data), f"{self._subject}.{self._mark}.{number}"
+            copy, cursor = self._prepared[number]
+            value = copy()  # first, so that an unreadable row is never skipped
+        except UndecodablePayload:
+            self.has_item = False  # the next attempt reads it again, since the key may have repaired or deleted it
+            self._needs_fresh = True
+            raise
         self._rows.pop()
         self._after = number
         self.has_item = bool(self._rows)

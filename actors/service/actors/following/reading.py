@@ -60,13 +60,20 @@ class Following(Actor[NextRead]):
         self._reads.stop()
 
 
+def _has_ended(link: Link) -> bool:
+    try:
+        return not link.process or link.ended.done  # reading `process` gives a forked child its own session
+    except pykka.ActorDeadError:
+        return True
+
+
 def begin(link: Link, read: NextRead) -> LightFuture[Outcome]:
     """Begin or join a read. Errors are values, and the caller may resolve it too."""
     ref = _actors.get(link)
     if ref is None or ref.started_before_fork or ref.actor_stopped.happened:
         with _starting():
             if _actors.get(link) is ref:
-                if not link.process or link.ended.done:  # reading `process` gives a forked child its own session
+                if _has_ended(link):
                     return succeeded()
                 _actors[link] = Following.start(link)
                 link.ended.on_done(partial(_actors[link].stop, block=False))
