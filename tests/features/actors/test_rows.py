@@ -53,6 +53,12 @@ class Account(ClusterActor[int]):
             self.entries.put(1, entry)
         entry.cents += again
 
+    def correct_other_copy(self, is_early: bool) -> None:
+        entry = self.entries.get(1)
+        entry.cents += is_early
+        self.correct(True, False)
+        entry.cents += not is_early
+
     def forget(self) -> None:
         self.entries.clear()
         self.booked.delete("a")
@@ -119,6 +125,13 @@ def test_a_changed_copy_needs_a_put(account):
 
     account.ask(Account.correct, True, False)
     assert account.rows(Account.entries).get(1) == Entry(6)
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+def test_the_put_of_one_copy_does_not_hide_the_change_of_another(account, is_early):
+    account.ask(Account.book, "a", 5)
+    with pytest.raises(HandlerFailed, match="changed its copy"):
+        account.ask(Account.correct_other_copy, is_early)
 
 
 class Scripted(AsyncClusterActor[None]):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections import OrderedDict
 from collections.abc import Coroutine, Mapping
-from typing import Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, StateFull
 from coterie.actors.service.actors.encoding.failures import unstorable
@@ -14,6 +14,9 @@ from coterie.actors.service.actors.turns.key_turn import READ_AFTER_CALL, RowRea
 from coterie.actors.service.actors.turns.row_changes import size_of_change, size_of_changes
 from coterie.actors.state.actors.commands import RowChanges, Shelf
 from coterie.actors.state.actors.row_queries import RowRange
+
+if TYPE_CHECKING:
+    import asyncio
 
 MAX_CHANGED: Final = 10 << 20  # bytes of rows that one call may change
 MAX_WATCHED: Final = 8 << 20  # bytes of earlier copies that a call keeps to compare. So a scan needs no memory for all rows
@@ -57,6 +60,7 @@ class CallRows:
         changes: By name. They follow those of `stored`.
         size: Of the changes in a command.
         unawaited: The reads of an async class that have not begun, by any token.
+        reading: Lets those reads run one after the other.
     """
 
     def __init__(self, keeper: RowKeeper, reached_budget: str = "") -> None:
@@ -68,6 +72,7 @@ class CallRows:
         self._reached_budget = reached_budget  # see `check_budget`
         self._was_refused = False
         self.unawaited: dict[object, tuple[str, Coroutine[Any, Any, object]]] = {}
+        self.reading: asyncio.Lock | None = None
         self._copies: OrderedDict[int, _Copy] = OrderedDict()  # by the identity of their value, oldest first
         self._copies_of: dict[tuple[str, bytes], set[int]] = {}  # the same, by name and id
         self._watched = 0  # their bytes
@@ -116,9 +121,11 @@ class CallRows:
             raise unstorable(PayloadTooLarge(text))
         self.size = size
         changes.rows[row] = data
+        return changes
+
+    def _forget_copies(self, codec: RowCodec, row: bytes) -> None:
         for identity in tuple(self._copies_of.get((codec.name, row), ())):
             self._forget(identity)
-        return changes
 
     def put(self, codec: RowCodec, row_id: int | str, value: object, data: bytes) -> None:
         row = codec.encode_id(row_id)
@@ -127,8 +134,10 @@ class CallRows:
         changes = self._set(codec, row, data)
         if isinstance(row_id, int):
             changes.last = max(changes.last, int(row_id))
-        if is_copy:  # a further change needs a further `put`
+        if is_copy:  # a further change needs a further `put`, and so does the change of another copy
             self.lend(codec, row, value)
+        else:  # the new value may have the changes of any copy
+            self._forget_copies(codec, row)
 
     def _has_had_rows(self, name: str) -> bool:
         return name in self.stored.shelves or bool(self.layers(name))
@@ -137,6 +146,7 @@ class CallRows:
         row = codec.encode_id(row_id)
         if self._has_had_rows(codec.name) and not (isinstance(row_id, int) and row_id > self.last(codec.name)):
             self._set(codec, row, None)
+            self._forget_copies(codec, row)
             self.note_deletion()
 
     def clear(self, codec: RowCodec) -> None:

@@ -123,31 +123,37 @@ class _OwnRows(Generic[K, V]):
         return shelf is not None and shelf.rows > 0 and not any(each.clears for each in rows.layers(self._codec.name))
 
     def _get(self, call: ActorCall, row: bytes) -> Reading[V | None]:
-        with call.using_rows(self._label) as rows:
-            latest = next((each for each in reversed(rows.layers(self._codec.name)) if row in each.rows or each.clears), None)
-            data = None if latest is None else latest.rows.get(row)
-            needs_node = latest is None and self._has_stored(rows)
-        found = [] if data is None else [(row, data)]
-        if needs_node:
-            found = (yield from _page_from(rows.keeper.read_rows(rows, RowRange(self._codec.name, row, row + b"\0", 1)))).rows
-        copies = yield from self._copies(call, rows, found)
+        page = None
+        while True:  # another task of the call may change the row while this one waits for the node
+            with call.using_rows(self._label) as rows:
+                latest = next((each for each in reversed(rows.layers(self._codec.name)) if row in each.rows or each.clears), None)
+                data = None if latest is None else latest.rows.get(row)
+                if latest is not None or page is not None or not self._has_stored(rows):
+                    break
+            page = yield from _page_from(rows.keeper.read_rows(rows, RowRange(self._codec.name, row, row + b"\0", 1)))
+        own = [] if data is None else [(row, data)]
+        copies = yield from self._copies(call, rows, page.rows if page is not None and latest is None else own)
         return copies[0][1] if copies else None
 
-    def _items(self, call: ActorCall, wanted: RowRange, limit: int) -> Reading[list[tuple[K, V]]]:
-        merged: dict[str, RowChanges] = {}
-        with call.using_rows(self._label) as rows:
-            merge(merged, rows.layers(wanted.name))
-            has_more = self._has_stored(rows)
-        changed = {row: data for each in merged.values() for row, data in each.rows.items() if wanted.low <= row < wanted.high}
-        own = [(row, data) for row, data in changed.items() if data is not None]
+    def _items(self, call: ActorCall, whole: RowRange, limit: int) -> Reading[list[tuple[K, V]]]:
         stored: list[tuple[bytes, bytes]] = []
-        while has_more and len(stored) < limit:
-            wanted = replace(wanted, most=min(PAGE_ROWS, limit - len(stored) + len(changed)))
-            page = yield from _page_from(rows.keeper.read_rows(rows, wanted))
-            stored += [each for each in page.rows if each[0] not in changed]
-            if has_more := page.more:
-                wanted = rest_of(wanted, page)
-        return (yield from self._copies(call, rows, sorted(stored + own, reverse=wanted.reverse)[:limit]))
+        unread: RowRange | None = whole
+        while True:  # as in `_get`, no wait may follow the last look at the call's changes
+            merged: dict[str, RowChanges] = {}
+            with call.using_rows(self._label) as rows:
+                merge(merged, rows.layers(whole.name))
+                has_stored = self._has_stored(rows)
+            changed = {row: data for each in merged.values() for row, data in each.rows.items() if whole.low <= row < whole.high}
+            stored = [each for each in stored if each[0] not in changed] if has_stored else []
+            if not has_stored or unread is None or len(stored) >= limit:
+                break
+            while unread is not None and len(stored) < limit:
+                wanted: RowRange = replace(unread, most=min(PAGE_ROWS, limit - len(stored) + len(changed)))
+                page = yield from _page_from(rows.keeper.read_rows(rows, wanted))
+                stored += [each for each in page.rows if each[0] not in changed]
+                unread = rest_of(wanted, page) if page.more else None
+        own = [(row, data) for row, data in changed.items() if data is not None]
+        return (yield from self._copies(call, rows, sorted(stored + own, reverse=whole.reverse)[:limit]))
 
     def _copies(self, call: ActorCall, rows: CallRows, found: list[tuple[bytes, bytes]]) -> Reading[list[tuple[Any, V]]]:
         try:
@@ -194,14 +200,21 @@ class AsyncOwnRows(_OwnRows[K, V]):
         self, *, after: K | None = None, before: K | None = None, limit: int | None = None, reverse: bool = False
     ) -> Coroutine[Any, Any, list[tuple[K, V]]]:
         """See `OwnRows.items`."""
-        return self._expect("items", partial(self._items, wanted=self._codec.range_of(after, before, reverse), limit=check_limit(limit)))
+        return self._expect("items", partial(self._items, whole=self._codec.range_of(after, before, reverse), limit=check_limit(limit)))
 
     def _expect(self, method: str, reading: Callable[[ActorCall], Reading[T]]) -> Coroutine[Any, Any, T]:
         """Return a coroutine without which the call can't end."""
 
         async def read_rows() -> T:
+            import asyncio
+
             del rows.unawaited[reading]
-            return await afinish(reading(call))
+            # One attempt may find a row in its turn, and the next one at the node. Its tasks must continue in the same order, or
+            # they would begin other steps. So reads take turns, and each one waits.
+            rows.reading = rows.reading or asyncio.Lock()
+            async with rows.reading:
+                await asyncio.sleep(0)
+                return await afinish(reading(call))
 
         call = self._call
         with call.using_rows(self._label) as rows:
