@@ -193,4 +193,17 @@ class StateCodec:
         # If the data also lacks a field of this type, that may have been renamed, and its default would be wrong.
         if lost and (not ignores_new or lost_paths(self._exact.write(state, room=MAX_GROWN_STATE).data, data)):
             raise UndecodablePayload(f"it would lose the field {lost[0].removeprefix('.')!r:.200}")
+        if self._noun == "row":  # a state stores its generated defaults, but a read of a row stores nothing
+            self._check_repeatable(data, state)
         return state
+
+    def _check_repeatable(self, data: bytes, value: object) -> None:
+        """Raise UndecodablePayload if defaults give the same data another value each time."""
+        latest = self.glimpse(value)
+        for _ in range(2):  # a coarse clock may tick between two reads, and no key should stop by chance
+            earlier = latest
+            if earlier == data or (latest := self.glimpse(self.decode(data))) == earlier:
+                return
+        if added := lost_paths(self._exact.unchecked(value), data):
+            fields = ", ".join(each.removeprefix(".") for each in added)
+            raise UndecodablePayload(f"it lacks {fields!r:.200}, and a generated default would give each read another value")

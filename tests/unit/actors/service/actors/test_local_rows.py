@@ -1,7 +1,8 @@
 """The test helpers know rows, followers and watches."""
 
 import contextlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from uuid import UUID, uuid4
 
 import pytest
 
@@ -59,6 +60,28 @@ def test_a_row_that_does_not_fit_reaches_the_test(finish):
     account = LocalActor(Account, key="ada", rows={Account.entries: {1: {"amount": 5}}}, finish=finish)
     with pytest.raises(UndecodablePayload, match="the row 1 of 'entries'"):
         account.ask(Account.total)
+
+
+@dataclass
+class Payment(Entry):
+    tags: list[str] = field(default_factory=list)
+    reference: UUID | None = field(default_factory=uuid4)
+
+
+def test_a_new_field_with_a_generated_default_needs_a_migration():
+    def read_with(migrate):
+        class Payer(ClusterActor[None]):
+            payments = Rows[int, Payment](migrate=migrate)
+
+            def first(self) -> Payment | None:
+                return self.payments.get(1)
+
+        with LocalActor(Payer, key="ada", rows={Payer.payments: {1: {"cents": 5}}}) as payer:
+            return payer.ask(Payer.first)
+
+    with pytest.raises(UndecodablePayload, match=r"reference.*each read.*migrate"):
+        read_with(None)
+    assert read_with(lambda stored: stored | {"reference": None}) == Payment(5, [], None)
 
 
 def test_rows_need_a_key():
