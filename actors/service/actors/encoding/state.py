@@ -198,7 +198,7 @@ class StateCodec:
         return state
 
     def _check_repeatable(self, data: bytes, value: object) -> None:
-        """Raise UndecodablePayload if defaults give the same data another value each time."""
+        """Raise UndecodablePayload if defaults give each read another value."""
         latest = self.glimpse(value)
         for _ in range(2):  # a coarse clock may tick between two reads, and no key should stop by chance
             earlier = latest
