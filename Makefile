@@ -244,7 +244,7 @@ package: wheel
 	cd build/trial && bin/python -m examples.demo --isolation process
 
 screenshots: install
-	SCREENSHOTS=docs/images $(BIN)/python -m pytest -m long tests/features/management/test_status_page.py
+	SCREENSHOTS=docs/images $(BIN)/python -m pytest -m long tests/features/management/test_status_page.py tests/features/management/test_incidents_page.py
 
 reference: install
 	$(BIN)/python -m tools.generate_configuration

@@ -67,6 +67,11 @@ def test_an_operator_retries_and_requeues_and_a_reader_sees_no_key(tmp_path):
             browser.open(url)
             for part in ("#stuck", "#open"):
                 browser.wait_for("role operate", part)
+            for view in ("running", "history", "keys", "letters"):
+                browser.run("location.hash = 'methods'")
+                browser.wait_for("4 errors", "#content")
+                browser.run(f"location.hash = {view!r}")
+                browser.wait_for("role operate, because", "#progress")
         assert "private" not in browser.run("document.body.innerHTML")
         assert browser.run("document.querySelectorAll('[data-verb]').length") == 0
 

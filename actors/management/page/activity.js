@@ -1,0 +1,108 @@
+// The views of current work: running and stuck calls, dead letters, and the totals of each method.
+
+const chosenActors = ({actor}) => actor ? [actor] : byUrgency(classes()).slice(0, 2 * LISTED).map(each => each.Name)
+const otherActors = query => !query.actor && classes().length > 2 * LISTED ? note(`This covers ${2 * LISTED} of ${number(classes().length)} actors. Choose any other one above.`) : null
+
+// -- running calls ---------------------------------------------------------------------------------------------------
+
+async function cancelMessage(body) {
+  const {outcome} = JSON.parse(await get("cancel-message", {method: "POST", body, signal: AbortSignal.timeout(30000)}))
+  return {removed: "The message is cancelled. It had begun no step or ask.", requested: "The call was asked to stop. A running step finishes first, so the call may still succeed.",
+    too_late: "Nothing was cancelled: the call has ended, has a stored failure, or refuses to be cancelled.", unknown: "Nothing was cancelled: the message no longer waits."}[outcome]
+}
+
+const cancelButton = (actor, key, message, method) => action("Cancel", "cancel-message", {actor, key, message}, `Cancel ${method ?? "the message"} of ${key ?? actor}?`)
+
+function openCall(actor, call, {time, canCancel}) {
+  const {key} = call, last = call.attempts.findLast(attempt => attempt.time)
+  const state = call.node ? `running on ${call.node}` : call.needsRetry ? "no further attempt until you retry it" : call.retryAt ? `next attempt at ${instant(call.retryAt)}` : "waits for its turn"
+  const steps = (call.steps ?? []).map(step => stepRow({...step, outcome: step.failure ?? (step.error ? "failed" : step.condition !== "stored" ? step.condition : step.actor ? "answered" : "succeeded"),
+    seconds: step.condition === "running" && step.began ? Math.max(0, time - step.began) : step.seconds}))
+  return make("li", {"data-id": JSON.stringify([actor, key, call.message])},
+    make("span", null, key && `${actor} `, make("b", null, keyLink(actor, key)), " ", call.message && code(oneLine(callText(call)))),
+    make("span.actions", {"data-id": "actions"}, call.reason && action("Retry", "retry-actor", {actor, key}),
+      canCancel && call.message ? make("span", {"data-id": "cancel"}, cancelButton(actor, key, call.message, call.method)) : null),
+    make("small", null, joined([`for ${ago(Math.max(0, time - call.since))}`, last && `last attempt (number ${last.number}) ended at ${instant(last.time)}`, state,
+      call.waiting > 1 && `${plural(call.waiting - 1, "message")} behind it`, call.unlistedSteps && `${plural(call.unlistedSteps, "step")} not listed`,
+      !call.steps && "its steps are not listed", !canCancel && "cancelling needs finish=True"])),
+    call.reason && make("span.bad", null, call.reason), call.findings.map(text => make("span.warn", null, text)), timeline(steps), folded("Traceback", call.traceback))
+}
+
+VIEWS.set("running", {
+  isLive: true,
+  forAll: true,
+  title: () => "Running and stuck calls",
+  fields: () => actorChoice(["", "all"]),
+  async load(query) {
+    const pages = await Promise.all(chosenActors(query).map(async actor => ({actor, ...await read("actor-calls", {actor, limit: query.actor ? 50 : LISTED})})))
+    const calls = pages.flatMap(page => page.calls.map(call => ({call, page}))).sort((a, b) => a.call.since - b.call.since)
+    const idle = classes().filter(actor => actor.Waiting && pages.some(page => page.actor === actor.Name && !page.calls.length) && holdsUp(actor))
+    return [note(calls.length ? "The oldest call is first." : "No call is running or stuck now."), actorTrouble(idle).filter(Boolean).map(line => note(line)),
+      make("ul.cards", {"data-id": "calls"}, calls.map(({call, page}) => openCall(page.actor, call, page))),
+      pages.filter(page => page.more).map(({actor, sampled}) => note(link("running", {actor}, actor), ` has more calls${sampled ? ", and some may be older" : ""}. `,
+        link("keys", {actor, stuck: true}, "List all its stuck keys"), ".")), otherActors(query)]
+  },
+})
+
+VIEWS.set("letters", {
+  isLive: true,
+  tab: "running",
+  title: ({actor}) => `Dead letters of ${actor}`,
+  async load({actor, after}) {
+    const page = await read("actor-letters", {actor, after, limit: PAGE})
+    return [note(`${plural(page.total, "letter is", "letters are")} open.`), make("ul.cards", null, page.letters.map(letter => letterCard(actor, letter))),
+      links(page.next && link("letters", {actor, after: page.next}, "Later letters"), link("history", {actor, outcome: "letter"}, "Their attempts and steps"))]
+  },
+})
+
+// -- methods ---------------------------------------------------------------------------------------------------------
+
+const methodSamples = new Map()
+
+// Returns the samples of a method. Each has the rates of about the ten seconds before it.
+function measureMethod(actor, method, time) {
+  const id = JSON.stringify([actor, method.method]), earlier = (methodSamples.get(id) ?? []).filter(each => each.calls <= method.calls && each.time < time && each.time > time - 300)
+  const base = earlier.find(each => each.time > time - 11) ?? earlier.at(-1), rate = field => base && (method[field] - base[field]) / (time - base.time)
+  methodSamples.set(id, [...earlier, {...method, time, rate: rate("calls"), errorRate: rate("failed")}].slice(-SAMPLES))
+  return methodSamples.get(id)
+}
+
+// The heights are logarithmic, so that one slow call shows beside a million quick ones.
+function histogram(buckets, bounds) {
+  const most = Math.log(1 + Math.max(...buckets)), label = buckets.map((count, at) => count && `${number(count)} over ${duration(bounds[at - 1] ?? 0)}`).filter(Boolean).join(", ")
+  return make("svg", {viewBox: `0 0 ${buckets.length} 1`, preserveAspectRatio: "none", role: "img", "aria-label": label}, make("path.track", {d: `M0 1h${buckets.length}`}),
+    make("path.bars", {d: buckets.map((count, at) => count ? `M${at} 1v-${Math.max(.12, Math.log(1 + count) / most).toFixed(2)}h.85V1z` : "").join("")}))
+}
+
+function methodItem(actor, method, {time, bounds}) {
+  const samples = measureMethod(actor, method, time), now = samples.at(-1), rates = samples.map(each => each.rate), {buckets} = method
+  const query = {actor, method: method.method === "(other)" ? null : method.method}, perSecond = rate => `${rate.toLocaleString("en", {maximumSignificantDigits: 2})}/s`
+  const slowest = buckets.map((count, at) => count && at).filter(Boolean).slice(-2).map(at => make("small", null,
+    link("history", {...query, minDuration: `${bounds[at - 1]}s`}, `${number(buckets.slice(at).reduce((a, b) => a + b))} over ${duration(bounds[at - 1])}`)))
+  return make("li", {"data-id": method.method},
+    make("span", null, make("b", null, link("history", query, method.method)), make("small", null, plural(method.calls, "attempt"))),
+    make("span", null, now.rate == null ? "measuring…" : now.rate ? perSecond(now.rate) : make("span.soft", null, "idle"), rates.some(Boolean) ? chart(rates, Math.max(...rates.filter(Boolean)), `Rate of ${method.method}`) : null),
+    make("span", null, method.failed ? make("span.bad", null, link("history", {...query, hadError: true}, plural(method.failed, "error"))) : make("span.soft", null, "no errors"),
+      make("small", null, joined([now.errorRate && `${perSecond(now.errorRate)} now`, method.refused && link("history", {...query, outcome: "failed"}, `${number(method.refused)} refused`)]))),
+    make("span", null, `mean ${duration(method.seconds / method.calls)}`, histogram(buckets, bounds)), make("span", null, slowest))
+}
+
+async function methodsOf(actor, mine) {
+  const page = await read("actor-methods", {actor}), used = page.methods.filter(method => method.calls)
+  // A lost attempt raises no error, and a warning ends after a while. So only the history knows of all such calls.
+  const suspects = mine.isReader ? null : await read("actor-history", {actor, suspect: true, limit: 1}).catch(error => { mine.isReader = error.status === 403 })
+  const trouble = [...actorTrouble(classes().filter(each => each.Name === actor)),
+    suspects?.records.length && [link("history", {actor, suspect: true}, "Calls may have repeated an effect"), `, the latest at ${instant(suspects.records[0].time)}.`]]
+  return section(actor, actor, trouble.filter(Boolean).map(line => make("p.warn", null, line)),
+    used.length ? make("ul.methods", {"data-id": "methods"}, used.map(method => methodItem(actor, method, page))) : note("No call has ended yet."),
+    links(link("running", {actor}, "Running calls"), link("history", {actor}, "Past calls"), link("history", {actor, outcome: "replaced"}, "Replaced states"), link("keys", {actor}, hasKeys(actor) ? "Keys" : "State")))
+}
+
+VIEWS.set("methods", {
+  isLive: true,
+  forAll: true,
+  title: () => "Methods",
+  fields: () => actorChoice(["", "all"]),
+  load: async (query, mine) => [note("Rates are current, and the other figures count all ended attempts. The bars show their durations, from under 1 ms to over 10 min."),
+    await Promise.all(chosenActors(query).map(actor => methodsOf(actor, mine))), otherActors(query)],
+})

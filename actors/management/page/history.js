@@ -1,0 +1,119 @@
+// The views of finished calls: a list with filters, and one call with its timeline.
+
+const OUTCOMES = ["succeeded", "failed", "letter", "skipped", "cancelled", "unfinished", "unknown", "replaced", "imported", "deleted"]
+const toneOf = outcome => ["succeeded", "sent", "answered"].includes(outcome) ? "good" : ["failed", "letter", "lost", "timed out", "gave up"].includes(outcome) ? "bad" : "warn"
+const callText = call => call.kind === "operator" ? "An operator's change" : `${call.method ?? "on_receive"}(${cutText(call.arguments) ?? "…"})`
+const effectsKnown = record => record.hasValues && record.changedRows != null
+
+const historyIsOff = actor => note(`${actor} keeps no history, apart from calls that may have repeated an effect. To record all calls, register its class with `,
+  code('history="7d"'), ". That stores their arguments and states. Without it, see the ", link("running", {actor}, "running and stuck calls"), " and the ", link("letters", {actor}, "dead letters"), ".")
+
+// Gives each record the state `before` it, if that is known. The records must be consecutive changes of one key, the latest first.
+async function addEarlierStates(actor, records) {
+  if (!records.length) return
+  const {key, id} = records.at(-1), earlier = await read("actor-history", {actor, key, after: id, changed: true, limit: PAGE})
+  let state = null
+  for (const record of [...records, ...earlier.records].reverse()) {
+    record.before = state
+    if (record.outcome !== "unfinished") state = record.deletedKey || !effectsKnown(record) ? null : record.state ?? state
+  }
+}
+
+function changesOf(record) {
+  const {state, before} = record
+  if (record.deletedKey) return ["deleted the key"]
+  const fields = !state ? [] : before && !before.cut && !state.cut ? differences(before.text, state.text) : [code(`state → ${oneLine(cutText(state))}`)]
+  return [...fields.slice(0, 6), fields.length > 6 && plural(fields.length - 6, "more field"), record.changedRows && `${plural(record.changedRows, "row")} changed`].filter(Boolean)
+}
+
+// Each row has a `name`, an `outcome` and `notes`. With `began`, it gets a bar of its `seconds`.
+function timeline(rows) {
+  const timed = rows.filter(row => row.began), start = Math.min(...timed.map(row => row.began))
+  const length = Math.max(.001, ...timed.map(row => row.began + (row.seconds ?? 0) - start)), share = seconds => (100 * seconds / length).toFixed(2)
+  const bar = row => make("svg", {viewBox: "0 0 100 2", preserveAspectRatio: "none", role: "img", "aria-label": `began after ${duration(row.began - start)}`},
+    make("path.track", {d: "M0 1h100"}), make(`path.span.${row.tone ?? toneOf(row.outcome)}`, {d: `M${share(row.began - start)} 1h${share(row.seconds ?? 0)}`}))
+  return !rows.length ? null : make("ol.timeline", {"data-id": "timeline"}, rows.map(row => make("li", null, make("span", null, row.name), row.began ? bar(row) : make("i"),
+    make("span.number", null, joined([row.outcome !== "succeeded" && make(`span.${toneOf(row.outcome)}`, null, row.outcome), row.seconds != null && duration(row.seconds)])),
+    make("small", null, joined([...row.notes ?? [], row.error && make("span.bad", null, row.error)], " · ")))))
+}
+
+const attemptRow = attempt => ({...attempt, name: make("span.soft", null, `Attempt ${attempt.number}${attempt.node ? ` on ${attempt.node}` : ""}`),
+  began: attempt.time && attempt.time - attempt.seconds, tone: attempt.outcome === "succeeded" ? "soft" : null,
+  notes: [attempt.outcome === "lost" && "Its process has ended, or has lost its turn."]})
+
+function stepRow(step) {
+  const callee = `${step.actor}${step.erased ? " (erased key)" : step.key ? ` ${oneLine(step.key)}` : ""}: ${step.name ?? "on_receive"}`
+  const name = !step.actor ? make("b", null, oneLine(step.name ?? "")) : step.erased ? callee : step.link ? link("call", step.link, callee) : link("key", {actor: step.actor, key: step.key}, callee)
+  return {...step, name: [`${step.kind} `, name], notes: [step.result && step.result.text !== "null" && code(`→ ${cutText(step.result)}`),
+    step.starts > 1 && make("span.warn", null, `began ${step.starts} times`), step.earlier && "from an earlier attempt"]}
+}
+
+function senderOf({kind, name, key, erased, link: query}) {
+  if (kind !== "actor") return joined([kind, name], " ")
+  const text = joined([name, erased ? "(erased key)" : key && oneLine(key)], " ")
+  return erased ? text : query ? link("call", query, text) : link("key", {actor: name, key}, text)
+}
+
+function recordItem(actor, record, {withKey, isOpen} = {}) {
+  const {key, attempts, steps, outcome} = record, tries = attempts.length + record.unlistedAttempts, changes = changesOf(record)
+  const error = record.error ?? [...attempts, ...steps].findLast(each => each.error)?.error
+  const slowest = steps.reduce((a, b) => b.seconds > a.seconds ? b : a, {seconds: .5}), again = steps.find(step => step.starts > 1)
+  const remarks = [tries > 1 && `${tries} attempts`, again && `${again.name} began ${again.starts} times`, slowest.kind && `${slowest.name} took ${duration(slowest.seconds)}`].filter(Boolean)
+  const summary = make("summary", null, make("time", null, instant(record.time)),
+    make("span.what", null, withKey && key ? [make("b", null, keyLink(actor, key)), " "] : null, code(oneLine(callText(record))),
+      make("small", null, joined(changes, " · ")),
+      make("small", null, joined([remarks.length && make("span.warn", null, oneLine(remarks.join(", "))), error && make("span.bad", null, oneLine(error))], " · ")),
+      record.findings.map(text => make("small.warn", null, `An effect may be repeated or half done: ${text}`))),
+    make("span.number", null, joined([make(`span.${toneOf(outcome)}`, null, outcome === "letter" ? "dead letter" : outcome), tries && duration(total(attempts, "seconds"))])))
+  const body = make("div", null, timeline([...attempts.map(attemptRow), ...steps.map(stepRow)]),
+    definitions([["Not listed", (record.unlistedAttempts || record.unlistedSteps) && `${plural(record.unlistedAttempts, "attempt")}, ${plural(record.unlistedSteps, "step")}`],
+      ["Sent by", [senderOf(record.sender), record.arrived && `, at ${instant(record.arrived)}`]],
+      ["Message id", record.messageId && link("history", {actor, messageId: record.messageId}, record.messageId)], ["Trace", record.traceId && code(record.traceId)],
+      ["Arguments", callText(record).length > 300 && code(cutText(record.arguments))], ["Reply", record.reply && code(cutText(record.reply))], ["Error", record.error],
+      ["State before", record.state && record.before && code(cutText(record.before))],
+      ["State after", record.deletedKey ? "deleted" : record.state ? code(cutText(record.state)) : effectsKnown(record) ? "unchanged" : "not recorded"]]),
+    folded("Traceback", record.traceback),
+    links(link("call", {actor, record: record.id}, "Link to this call"), link("history", {actor, key, until: (record.time + .001).toFixed(3)}, "Calls up to this one")))
+  return make("li", {"data-id": record.id}, make("details", isOpen ? {open: ""} : null, summary, body))
+}
+
+const recordList = (actor, records, options) => make("ol.records", {"data-id": "records"}, records.map(record => recordItem(actor, record, options)))
+
+// The page shows local times, so it takes them too. The node understands ages, and times with a zone.
+function timeOf(text = "") {
+  const date = /^\d\d?:\d\d(:\d\d)?$/.test(text) ? `${new Date().toDateString()} ${text}` : /^\d{4}-\d\d-\d\d$/.test(text) ? `${text}T00:00` : /^\d{4}-/.test(text) ? text : ""
+  return Date.parse(date) / 1000 || text
+}
+
+const searchHistory = (query, mine) => search(mine, query.after, async (after, limit) => {
+  const page = await read("actor-history", {...query, since: timeOf(query.since), until: timeOf(query.until), after, limit})
+  return {...page, found: page.records}
+})
+
+VIEWS.set("history", {
+  title: ({actor}) => ["Past calls", actor && ` of ${actor}`],
+  fields: () => [actorChoice(), textField("key", "Key"), textField("method", "Method"), choice("outcome", "Outcome", [["", "any"], ...OUTCOMES.map(each => [each, each])]),
+    textField("minDuration", "Took at least", "500ms"), textField("messageId", "Message id"), textField("contains", "Contains", "value, step or error"),
+    textField("since", "Since", "2h or 14:30"), textField("until", "Until", "2026-03-01 15:00"),
+    make("div", null, checkbox("suspect", "May have repeated an effect"), checkbox("hadError", "Had an error"), checkbox("changed", "Changed state or rows"), checkbox("oldestFirst", "Oldest first"))],
+  async load(query, mine) {
+    const {actor} = query, page = await searchHistory(query, mine)
+    const hasNoGaps = Object.keys(query).every(name => ["actor", "key", "after", "since", "until", "changed", "oldestFirst"].includes(name))
+    if (hasNoGaps && (query.key || !hasKeys(actor))) await addEarlierStates(actor, query.oldestFirst === "true" ? [...page.found].reverse() : page.found)
+    const extent = page.next ? `up to the call of ${instant(parseInt(page.next) / 1000)}` : `in ${query.after ? "the rest of " : ""}the history, which keeps calls for up to ${ago(page.history)}`
+    return [page.history ? note(`${plural(page.found.length, "call")} found ${extent}.`) : historyIsOff(actor), recordList(actor, page.found, {withKey: true}),
+      links(page.next && link("history", {...query, after: page.next}, "Search further"), link("running", {actor}, "Calls that have not ended"))]
+  },
+})
+
+VIEWS.set("call", {
+  tab: "history",
+  title: ({actor}) => `A call of ${actor}`,
+  async load(query, mine) {
+    const {actor, key} = query, page = await searchHistory(query, mine)
+    for (const record of page.found) await addEarlierStates(actor, [record])
+    if (page.found.length) return recordList(actor, page.found, {withKey: true, isOpen: true})
+    return [page.history ? note("No record of this call was found. It may not have ended yet, or its record has expired or was erased.") : historyIsOff(actor),
+      links(page.next && link("call", {...query, after: page.next}, "Search further"), (key || !hasKeys(actor)) && keyLink(actor, key))]
+  },
+})

@@ -1,0 +1,183 @@
+"""An operator follows the page's links from a symptom to the key and the cause.
+
+`make screenshots` stores the picture of a key's history in the documentation.
+"""
+
+import contextlib
+import os
+import threading
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from coterie import ClusterActor, Rows
+from coterie.testing import LocalCluster
+from tests.support.browser import CHROMIUM, Browser
+from tests.support.waiting import TIMEOUT, eventually
+
+pytestmark = [pytest.mark.long, pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium")]
+HOSTILE = '<img src=x>\u202e\n"&#?' + "w" * 80
+OUTAGES: dict[str, int] = {}  # how often the mail to a key still fails
+GATE = threading.Event()
+
+
+@dataclass
+class Wallet:
+    balance: int = 0
+    orders: int = 0
+
+
+class Stock(ClusterActor[int]):
+    def take(self) -> int:
+        self.state += 1
+        return self.state
+
+
+def charge(key: str) -> str:
+    time.sleep({"slow": 0.6, "ada": 0.2}.get(key, 0))
+    if key == "hung":
+        GATE.wait(300)
+    return "ch_4711"
+
+
+def mail(key: str) -> None:
+    time.sleep(0.1)
+    if OUTAGES.get(key):
+        OUTAGES[key] -= 1
+        raise ConnectionError("the mail server is down")
+
+
+class Account(ClusterActor[Wallet]):
+    ledger = Rows[int, str]()
+
+    def deposit(self, cents: int) -> None:
+        self.state.balance += cents
+
+    def remind(self) -> None:
+        self.timers.set("reminder", Account.deposit, args=(0,), after=3600)
+
+    def buy(self, item: str, cents: int) -> int:
+        key = self.key
+        self.node.actor_named("stock", Stock, key=item).ask(Stock.take)
+        self.node.step("pay" if key == "twice" and not OUTAGES[key] else "charge", lambda: charge(key))
+        self.node.step("send receipt", lambda: mail(key))
+        self.ledger.append(f"{item} for {cents}")
+        self.state.balance -= cents
+        self.state.orders += 1
+        return self.state.balance
+
+
+class Page(Browser):
+    def __init__(self, node, folder: Path) -> None:
+        super().__init__(folder / "profile")
+        self.node = node
+        self.folder = folder
+
+    def visit(self, view: str) -> None:
+        self.open(f"http://{self.node.ref.addresses()['http']}/#{view}")
+
+    def press(self, text: str, selector: str = "a") -> None:
+        """Press Enter on the first visible element with this text."""
+        found = f"[...document.querySelectorAll({selector!r})].find(each => each.checkVisibility() && each.innerText.includes({text!r}))"
+        eventually(lambda: self.run(f"(each => (each?.focus(), each === document.activeElement))({found})"), f"{text!r} in {selector}")
+        self.call("Input.dispatchKeyEvent", type="keyDown", key="Enter", text="\r", windowsVirtualKeyCode=13)
+
+    def check_widths(self, name: str) -> None:
+        for width in (390, 1100):
+            self.show(width, 700, dark=width == 390)
+            (self.folder / f"{name}-{width}.png").write_bytes(self.picture("png"))
+            assert self.run("document.documentElement.scrollWidth") <= width
+        assert self.run("document.images.length") == 0
+
+
+@pytest.fixture(scope="module")
+def page(tmp_path_factory):
+    OUTAGES.update(ada=1, twice=1)
+    with LocalCluster(1, request_timeout=TIMEOUT) as cluster:
+        node = cluster["n1"]
+        node.register(Stock, name="stock", each="key", history="7d")
+        node.register(Account, name="account", each="key", history="7d", finish=True, backoff=0.1)
+        node.register(Account, name="unrecorded", each="key", finish=True, backoff=600)
+        for key in ("ada", "twice", "slow", HOSTILE):
+            account = node.actor_named("account", Account, key=key)
+            account.ask(Account.deposit, 5000)
+            account.using(message_id=f"order-{len(key)}").ask(Account.buy, "tea", 2**53 + 5001 if key == HOSTILE else 1200)
+        account.ask(Account.remind)
+        with contextlib.closing(Page(node, tmp_path_factory.mktemp("page"))) as page:
+            yield page
+        GATE.set()
+
+
+def test_a_warning_leads_to_a_double_charge_and_on_to_its_callee(page):
+    page.visit("")
+    page.wait_for("Show the calls of account", "#warnings")
+    page.check_widths("overview")
+    page.press("Show the calls of account")
+    page.press("twice", "summary")
+    assert "step charge" in page.text(".timeline") and "step pay" in page.text(".timeline")
+    page.check_widths("history")
+    page.press("stock tea: take")
+    page.wait_for("state 1 → 2", "#content")
+    page.press("account twice")
+    page.wait_for("balance 5000 → 3800", "#content")
+
+
+def test_a_method_leads_to_its_slow_and_its_failed_calls(page):
+    page.visit("methods")
+    page.wait_for("2 errors", "[data-id=buy]")
+    page.check_widths("methods")
+    page.press(" over ", "[data-id=buy] a")
+    page.wait_for("charge took", "#content")
+    page.run("history.back()")
+    page.press("2 errors")
+    page.wait_for("2 calls found", "#content")
+
+
+def test_a_search_of_the_states_leads_to_the_call_behind_a_wrong_balance(page):
+    page.visit("keys?actor=account")
+    page.wait_for("twice", "#content")
+    page.run("document.querySelector('[name=where]').value = 'balance < 0'")
+    page.press("Show", "#view button")
+    page.wait_for("1 of 4 searched keys", "#content")
+    page.check_widths("keys")
+    page.press("<img src=x>\\u202e\\n")
+    page.wait_for(f"balance 5000 → -{2**53 + 1}", "#content")
+    assert "due at" in page.text("[data-id=timers]")
+    page.check_widths("hostile")
+    page.press("ledger")
+    page.wait_for("1 row, the highest id first", "#content")
+
+
+def test_a_refresh_keeps_the_focus_and_the_open_call(page):
+    page.visit("key?actor=account&key=ada")
+    page.press("buy(", "summary")
+    page.node.actor_named("account", Account, key="ada").ask(Account.deposit, 700)
+    page.wait_for("balance 3800 → 4500", "#content")
+    page.wait_for("4500", "[data-id=state]")
+    assert "buy(" in page.run("document.activeElement.closest('[open]').innerText")
+    page.run("document.activeElement.blur()")
+    page.check_widths("key")
+    for theme in ("light", "dark"):
+        page.show(1100, 700, dark=theme == "dark", scale=1.5)
+        Path(os.environ.get("SCREENSHOTS", page.folder), f"key-history-{theme}.webp").write_bytes(page.picture())
+
+
+def test_calls_without_a_history_are_retried_and_cancelled(page):
+    OUTAGES["stuck"] = 1
+    for key in ("stuck", "hung"):
+        page.node.actor_named("unrecorded", Account, key=key).tell(Account.buy, "jam", 300)
+    page.visit("running")
+    page.press("Traceback", "summary")
+    for text in ("in mail", "next attempt at", "last attempt (number 1)", "running, "):
+        page.wait_for(text, "#content")
+    page.check_widths("running")
+    page.press("Retry", "#view button")
+    page.wait_for("1 key retried.", "#outcome")
+    page.run("void (window.confirm = () => true)")
+    page.press("Cancel", "[aria-label='Cancel: hung']")
+    page.wait_for("The call was asked to stop.", "#outcome")
+    page.press("hung")
+    page.wait_for('history="7d"', "[data-id=past]")
+    GATE.set()
