@@ -68,8 +68,7 @@ class Runs:
         topic, seq = Identity.of(message)[:2]
         mail = 0 if message.topic else message.seq
         run = Run(self.event, topic, seq, mail, attempt, seconds, self._error, *self._effects, tuple(self._errors.items()), self.findings)
-        if self.traceback:
-            run = run._replace(traceback=self.traceback)
+        run.traceback = self.traceback
         if message.topic or self.findings:
             run.message = self._excerpt(message)
             run.size = len(message.data or b"")
