@@ -25,7 +25,7 @@ from coterie.actors.host_process.forks import reset_after_fork
 from coterie.actors.messages import Apply, Here, Join, Leave, Publish, Published, PublishMany, Read, TransferLeadership, Write
 from coterie.actors.runtime import LightFuture, Ref
 from coterie.transport.background import Background
-from coterie.transport.interruptions import raise_if_interrupted
+from coterie.transport.interruptions import ignoring_errors, raise_if_interrupted
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.tracing")
@@ -127,6 +127,23 @@ class Tracing:
             raise
         self.finish(span)
 
+    @contextlib.contextmanager
+    def calling(self, span: Span, blame: Callable[[BaseException], BaseException] = lambda error: error) -> Iterator[None]:
+        """Like `current`, for the application's code, whose exception the span records.
+
+        Args:
+            blame: Returns the failure for which the block's exception stands.
+        """
+        try:
+            with trace.use_span(span, record_exception=False, set_status_on_exception=False):
+                yield
+        except BaseException as error:
+            with ignoring_errors():  # the `__str__` of the error is application code
+                span.record_exception(blame(error))
+            self.finish(span, blame(error))
+            raise
+        self.finish(span)
+
 
 class _FinishedSpans:
     """Ends spans in a separate thread.
@@ -164,9 +181,10 @@ class _FinishedSpans:
 
 
 def _size(item: tuple[Span, int]) -> int:
-    """Estimate the bytes of a span. The application sets the length of its `op`."""
+    """Estimate the bytes of a span. The application sets the lengths of its texts."""
     attributes = getattr(item[0], "attributes", None) or {}
-    return SPAN_BYTES + len(str(attributes.get("coterie.op", ""))) + len(getattr(item[0], "name", ""))
+    events = sum(len(str(value)) for event in getattr(item[0], "events", ()) for value in (event.attributes or {}).values())
+    return SPAN_BYTES + events + len(str(attributes.get("coterie.op", ""))) + len(getattr(item[0], "name", ""))
 
 
 def _end(item: tuple[Span, int]) -> None:

@@ -86,6 +86,7 @@ class Config:
         worker: Whether this process runs tasks, jobs and topic functions. Without them, it can still enqueue, publish and use maps and locks.
             Such a process never changes the settings of a running node, and needs only its `data_dir`. If you don't set it, the
             environment variable `COTERIE_WORKER` does.
+        trace_keys: Add the attribute `coterie.key` to the spans of this process's actors. A key often names a person.
         linger: Time after which a node in a process of its own stops, if all processes that used it were killed. If you set it, the
             node also outlives a script for this long.
         development: Keep free ports across restarts, keep the node while a server reloads, write a `.gitignore`, and log the address of the
@@ -209,6 +210,7 @@ class Config:
     isolation: str = attrs.field(default="auto", validator=fields.one_of("auto", "process", "thread"), converter=fields.to_choice)
     switch_interval: float = attrs.field(default=0.0, converter=fields.duration)
     worker: bool = attrs.field(factory=fields.worker_by_default, validator=fields.flag, converter=fields.to_flag)
+    trace_keys: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
     linger: float = attrs.field(default=5.0, converter=fields.duration)
     development: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)
     bootstrap: bool = attrs.field(default=False, validator=fields.flag, converter=fields.to_flag)

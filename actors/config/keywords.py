@@ -40,6 +40,7 @@ class ConfigKeywords(TypedDict, total=False):
     isolation: object
     switch_interval: object
     worker: object
+    trace_keys: object
     linger: object
     development: object
     bootstrap: object

@@ -34,7 +34,8 @@ from coterie.actors.replication.messages import MOST_TROUBLES, HandlerTrouble
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import Actor, LightFuture, Ref
 from coterie.proto.command import CHANNELS
-from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
+from coterie.transport.bugs import BugLimiter, bug_of
+from coterie.transport.limits import FAILURES_EVERY, MAX_KEYS, Repeats, not_logged
 
 MAX_RECORDS: Final = 1024  # records in one `Deliver`
 FAR_BEHIND: Final = 32  # if this many records wait after a batch, one `Deliver` takes several batches
@@ -93,6 +94,7 @@ class Consumer:
             self._letter_written,
         )
         self._repeats = Repeats(FAILURES_EVERY)
+        self._bugs = BugLimiter(MAX_KEYS)
         self._held = 0  # bytes of records in memory
         self._ready: dict[str, None] = {}  # topics that may have records for the handler
         self._unread: OrderedDict[str, None] = OrderedDict()  # topics that wait for a read of the buffer, which needs room in memory
@@ -408,9 +410,11 @@ class Consumer:
         self._acks.troubles_changed = True
         name, seq, limit, text = topic.topic, topic.cursor, self.letters.limit, describe(error)
         rejected = by_handler and isinstance(error, RejectRecord)
-        if not rejected:
-            self._log_seldom(
-                name, self.log.warning, f"handler failed on {name!r} seq {seq}, retrying every {self._settings.retry:g} s: {text}", error
+        if not rejected and (line := self._bugs.admit(bug_of(error), name)) is not None:
+            self.log.warning(
+                "handler failed on %r seq %d, retrying every %g s: %s%s",
+                *(name, seq, self._settings.retry, text, not_logged(line.held)),
+                exc_info=error,
             )
         if not rejected and (not by_handler or not limit or topic.failures < limit):
             self._retries[name] = time.monotonic() + self._settings.retry
@@ -430,14 +434,11 @@ class Consumer:
         self._advance(topic, 1)
         self._ready[name] = None
 
-    def _log_seldom(self, key: Hashable, log: Callable[..., None], text: str, error: BaseException | None = None) -> None:
-        """Log a failure, unless one with the same key was logged recently.
-
-        The first log line contains the traceback of `error`.
-        """
+    def _log_seldom(self, key: Hashable, log: Callable[..., None], text: str) -> None:
+        """Log a failure, unless one with the same key was logged recently."""
         held = self._repeats.held_back(key)
         if held is not None:
-            log("%s%s", text, not_logged(held), exc_info=None if held else error)
+            log("%s%s", text, not_logged(held))
 
     # -- cursors --------------------------------------------------------------------------------------------------------------
 

@@ -22,6 +22,7 @@ from coterie.actors.handler_messages import Deliver, Delivered, SetHandler
 from coterie.actors.replication.messages import LinkClosed, Topology
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import Actor, Crash, LightFuture
+from coterie.transport.bugs import bug_of
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
 FROM: Final = "go-cluster"  # header of a record from a go-cluster leader: "<leader> <term> <seq>"
@@ -335,7 +336,7 @@ class ForeignFollower(Actor[ForeignFollowerMessage]):
             self._acks[record.topic] = max(record.seq, self._acks.get(record.topic, 0))
         if result.error is not None:
             self.counters["foreign handler errors"] += 1
-            held = self._repeats.held_back(batch[0].topic)
+            held = self._repeats.held_back((batch[0].topic, bug_of(result.error)))
             if held is not None:
                 self.log.warning(
                     "handler failed on a record of %r from the leader, retrying every %g s: %s%s",

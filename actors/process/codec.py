@@ -29,6 +29,7 @@ from coterie.actors.state import messages as shared_state
 from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import Traced, from_text, to_text
 from coterie.proto.packing import small_packer
+from coterie.transport.bugs import REMOTE_FRAMES
 
 MAX_BYTES: Final = 256 << 20  # of one object
 MAX_TRACEBACK: Final = 4000  # characters
@@ -168,6 +169,7 @@ def build_error(names: tuple[str, ...], text: str, attributes: dict[str, Any], t
     error.args = (text,)  # some constructors build their text from other arguments
     vars(error).update({"reason": ""} | attributes)
     if trace:
+        vars(error)[REMOTE_FRAMES] = trace
         error.add_note(f"In the application's process:\n{trace}")
     return error
 

@@ -44,7 +44,7 @@ OUTPUT: Final = "node.log"  # the output of the node's process, once it has star
 # Settings that concern only the service's process, not the node.
 LOCAL: Final = frozenset(
     {"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "isolation", "switch_interval", "worker", "token_file"}
-    | WORKER_DEFAULTS.keys()
+    | {"trace_keys", *WORKER_DEFAULTS}
 )
 _DEFAULTS: Final = {field.name: field.default for field in attrs.fields(Config)}  # other values are explicit anyway
 # `ps e` would show the secret. The others would be read again, even where a keyword or a flag has replaced an invalid one.

@@ -366,6 +366,9 @@ class Functions:
             if self._runner is None:
                 self._runner = RunnerActor.start(self._node, self._ref, self.loop, self.settings.task_threads, not self._insists)
         self._runner.tell(Add(functions, self._children))
+        if (ref := self._ref) is not None:
+            for each in functions:
+                self.receivers.shell.add(ref, "job" if self.jobs.get(each.name) is each else "task", each.name)
 
     def pause(self) -> None:
         """End all threads after those of the link, and continue as in a forked child."""

@@ -26,6 +26,7 @@ from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.service.calls import shutdown
 from coterie.actors.service.calls.loop import EventLoop
+from coterie.actors.service.calls.shells import ShellWatch
 from coterie.actors.service.link import Link, in_thread
 from coterie.transport.logs import Log
 
@@ -63,6 +64,7 @@ class Registration:
         self.topics: dict[str, TopicFunction] = {}
         self.around_actor: list[Callable[..., object]] = []  # each class shares this list, so later hooks reach it too
         self.registering: list[LightFuture] = []  # not answered yet. If `add_topic` doesn't wait for them, the next publish must
+        self.config: Config | None = None  # of the latest start
         self._node = ""
         self._ref: Link | None = None  # of the node, while it runs
         self._given: list[object] = []  # the handlers in the application's configuration
@@ -79,6 +81,7 @@ class Registration:
         self._replaced: list[_Instance] = []  # they may still be in their grace period
         self._hosts: dict[str, list[ClassHost]] = {}  # by name, including replaced ones
         self._engine: Engine | None = None  # it starts with the first of them
+        self.shell = ShellWatch()
         self._older: dict[pykka.ActorRef[pykka.Actor], None] = {}  # the actors that started before the supervisor, in that order
 
     @property
@@ -168,6 +171,8 @@ class Registration:
 
         self._check_name(message.name, f"the class {message.ref.__qualname__}")
         offer = Offer.of(message)
+        if self.config is not None:
+            offer = offer._replace(traces_keys=self.config.trace_keys, ends_pauses=self.config.development)
         definition = ActorClass(message.ref, message.args or (), message.kwargs, message.type, offer.calls)
         definition.use_hooks(offer.name, self.around_actor)
         with self._adding():
@@ -179,6 +184,7 @@ class Registration:
             shutdown.watch_main_thread()
             host: ClassHost = ClassHost.start(offer, definition, self._engine, peers).actor
             self._hosts[offer.name] = [*(each for each in self._hosts.get(offer.name, ()) if not each.ended.done), host]
+            self.shell.add(ref, "actor", offer.name)
         return host
 
     def starting_classes(self) -> set[str]:
@@ -208,6 +214,7 @@ class Registration:
                     finish_records([before.handler], HANDLER_PATIENCE)  # otherwise the new actor would repeat the last batch
             if function.each == "cluster":
                 shutdown.watch_main_thread()
+                self.shell.add(ref, "actor", name)
                 handler = ActorTurnHandler.start(function, ref, self._open_locks(ref))
             else:
                 handler = ActorHandler.start(function)
@@ -327,6 +334,7 @@ class Registration:
                 from coterie.actors.service.topics.cluster_wide import TurnHandler
 
             shutdown.watch_main_thread()
+            self.shell.add(ref, "function", name)
             handler = self._turns[name] = TurnHandler.start(function, ref, self._locks_of(ref))
         else:
             handler = ObjectHandler.start(function)
@@ -353,6 +361,7 @@ class Registration:
 
     def configure(self, config: Config, works: bool) -> Config:
         """Return the configuration with a handler for each topic function."""
+        self.config = config
         given = config.app_handlers
         self._given = list(given) if isinstance(given, (list, tuple)) else [] if given is None else [given]
         self._configured = self._on_each_host() if works else []

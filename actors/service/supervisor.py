@@ -113,6 +113,7 @@ class ClusterSupervisor(pykka.ThreadingActor):
             raise TypeError(USAGE)
         ref = actor.actor_ref
         ref._request_timeout = config.request_timeout
+        ref.functions.receivers.config = config
         ref.link = open_link(config)
         ref.node = ref.link.node
         pykka.ActorRegistry.register(ref)  # after the handlers of `config`, so that `stop_all` stops the node before them

@@ -130,6 +130,8 @@ class Offer(NamedTuple):
     grace: float  # seconds for an instance to stop
     calls: CallOptions
     concurrency: int  # 0: it has no keys
+    traces_keys: bool = False  # `Config.trace_keys`
+    ends_pauses: bool = False  # `Config.development`: its first turn retries the failed messages, since it may bring their repair
 
     @classmethod
     def of(cls, message: RegisterHandler) -> Offer:

@@ -7,7 +7,7 @@ import contextvars
 import math
 import queue
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -28,7 +28,9 @@ from coterie.actors.service.actors.running.named_runner import GrantedTurn, Name
 from coterie.actors.service.actors.running.tenure import LOG, Tenure
 from coterie.actors.service.shared.keeper import LeaveLock, Take, TaskLock
 from coterie.actors.service.topics.cluster_wide import POLL_PAUSE, RETRY_PAUSE, TTL
-from coterie.actors.state.actors.commands import KEYS, ActorRecord, decode_actor
+from coterie.actors.state.actors.commands import KEYS, UNTIL_RETRY, ActorRecord, decode_actor
+from coterie.actors.state.actors.key_queries import MAX_PAGE, decode_key_page, needs_retry
+from coterie.actors.state.actors.repairs import RetryActor
 from coterie.actors.state.commands import Refused, decode_result
 from coterie.actors.state.messages import GetDeliveryRules, StateRead, random_id, request
 from coterie.actors.state.positions import BEGUN, PREFIX
@@ -93,6 +95,7 @@ class ClassHost(HandlerActor):
         self._definition = definition
         self._engine = engine
         self._left_at = math.inf
+        self._ends_pauses = offer.ends_pauses  # until its first turn
         self._runner: Tenure | None = None
         self._offered: LightFuture[None] = LightFuture()
         if offer.concurrency:  # otherwise only the processes of an earlier version could get its first messages, and would fail them
@@ -319,6 +322,7 @@ class ClassHost(HandlerActor):
             yield from self._pause(PAUSE)
             record, state = yield from self._stored()
         yield from self._wait(self._engine.learn_format())
+        paused = (yield from self._paused_keys(record)) if self._ends_pauses and record is not None else []
         if record is None or not item.valid:
             return None
         own_rules = self._definition.options.applied_to((yield from self._wait(rules)))
@@ -332,8 +336,36 @@ class ClassHost(HandlerActor):
         runner = self._runner
         self._check_staying()  # after the assignment, since `leave` reads it in another thread
         runner.start()
+        self._ends_pauses = False
+        if isinstance(runner, KeyRunner):  # before its offer, only a process with the old code could get the keys
+            runner.offered.on_done(partial(self._retry, iter(paused)))
+        else:
+            self._retry(iter(paused))
         yield from self._outlast(runner.over)
         return runner
+
+    def _paused_keys(self, record: ActorRecord) -> Routine[list[str]]:
+        """Return the keys that pause after a failure. A named actor has the key "".
+
+        It omits those that wait for an operator, since each of their retries repeats the effect of a step.
+        """
+        if not self._offer.concurrency:
+            return [""] if record.retry is not None and record.retry.pause < UNTIL_RETRY else []
+        keys: list[str] = []
+        after = ""
+        with contextlib.suppress(CoterieError):  # the other pauses then end by themselves
+            while True:
+                query = StateRead("key_page", pack((self.handler_name, "", after, MAX_PAGE, "stuck", False)))
+                page = decode_key_page((yield from self._ask(query)))
+                keys += [head.key for each in page.keys if (head := each.head) and head.retry_at and not needs_retry(head)]
+                if not (after := page.next):
+                    break
+        return keys
+
+    def _retry(self, keys: Iterator[str]) -> None:
+        """End the pauses of keys in the background, one after the other."""
+        if self._left_at == math.inf and (key := next(keys, None)) is not None:
+            self._engine.ask_node(request(RetryActor(self.handler_name, key), REGISTRATION_WAIT), lambda _: self._retry(keys))
 
     def _stored(self) -> Routine[tuple[ActorRecord | None, bytes | None]]:
         return decode_actor((yield from self._ask(StateRead("actor", pack([self.handler_name])))))

@@ -114,7 +114,7 @@ class Process:
     def end_call(self, turn: KeyTurn, effects: Effects) -> None:
         self.change(turn.succeeded, effects)
 
-    def warn(self, kind: object, text: str, error: BaseException | None = None) -> None:
+    def warn(self, kind: object, text: str, error: BaseException | None = None, key: str = "") -> None:
         self._world.note_error(self, error)
 
     # -- as a `TurnOwner` -------------------------------------------------------------------------------------------------------

@@ -75,6 +75,7 @@ RETURN_TIME: Final = 0.0003  # seconds that it waits for each caller
 REPORT_TIME: Final = 1.0  # least seconds between two commands that only count timeouts
 QUORUM_TIME: Final = 1.0  # seconds after a stored command for which the mailer assumes a quorum
 PASSING: Final = (NoQuorum, Indeterminate, Overloaded, SessionExpired)
+_ENDS_PAUSE: Final = "after a repair, `coterie actors retry` ends the pause before its next attempt"
 _NEEDS_RETRY: Final = "waits for `coterie actors retry`"
 
 
@@ -423,7 +424,7 @@ def _explain(cause: _Cause, answer: LightFuture) -> None:
     elif record is not None and record.retry is not None and record.retry.pause >= UNTIL_RETRY:
         cause.text = f": it {_NEEDS_RETRY}: {record.error}"
     elif record is not None and (record.condition == "retrying" or record.retry is not None):  # a slow attempt counts as hung
-        cause.text = f": it keeps failing on this or an earlier message: {record.error}"
+        cause.text = f": it keeps failing on this or an earlier message: {record.error}; {_ENDS_PAUSE}"
     else:
         cause.text = ""
 
@@ -431,7 +432,8 @@ def _explain(cause: _Cause, answer: LightFuture) -> None:
 def _explain_key(cause: _Cause, answer: LightFuture) -> None:
     report = decode_key(answer.get()) if answer.error is None else None
     if report is not None and report.head is not None and report.head.error:
-        cause.text = f": this key {_NEEDS_RETRY if needs_retry(report.head) else 'is stuck'}: {report.head.error}"
+        error = report.head.error
+        cause.text = f": this key {_NEEDS_RETRY}: {error}" if needs_retry(report.head) else f": this key is stuck: {error}; {_ENDS_PAUSE}"
     elif report is not None and report.callees:
         cause.text = f": this key waits for the actor {report.callees[0].actor!r}"
     else:

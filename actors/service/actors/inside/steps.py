@@ -217,7 +217,7 @@ class StepRun:
 
     def _span(self) -> contextlib.AbstractContextManager[object]:
         parent = current_context()
-        return TRACING.current(
+        return TRACING.calling(
             TRACING.start(f"step {self._name}", SpanKind.INTERNAL, [parent] if parent else [], {"coterie.step": self._name})
         )
 

@@ -15,6 +15,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.encoding.outputs import Sent
 from coterie.actors.service.actors.encoding.state import NoFirstState, StateMemory
 from coterie.actors.service.actors.inside.call_rows import CallRows
+from coterie.actors.service.actors.running.call_names import of_key
 from coterie.actors.service.actors.running.contexts import in_context
 from coterie.actors.service.actors.running.instance import Instance, UnreadableState
 from coterie.actors.service.actors.running.performer import Performer
@@ -73,7 +74,7 @@ class Activation(Performer):
         if self._turn.is_last_resort:
             obstacle = Obstacle("park", describe(error))
             self._keep_for_test(error, self._turn.current, perf_counter())
-            self._tenure.warn("unreadable", f"can't read a row of a key, whose messages wait: {error}")
+            self._warn("row", f"can't read a row{of_key(self._turn.key)}, whose messages wait: {error}", error.__cause__)
         return self._begin_read(call, partial(self._turn.obstruct, obstacle))
 
     def _begin_read(self, call: CallRows, begin: Callable[[RowRead], object]) -> RowRead:
@@ -200,7 +201,8 @@ class Activation(Performer):
             self._turn.needs_state = isinstance(error, NoFirstState)
             self._decline()
             self._keep_for_test(error, message, began)
-            self._tenure.warn("unreadable", f"can't read the state of a key, whose messages wait: {error}")
+            cause = None if self._turn.needs_state else error.__cause__  # such as a bug in `migrate_state`
+            self._warn("state", f"can't read the state{of_key(self._turn.key)}, whose messages wait: {error}", cause)
             self._tenure.change(self._turn.give_back, "park", describe(error))
             raise _Declined from None
         self.retire_instance()

@@ -80,6 +80,9 @@ class KeyRunner(Tenure):
         except RuntimeError as error:  # the system refuses a thread
             self._give_up(error)
 
+    def _open_turns(self) -> list[Turn]:
+        return list(self._worker.turns.values())
+
     def _close(self) -> None:
         self._worker.close()
 

@@ -91,6 +91,9 @@ class NamedRunner(Tenure, Performer):
             self._give_up("failed", "can't start", error)
             self._end()
 
+    def _open_turns(self) -> list[Turn]:
+        return [self._turn]
+
     def _close(self) -> None:
         self._turn.close()
 

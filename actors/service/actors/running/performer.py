@@ -23,6 +23,7 @@ from coterie.actors.service.actors.encoding.failures import is_answer
 from coterie.actors.service.actors.encoding.methods import MethodCall
 from coterie.actors.service.actors.encoding.outputs import Enqueued, Sent, Tell, letters_of, outputs_of
 from coterie.actors.service.actors.inside.call import ActorCall, WaitControls
+from coterie.actors.service.actors.running.call_names import cut, method_of, of_key
 from coterie.actors.service.actors.running.failure_log import FAILURE_LOGS, Failure, Place
 from coterie.actors.service.actors.running.hooks import INTEGRATIONS, NO_HOOKS, ActorRun, django_hook
 from coterie.actors.service.actors.running.instance import Instance, Work
@@ -77,7 +78,7 @@ class Performer:
         except (InvalidRequest, PayloadTooLarge) as error:
             if isinstance(sent, Enqueued) or (isinstance(sent, Tell) and isinstance(sent.message, MethodCall)):
                 raise
-            self._tenure.warn("unsendable", f"has sent something that becomes a dead letter: {describe(error)}")
+            self._warn("unsendable", f"has sent something in a call{of_key(self._turn.key)} that becomes a dead letter: {describe(error)}")
             self._tenure.change(self._turn.note, describe(error))
             return letters_of(sent, error, self._name, self._tenure.engine.link.node, self._tenure.rules)
 
@@ -161,7 +162,7 @@ class Performer:
         began = perf_counter()
         try:
             try:
-                with told, self._scope(record, message.headers):
+                with told, self._scope(record, message):
                     _, effects = instance.call(self._work(instance, message, record), self._turn.check_attempt)
             finally:
                 while told.has_published and self._told_waits(told, RETRY_PAUSE):
@@ -178,7 +179,7 @@ class Performer:
         began = perf_counter()
         try:
             try:
-                with told, self._scope(record, message.headers):
+                with told, self._scope(record, message):
                     _, effects = await self._acall(instance, self._work(instance, message, record))
             except (Exception, AttemptEnded):  # not `finally`, since a coroutine that is being closed can't wait
                 await self._told_settled(told)
@@ -201,9 +202,7 @@ class Performer:
             self._tenure.meter.count(message, REFUSED, began)
         else:
             self._tenure.meter.count(message, FAILED if self._turn.attempt == 1 else FAILED_AGAIN, began)
-            self._tenure.warn(
-                type(error), f"failed on {message.topic or MAILBOX + self._name!r} seq {message.seq}: {describe(error)}", error
-            )
+            self._log_failure(message, error)
         if not (message.asks or is_expected):
             self._keep_for_test(error, message, began)
         turn = self._turn
@@ -211,6 +210,17 @@ class Performer:
         self._tenure.change(turn.failed, error)
         if message.asks and turn.attempt > attempt:  # it keeps its place
             self._keep_for_test(error, message, began)
+
+    def _log_failure(self, message: Message, error: BaseException) -> None:
+        method = method_of(message)
+        topic = f"{message.topic!r} " if message.topic else ""
+        call = f"{method}(){of_key(self._turn.key)} ({topic}seq {message.seq}, attempt {self._turn.attempt})"
+        # Some tracebacks lack the method, such as that of an unstorable state. Senders can invent names, which must not fill the limiter.
+        known = method if hasattr(self._definition.cls, method) else ""
+        self._warn(("call", known), f"failed on {call}: {describe(error)}", error)
+
+    def _warn(self, kind: object, text: str, error: BaseException | None = None) -> None:
+        self._tenure.warn(kind, text, error, self._turn.key)
 
     def _keep_for_test(self, error: BaseException, message: Message | None = None, began: float = 0.0) -> None:
         """Let `wait_for_actors` raise an error that no caller gets."""
@@ -226,7 +236,7 @@ class Performer:
         except BaseException as error:
             if self._is_interruption(error) and not isinstance(error, Aborted):  # a hook may repeat the error of an earlier ask
                 raise
-            self._tenure.warn("hook", f"failed while it stopped: {describe(error)}", error)
+            self._warn("hook", f"failed while it stopped the instance{of_key(self._turn.key)}: {describe(error)}", error)
 
     def _is_interruption(self, error: BaseException) -> bool:
         """Return whether we have aborted the call, or its coroutine is being closed."""
@@ -241,17 +251,17 @@ class Performer:
             headers = {name: value for name, value in headers.items() if name != IDENTITY_HEADER} or None
         return Record(topic, seq_of(message), message.entry, message.time, self._turn.attempt, headers)
 
-    def _scope(self, record: Record | None = None, headers: dict[str, str] | None = None) -> contextlib.AbstractContextManager[object]:
+    def _scope(self, record: Record | None = None, message: Message | None = None) -> contextlib.AbstractContextManager[object]:
         """Enter the span of a message, and the hooks of Django and Sentry."""
         has_django = "django.conf" in sys.modules
         if not (TRACING.on or has_django or INTEGRATIONS):
             return NO_HOOKS
         run = ActorRun(self._name, self._turn.key, "", record, self._definition.is_async)
         with contextlib.ExitStack() as stack:
-            if TRACING.on and record is not None:
-                stack.enter_context(self._span(record))
+            if TRACING.on and record is not None and message is not None:
+                stack.enter_context(self._span(record, message))
             if has_django:
-                stack.enter_context(django_hook(run, label_in(headers)))
+                stack.enter_context(django_hook(run, "" if message is None else label_in(message.headers)))
             for hook in INTEGRATIONS:
                 stack.enter_context(hook(run))
             return stack.pop_all()
@@ -304,8 +314,12 @@ class Performer:
         else:
             self._tenure.warn("fields", text)
 
-    def _span(self, record: Record) -> contextlib.AbstractContextManager[object]:
+    def _span(self, record: Record, message: Message) -> contextlib.AbstractContextManager[object]:
         parent = context_of(record.headers)
         place = {"coterie.actor": self._name, "coterie.seq": record.seq, "coterie.index": record.index, "coterie.attempt": record.attempt}
+        place["coterie.method"] = method_of(message)
+        if self._turn.key and self._tenure.offer.traces_keys:
+            place["coterie.key"] = cut(self._turn.key)
         attributes = attributes_of(self._tenure.engine.link.node, "receive", record.topic, "process", place)
-        return TRACING.current(TRACING.start(f"actor {self._name}", SpanKind.CONSUMER, [parent] if parent else [], attributes))
+        span = TRACING.start(f"actor {self._name}", SpanKind.CONSUMER, [parent] if parent else [], attributes)
+        return TRACING.calling(span, lambda error: self._turn.failure or error)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import abc
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -16,6 +16,7 @@ from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.service.actors.definition import ActorClass, Offer
 from coterie.actors.service.actors.running.call_clock import CallClock
 from coterie.actors.service.actors.running.call_meter import CallMeter
+from coterie.actors.service.actors.running.call_names import cut, method_of, of_key
 from coterie.actors.service.actors.running.engine import Engine
 from coterie.actors.service.actors.turns.turn import Effects, Surroundings, Turn
 from coterie.actors.service.holder import HolderPorts
@@ -25,10 +26,13 @@ from coterie.actors.state.actors.findings import where_to_look
 from coterie.actors.state.actors.repairs import Orders, decode_orders
 from coterie.actors.state.messages import DeliveryRules, StateRead
 from coterie.proto.packing import pack
+from coterie.transport.bugs import BugLimiter, bug_of
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.actors")
+MAX_LOGGED_KEYS: Final = 20  # for one bug in `FAILURES_EVERY`
+MAX_LOGGED_STEPS: Final = 3  # that a stop waits for
 ORDERS_WAIT: Final = 20.0  # seconds that a read waits in the node
 ORDERS_PAUSE: Final = 1.0  # seconds before the next one if it has failed, or if nodes of 0.7.0 may remain
 
@@ -73,6 +77,7 @@ class Tenure(abc.ABC):
             unfit=definition.options.unfit,
         )
         self._repeats = Repeats(FAILURES_EVERY)
+        self._bugs = BugLimiter(MAX_LOGGED_KEYS)
         self.mutex = threading.RLock()
         self.over: LightFuture[None] = LightFuture()
         self.ended: LightFuture[None] = LightFuture()
@@ -87,6 +92,10 @@ class Tenure(abc.ABC):
     @abc.abstractmethod
     def end_call(self, turn: Turn, effects: Effects) -> None:
         """Take the effects of a message that has succeeded."""
+
+    @abc.abstractmethod
+    def _open_turns(self) -> Iterable[Turn]:
+        """Return the turns that may be in a call."""
 
     @abc.abstractmethod
     def _close(self) -> None:
@@ -133,13 +142,33 @@ class Tenure(abc.ABC):
     def leave(self) -> None:
         """End after the current calls, but within the grace period."""
         with self.mutex:
+            if self._deadline == math.inf and not self.over.done:
+                self._log_running_steps()
             self._deadline = min(self._deadline, clock.now() + self.offer.grace)
             self.change(self._close)
 
-    def warn(self, kind: object, text: str, error: BaseException | None = None) -> None:
-        """Log the rest of a sentence about the actor, at a limited rate for each kind."""
-        if (held := self._repeats.held_back(kind)) is not None:
-            LOG.warning("the actor %r %s%s", self.offer.name, text, not_logged(held), exc_info=error)
+    def _log_running_steps(self) -> None:
+        steps = []
+        for turn in self._open_turns():
+            call = "" if turn.current is None else f" in {method_of(turn.current)}()"
+            steps += [f"the step {cut(name)!r}{call}{of_key(turn.key)}" for name in turn.running_steps]
+        if steps:
+            more = f" and {len(steps) - MAX_LOGGED_STEPS:,} more" if len(steps) > MAX_LOGGED_STEPS else ""
+            LOG.warning(
+                "the actor %r stops in this process, and waits up to grace=%g s for %s%s; a step that is cut off runs again",
+                *(self.offer.name, self.offer.grace, ", ".join(steps[:MAX_LOGGED_STEPS]), more),
+            )
+
+    def warn(self, kind: object, text: str, error: BaseException | None = None, key: str = "") -> None:
+        """Log the rest of a sentence about the actor.
+
+        Each kind and bug has its own limit. Its first key gets the traceback, and some further keys get a line.
+        """
+        if (line := self._bugs.admit((kind, None if error is None else bug_of(error)), key)) is None:
+            return
+        if line.is_last:
+            text += f" (further keys with this failure get no line for up to {FAILURES_EVERY:g} s)"
+        LOG.warning("the actor %r %s%s", self.offer.name, text, not_logged(line.held), exc_info=error if line.is_first else None)
 
     def _alert(self, text: str) -> None:
         if (held := self._repeats.held_back(text[:100])) is not None:

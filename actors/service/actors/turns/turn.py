@@ -787,6 +787,11 @@ class Turn:
         return min(call_at, self._read_at, suspect_at)
 
     @property
+    def running_steps(self) -> list[str]:
+        """The names of the steps that a stop would wait for."""
+        return [] if self._waits is None else self._waits.running_steps
+
+    @property
     def _abandon_at(self) -> float:
         waits = self._waits
         if waits is None or self.current is None:  # no turn could repeat a call without a stored message

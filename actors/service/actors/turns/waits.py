@@ -256,6 +256,10 @@ class Waits:
         return bool(self._steps.running)
 
     @property
+    def running_steps(self) -> list[str]:
+        return [name for name, start in self._steps.started.items() if start.entry_id in self._steps.running]
+
+    @property
     def has_final_error(self) -> bool:
         """Whether the call has got an error that a requeue would get again."""
         return self._outcomes.has_final_error

@@ -68,5 +68,5 @@ def test_each_short_timeout_has_the_latest_error_of_its_key():
             mailer.flush()
             now += 0.01
             error = cause if now >= fails_at else ""
-        with pytest.raises(DeadlineExceeded, match=f"this key is stuck: {cause}"):
+        with pytest.raises(DeadlineExceeded, match=f"this key is stuck: {cause}.*`coterie actors retry`"):
             call.reply.get(timeout=0)
