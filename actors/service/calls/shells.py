@@ -52,7 +52,7 @@ class ShellWatch:
         before: set[str] = set()
         while not link.ended.done:
             shared = self._shared(link)
-            if lasting := sorted(shared & before):  # a replaced registration may count twice for a moment
+            if lasting := sorted(shared & before):  # a process that has just ended may still count
                 LOG.warning(
                     "this shell is a worker beside other processes, and runs %s%s with the code that it has imported, even after that "
                     "code changes; start the shell with COTERIE_WORKER=false, or pass worker=False, and don't call register() in it",

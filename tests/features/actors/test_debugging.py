@@ -140,7 +140,11 @@ def test_a_reload_ends_the_pause_of_a_repaired_message(process, start, monkeypat
     with process() as cluster:
         order = start(cluster, key, finish=True, backoff="1h")
         order.tell(Order.ship, "price")
-        eventually(lambda: cluster.actor_operator(order.name).show(key=key).get("retryAt"))
+        eventually(
+            lambda: any(
+                each.name == order.name and (each.stuck_keys or each.condition == "retrying") for each in cluster.status().actors or ()
+            )
+        )
     monkeypatch.setitem(READERS, "price", lambda: None)
     with process() as cluster:
         assert start(cluster, key, finish=True, backoff="1h").ask(Order.ship, "price") is None
@@ -184,7 +188,7 @@ def test_a_shell_warns_when_another_process_has_its_work(process, monkeypatch, c
         if kind == "task":
             cluster.task(name=name)(read_price)
         elif kind == "job":
-            cluster.every("1h", name=name)(read_price)
+            cluster.job(every="1h", name=name)(read_price)
         elif kind == "function":
             cluster.on("shared", name=name, each="cluster")(lambda data: None)
         else:

@@ -1,0 +1,19 @@
+"""Prompts count as shells, and scripts don't."""
+
+import subprocess
+import sys
+
+import pytest
+
+PROBE = "from coterie.actors.service.calls.shells import is_shell; print('shell:', is_shell())\n"
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("arguments", "typed", "expected"),
+    [(["-c", PROBE], "", False), (["-ic", PROBE], "", True), (["-c", "import code; code.interact()"], PROBE, True)],
+    ids=["script", "before the prompt", "console"],
+)
+def test_only_a_process_with_a_prompt_is_a_shell(arguments, typed, expected):
+    done = subprocess.run([sys.executable, *arguments], input=typed, capture_output=True, text=True, check=True)
+    assert f"shell: {expected}" in done.stdout
