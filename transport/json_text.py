@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from typing import Final
 
 import msgspec
 
@@ -13,7 +14,7 @@ def compact_json(data: bytes) -> bytes:
     """Return JSON in UTF-8, without the spaces between its parts. Raises ValueError."""
     text = exact_text(data)
     try:
-        json.loads(text, parse_int=str, parse_float=str, parse_constant=_refuse, object_pairs_hook=_check_keys)  # its errors name the line
+        _CHECKER.decode(text)  # its errors name the line
         return msgspec.json.format(text.encode(), indent=-1)
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
@@ -31,3 +32,6 @@ def _check_keys(pairs: list[tuple[str, object]]) -> None:
         if key in seen:
             raise ValueError(f"an object has the key {key!r:.80} twice")
         seen.add(key)
+
+
+_CHECKER: Final = json.JSONDecoder(parse_int=str, parse_float=str, parse_constant=_refuse, object_pairs_hook=_check_keys)

@@ -29,7 +29,11 @@ def state_from_json(text: bytes) -> tuple[str, bytes]:
     """Return the field of the request, and the state. Raises ValueError."""
     from coterie.transport.json_text import compact_json  # msgspec would slow down every command
 
-    compact = compact_json(text)
+    return state_from_compact(compact_json(text))
+
+
+def state_from_compact(compact: bytes) -> tuple[str, bytes]:
+    """Like `state_from_json`, for a result of `compact_json` or a part of one."""
     if wrapped := _WRAPPED.fullmatch(compact):
         return "bytes", base64.b64decode(wrapped[1], validate=True)
     return "data", as_stored(compact)

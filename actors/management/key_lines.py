@@ -38,7 +38,7 @@ from coterie.proto.record_batch import CLASS_HEADER, CRON_HEADER, MAX_NAME, UNPL
 from coterie.proto.shown_arguments import arguments_document
 from coterie.transport.escaping import escaped_json
 from coterie.transport.json_text import compact_json
-from coterie.transport.state_json import as_stored, state_as_json, state_from_json
+from coterie.transport.state_json import as_stored, state_as_json, state_from_compact, state_from_json
 
 MAX_LINE: Final = 12 << 20  # bytes. Its command must fit into one request
 MAX_TIMERS: Final = 100_000  # of one key, as in `KeyCommits`
@@ -116,6 +116,7 @@ class Marked(ValueError):
     """The export has marked a line, so a person must decide. The text says how."""
 
 
+_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 _LINE: Final = msgspec.json.Decoder(_Line)
 _ROW: Final = msgspec.json.Decoder(_Row)
 _ANY_LINE: Final = msgspec.json.Decoder(_AnyLine)
@@ -162,7 +163,7 @@ def _written_timer(timer: Document) -> bytes:
 
 
 def _compact(value: object) -> bytes:
-    return escaped_json(json.dumps(value, ensure_ascii=False, separators=(",", ":"))).encode()
+    return escaped_json(_ENCODER.encode(value)).encode()
 
 
 # -- reading ----------------------------------------------------------------------------------------------------------------------
@@ -188,7 +189,7 @@ def read_line(text: bytes) -> KeyLine | RowLine:
         raise ValueError('it has neither "state" nor "timers"')
     if len({timer.name for timer in line.timers}) < len(line.timers):
         raise ValueError("two of its timers have the same name")
-    state = state_from_json(bytes(line.state))[1] if line.state else None
+    state = state_from_compact(bytes(line.state))[1] if line.state else None
     _check_size("its state", state or b"", MAX_GROWN_STATE)
     return KeyLine(ImportedKey(key, NO_STATE if line.lost else state, tuple(map(_read_timer, line.timers))), _read_shelves(line))
 
@@ -197,7 +198,7 @@ def _read_row(key: str, line: _Row) -> RowLine:
     _check_size("the name of its rows", line.of.encode(), MAX_NAME, least=1)
     row = TEXT + line.id.encode() if isinstance(line.id, str) else number_id(line.id)
     _check_size("its id", row[1:], MAX_ROW_ID)
-    data = state_from_json(bytes(line.value))[1]
+    data = state_from_compact(bytes(line.value))[1]
     _check_size("its value", data, MAX_DATA)
     return RowLine(key, line.of, row, data)
 
