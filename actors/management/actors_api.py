@@ -186,6 +186,7 @@ def _summary(report: KeyReport) -> Document:
         "key": head.key,
         "stateBytes": head.state_bytes if head.version else None,
         **({"rowCount": sum(shelf.rows for shelf in head.shelves.values())} if head.shelves else {}),
+        **({"rowBytes": sum(shelf.size for shelf in head.shelves.values())} if head.shelves else {}),
         "timerCount": head.timers,
         "waiting": head.waiting,
         "node": report.node or None,

@@ -23,6 +23,7 @@ from coterie.cli.data import MAX_INPUT
 from coterie.cli.flags import OUTPUT, examples, flag, target_options
 from coterie.cli.maintenance import BUFFER_DIR
 from coterie.cli.output import REFUSED, CommandError, Document, NoAnswer, print_bytes, print_note, print_result, progress
+from coterie.transport.escaping import as_argument
 from coterie.transport.state_json import state_as_json, state_from_json
 
 if TYPE_CHECKING:  # the commands import it themselves, since it would slow down all others
@@ -59,20 +60,26 @@ def actors(target: Target, output: str | None) -> None:
 @PREFIX
 @flag("stuck", "Only the keys that keep failing, hang, wait long for an actor, or have an unreadable state.", variable=False, is_flag=True)
 @flag("largest", "The keys with the largest states first. This reads through all keys.", variable=False, is_flag=True)
+@flag("largest-rows", "Likewise, the keys with the most bytes in rows first.", variable=False, is_flag=True)
 @flag("after", "Continue after this key.", variable=False, default="", metavar="KEY")
 @flag("limit", "Maximum number of keys to show.", variable=False, type=click.IntRange(min=1), default=100, show_default=True, metavar="N")
 @target_options("15s")
 @OUTPUT
-def list_keys(target: Target, name: str, prefix: str, stuck: bool, largest: bool, after: str, limit: int, output: str | None) -> None:
+def list_keys(
+    target: Target, name: str, prefix: str, stuck: bool, largest: bool, largest_rows: bool, after: str, limit: int, output: str | None
+) -> None:
     """List the keys of a class that have a state, timers or waiting messages."""
+    if largest and largest_rows:
+        raise click.UsageError("--largest and --largest-rows are two orders; give only one")
+    order = "stateBytes" if largest else "rowBytes" if largest_rows else ""
     keys: list[Document] = []
     while True:
-        most = PAGE if largest else min(PAGE, limit - len(keys))
+        most = PAGE if order else min(PAGE, limit - len(keys))
         page = _get(target, "actor-keys", name, prefix=prefix, stuck=str(stuck), after=after, limit=str(most))
         keys += page["keys"]
-        if largest:
-            keys = heapq.nlargest(limit, keys, key=lambda key: key["stateBytes"] or 0)
-        if (after := page["next"]) is None or (len(keys) >= limit and not largest):
+        if order:
+            keys = heapq.nlargest(limit, keys, key=lambda key: key.get(order) or 0)
+        if (after := page["next"]) is None or (len(keys) >= limit and not order):
             break
     print_answer({"keys": keys, "next": after}, "keys_view", output)
 
@@ -121,7 +128,8 @@ def list_rows(
         raise CommandError(f"actor {name}: this key has no rows {rows!r}; `coterie actors show` lists their names", REFUSED)
     print_answer(page, "rows_view", output)
     if page["next"] is not None:
-        print_note(f"for further rows, give {'--before' if reverse else '--after'} {shlex.quote(page['next'])}")
+        bound = as_argument(page["next"]).removeprefix("-- ")  # the value of an option may begin with a dash
+        print_note(f"for further rows, give {'--before' if reverse else '--after'} {bound}")
 
 
 @actors.command("history", epilog=examples("actors history", "cart --key ada", "cart --suspect", "cart --outcome failed --since 2h"))

@@ -207,6 +207,8 @@ def keys_view(document: Document) -> RenderableType:
     lines: list[RenderableType] = []
     for key in document["keys"]:
         size = "-" if key["stateBytes"] is None else _size(key["stateBytes"])
+        if "rowBytes" in key:
+            size += f", rows {key['rowCount']:,} ({_size(key['rowBytes'])})"
         condition = "\n".join([_key_condition(key), *(f"waits for {each}" for each in _callees(key))])
         table.add_row(*map(Text, (key["key"], size, str(key["timerCount"]), str(key["waiting"]), condition)))
         facts = f"state {size}, timers {key['timerCount']}, waiting {key['waiting']}\n{condition}"

@@ -10,6 +10,7 @@ from coterie import ActorOperator, ClusterActor, InvalidRequest, Overloaded, Row
 from coterie.actors.management.actor_calls import Call
 from coterie.actors.state.actors.commands import Shelf
 from coterie.testing import LocalCluster
+from coterie.transport.escaping import as_argument
 from tests.support.processes.commands import clusterctl
 from tests.support.waiting import TIMEOUT, eventually
 
@@ -103,6 +104,14 @@ def test_a_key_that_changes_during_its_export_agrees_with_its_rows(ada, operator
     assert key["state"] == key["rows"]["entries"]["count"] == sum(row["value"] for row in rows) == ada.state() - 1
 
 
+@pytest.mark.parametrize("route", ["actor-key", "actor-rows"])
+def test_an_export_leaves_out_a_key_that_is_deleted_meanwhile(node, name, ada, operator, monkeypatch, route):
+    ada.ask(Ledger.book, 1100)
+    node.actor_named(name, Ledger, key="bob").ask(Ledger.book, 1)
+    before_each(monkeypatch, route, lambda: operator.delete(key="ada"))
+    assert [json.loads(line)["key"] for line in operator.export_keys()] == ["bob", "bob"]
+
+
 def test_a_key_that_keeps_changing_is_marked_and_not_imported(ada, operator, monkeypatch):
     ada.ask(Ledger.note, list(map(str, range(1100))), b"old")
     before_each(monkeypatch, "actor-rows", lambda: ada.ask(Ledger.note, ["0", "999"], str(ada.ask(Ledger.book, 1)).encode()))
@@ -193,6 +202,14 @@ def test_an_operator_pages_through_rows(node, name, ada, operator):
         done = run(node, "actors", *command, "--key", "ada", "--output", "table")
         assert "rows notes: 3" in done.stdout and "[red]a" in done.stdout
         assert not {"\x1b", "\u2028"} & set(done.stdout + done.stderr)
+    assert f"--after {as_argument(ODD)}\n" in done.stderr
+
+
+def test_an_operator_finds_the_key_that_fills_the_budget(node, name, ada):
+    ada.ask(Ledger.book, 10)
+    node.actor_named(name, Ledger, key="bob").ask(Ledger.note, ["a"], b"x" * 5000)
+    shown = run(node, "actors", "keys", name, "--largest-rows", "--limit", 1, "--output", "table").stdout
+    assert "bob" in shown and "rows 1 (" in shown and "ada" not in shown
 
 
 def test_a_backup_after_an_erasure_lacks_stored_and_staged_rows(node, name, ada, operator, tmp_path, monkeypatch):
