@@ -44,6 +44,7 @@ nav:
           - Rows: guide/rows.md
           - Asks and steps: guide/asks.md
           - What happened to a key: guide/history.md
+          - Agents: guide/agents.md
           - Actors in Django: guide/django-actors.md
           - The supervisor: guide/supervisor.md
           - Topics: guide/topics.md
@@ -111,7 +112,7 @@ nav:
           - Failed messages of actors: reference/letter-details.md
           - Stored failures: reference/stored-failures.md
           - Cancelling a message: reference/cancelling.md
-          - Recipes for histories: reference/histories.md
+          - A long history in a database: reference/histories.md
           - The supervisor in detail: reference/supervisor-details.md
           - Topics in detail: reference/topic-details.md
           - Handlers: reference/handlers.md

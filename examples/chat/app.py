@@ -1,4 +1,4 @@
-"""A chat in which each conversation calls a slow model and a tool in steps, and streams its words to browsers.
+"""The web server of a chat with the agent in `agent.py`.
 
 Run it with `uvicorn examples.chat.app:app --workers 2`.
 """
@@ -7,61 +7,20 @@ import asyncio
 import json
 import pathlib
 import time
+import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict
 from typing import Annotated
 
 from fastapi import Body, FastAPI, Header, Path, Request, WebSocket, WebSocketDisconnect
 from fastapi.responses import FileResponse, JSONResponse, StreamingResponse
 
-from coterie import AsyncCluster, AsyncClusterActor, CoterieError, InvalidRequest, Rows, RowsReset
+from coterie import CoterieError, InvalidRequest, RowsReset
 
-from . import model
+from .agent import LONGEST, Conversation, Draft, Exchange, cluster
 
-LONGEST = 2000  # characters of a question, and of an answer
 STREAM_TIME = 15  # seconds, after which the browser connects again. So no stream keeps a server from stopping
-
-cluster = AsyncCluster.from_env()
-
-
-@dataclass
-class Exchange:
-    id: str  # lets the page match a draft with its stored exchange
-    question: str
-    answer: str = ""
-
-
-@dataclass
-class Draft:
-    """The answer so far. Each draft replaces the one before it, so a lost one does no harm."""
-
-    token: int  # higher after a takeover
-    exchange: Exchange
-
-
-@cluster.actor(name="chat", each="key", finish=True, timeout="10m", grace="30s")
-class Conversation(AsyncClusterActor[None]):
-    exchanges = Rows[int, Exchange]()
-
-    async def answer(self, question: str) -> None:
-        exchange = Exchange(str(self.node.uuid("exchange")), question[:LONGEST])
-        self._show(exchange)  # after a takeover, this empties the unfinished answer
-        # A retry or a takeover gets the results of the finished steps. A step without a stored result runs again.
-        query = await self.node.step("plan", model.plan, exchange.question)
-        found = await self.node.step("search", model.search, query)  # a plain function runs in a thread
-        exchange.answer = await self.node.step("answer", self._stream, exchange, found)
-        self.exchanges.append(exchange)
-
-    async def _stream(self, exchange: Exchange, found: str) -> str:
-        answer = ""
-        async for word in model.generate(exchange.question, found):
-            answer = f"{answer} {word}".lstrip()[:LONGEST]
-            self._show(replace(exchange, answer=answer))
-        return answer
-
-    def _show(self, exchange: Exchange) -> None:
-        self.node.broadcast(f"chat.{self.key}", Draft(self.token, exchange), on_commit=False)
 
 
 @asynccontextmanager
@@ -90,7 +49,21 @@ async def page() -> FileResponse:
 
 @app.post("/chats/{key}", status_code=202)
 async def ask(key: Key, question: Question, request_id: RequestId = None) -> None:
-    await cluster.actor_named("chat", Conversation, key=key).using(message_id=request_id).tell(Conversation.answer, question)
+    message_id = request_id or str(uuid.uuid4())
+    conversation = cluster.actor_named("chat", Conversation, key=key).using(message_id=message_id)
+    await conversation.tell(Conversation.answer, message_id, question)
+
+
+@app.post("/chats/{key}/decision", status_code=202)
+async def decide(key: Key, exchange_id: Annotated[uuid.UUID, Body()], approved: Annotated[bool, Body()]) -> None:
+    message_id = str(uuid.uuid4())  # the actor itself ignores a second decision, however late it comes
+    conversation = cluster.actor_named("chat", Conversation, key=key).using(message_id=message_id)
+    await conversation.tell(Conversation.decide, message_id, str(exchange_id), approved)
+
+
+@app.post("/chats/{key}/stop", status_code=202)
+async def stop(key: Key, message_id: Annotated[str, Body(embed=True)]) -> None:
+    await cluster.actor_named("chat", Conversation, key=key).cancel(message_id=message_id)  # doesn't wait in the mailbox
 
 
 @app.get("/chats/{key}")

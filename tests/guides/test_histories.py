@@ -1,18 +1,17 @@
-"""The recipes for histories work as the page shows them."""
+"""The recipe for a history in a database works as the page shows it."""
 
 from __future__ import annotations
 
 import importlib
 import sys
 from collections.abc import Callable, Iterator
-from datetime import date
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from coterie import HandlerFailed
-from coterie.testing import LocalActor, in_memory
+from coterie.testing import in_memory
 from tests.guides.page import blocks
 from tests.guides.shell import ROOT
 
@@ -30,53 +29,11 @@ def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[
 
 
 @pytest.fixture
-def assistant(load: Callable[[str], Any]) -> Any:
-    pytest.importorskip("pydantic_ai")
-    return load("assistant")
-
-
-@pytest.fixture
 def archive(load: Callable[[str], Any]) -> Iterator[Any]:
     archive = load("archive")
     archive.create_table()
     with in_memory(archive.cluster), archive.cluster:
         yield archive
-
-
-def test_another_instance_gives_the_model_the_whole_history(assistant: Any) -> None:
-    from pydantic_ai import capture_run_messages
-
-    @assistant.agent.tool_plain
-    def holiday() -> tuple[str, date]:  # not plain JSON
-        return "New Year", date(2030, 1, 1)
-
-    with LocalActor(assistant.Assistant, key="ada") as first:
-        assert "2030-01-01" in first.ask(assistant.Assistant.answer, "When?")
-        state = first.state
-
-    seen = []
-    run_agent = assistant.run_agent
-
-    async def watched(question: str, runs: list[str]) -> Any:
-        with capture_run_messages() as messages:
-            answer = await run_agent(question, runs)
-        seen.extend(part for message in messages for part in message.parts)
-        return answer
-
-    watched.__annotations__["return"] = assistant.Answer
-    assistant.run_agent = watched
-    with LocalActor(assistant.Assistant, key="ada", state=state) as second:
-        assert "2030-01-01" in second.ask(assistant.Assistant.answer, "Really?")
-    assert [part.part_kind for part in seen] == ["user-prompt", "tool-call", "tool-return", "text", "user-prompt", "text"]
-    assert [part.content for part in seen if part.part_kind == "user-prompt"] == ["When?", "Really?"]
-
-
-def test_a_long_conversation_drops_its_oldest_runs(assistant: Any) -> None:
-    with LocalActor(assistant.Assistant, key="ada") as actor:
-        for number in range(8):
-            actor.ask(assistant.Assistant.answer, str(number) + '"' * 48_000)  # each encoding doubles a quote
-        runs = map(assistant.ModelMessagesTypeAdapter.validate_json, actor.state)
-        assert [run[0].parts[0].content[0] for run in runs] == ["4", "5", "6", "7"]
 
 
 def test_the_row_of_a_failed_call_is_no_part_of_the_history(archive: Any) -> None:

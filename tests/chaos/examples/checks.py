@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection
 from typing import Any, Final
 
+from examples.chat.agent import PROPOSED
 from examples.chat.model import VERDICTS
 from examples.shop.app import Shelf
 from tests.chaos.examples.books import Account
@@ -36,8 +37,12 @@ def check_chat(asked: dict[str, list[str]], seen: dict[str, list[Json]], histori
         found = [exchange["question"] for exchange in histories[key]]
         assert found == questions, f"the questions of {key} are {found}"
         for exchange in histories[key]:
+            if exchange["question"].startswith("Approved."):
+                assert exchange["answer"] == "Noted. Anything else?", f"{key} has a broken answer: {exchange}"
+                continue
+            endings = (PROPOSED,) if exchange["question"].startswith("Pay") else VERDICTS
             whole = re.fullmatch(rf"Process \d+ has read “{re.escape(exchange['question'])}”\. (.*)", exchange["answer"])
-            assert whole and whole[1] in VERDICTS, f"{key} has a broken answer: {exchange}"
+            assert whole and whole[1] in endings, f"{key} has a broken answer: {exchange}"
         assert seen[key] == histories[key], f"a reader of {key} has seen {seen[key]}"
 
 

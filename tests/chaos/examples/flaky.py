@@ -21,7 +21,7 @@ from typing import Any, Final, Literal, NamedTuple
 from .books import FAILURE
 
 STAND_INS: Final = {
-    "chat": {"model.py": ("plan", "search", "generate")},
+    "chat": {"model.py": ("plan", "search", "generate", "pay")},
     "saga": {"bank.py": ("charge", "refund"), "courier.py": ("ship", "revoke")},
 }
 FAILS_EVERY: Final = 6  # runs of a function in one process, beginning with the first
@@ -31,7 +31,7 @@ class Run(NamedTuple):
     """One call of a stand-in."""
 
     function: str
-    subject: str  # its first argument, which is a question or an order
+    subject: str  # its first argument, which is a question, a payee or an order
     host: str
     began: float
     ending: Literal["none", "failed", "returned"] = "none"

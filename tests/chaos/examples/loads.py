@@ -197,6 +197,7 @@ class Chat(Load):
         self.shown: dict[str, list[Json]] = {key: [] for key in self.asked}  # all that each reader has got
         self.sources = {key: EventSource(f"/chats/{key}/events") for key in self.asked}
         self.drafts: set[tuple[str, str, int]] = set()  # the key, the exchange and the token
+        self.steps: set[tuple[str, str]] = set()  # the function and the subject
 
     def start(self) -> None:
         super().start()
@@ -225,10 +226,18 @@ class Chat(Load):
 
     def visit(self, user: int, number: int, rng: random.Random) -> None:
         key = str(user)
-        question = f"Is <b>{number}</b> prime?"
+        pays = number % 3 == 0
+        question = f"Pay 5 to shop{number}" if pays else f"Is <b>{number}</b> prime?"
+        self.steps.update([("plan", question), ("pay", f"shop{number}") if pays else ("search", question), ("generate", question)])
         assert self.hosts.request("chat", "POST", f"/chats/{key}", {"question": question}, request_id=str(number))[0] == 202
         self.asked[key].append(question)
         eventually(lambda: self._sees_answer(key), f"{key} sees its answer", PATIENCE)
+        if pays:
+            decision = {"exchange_id": self.shown[key][-1]["id"], "approved": True}
+            for _ in range(2):  # a double click
+                assert self.hosts.request("chat", "POST", f"/chats/{key}/decision", decision)[0] == 202
+            self.asked[key].append(f"Approved. Paid 5 € to shop{number}.")
+            eventually(lambda: self._sees_answer(key), f"{key} sees its payment", PATIENCE)
 
     def _is_answered(self, key: str, history: list[Json]) -> bool:
         return any(exchange["question"] == self.asked[key][-1] for exchange in history)
@@ -242,12 +251,11 @@ class Chat(Load):
         check_chat(self.asked, self.shown, histories)
         streamed = {(key, exchange) for key, exchange, _ in self.drafts}
         assert streamed, "no word has reached a WebSocket"
-        steps = set(itertools.product(("plan", "search", "generate"), itertools.chain(*self.asked.values())))
         return {
             "conversations": len(self.asked),
             "exchanges": sum(map(len, self.asked.values())),
             "answers that a reader saw begin again": len(self.drafts) - len(streamed),
-            **check_steps(steps, read_runs(self.hosts.directory, "chat"), self.hosts.kills),
+            **check_steps(self.steps, read_runs(self.hosts.directory, "chat"), self.hosts.kills),
         }
 
 

@@ -68,7 +68,7 @@ def send(browser: Browser, question: str) -> None:
     eventually(lambda: browser.run("document.querySelector('input').value === ''"), "the last question is sent")
     browser.run("document.querySelector('input').focus()")
     browser.call("Input.insertText", text=question)
-    browser.run("document.querySelector('button').click()")
+    browser.run("document.querySelector('#send').click()")
 
 
 @pytest.mark.long
@@ -110,7 +110,19 @@ def test_the_page_of_the_chat_drops_the_unfinished_answer_after_a_takeover(start
 
         send(browser, "And a second question?")
         browser.wait_for("has read “And a second question?”", "#history", TIMEOUT)
+
+        send(browser, "a " * 999)
+        browser.wait_for("has read", "#draft .answer", TIMEOUT)
+        assert browser.run("document.querySelector('#stop').checkVisibility()")
+        browser.run("document.querySelector('#stop').click()")
+        browser.wait_for("Stopped.", "#history", TIMEOUT)
+
+        send(browser, "Pay 5 to Bob")
+        browser.wait_for("Pay 5 € to Bob?", "#proposal", TIMEOUT)
         (tmp_path / "chat.png").write_bytes(browser.picture("png"))
+        browser.run("document.querySelector('#approve').click()")
+        browser.wait_for("Approved. Paid 5 € to Bob.", "#history", TIMEOUT)
+        assert browser.run("[...document.querySelectorAll('button')].filter(b => b.checkVisibility()).map(b => b.id)") == ["send"]
     assert "Traceback" not in web.text + second.text
 
 

@@ -193,7 +193,8 @@ class ActorNode(_Node):
 
         Args:
             name: Alone identifies the step in its message. The arguments are neither stored nor compared.
-            function: Its annotation gives the type of the result. It can't use `self.state`, `self.node` or `self.timers`.
+            function: Its annotation gives the type of the result. It can't use `self.state`, `self.timers`, rows or `self.node`,
+                except for `broadcast` with `on_commit=False`.
 
         Raises:
             InvalidRequest: This attempt has already used the name, or the result doesn't fit its type.
