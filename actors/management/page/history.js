@@ -34,7 +34,7 @@ function timeline(rows) {
     make("path.track", {d: "M0 1h100"}), make(`path.span.${row.tone ?? toneOf(row.outcome)}`, {d: `M${share(row.began - start)} 1h${share(row.seconds ?? 0)}`}))
   return !rows.length ? null : make("ol.timeline", {"data-id": "timeline"}, rows.map(row => make("li", null, make("span", null, row.name), row.began ? bar(row) : make("i"),
     make("span.number", null, joined([row.outcome !== "succeeded" && make(`span.${toneOf(row.outcome)}`, null, row.outcome), row.seconds != null && duration(row.seconds)])),
-    make("small", null, joined([...row.notes ?? [], row.error && make("span.bad", null, row.error)], " · ")))))
+    make("small", null, joined([...row.notes ?? [], row.error && make("span.bad", null, row.outcome === "succeeded" ? "earlier: " : null, row.error)], " · ")))))
 }
 
 const attemptRow = attempt => ({...attempt, name: make("span.soft", null, `Attempt ${attempt.number}${attempt.node ? ` on ${attempt.node}` : ""}`),
@@ -62,10 +62,10 @@ function recordItem(actor, record, {withKey, isOpen} = {}) {
   const summary = make("summary", null, make("time", null, instant(record.time)),
     make("span.what", null, withKey && key ? [make("b", null, keyLink(actor, key)), " "] : null, code(oneLine(callText(record))),
       make("small", null, joined(changes, " · ")),
-      make("small", null, joined([remarks.length && make("span.warn", null, oneLine(remarks.join(", "))), error && make("span.bad", null, oneLine(error))], " · ")),
+      make("small", null, joined([remarks.length && make("span.warn", null, oneLine(remarks.join(", "))), error && make("span.bad", null, record.error ? null : "after ", oneLine(error))], " · ")),
       record.findings.map(text => make("small.warn", null, `An effect may be repeated or half done: ${text}`))),
     make("span.number", null, joined([make(`span.${toneOf(outcome)}`, null, outcome === "letter" ? "dead letter" : outcome), tries && duration(total(attempts, "seconds"))])))
-  const body = make("div", null, timeline([...attempts.map(attemptRow), ...steps.map(stepRow)]),
+  const body = make("div", null, timeline([...attempts.map(attemptRow), ...steps.map(stepRow).sort((a, b) => a.began - b.began)]),
     definitions([["Not listed", (record.unlistedAttempts || record.unlistedSteps) && `${plural(record.unlistedAttempts, "attempt")}, ${plural(record.unlistedSteps, "step")}`],
       ["Sent by", [senderOf(record.sender), record.arrived && `, at ${instant(record.arrived)}`]],
       ["Message id", record.messageId && link("history", {actor, messageId: record.messageId}, record.messageId)], ["Trace", record.traceId && code(record.traceId)],
@@ -93,15 +93,17 @@ const searchHistory = (query, mine) => search(mine, query.after, async (after, l
 VIEWS.set("history", {
   title: ({actor}) => ["Past calls", actor && ` of ${actor}`],
   fields: () => [actorChoice(), textField("key", "Key"), textField("method", "Method"), choice("outcome", "Outcome", [["", "any"], ...OUTCOMES.map(each => [each, each])]),
-    textField("minDuration", "Took at least", "500ms"), textField("messageId", "Message id"), textField("contains", "Contains", "value, step or error"),
-    textField("since", "Since", "2h or 14:30"), textField("until", "Until", "2026-03-01 15:00"),
+    textField("minDuration", "Took at least", "e.g. 500ms"), textField("messageId", "Message id"), textField("contains", "Contains", "value, step or error"),
+    textField("since", "Since", "e.g. 2h or 14:30"), textField("until", "Until", "e.g. 2026-03-01"),
     make("div", null, checkbox("suspect", "May have repeated an effect"), checkbox("hadError", "Had an error"), checkbox("changed", "Changed state or rows"), checkbox("oldestFirst", "Oldest first"))],
   async load(query, mine) {
     const {actor} = query, page = await searchHistory(query, mine)
     const hasNoGaps = Object.keys(query).every(name => ["actor", "key", "after", "since", "until", "changed", "oldestFirst"].includes(name))
-    if (hasNoGaps && (query.key || !hasKeys(actor))) await addEarlierStates(actor, query.oldestFirst === "true" ? [...page.found].reverse() : page.found)
+    if (hasNoGaps && (query.key || isNamed(actor))) await addEarlierStates(actor, query.oldestFirst === "true" ? [...page.found].reverse() : page.found)
     const extent = page.next ? `up to the call of ${instant(parseInt(page.next) / 1000)}` : `in ${query.after ? "the rest of " : ""}the history, which keeps calls for up to ${ago(page.history)}`
-    return [page.history ? note(`${plural(page.found.length, "call")} found ${extent}.`) : historyIsOff(actor), recordList(actor, page.found, {withKey: true}),
+    const stuck = troubleOf(actor, problem => ["stuck_keys", "hung_keys", "retrying", "hung"].includes(problem))
+    return [stuck.map(line => make("p.warn", null, line, " A call appears here once it has ended.")),
+      page.history ? note(`${plural(page.found.length, "call")} found ${extent}.`) : historyIsOff(actor), recordList(actor, page.found, {withKey: true}),
       links(page.next && link("history", {...query, after: page.next}, "Search further"), link("running", {actor}, "Calls that have not ended"))]
   },
 })
@@ -114,6 +116,6 @@ VIEWS.set("call", {
     for (const record of page.found) await addEarlierStates(actor, [record])
     if (page.found.length) return recordList(actor, page.found, {withKey: true, isOpen: true})
     return [page.history ? note("No record of this call was found. It may not have ended yet, or its record has expired or was erased.") : historyIsOff(actor),
-      links(page.next && link("call", {...query, after: page.next}, "Search further"), (key || !hasKeys(actor)) && keyLink(actor, key))]
+      links(page.next && link("call", {...query, after: page.next}, "Search further"), (key || isNamed(actor)) && keyLink(actor, key))]
   },
 })

@@ -10,10 +10,10 @@ function keyItem(actor, key) {
 
 VIEWS.set("keys", {
   title: ({actor}) => ["Keys", actor && ` of ${actor}`],
-  fields: () => [actorChoice(), textField("prefix", "Key, or its beginning"), textField("where", "State", "balance < 0"), checkbox("stuck", "Only stuck keys")],
+  fields: () => [actorChoice(), textField("prefix", "Key, or its beginning"), textField("where", "State", "e.g. balance < 0"), checkbox("stuck", "Only stuck keys")],
   async load(query, mine) {
     const {actor, prefix, stuck, where = ""} = query, matches = condition(where)
-    if (!hasKeys(actor)) return note("This actor has no keys. See the state and the calls of ", keyLink(actor), ".")
+    if (isNamed(actor)) return note("This actor has no keys. See the state and the calls of ", keyLink(actor), ".")
     let seen = 0, lacking = 0
     const page = await search(mine, query.after, async (after, most) => {
       const {keys, next} = await read("actor-keys", {actor, prefix, stuck, after, whole: true, knowsRows: true, limit: where ? SCANNED_KEYS : most}), found = []

@@ -12,7 +12,7 @@ const keyLink = (actor, key) => link("key", {actor, key}, oneLine(key || actor))
 const links = (...all) => make("p.links", {"data-id": "links"}, all.filter(Boolean))
 const read = async (path, query) => JSON.parse(await get(`${path}?${filled(query)}`), exact)
 const classes = () => (latest.status.Actors ?? []).filter(actor => actor.Kind !== "function")
-const hasKeys = name => classes().some(actor => actor.Name === name && actor.Keys != null)
+const isNamed = name => classes().some(actor => actor.Name === name && actor.Keys == null)
 
 function problemLink(actor, problem, text) {
   const [view, query] = {unused: ["history", {suspect: true}], letters: ["letters"], overloaded: ["methods"], behind: ["methods"], dropped: ["history"], gap: ["history"],
@@ -20,6 +20,8 @@ function problemLink(actor, problem, text) {
     missing_method: ["keys", {where: "$timers > 0"}]}[problem] ?? ["running"]
   return link(view, {actor: actor.Name, ...query}, text ?? `Show the ${["history", "running"].includes(view) ? "calls" : view} of ${actor.Name}`)
 }
+
+const troubleOf = (name, isWanted) => actorTrouble(classes().filter(actor => actor.Name === name).map(actor => ({...actor, Problems: actor.Problems.filter(isWanted)}))).filter(Boolean)
 
 function warningLinks(warning) {
   const problem = warning.Code?.replace(/^actor_/, ""), actors = classes().filter(actor => actor.Problems.includes(problem))

@@ -182,7 +182,7 @@ function showChecks(status) {
 // A click reads the request from the attributes, since `update` gives an element to another row.
 function action(label, verb, body, question) {
   const attributes = {type: "button", "data-verb": verb, "data-body": JSON.stringify(body), "aria-label": `${label}: ${body.id ?? body.name ?? body.key ?? body.through ?? body.actor ?? `all ${namesOf(latest.status.Tasks)}`}`}
-  return make("button.act", {...attributes, ...question && {"data-question": question}, ...latest.busy && {disabled: ""}}, label)
+  return make("button.act", {...attributes, ...question && {"data-question": question}, ...latest.busy && !route.view && {disabled: ""}}, label)
 }
 
 const actions = (...buttons) => make("span.actions", null, latest.operates ? buttons : [])

@@ -150,6 +150,30 @@ def test_a_search_of_the_states_leads_to_the_call_behind_a_wrong_balance(page):
     page.wait_for("1 row, the highest id first", "#content")
 
 
+def test_a_search_continues_through_pages_without_a_match(page):
+    page.node.register(Account, name="many", each="key", history="1h")
+    page.node.actor_named("many", Account, key="zoe").ask(Account.deposit, -77)
+    for key in range(1100):
+        page.node.actor_named("many", Account, key=key).tell(Account.deposit, 1)
+    page.visit("methods?actor=many")
+    page.wait_for("1,101 attempts", "#content")
+    page.visit("keys?actor=many&where=balance<orders")
+    page.wait_for("1 of 1,101 searched keys", "#content")
+    page.visit("history?actor=many&contains=-77&since=2020-01-01 10:00")
+    page.wait_for("zoe deposit(cents=-77)", "#content")
+    page.visit("history?actor=many&minDuration=long")
+    page.wait_for("give a duration", "#progress")
+
+
+def test_a_named_actor_has_the_view_of_a_key(page):
+    page.node.register(Stock, name="till", history="1h")
+    for _ in range(2):
+        page.node.actor_named("till", Stock).ask(Stock.take)
+    page.visit("methods?actor=till")
+    page.press("State", "[data-id=till] a")
+    page.wait_for("state 1 → 2", "[data-id=past]")
+
+
 def test_a_refresh_keeps_the_focus_and_the_open_call(page):
     page.visit("key?actor=account&key=ada")
     page.press("buy(", "summary")

@@ -6,6 +6,7 @@ Its reports join a commit that leaves anyway. Without a history they have no val
 from __future__ import annotations
 
 import traceback
+from pathlib import Path
 from typing import Final
 
 from coterie.actors.errors import describe
@@ -16,13 +17,16 @@ from coterie.actors.state.actors.history_rows import class_of
 from coterie.actors.state.tables import pack
 from coterie.proto.record_batch import CLASS_HEADER, IDENTITY_HEADER
 
-KEPT_FRAMES: Final = 8  # the innermost ones
+KEPT_FRAMES: Final = 8  # the first half of them, and the last
 KEPT_TRACEBACK: Final = 2000  # characters
+_OWN_FILES: Final = str(Path(__file__).parents[3])  # their frames would push out those of the application
 
 
 def frames_of(error: BaseException) -> str:
     """Return a traceback without the error's text, so that it needs no erasure."""
-    text = "".join(traceback.format_tb(error.__traceback__, -KEPT_FRAMES))
+    frames = [each for each in traceback.walk_tb(error.__traceback__) if not each[0].f_code.co_filename.startswith(_OWN_FILES)]
+    del frames[KEPT_FRAMES // 2 : -KEPT_FRAMES // 2]
+    text = "".join(traceback.StackSummary.extract(iter(frames)).format())
     return text and f"{text}{type(error).__name__}"[-KEPT_TRACEBACK:].encode(errors="replace").decode()
 
 
