@@ -401,6 +401,7 @@ class Run(msgspec.Struct, array_like=True, gc=False):
     message: Message | None = None  # its beginning, where the rules may lack it
     size: Number = 0  # of that message's whole data
     traceback: Text = ""  # of its unexpected error, without values
+    lacks_journal: bool = False  # no attempt has begun an ask or a step, so the next one won't report "resumed"
 
 
 class GrantedKey(NamedTuple):

@@ -154,7 +154,8 @@ class Histories(dict[str, HistoryRows]):
         if run.seconds is not None:
             draft = _with_attempt(draft, self._attempt(party, run))
         errors = tuple((dict(draft.errors) | dict(run.errors)).items())[-KEPT_STEPS:]
-        return _with_findings(draft, run.findings)._replace(errors=errors, is_open=False, traceback=run.traceback or draft.traceback)
+        draft = _with_findings(draft, run.findings)
+        return draft._replace(errors=errors, is_open=run.lacks_journal, traceback=run.traceback or draft.traceback)
 
     def _attempt(self, party: Party, run: Run) -> PastAttempt:
         return PastAttempt(run.attempt, run.event, self._clock.time, run.seconds, self[party.actor].actor.node, run.error)
@@ -250,7 +251,7 @@ class Histories(dict[str, HistoryRows]):
             findings=draft.findings,
             traceback=run.traceback or draft.traceback,
         )
-        self._add(rows, record)
+        self._add(rows, rows.with_first_sender(record) if REQUEUED in headers else record)
 
     def note_change(self, party: Party, outcome: str, state: bytes | None, row_count: int | None = 0) -> None:
         """Record that an operator has replaced, imported or deleted a state."""

@@ -51,7 +51,7 @@ class HistoryQuery(msgspec.Struct, array_like=True):
             and (bool(record.findings) or not self.only_suspects)
             and (not self.min_seconds or sum(each.seconds or 0 for each in record.attempts) >= self.min_seconds)
             and (not self.only_errors or _had_error(record))
-            and (not self.only_changes or record.state is not None or record.rows != 0 or record.deletes)
+            and (not self.only_changes or _may_have_changed(record))
             and (not self.contains or _contains(record, self.contains))
         )
 
@@ -59,6 +59,11 @@ class HistoryQuery(msgspec.Struct, array_like=True):
 def _counted_as(record: Record) -> str:
     """Return the name under which the totals count a message without a method."""
     return "" if record.label.endswith(METHOD) or record.kind == "operator" else "on_receive"
+
+
+def _may_have_changed(record: Record) -> bool:
+    hides_state = not record.has_values and record.outcome == "succeeded"
+    return hides_state or record.state is not None or record.rows != 0 or record.deletes
 
 
 def _had_error(record: Record) -> bool:

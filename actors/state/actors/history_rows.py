@@ -22,6 +22,7 @@ from coterie.actors.state.tables import END, Table, Tables, pack, text_key
 SUSPECT_TIME: Final = 30 * 86_400_000  # milliseconds for which a suspect record stays at least
 ROW_BYTES: Final = 80  # that each row counts besides its value
 ERASED: Final = "(erased)"
+_SET_ASIDE: Final = ("letter", "skipped", "cancelled")  # the outcomes that can leave a dead letter
 _place: Final = struct.Struct(">QQ").pack
 
 
@@ -103,7 +104,7 @@ class Draft(NamedTuple):
     restarts: tuple[tuple[bytes, int], ...] = ()
     errors: tuple[tuple[bytes, str], ...] = ()
     resumed_at: int = 0  # the `Journal.count` when the latest attempt began
-    is_open: bool = True  # the end of that attempt is not stored
+    is_open: bool = True  # the end of the latest attempt with a journal is not stored
     doubts_next_step: bool = False  # a lost attempt may have begun it without a commit
     traceback: str = ""  # the latest `Run.traceback`
 
@@ -112,7 +113,8 @@ _decode: Final = msgspec.msgpack.Decoder(Record).decode
 # Both by `Record.place`
 RECORDS: Final = Kind[Record](b"yr", pack, _decode, scope=Scope.ACTOR, salvage=Copied("history"))
 SUSPECTS: Final = Kind[Record](b"ys", pack, _decode, scope=Scope.ACTOR, salvage=Copied("suspect records of the history"))
-# {a digest, the place, and 1 for `SUSPECTS` or else 0: 0}. The digest is that of the record's key, or of a `Party` that it names
+# {a digest, the place, and 1 for `SUSPECTS` or else 0: 0}. The digest is that of the record's key, of a `Party` that it names,
+# or of its message if that came from a key and can be requeued
 INDEX: Final = Kind[int](b"yi", scope=Scope.ACTOR, salvage=REBUILT)
 # By `journal_key`
 DRAFTS: Final = Kind[Draft](b"yd", pack, msgspec.msgpack.Decoder(Draft).decode, scope=Scope.ACTOR, salvage=Copied("earlier attempts"))
@@ -161,7 +163,20 @@ class HistoryRows:
             rows.add(text_key(record.key) + end)
         if record.sender is not None and record.sender.key:
             rows.add(text_key(record.sender.name, record.sender.key) + end)
+        if record.outcome in _SET_ASIDE and record.sender is not None and record.sender.key != "":
+            rows.add(self._digest_of_message(record) + end)
         return rows, len(pack(record)) + ROW_BYTES * (1 + len(rows))
+
+    def _digest_of_message(self, record: Record) -> bytes:
+        return text_key(self.actor.name, record.key, record.call)
+
+    def with_first_sender(self, requeued: Record) -> Record:
+        """Add the key that has sent a requeued message, so that its erasure applies."""
+        for row in self._rows_of(self._digest_of_message(requeued), 1):
+            if (sender := self.indexed(row)[1].sender) is not None:
+                record = msgspec.structs.replace(requeued, sender=sender._replace(kind="requeue"))
+                return without_values(record) if sender.key is None else record
+        return requeued
 
     def indexed(self, row: bytes) -> tuple[Table[Record], Record]:
         table = self.suspects if row[-1] else self.records

@@ -127,6 +127,10 @@ class Slow(ClusterActor[int]):
     def open(self) -> None:
         self.state = 1
 
+    def bill_after_outage(self) -> None:
+        mail()
+        self.node.step("charge", self._wait)
+
     def bill(self, in_step: bool) -> None:
         self.node.step("reserve", mail)
         if not in_step:
@@ -154,6 +158,48 @@ def test_a_step_that_a_lost_turn_may_have_run_is_suspect(start, in_step):
     assert fields(record["attempts"], "outcome") == [("lost",), ("succeeded",)]
     assert fields(record["steps"], "starts") == [(1,), (1 + in_step,)]
     assert "the step 'charge'" in record["findings"][0]
+
+
+@pytest.mark.parametrize("skips", [False, True])
+def test_a_failure_before_the_first_step_hides_no_lost_attempt(start, skips):
+    Slow.began.clear()
+    Slow.may_end.clear()
+    ada, operator = start(cls=Slow, history=None)
+    ada.ask(Slow.open)
+    OUTAGES[:] = ["down"]
+    ada.tell(Slow.bill_after_outage)
+    assert Slow.began.wait(TIMEOUT)
+    operator.skip(key="ada") if skips else operator.replace(2, key="ada")
+    Slow.may_end.set()
+    ada.ask(Slow.open)
+    (record,) = records(operator, suspect=True)
+    assert "the step 'charge' had no outcome" in record["findings"][0]
+
+
+class Mailer(ClusterActor[int]):
+    def order(self, name: str, address: str) -> None:
+        self.node.actor_named(name, Mailer, key="post").tell(Mailer.deliver, address)
+
+    def deliver(self, address: str) -> None:
+        mail()
+        self.state += 1
+
+
+@pytest.mark.parametrize("erases_first", [False, True])
+def test_an_erasure_reaches_the_requeue_of_a_message_from_its_key(start, erases_first):
+    grace, operator = start("grace", Mailer, retries=0)
+    OUTAGES[:] = ["down"]
+    grace.ask(Mailer.order, grace.name, "Elm Street")
+    eventually(lambda: records(operator, outcome="letter"))
+    if erases_first:
+        operator.delete(key="grace", erase=True)
+    operator.requeue()
+    eventually(lambda: len(records(operator, key="post")) == 2)
+    if not erases_first:
+        assert "Elm Street" in records(operator, key="post")[1]["arguments"]["text"]
+        operator.delete(key="grace", erase=True)
+    assert "Elm Street" not in str(records(operator)) and "grace" not in str(records(operator))
+    assert fields(records(operator, changed=True), "outcome") == [("succeeded",)]
 
 
 class Diary(Account):

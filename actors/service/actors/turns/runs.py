@@ -45,7 +45,7 @@ class Runs:
         self._error = ""
         self.traceback = ""
         self._errors: dict[bytes, str] = {}
-        self._effects: tuple[Cut | None, int, bool, tuple[int, int]] = (None, 0, False, (0, 0))
+        self._effects: tuple[Cut | None, int | None, bool, tuple[int, int]] = (None, 0, False, (0, 0))
 
     def _text(self, error: str) -> str:
         return error[:KEPT_TEXT] if self._has_values else class_of(error[:KEPT_TEXT])
@@ -65,14 +65,20 @@ class Runs:
 
     def succeed(self, state: bytes | None, rows: int, deletes: bool, outputs: tuple[int, int]) -> None:
         self.event = "succeeded"
-        self._effects = cut(state) if state is not None and self._has_values and not deletes else None, rows, deletes, outputs
+        if state is None or deletes:
+            self._effects = None, rows, deletes, outputs
+        elif self._has_values:
+            self._effects = cut(state), rows, deletes, outputs
+        else:  # a number of rows would say that the state is unchanged
+            self._effects = None, None, deletes, outputs
 
-    def end(self, message: Message, attempt: int, seconds: float | None, batch: Batch) -> None:
+    def end(self, message: Message, attempt: int, seconds: float | None, has_journal: bool, batch: Batch) -> None:
         """Report an attempt. With `seconds=None`, its message ends without a call."""
         topic, seq = Identity.of(message)[:2]
         mail = 0 if message.topic else message.seq
         run = Run(self.event, topic, seq, mail, attempt, seconds, self._error, *self._effects, tuple(self._errors.items()), self.findings)
         run.traceback = self.traceback
+        run.lacks_journal = not has_journal
         if message.topic or self.findings:
             run.message = self._excerpt(message)
             run.size = len(message.data or b"")

@@ -613,7 +613,7 @@ class Turn:
 
     def _end_run(self, message: Message) -> None:
         seconds = max(0.0, self._ports.now() - self._taken_at) if message is self.current else None
-        self._reports.end(message, self.attempt, seconds, self.batch())
+        self._reports.end(message, self.attempt, seconds, self._has_journal(message), self.batch())
 
     def _report_stop(self, message: Message) -> None:
         """Report a dropped call. If a step was cut off, the attempt counts as lost."""
