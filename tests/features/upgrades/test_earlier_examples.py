@@ -133,7 +133,7 @@ CHECKS = {
     ("leader_job.py", "three_node_service.py"): leader_job,
     ("test_with_cluster.py",): functools.partial(its_tests, path="examples/test_with_cluster.py"),
     ("shop/test_app.py", "shop/app.py"): functools.partial(its_tests, path="examples/shop/test_app.py"),
-    ("chat/test_app.py", "chat/app.py", "chat/model.py"): functools.partial(its_tests, path="examples/chat/test_app.py"),
+    ("chat/test_app.py", "chat/app.py", "chat/model.py", "chat/agent.py"): functools.partial(its_tests, path="examples/chat/test_app.py"),
     ("fleet/test_app.py", "fleet/app.py"): functools.partial(its_tests, path="examples/fleet/test_app.py"),
     ("saga/test_app.py", "saga/app.py", "saga/bank.py"): functools.partial(its_tests, path="examples/saga/test_app.py"),
     ("tutorial/test_app.py", "tutorial/app.py"): functools.partial(its_tests, path="examples/tutorial/test_app.py"),
