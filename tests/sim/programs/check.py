@@ -86,6 +86,8 @@ def _faults_of_history(world: World) -> Iterator[str]:
         steps = [span for span in attempt.spans if span.kind == "step" and span.has_worked]
         if not rows.suspects and (attempt.alerts or any(span.place in cut_off for span in steps)):
             yield "unrecorded: it may have repeated an effect, but has no record"
+        # Its own error was stored before the crash, and a step that has raised may run again without a record.
+        cut_off -= {span.place for span in attempt.spans if not span.has_worked and span.outcome in ("Refused", "ConnectionError")}
         if has_crashed and attempt.ending == "interrupted":
             cut_off.update(span.place for span in steps if span.ended is None)
     stopped = [span for attempt in world.attempts if attempt.ending == "interrupted" for span in attempt.spans]
