@@ -133,7 +133,8 @@ class Conversation(AsyncClusterActor[int]):
         try:
             if call.tool_name == "search":
                 search = TypeAdapter(Search).validate_python(call.args_as_dict())
-                return await self.node.using(give_up_after=PATIENCE).step(step, model.search, search.query)
+                # Cut inside the step, because a result of over 1 MiB can't be stored.
+                return await self.node.using(give_up_after=PATIENCE).step(step, lambda: model.search(search.query)[:LONGEST])
             if call.tool_name == "pay":
                 if exchange.proposal:
                     return "Refused. Propose one payment at a time."

@@ -189,6 +189,11 @@ def test_a_stop_leaves_no_call_without_a_result(chat: Chat, monkeypatch: pytest.
         assert say(chat, "Hi").answer == "Stopped."
 
 
+def test_a_huge_result_of_a_tool_is_cut(chat: Chat, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(model, "search", lambda query: "x" * 2_000_000)
+    assert say(chat, "Hi").answer.split()[-1] == "x" * LONGEST
+
+
 def test_a_failing_model_blocks_no_conversation(chat: Chat, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "plan", Mock(side_effect=ModelHTTPError(503, "test")))
     with pytest.raises(ModelHTTPError):
