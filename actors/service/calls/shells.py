@@ -30,6 +30,8 @@ def is_shell() -> bool:
         return True
     if "django.core.management" in sys.modules and sys.argv[1:2] in (["shell"], ["shell_plus"]):  # it imports the project first
         return True
+    if "flask.cli" in sys.modules and sys.argv[-1:] == ["shell"]:  # so does this one
+        return True
     get_ipython = getattr(sys.modules.get("IPython"), "get_ipython", None)  # also Jupyter's kernel
     return get_ipython is not None and get_ipython() is not None
 
