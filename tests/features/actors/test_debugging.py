@@ -35,6 +35,13 @@ class Order(ClusterActor[int]):
     def ship(self, field: str) -> None:
         self.node.step("read", READERS[field])
 
+    def pay(self) -> None:
+        self.node.step(f"charge {self.record.attempt}", int)
+        assert self.record.attempt > 1
+
+    def check_with(self, name: str, key: str) -> None:
+        self.node.actor_named(name, Order, key=key).using(timeout=0.01).ask(Order.check, "price")
+
 
 class AsyncOrder(AsyncClusterActor[int]):
     async def ship(self, field: str) -> None:
@@ -94,6 +101,24 @@ def test_one_bug_on_many_keys_names_some_and_hides_no_other(process, start, capl
     found = lines(caplog, "KeyError")
     assert [bool(each.exc_text) for each in found] == [True, *[False] * 19, True]
     assert "further keys" in found[19].getMessage()
+
+
+def test_a_repeated_effect_names_each_key(process, start, caplog):
+    with process() as cluster:
+        name = start(cluster, "ada", finish=True).name
+        for key in ("ada", "bob"):
+            cluster.actor_named(name, Order, key=key).ask(Order.pay)
+    ada, bob = lines(caplog, "may have repeated an effect")
+    assert "the key 'ada'" in ada.getMessage() and "the key 'bob'" in bob.getMessage()
+
+
+def test_an_actor_that_asks_a_stuck_key_learns_the_remedy(process, start):
+    with process() as cluster:
+        ada = start(cluster, "ada", finish=True, backoff="1h")
+        ada.tell(Order.ship, "price")
+        cluster.register(Order, name="asker")
+        with pytest.raises(HandlerFailed, match="`coterie actors retry`"):
+            cluster.actor_named("asker", Order).ask(Order.check_with, ada.name, "ada")
 
 
 @pytest.mark.parametrize("each", ["node", "cluster"])

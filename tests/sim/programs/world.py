@@ -312,7 +312,7 @@ class World:
         elif process is self.process and error is not None:  # a hidden error or the class's timeout may replace the method's
             self.attempts[-1].error = error
 
-    def alert(self, text: str) -> None:
+    def alert(self, text: str, key: str) -> None:
         self.attempts[-1].alerts.append(text)
 
     # -- the node ---------------------------------------------------------------------------------------------------------------

@@ -187,7 +187,7 @@ class AskTruth(Truth):
         """Return whether the last attempt at a message may have left out an ask."""
         return value not in self._effects or any(each.changes for asks in self._world.plan_of(place, value) for each in asks)
 
-    def alerted(self, text: str) -> None:
+    def alerted(self, text: str, key: str) -> None:
         """Check an error that a turn logs. `_step` checks those about outcomes."""
         if UNUSED not in text and REORDERED not in text:
             self._kernel.after(0.0, partial(self._kernel.fail, f"alert: an actor {text}"))

@@ -195,7 +195,7 @@ class FinishTruth(StepTruth):
         if (owner := self._owners.setdefault(key, job)) is not job:
             self.report(f"money: {job} has the idempotency key of {owner}")
 
-    def alerted(self, text: str) -> None:
+    def alerted(self, text: str, key: str) -> None:
         """Note an error that a turn logs. `_stored` checks the stored reports."""
         self._kernel.note("app", "alert", text)
 

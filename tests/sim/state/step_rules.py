@@ -297,7 +297,7 @@ class StepTruth(Truth):
         if (latest := self._latest.get(place)) is not None and latest.message.source == "timer":
             self._kernel.seen["timers replaced during their call"] += not latest.message.effect and bool(latest.paid)
 
-    def alerted(self, text: str) -> None:
+    def alerted(self, text: str, key: str) -> None:
         """Check an error that a turn logs. `_stored` checks those about unused outcomes."""
         if "has ended without the outcome" not in text:
             self.report(f"alert: an actor {text}")

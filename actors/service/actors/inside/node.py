@@ -351,7 +351,10 @@ class _InnerAddress(Generic[M_contra, R_co]):
         return asked, decode
 
     def _late(self) -> DeadlineExceeded:
-        return DeadlineExceeded(f"the actor {self.name!r} has not answered in time, and may still handle the message; see `coterie actors`")
+        return DeadlineExceeded(
+            f"the actor {self.name!r} has not answered in time, and may still handle the message; see `coterie actors`, "
+            "and if it is stuck, correct the cause and run `coterie actors retry`"
+        )
 
 
 class InnerAddress(_InnerAddress[M_contra, R_co]):

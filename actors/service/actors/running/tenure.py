@@ -26,8 +26,8 @@ from coterie.actors.state.actors.findings import where_to_look
 from coterie.actors.state.actors.repairs import Orders, decode_orders
 from coterie.actors.state.messages import DeliveryRules, StateRead
 from coterie.proto.packing import pack
-from coterie.transport.bugs import BugLimiter, bug_of
-from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
+from coterie.transport.bugs import BugLimiter, Line, bug_of
+from coterie.transport.limits import FAILURES_EVERY, not_logged
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.actors")
@@ -76,7 +76,7 @@ class Tenure(abc.ABC):
             finish=definition.options.finish,
             unfit=definition.options.unfit,
         )
-        self._repeats = Repeats(FAILURES_EVERY)
+        self._alerts = BugLimiter(MAX_LOGGED_KEYS)  # apart from the bugs, since their texts quote names that may vary
         self._bugs = BugLimiter(MAX_LOGGED_KEYS)
         self.mutex = threading.RLock()
         self.over: LightFuture[None] = LightFuture()
@@ -166,13 +166,11 @@ class Tenure(abc.ABC):
         """
         if (line := self._bugs.admit((kind, None if error is None else bug_of(error)), key)) is None:
             return
-        if line.is_last:
-            text += f" (further keys with this failure get no line for up to {FAILURES_EVERY:g} s)"
-        LOG.warning("the actor %r %s%s", self.offer.name, text, not_logged(line.held), exc_info=error if line.is_first else None)
+        LOG.warning("the actor %r %s%s", self.offer.name, text, _omissions(line), exc_info=error if line.is_first else None)
 
-    def _alert(self, text: str) -> None:
-        if (held := self._repeats.held_back(text[:100])) is not None:
-            LOG.error("the actor %r %s%s", self.offer.name, text, not_logged(held))
+    def _alert(self, text: str, key: str) -> None:
+        if (line := self._alerts.admit(text[:100], key)) is not None:
+            LOG.error("the actor %r%s %s%s", self.offer.name, f" with the key {cut(key)!r}" if key else "", text, _omissions(line))
 
     def change(self, method: Callable[..., object], *args: object) -> None:
         """Call a method under the mutex, and flush."""
@@ -224,3 +222,8 @@ class Tenure(abc.ABC):
         self._confirming = False
         if answer.error is not None or not answer.get():
             self._lose(self._lock.why or "its lease has ended")
+
+
+def _omissions(line: Line) -> str:
+    further = f" (further keys with this failure get no line for up to {FAILURES_EVERY:g} s)" if line.is_last else ""
+    return further + not_logged(line.held)

@@ -481,7 +481,7 @@ class LocalRunner:
     def _when_done(self, answer: LightFuture, callback: Callable[[LightFuture], object]) -> None:
         answer.on_done(partial(self._callbacks.append, partial(callback, answer)))
 
-    def _alert(self, text: str) -> None:
+    def _alert(self, text: str, key: str) -> None:
         self._node.repeats.faults.append(f"the actor {self.party} {text}")
 
     def collect(self, turn: KeyTurn) -> None:

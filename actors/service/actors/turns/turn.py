@@ -111,7 +111,7 @@ class Surroundings(NamedTuple):
     ports: HolderPorts
     admit: Callable[[int], Admission] = at_once  # lets a message run that may have ended so many turns
     has_format_11: Callable[[], bool] = lambda: True  # False: nodes of 0.7.0 may remain, which refuse newer fields
-    alert: Callable[[str], object] = lambda text: None  # logs the rest of a sentence about the actor as an error
+    alert: Callable[[str, str], object] = lambda text, key: None  # logs the rest of a sentence about the actor as an error
     retries: float | None = None  # the option of the class, which `rules` already has
     timeout: float = 0.0  # of the class's calls, if it has one
     limits_asks: bool = True  # False in the test helpers
@@ -444,7 +444,7 @@ class Turn:
         except (InvalidRequest, OverflowError, ValueError) as error:
             text = f"can't plan the next tick of a timer, and tries again each minute; update tzdata on this host: {describe(error)}"
             self.note(f"it {text}")
-            self._around.alert(text)
+            self._around.alert(text, self.key)
 
     def _forget_failures(self) -> None:
         self.attempt = 1
@@ -572,7 +572,7 @@ class Turn:
                 self._skip()
         else:
             text = "has not run a requeued message, because it has already ended, or its outcomes have expired; send a new one if needed"
-            self._when_stored(lambda stored: stored and self._around.alert(text))  # after a pause, its successor may have run it
+            self._when_stored(lambda stored: stored and self._around.alert(text, self.key))  # after a pause, its successor may have run it
             self.note(f"it {text}")
             self._lacks_journal = False
             self._reports.fail("failed", f"it {text}")
@@ -601,7 +601,7 @@ class Turn:
         text = f"{label_in(message.headers) or 'on_receive':.200}{finding}"
         self.batch().notes().unused = text
         self._reports.findings += (text,)
-        self._around.alert(explain(text) + (self._around.where_to_look if self._around.has_format_13() else ""))
+        self._around.alert(explain(text) + (self._around.where_to_look if self._around.has_format_13() else ""), self.key)
 
     # -- the history ------------------------------------------------------------------------------------------------------------
 
