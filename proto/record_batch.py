@@ -45,9 +45,12 @@ RUNG_HEADER: Final = "\x1fr"  # the due time in milliseconds of a timer that a t
 SHIFT_HEADER: Final = "\x1fz"  # the milliseconds by which a test's frozen clock was ahead when it set a timer
 REMOVED_HEADER: Final = "\x1fx"  # the revision at which a cancel has removed a message. No call gets such a message
 BUDGET_HEADER: Final = "\x1fb"  # the budget that the rows of its class had reached when an outside ask arrived
+# The sending process, a line break and the `message_id`. In a command, the first message has the process for all. Every version hides
+# this name, and no mailbox has another use for it. Only an actor with a history gets the next two in its place.
+ORIGIN_HEADER: Final = ORDER_HEADER
 MESSAGE_ID_HEADER: Final = "\x1fi"  # the `message_id` of an actor's message, for its history
 # No version copies these two into a dead letter, because they begin like `ORDER_HEADER`.
-PROCESS_HEADER: Final = "\x1fop"  # the process that has sent a message. In a command, the first message has it for all
+PROCESS_HEADER: Final = "\x1fop"  # the process that has sent a message
 CALLER_HEADER: Final = "\x1foa"  # the JSON of the `Sender`, if that is an actor
 _OF_HISTORY: Final = (MESSAGE_ID_HEADER, PROCESS_HEADER, CALLER_HEADER)
 _OF_TICKS: Final = (REACHED_HEADER, SHIFT_HEADER, CRON_HEADER, PLAN_HEADER, UNPLANNED_HEADER, RUNG_HEADER)

@@ -41,7 +41,15 @@ from coterie.actors.state.actors.journals import Entry, Journals, journal_key
 from coterie.actors.state.actors.letters import failed_mail
 from coterie.actors.state.tables import Tables, text_key
 from coterie.proto.dead_letter import PREFIX as LETTER
-from coterie.proto.record_batch import CALLER_HEADER, IDENTITY_HEADER, MAX_NAME, MESSAGE_ID_HEADER, PROCESS_HEADER, TIMER_HEADER
+from coterie.proto.record_batch import (
+    CALLER_HEADER,
+    IDENTITY_HEADER,
+    MAX_NAME,
+    MESSAGE_ID_HEADER,
+    ORIGIN_HEADER,
+    PROCESS_HEADER,
+    TIMER_HEADER,
+)
 
 # These limits are part of the protocol.
 KEPT_ATTEMPTS: Final = 10  # the first half of them, and the latest
@@ -318,16 +326,17 @@ def call_id(topic: str, seq: int) -> str:
     return f"{seq}-{text_key(topic)[:6].hex()}" if topic else str(seq or "")
 
 
-def as_recorded(actor: ActorRecord, mail: Mail, process: str) -> Mail:
+def as_recorded(actor: ActorRecord, mail: Mail, first_of_command: Mail) -> Mail:
     """Return a message that has its sender and id only if a history may need them."""
-    headers = mail.headers or {}
-    if actor.history or not actor.stored_at:  # its first process has yet to say
-        return Mail(mail.data, headers | {PROCESS_HEADER: process}, mail.ticket, mail.keep, mail.asks) if process else mail
-    if PROCESS_HEADER not in headers and MESSAGE_ID_HEADER not in headers:
+    is_recorded = actor.history or not actor.stored_at  # its first process has yet to say
+    if not is_recorded and ORIGIN_HEADER not in (mail.headers or ()):
         return mail
-    headers = dict(headers)
-    headers.pop(PROCESS_HEADER, None)
-    headers.pop(MESSAGE_ID_HEADER, None)
+    headers = dict(mail.headers or ())
+    _, _, message_id = headers.pop(ORIGIN_HEADER, "").partition("\n")
+    if is_recorded and message_id:
+        headers[MESSAGE_ID_HEADER] = message_id
+    if is_recorded and (process := (first_of_command.headers or {}).get(ORIGIN_HEADER, "").partition("\n")[0]):
+        headers[PROCESS_HEADER] = process
     return Mail(mail.data, headers or None, *mail[2:])
 
 

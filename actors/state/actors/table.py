@@ -67,7 +67,7 @@ from coterie.actors.state.positions import NEXT, PREFIX
 from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
 from coterie.actors.state.tables import Tables, text_key
 from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13
-from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER, PROCESS_HEADER
+from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER
 
 DELETED: Final = "deleted"  # a key in the map of positions
 
@@ -371,8 +371,7 @@ class ActorTable(dict[str, ActorRecord]):
     def append(self, actor: ActorRecord, key: str, mail: Mail, order: int = 0, limits: SendMail | None = None) -> bool:
         """Add a message, unless that exceeds the limits of an outside sender."""
         if self.clock.format >= FORMAT_13:
-            first = limits.mail[0].headers if limits is not None and limits.mail else None
-            mail = as_recorded(actor, mail, first.get(PROCESS_HEADER, "") if first else "")
+            mail = as_recorded(actor, mail, limits.mail[0] if limits is not None and limits.mail else mail)
         if (keys := self.keyed.get(actor.name)) is not None:
             if not keys.append(key, mail, self._next_seq(actor), order, limits):
                 return False

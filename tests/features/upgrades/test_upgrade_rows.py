@@ -37,6 +37,7 @@ def test_rows_wait_for_the_last_node_and_never_reach_an_earlier_worker(tmp_path:
                 ada.tell(Notes.add, text)
             wait_stuck("need version 0.10.0 on all nodes")
             assert counter.ask(Counter.add) == (1, False)
+            assert counter.using(message_id="7").ask(Counter.headers) is None  # it might pass them on to an HTTP client
             hosts.deploy("c")
             assert ada.ask(Notes.add, "d")
             assert counter.ask(Counter.add) == (2, False)

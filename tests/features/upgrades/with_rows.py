@@ -14,6 +14,9 @@ class Counter(ClusterActor[int]):
         self.state += 1
         return self.state, HAS_ROWS
 
+    def headers(self) -> dict[str, str] | None:
+        return self.record.headers
+
 
 class Notes(ClusterActor[int]):
     if HAS_ROWS:

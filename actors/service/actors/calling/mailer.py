@@ -56,7 +56,7 @@ from coterie.actors.state.actors.key_queries import decode_key, needs_retry
 from coterie.actors.state.commands import Declined, Refused, decode_result
 from coterie.actors.state.messages import StateRead, outcomes_of, request
 from coterie.proto.packing import pack
-from coterie.proto.record_batch import PROCESS_HEADER
+from coterie.proto.record_batch import ORIGIN_HEADER
 from coterie.transport.logs import Log
 
 _log: Final = Log("coterie.actors")
@@ -321,7 +321,8 @@ class Mailer:
         lane.send_at = math.inf
         mail = [call.mail for call in calls]
         if self.process:
-            mail[0] = Mail(mail[0].data, (mail[0].headers or {}) | {PROCESS_HEADER: self.process}, *mail[0][2:])
+            headers = mail[0].headers or {}
+            mail[0] = Mail(mail[0].data, headers | {ORIGIN_HEADER: self.process + headers.get(ORIGIN_HEADER, "")}, *mail[0][2:])
         command = SendMail(lane.actor, mail, ask_limits=self._limits(lane.actor, calls, now))
         message = request(command, min(ATTEMPT, max(left - LAST_ATTEMPT, left / 2)))
         self._ports.when_done(self._ports.ask(message), partial(self._sent, lane, calls, lane.actor in self.expected))

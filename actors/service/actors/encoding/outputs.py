@@ -22,7 +22,7 @@ from coterie.actors.state.messages import DeliveryRules
 from coterie.actors.state.tasks.commands import Enqueue
 from coterie.actors.tracing import current_context, headers_of
 from coterie.proto.dead_letter import PARTIAL, letter_headers
-from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER, MAX_NAME, MESSAGE_ID_HEADER
+from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER, MAX_NAME, ORIGIN_HEADER
 
 
 class Tell(NamedTuple):
@@ -61,7 +61,7 @@ def mail_of(
     if message_id is None:
         return Mail(data, _traced(headers), b"", keep, asks)
     text = check_name("message_id", as_id(message_id))
-    return Mail(data, _traced((headers or {}) | {MESSAGE_ID_HEADER: text}), ticket_of(name, text, key), ID_TIME + ID_MARGIN, asks)
+    return Mail(data, _traced((headers or {}) | {ORIGIN_HEADER: f"\n{text}"}), ticket_of(name, text, key), ID_TIME + ID_MARGIN, asks)
 
 
 def ask_of(sent: Tell) -> Ask:
