@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
 from collections.abc import AsyncIterator, Callable, Iterator
 from datetime import datetime
@@ -22,7 +21,7 @@ from coterie.actors.service.actors.encoding.names import check_key
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.link import Link
 from coterie.actors.state.messages import request
-from coterie.transport.state_json import state_as_json, state_from_json
+from coterie.transport.state_json import state_from_json
 
 if TYPE_CHECKING:
     from coterie.actors.management.key_import import ImportResult, Source
@@ -173,7 +172,7 @@ class ActorOperator(_Operator):
 
         The answer has `items`, each with its `id` and `value`. Pass its `next` as `after`, or with `reverse` as `before`, until it is None.
         """
-        return _with_values(self._run(actor_calls.rows(name, check_key(key), after, before, limit, reverse)))
+        return actor_calls.with_values(self._run(actor_calls.rows(name, check_key(key), after, before, limit, reverse)))
 
     def history(
         self,
@@ -183,6 +182,11 @@ class ActorOperator(_Operator):
         method: str | None = None,
         outcome: str | None = None,
         suspect: bool = False,
+        warned: bool = False,
+        had_error: bool = False,
+        changed: bool = False,
+        min_duration: Duration | None = None,
+        contains: str | None = None,
         since: datetime | Duration | None = None,
         until: datetime | Duration | None = None,
         oldest_first: bool = False,
@@ -193,10 +197,14 @@ class ActorOperator(_Operator):
 
         Args:
             suspect: Only those that may have repeated an effect, or are half done. They are recorded even without `history`.
+            warned: Only the suspect ones about which the status has warned.
+            changed: Only those that have changed the state or rows, or may have.
+            contains: Text in the key, the message id, the values, the errors or the findings.
             since: A `datetime` with its zone, Unix seconds, or an age such as "2h" or a `timedelta`. So is `until`.
             after: The `next` of the previous answer.
         """
         filters = {"key": _key(key), "messageId": as_id(message_id), "method": method, "outcome": outcome, "suspect": suspect}
+        filters |= {"warned": warned, "hadError": had_error, "changed": changed, "minDuration": _time(min_duration), "contains": contains}
         return self._run(actor_calls.history(limit, after, since=_time(since), until=_time(until), oldestFirst=oldest_first, **filters))
 
     def replace(self, state: object, *, key: Key | None = None, if_revision: int | None = None) -> Document:
@@ -293,7 +301,7 @@ class AsyncActorOperator(_Operator):
         reverse: bool = False,
     ) -> Document:
         """Return a page of a key's rows with this name: up to 1,000, or about 1 MiB."""
-        return _with_values(await self._run(actor_calls.rows(name, check_key(key), after, before, limit, reverse)))
+        return actor_calls.with_values(await self._run(actor_calls.rows(name, check_key(key), after, before, limit, reverse)))
 
     async def history(
         self,
@@ -303,6 +311,11 @@ class AsyncActorOperator(_Operator):
         method: str | None = None,
         outcome: str | None = None,
         suspect: bool = False,
+        warned: bool = False,
+        had_error: bool = False,
+        changed: bool = False,
+        min_duration: Duration | None = None,
+        contains: str | None = None,
         since: datetime | Duration | None = None,
         until: datetime | Duration | None = None,
         oldest_first: bool = False,
@@ -311,6 +324,7 @@ class AsyncActorOperator(_Operator):
     ) -> Document:
         """Return the `records` of finished messages, the latest first."""
         filters = {"key": _key(key), "messageId": as_id(message_id), "method": method, "outcome": outcome, "suspect": suspect}
+        filters |= {"warned": warned, "hadError": had_error, "changed": changed, "minDuration": _time(min_duration), "contains": contains}
         return await self._run(
             actor_calls.history(limit, after, since=_time(since), until=_time(until), oldestFirst=oldest_first, **filters)
         )
@@ -366,15 +380,8 @@ def _key(key: Key | None) -> str | None:
     return None if key is None else check_key(key)
 
 
-def _with_values(page: Document) -> Document:
-    return page | {"items": [each | {"value": json.loads(state_as_json(base64.b64decode(each["data"])))} for each in page["items"]]}
-
-
 def _show(key: str | None) -> Calls[Document]:
-    answer = yield from actor_calls.show(key)
-    if "rows" in answer:
-        answer["rows"] = list(map(_with_values, answer["rows"]))
-    return answer | {"state": None if answer["data"] is None else json.loads(state_as_json(base64.b64decode(answer["data"])))}
+    return actor_calls.with_state((yield from actor_calls.show(key)))
 
 
 def _encoded(state: object) -> tuple[str, bytes]:

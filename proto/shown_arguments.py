@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Final
 
 import msgpack
 
+from coterie.proto.tagged_json import without_mark
 from coterie.proto.untrusted import encode_base64
 
 Document = dict[str, Any]
+_BINARY_HEADS: Final = {b"\xc4": 2, b"\xc5": 3, b"\xc6": 5}  # of msgpack, with their lengths
 
 
 def arguments_text(data: bytes) -> str:
@@ -50,3 +53,23 @@ def value_document(data: bytes) -> Document:
     except (ValueError, RecursionError):
         return {"data": encode_base64(data)}
     return {"value": value}
+
+
+def value_text(data: bytes) -> str:
+    return without_mark(data).decode(errors="backslashreplace")
+
+
+def kept_arguments_text(data: bytes, size: int) -> str:
+    """Like `arguments_text`, for the beginning of arguments of this size."""
+    if len(data) >= size:
+        return arguments_text(data)
+    unpacker = msgpack.Unpacker()
+    unpacker.feed(data)
+    parts = []
+    with contextlib.suppress(ValueError, TypeError, msgpack.UnpackException):
+        for _ in range(unpacker.read_map_header()):
+            name = unpacker.unpack()
+            rest = data[unpacker.tell() :]
+            parts.append(f"{name}={value_text(rest[_BINARY_HEADS.get(rest[:1], 0) :])}")  # this stays if the value is cut
+            parts[-1] = arguments_text(msgpack.packb({name: unpacker.unpack()}))
+    return ", ".join(parts) or value_text(data)

@@ -6,11 +6,13 @@ They do no I/O, so the `coterie` command, `ActorOperator` and `AsyncActorOperato
 from __future__ import annotations
 
 import base64
+import json
 import time
 from collections.abc import Callable, Generator
 from typing import Any, Final, NamedTuple, TypeVar
 
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded, Unreachable, VersionMismatch
+from coterie.transport.state_json import BYTES, state_as_json
 
 T = TypeVar("T")
 Document = dict[str, Any]
@@ -140,6 +142,24 @@ def show(key: str | None) -> Calls[Document]:
 
 def rows(name: str, key: str, after: int | str | None, before: int | str | None, limit: int, reverse: bool) -> Calls[Document]:
     return call("actor-rows", rows=name, key=key, after=after, before=before, limit=limit, reverse=reverse)
+
+
+def with_state(answer: Document) -> Document:
+    """Add the decoded state and rows to an answer of `show`."""
+    pages = {"rows": list(map(with_values, answer["rows"]))} if "rows" in answer else {}
+    return answer | pages | {"state": None if answer["data"] is None else _decoded(answer["data"])}
+
+
+def with_values(page: Document) -> Document:
+    """Add the decoded values to an answer of `rows`."""
+    return page | {"items": [each | {"value": _decoded(each["data"])} for each in page["items"]]}
+
+
+def _decoded(data: str) -> object:
+    try:
+        return json.loads(state_as_json(base64.b64decode(data)))
+    except (ValueError, RecursionError):  # such as a number with more digits than Python converts
+        return {BYTES: data}
 
 
 def history(limit: int, after: str | None, **filters: object) -> Calls[Document]:

@@ -169,8 +169,9 @@ def _history(node: Node, document: Document) -> Procedure[Document]:
 
 
 def _calls(node: Node, document: Document) -> Procedure[Document]:
-    fields = _fields(document, "key", "limit")
-    query = call_queries.CallQuery(name_of(fields), key_of(fields), _whole(fields, "limit", 20, 1, call_queries.MAX_CALLS))
+    fields = _fields(document, "key", "limit", "contains")
+    limit = _whole(fields, "limit", 20, 1, call_queries.MAX_CALLS)
+    query = call_queries.CallQuery(name_of(fields), key_of(fields), limit, text_of(fields, "contains"))
     page = call_queries.decode_calls((yield node.read(StateRead(call_queries.CALLS, pack(query)))))
     if page.refusal:
         raise actors_api.refusal(page.refusal)

@@ -7,8 +7,6 @@ import re
 from datetime import datetime
 from typing import Final
 
-import msgpack
-
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.management.actors_api import key_of, name_of, text_of
 from coterie.actors.management.requests import Document, optional
@@ -18,16 +16,14 @@ from coterie.actors.state.actors.commands import METHOD, Cut
 from coterie.actors.state.actors.history_queries import HistoryPage, HistoryQuery
 from coterie.actors.state.actors.history_rows import PastAttempt, PastStep, Record, Sender
 from coterie.actors.state.tables import number_key
-from coterie.proto.shown_arguments import arguments_text
-from coterie.proto.tagged_json import without_mark
+from coterie.proto.shown_arguments import kept_arguments_text, value_text
 from coterie.proto.untrusted import shown
 
 FIELDS: Final = ("key", "record", "messageId", "method", "outcome", "suspect", "since", "until", "call", "sentBy", "after", "oldestFirst")
-SEARCH_FIELDS: Final = ("minDuration", "hadError", "changed", "contains")
+SEARCH_FIELDS: Final = ("minDuration", "hadError", "changed", "contains", "warned")
 OUTCOMES: Final = ("succeeded", "failed", "letter", "skipped", "cancelled", "unfinished", "unknown", "replaced", "imported", "deleted")
 CLOCK_MARGIN: Final = 2.0  # seconds by which a link looks further back, since a new leader may have another time
 IS_OFF: Final = 'this actor records only messages that may have repeated an effect; register its class with history="7d" to record all'
-_BINARY_HEADS: Final = {b"\xc4": 2, b"\xc5": 3, b"\xc6": 5}  # of msgpack, with their lengths
 
 
 def history_query(fields: Document, limit: int, now: float) -> HistoryQuery:
@@ -49,6 +45,7 @@ def history_query(fields: Document, limit: int, now: float) -> HistoryQuery:
         call=text("call"),
         sent_by=text("sentBy"),
         only_suspects=bool(optional(fields, "suspect", switch)),
+        only_warned=bool(optional(fields, "warned", switch)),
         min_seconds=_duration_in(fields, "minDuration"),
         only_errors=bool(optional(fields, "hadError", switch)),
         only_changes=bool(optional(fields, "changed", switch)),
@@ -135,6 +132,7 @@ def _record(record: Record) -> Document:
         "reply": cut_document(record.reply),
         "state": cut_document(record.state),
         "changedRows": record.rows,
+        "timers": [{"name": name, "change": "set" if is_set else "cancelled"} for name, is_set in record.timers],
         "deletedKey": record.deletes,
         "attempts": [attempt_document(each) for each in record.attempts],
         "unlistedAttempts": record.unlisted_attempts,
@@ -188,23 +186,5 @@ def cut_document(value: Cut | None, is_call: bool = False) -> Document | None:
     if value is None:
         return None
     is_cut = len(value.data) < value.size
-    text = (_first_arguments if is_cut else arguments_text)(value.data) if is_call else _text(value.data)
+    text = kept_arguments_text(value.data, value.size) if is_call else value_text(value.data)
     return {"text": text, "bytes": value.size, "cut": is_cut}
-
-
-def _text(data: bytes) -> str:
-    return without_mark(data).decode(errors="backslashreplace")
-
-
-def _first_arguments(data: bytes) -> str:
-    """Like `arguments_text`, for the beginning of the encoded arguments."""
-    unpacker = msgpack.Unpacker()
-    unpacker.feed(data)
-    parts = []
-    with contextlib.suppress(ValueError, TypeError, msgpack.UnpackException):
-        for _ in range(unpacker.read_map_header()):
-            name = unpacker.unpack()
-            rest = data[unpacker.tell() :]
-            parts.append(f"{name}={_text(rest[_BINARY_HEADS.get(rest[:1], 0) :])}")  # this stays if the value is cut
-            parts[-1] = arguments_text(msgpack.packb({name: unpacker.unpack()}))
-    return ", ".join(parts) or _text(data)

@@ -22,7 +22,7 @@ from coterie.cli.cluster import fetch_status, refusal
 from coterie.cli.data import MAX_INPUT
 from coterie.cli.flags import OUTPUT, examples, flag, target_options
 from coterie.cli.maintenance import BUFFER_DIR
-from coterie.cli.output import REFUSED, CommandError, Document, NoAnswer, print_bytes, print_note, print_result, progress
+from coterie.cli.output import REFUSED, CommandError, Document, NoAnswer, as_table, print_bytes, print_note, print_result, progress
 from coterie.transport.escaping import as_argument
 from coterie.transport.state_json import state_as_json, state_from_json
 
@@ -101,7 +101,7 @@ def show(target: Target, name: str, key: str | None, output: str | None) -> None
         raise CommandError(f"actor {name}: this key has no state, timers or waiting messages; see `coterie actors keys`", REFUSED)
     if answer["key"] is None:
         del answer["key"]
-    print_answer(answer, "key_view", output)
+    print_answer(answer if as_table(output) else actor_calls.with_state(answer), "key_view", output)
 
 
 @actors.command("rows", epilog=examples("actors rows", "account entries --key ada", "account entries --key ada --after 100"))
@@ -126,7 +126,7 @@ def list_rows(
     page = _run(target, name, actor_calls.rows(rows, key, after, before, limit, reverse))
     if page["edition"] is None:
         raise CommandError(f"actor {name}: this key has no rows {rows!r}; `coterie actors show` lists their names", REFUSED)
-    print_answer(page, "rows_view", output)
+    print_answer(page if as_table(output) else actor_calls.with_values(page), "rows_view", output)
     if page["next"] is not None:
         bound = as_argument(page["next"]).removeprefix("-- ")  # the value of an option may begin with a dash
         print_note(f"for further rows, give {'--before' if reverse else '--after'} {bound}")
@@ -140,6 +140,11 @@ def list_rows(
 @flag("method", "Only the calls of this method, or the messages of this class.", variable=False, metavar="NAME")
 @flag("outcome", "Only this outcome, such as succeeded, failed or letter.", variable=False, metavar="NAME")
 @flag("suspect", "Only the messages that may have repeated an effect, or are half done.", variable=False, is_flag=True)
+@flag("warned", "Only the suspect messages about which the status has warned.", variable=False, is_flag=True)
+@flag("had-error", "Only the messages with a failed or lost attempt, step or ask.", variable=False, is_flag=True)
+@flag("changed", "Only the messages that have changed the state or rows, or may have.", variable=False, is_flag=True)
+@flag("min-duration", "Only the messages whose attempts took at least this long, such as 2s.", variable=False, metavar="TIME")
+@flag("contains", "Only the records with this text in their key, values, errors or findings.", variable=False, metavar="TEXT")
 @flag("since", "Only the records from this time on, such as 2h or 2026-03-01T12:00Z.", variable=False, metavar="TIME")
 @flag("until", "Only the records before this time.", variable=False, metavar="TIME")
 @flag("oldest-first", "The oldest record first.", variable=False, is_flag=True)

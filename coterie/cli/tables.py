@@ -298,6 +298,7 @@ def record_view(document: Document) -> RenderableType:
         "reply": _past_value(record["reply"]),
         "state": _past_state(record),
         "changed rows": record["changedRows"],
+        "timers": ", ".join(f"{each['change']} {each['name']}" for each in record["timers"]),
         "unlisted attempts": record["unlistedAttempts"],
         "unlisted steps": record["unlistedSteps"],
     }

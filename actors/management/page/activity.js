@@ -91,7 +91,7 @@ async function methodsOf(actor, mine) {
   const page = await read("actor-methods", {actor}), used = page.methods.filter(method => method.calls)
   // A lost attempt raises no error, and a warning ends after a while. So only the history knows of all such calls.
   const suspects = mine.isReader ? null : await read("actor-history", {actor, suspect: true, limit: 1}).catch(error => { mine.isReader = error.status === 403 })
-  const trouble = [...troubleOf(actor, problem => problem !== "unused" || !suspects?.records.length),
+  const trouble = [...troubleOf(actor, () => true),
     suspects?.records.length && [link("history", {actor, suspect: true}, "Calls may have repeated an effect"), `, the latest at ${instant(suspects.records[0].time)}.`]]
   return section(actor, actor, trouble.filter(Boolean).map(line => make("p.warn", null, line)),
     used.length ? make("ul.methods", {"data-id": "methods"}, used.map(method => methodItem(actor, method, page))) : note("No call has ended yet."),

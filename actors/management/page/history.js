@@ -23,7 +23,8 @@ function changesOf(record) {
   const {state, before} = record
   if (record.deletedKey) return ["deleted the key"]
   const fields = !state ? [] : before && !before.cut && !state.cut ? differences(before.text, state.text) : [code(`state → ${oneLine(cutText(state))}`)]
-  return [...fields.slice(0, 6), fields.length > 6 && plural(fields.length - 6, "more field"), record.changedRows && `${plural(record.changedRows, "row")} changed`].filter(Boolean)
+  return [...fields.slice(0, 6), fields.length > 6 && plural(fields.length - 6, "more field"), record.changedRows && `${plural(record.changedRows, "row")} changed`,
+    ...record.timers.map(({name, change}) => `${change} the timer ${oneLine(name)}`)].filter(Boolean)
 }
 
 // Each row has a `name`, an `outcome` and `notes`. With `began`, it gets a bar of its `seconds`.
@@ -57,10 +58,11 @@ function senderOf({kind, name, key, erased, link: query}) {
 function recordItem(actor, record, {withKey, isOpen} = {}) {
   const {key, attempts, steps, outcome} = record, tries = attempts.length + record.unlistedAttempts, changes = changesOf(record)
   const error = record.error ?? [...attempts, ...steps].findLast(each => each.error)?.error
-  const slowest = steps.reduce((a, b) => b.seconds > a.seconds ? b : a, {seconds: .5}), again = steps.find(step => step.starts > 1)
-  const remarks = [tries > 1 && `${tries} attempts`, again && `${again.name} began ${again.starts} times`, slowest.kind && `${slowest.name} took ${duration(slowest.seconds)}`].filter(Boolean)
+  const slowest = steps.reduce((a, b) => b.seconds > a.seconds ? b : a, {seconds: .5})
+  const remarks = [tries > 1 && `${tries} attempts`, slowest.kind && `${slowest.name} took ${duration(slowest.seconds)}`].filter(Boolean)
   const summary = make("summary", null, make("time", null, instant(record.time)),
     make("span.what", null, withKey && key ? [make("b", null, keyLink(actor, key)), " "] : null, code(oneLine(callText(record))),
+      record.reply && record.reply.text !== "null" && record.reply.bytes <= 40 ? make("code.soft", null, ` → ${oneLine(record.reply.text)}`) : null,
       make("small", null, joined(changes, " · ")),
       make("small", null, joined([remarks.length && make("span.warn", null, oneLine(remarks.join(", "))), error && make("span.bad", null, record.error ? null : "after ", oneLine(error))], " · ")),
       record.findings.map(text => make("small.warn", null, `An effect may be repeated or half done: ${text}`))),
@@ -70,7 +72,7 @@ function recordItem(actor, record, {withKey, isOpen} = {}) {
       ["Sent by", [senderOf(record.sender), record.arrived && `, at ${instant(record.arrived)}`]],
       ["Message id", record.messageId && link("history", {actor, messageId: record.messageId}, record.messageId)], ["Trace", record.traceId && code(record.traceId)],
       ["Arguments", callText(record).length > 300 && code(cutText(record.arguments))], ["Reply", record.reply && code(cutText(record.reply))], ["Error", record.error],
-      ["State before", record.state && record.before && code(cutText(record.before))],
+      ["State before", (record.state || record.deletedKey) && record.before && code(cutText(record.before))],
       ["State after", record.deletedKey ? "deleted" : record.state ? code(cutText(record.state)) : effectsKnown(record) ? "unchanged" : "not recorded"]]),
     folded("Traceback", record.traceback),
     links(link("call", {actor, record: record.id}, "Link to this call"), link("history", {actor, key, until: (record.time + .001).toFixed(3)}, "Calls up to this one")))
@@ -88,21 +90,31 @@ function timeOf(text = "") {
 const searchHistory = (query, mine) => search(mine, query.after, async (after, limit) => {
   const page = await read("actor-history", {...query, since: timeOf(query.since), until: timeOf(query.until), after, limit})
   return {...page, found: page.records}
-})
+}, found => recordList(query.actor, found, {withKey: true}))
+
+// A message that is missing from the history may still wait.
+async function waitingMatches({actor, key, contains, messageId, after}) {
+  if (after || !(messageId || contains)) return null
+  const {calls, more, sampled} = await read("actor-calls", {actor, key, contains: messageId || contains, limit: LISTED})
+  return make("div", {"data-id": "waiting"}, calls.map(call => make("p.warn", null, "A message with this text is still in the mailbox of ", keyLink(actor, call.key),
+    call.reason ? `, which is stuck: ${oneLine(call.reason)}` : ".")),
+    more ? note("Further mailboxes have such a message.") : sampled ? note("Too many messages wait to search them all. Give a key to search its mailbox.") : null)
+}
 
 VIEWS.set("history", {
   title: ({actor}) => ["Past calls", actor && ` of ${actor}`],
   fields: () => [actorChoice(), textField("key", "Key"), textField("method", "Method"), choice("outcome", "Outcome", [["", "any"], ...OUTCOMES.map(each => [each, each])]),
     textField("minDuration", "Took at least", "e.g. 500ms"), textField("messageId", "Message id"), textField("contains", "Contains", "value, step or error"),
     textField("since", "Since", "e.g. 2h or 14:30"), textField("until", "Until", "e.g. 2026-03-01"),
-    make("div", null, checkbox("suspect", "May have repeated an effect"), checkbox("hadError", "Had an error"), checkbox("changed", "Changed state or rows"), checkbox("oldestFirst", "Oldest first"))],
+    make("div", null, checkbox("suspect", "May have repeated an effect"), checkbox("warned", "Raised a warning"),
+      checkbox("hadError", "Had an error"), checkbox("changed", "Changed state or rows"), checkbox("oldestFirst", "Oldest first"))],
   async load(query, mine) {
-    const {actor} = query, page = await searchHistory(query, mine)
+    const {actor} = query, waiting = await waitingMatches(query), page = await searchHistory(query, mine)
     const hasNoGaps = Object.keys(query).every(name => ["actor", "key", "after", "since", "until", "changed", "oldestFirst"].includes(name))
     if (hasNoGaps && (query.key || isNamed(actor))) await addEarlierStates(actor, query.oldestFirst === "true" ? [...page.found].reverse() : page.found)
     const extent = page.next ? `up to the call of ${instant(parseInt(page.next) / 1000)}` : `in ${query.after ? "the rest of " : ""}the history, which keeps calls for up to ${ago(page.history)}`
     const stuck = troubleOf(actor, problem => ["stuck_keys", "hung_keys", "retrying", "hung"].includes(problem))
-    return [stuck.map(line => make("p.warn", null, line, " A call appears here once it has ended.")),
+    return [waiting, stuck.map(line => make("p.warn", null, line, " A call appears here once it has ended.")),
       page.history ? note(`${plural(page.found.length, "call")} found ${extent}.`) : historyIsOff(actor), recordList(actor, page.found, {withKey: true}),
       links(page.next && link("history", {...query, after: page.next}, "Search further"), link("running", {actor}, "Calls that have not ended"))]
   },

@@ -8,6 +8,8 @@ function keyItem(actor, key) {
     key.reason && make("span.bad", null, brief(key.reason)))
 }
 
+const keyList = (actor, keys) => make("ul.cards", {"data-id": "keys"}, keys.map(key => keyItem(actor, key)))
+
 VIEWS.set("keys", {
   title: ({actor}) => ["Keys", actor && ` of ${actor}`],
   fields: () => [actorChoice(), textField("prefix", "Key, or its beginning"), textField("where", "State", "e.g. balance < 0"), checkbox("stuck", "Only stuck keys")],
@@ -25,10 +27,10 @@ VIEWS.set("keys", {
         else if (verdict === null) lacking++
       }
       return {found, next}
-    })
+    }, found => keyList(actor, found))
     return [where ? note(`${number(page.found.length)} of ${plural(seen, "searched key")} matched.`, lacking ? ` The field is missing in ${number(lacking)}.` : null)
       : note("To search the states, give any text, or a comparison such as ", code("balance < 0"), ", ", code("paid != billed"), " or ", code("$rows > 100"), "."),
-      seen ? make("ul.cards", null, page.found.map(key => keyItem(actor, key))) : note("No key was found."),
+      seen ? keyList(actor, page.found) : note("No key was found."),
       links(page.next && link("keys", {...query, after: page.next}, "Search further"),
         prefix && !page.found.some(key => key.key === prefix) && link("key", {actor, key: prefix}, `Past calls of the key ${oneLine(prefix)}`))]
   },

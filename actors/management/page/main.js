@@ -1,10 +1,13 @@
 // Polls the node, carries out the buttons' actions, and starts the page.
 
-const fragment = new URLSearchParams(location.hash.slice(1)).get("token")
-if (fragment) {  // from `coterie ui`
-  sessionStorage.setItem("token", fragment)
+// `coterie ui` prints an address with a token. Returns whether this is one.
+function takeToken() {
+  const token = new URLSearchParams(location.hash.slice(1)).get("token")
+  if (!token) return false
+  sessionStorage.setItem("token", token)
   sessionStorage.setItem("printed", "yes")
   history.replaceState(null, "", location.pathname)
+  return true
 }
 
 async function get(path, options) {
@@ -200,20 +203,26 @@ async function tick() {
   latest.timer = setTimeout(tick, Math.min(Math.max(EVERY, 20 * (performance.now() - began)), 10000))  // a status with many topics is expensive
 }
 
+function useNewToken() {
+  for (const part of REPAIRS) Object.assign(part, {denied: false, rows: null})
+  $("login").hidden = true
+  route = currentRoute()
+  tick()
+}
+
 $("login").onsubmit = event => {
   event.preventDefault()
   sessionStorage.setItem("token", $("token").value.trim())
   $("token").value = ""
-  for (const part of REPAIRS) Object.assign(part, {denied: false, rows: null})
-  $("login").hidden = true
-  tick()
+  useNewToken()
 }
 $("logout").onclick = () => { sessionStorage.removeItem("token"); location.reload() }
 $("all-tasks").onclick = () => { latest.allTasks = !latest.allTasks; showWork() }
 $("failed-name").onchange = () => { latest.failedName = $("failed-name").value; latest.failed = []; showWork(); fetchTasks(latest.status) }
 for (const part of REPAIRS) $(`${part.id}-name`).onchange = event => { Object.assign(part, {name: event.target.value, rows: null}); showWork(); fetchRepairs(part) }
-window.onhashchange = navigate
+window.onhashchange = () => takeToken() ? useNewToken() : navigate()
 document.querySelector("main").onclick = event => { if (event.target.dataset?.verb) act({...event.target.dataset}) }
 document.onvisibilitychange = tick
+takeToken()
 route = currentRoute()
 tick()

@@ -15,7 +15,7 @@ const classes = () => (latest.status.Actors ?? []).filter(actor => actor.Kind !=
 const isNamed = name => classes().some(actor => actor.Name === name && actor.Keys == null)
 
 function problemLink(actor, problem, text) {
-  const [view, query] = {unused: ["history", {suspect: true}], letters: ["letters"], overloaded: ["methods"], behind: ["methods"], dropped: ["history"], gap: ["history"],
+  const [view, query] = {unused: ["history", {warned: true}], letters: ["letters"], overloaded: ["methods"], behind: ["methods"], dropped: ["history"], gap: ["history"],
     large: ["keys", {where: "$bytes > 838860"}], many_rows: ["keys", {where: "$rows > 1000"}], rows_full: ["keys", {where: "$rows > 1000"}],
     missing_method: ["keys", {where: "$timers > 0"}]}[problem] ?? ["running"]
   return link(view, {actor: actor.Name, ...query}, text ?? `Show the ${["history", "running"].includes(view) ? "calls" : view} of ${actor.Name}`)
@@ -77,7 +77,7 @@ function showRoute() {
   $("verdict").hidden = $("data").hidden = Boolean(view)
   $("view").hidden = !view
   $("nav").hidden = !view && !classes().length
-  if (view && !view.forAll) query.actor ||= classes()[0]?.Name
+  if (view && !view.forAll) query.actor ||= classes().sort((a, b) => (b.Keys ?? 0) - (a.Keys ?? 0))[0]?.Name
   const tabs = {"": [make(`span.dot.${latest.verdict.level}`, {title: latest.verdict.headline}), "Cluster"], methods: "Methods", running: "Running", history: "History", keys: "Keys"}
   update($("nav"), Object.entries(tabs).map(([name, text]) => make("a",
     {href: address(name, name && !VIEWS.get(name).forAll ? {actor: query.actor} : {}), ...name === (view ? view.tab ?? route.name : "") && {"aria-current": "page"}}, text)))
@@ -118,13 +118,15 @@ async function loadView(mine) {
 }
 
 // One request looks at few items, so that it holds up no node. This repeats it until a page is full, or the user leaves.
-async function search(mine, after, step) {
+// Meanwhile it shows `preview(found)`.
+async function search(mine, after, step, preview) {
   const found = []
   for (let requests = 1; ; requests++) {
     const began = performance.now(), page = await step(after, PAGE - found.length)
     found.push(...page.found)
     after = page.next
     if (!after || found.length >= PAGE || requests === SEARCH_REQUESTS || mine !== route) return {...page, found}
+    if (page.found.length) update($("content"), preview(found))
     showProgress(`Searching… ${number(found.length)} found so far.`)
     await new Promise(resume => setTimeout(resume, performance.now() - began))  // leaves half of the time to the node's work
   }

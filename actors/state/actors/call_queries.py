@@ -6,7 +6,8 @@ The cost of a read doesn't grow with the number of keys, since the node does not
 from __future__ import annotations
 
 import heapq
-from itertools import islice
+from collections.abc import Iterator
+from itertools import chain, islice
 from typing import Annotated, Final, NamedTuple
 
 import msgspec
@@ -24,6 +25,7 @@ from coterie.actors.state.actors.commands import (
     unknown_actor,
     wrong_address,
 )
+from coterie.actors.state.actors.history_queries import arguments_contain
 from coterie.actors.state.actors.history_rows import Draft
 from coterie.actors.state.actors.journals import journal_key
 from coterie.actors.state.actors.key_queries import Outcome, needs_retry, outcomes_of
@@ -31,6 +33,7 @@ from coterie.actors.state.actors.key_rows import Head
 from coterie.actors.state.actors.keys import Keys
 from coterie.actors.state.actors.repairs import id_of_message
 from coterie.actors.state.actors.table import ActorTable
+from coterie.proto.record_batch import MESSAGE_ID_HEADER
 
 CALLS: Final = "open_calls"
 METHODS: Final = "method_totals"
@@ -39,6 +42,7 @@ MAX_CALLS: Final = 100  # running ones in an answer, and as many stuck ones
 MAX_STEPS: Final = 20  # of one call in an answer
 # One read looks at no more than these:
 STUCK_KEYS: Final = 1000
+SEARCHED_MESSAGES: Final = 1000
 ENTRIES: Final = 4000  # of journals
 MESSAGE_BYTES: Final = 16 << 20
 
@@ -47,6 +51,7 @@ class CallQuery(NamedTuple):
     actor: str
     key: str = ""  # "": all
     most: Annotated[int, msgspec.Meta(ge=1, le=MAX_CALLS)] = 20
+    contains: str = ""  # selects the mailboxes in which a message has this text
 
 
 class OpenCall(msgspec.Struct, array_like=True):
@@ -70,7 +75,7 @@ class OpenCall(msgspec.Struct, array_like=True):
 class OpenCalls(msgspec.Struct, array_like=True):
     calls: list[OpenCall] = []
     has_more: bool = False
-    is_sample: bool = False  # older stuck calls may be missing
+    is_sample: bool = False  # older stuck calls may be missing, or a search has left out messages
     can_cancel: bool = False
     refusal: str = ""
 
@@ -90,7 +95,10 @@ def answer(table: ActorTable, op: str, data: bytes, wall: float) -> OpenCalls | 
     keys = table.keyed.get(query.actor)
     if query.key and (refusal := wrong_address(query.actor, keys is not None, query.key)):
         return OpenCalls(refusal=refusal)
-    page = _of_named(table, query.actor, wall) if keys is None else _of_keys(keys, query)
+    if query.contains:
+        page = _search(table, query, wall)
+    else:
+        page = _of_named(table, query.actor, wall) if keys is None else _of_keys(keys, query)
     page.can_cancel = table[query.actor].finish
     if not table[query.actor].topics:
         _add_messages(table, query.actor, page)
@@ -125,6 +133,40 @@ def _of_keys(keys: Keys, query: CallQuery) -> OpenCalls:
         has_more=max(len(keys.grants), len(rows.stuck)) > query.most,
         is_sample=len(rows.stuck) > STUCK_KEYS,
     )
+
+
+def _search(table: ActorTable, query: CallQuery, wall: float) -> OpenCalls:
+    page = OpenCalls()
+    found: dict[str, OpenCall] = {}
+    size = 0
+    for seen, (call, message) in enumerate(_waiting(table, query, wall)):
+        if seen == SEARCHED_MESSAGES or size >= MESSAGE_BYTES:
+            page.is_sample = True
+            break
+        data = message.data or b""
+        size += len(data)
+        message_id = (message.headers or {}).get(MESSAGE_ID_HEADER, "")
+        if query.contains in message_id or arguments_contain(label_in(message.headers), cut(data), query.contains):
+            found[call.key] = call
+    page.calls = heapq.nsmallest(query.most, found.values(), key=lambda call: call.since)
+    page.has_more = len(found) > query.most
+    return page
+
+
+def _waiting(table: ActorTable, query: CallQuery, wall: float) -> Iterator[tuple[OpenCall, Message]]:
+    """Yield each waiting message with its mailbox's first call, stuck keys first."""
+    if (keys := table.keyed.get(query.actor)) is None:
+        for call in _of_named(table, query.actor, wall).calls:
+            yield from ((call, message) for message in table.waiting_mail(query.actor))
+        return
+    running = (grant.key for held in keys.grants.held.values() for grant in held.values())
+    in_line = (each.key for line in keys.rows.lines.values() for each in line)
+    seen: set[str] = set()
+    for key in [query.key] if query.key else chain(keys.rows.stuck, running, in_line):
+        if key not in seen and (head := keys.rows.find(key)) is not None:
+            seen.add(key)
+            call = _call_of(keys, head)
+            yield from ((call, each.message) for each in keys.rows.messages(head))
 
 
 def _call_of(keys: Keys, head: Head) -> OpenCall:

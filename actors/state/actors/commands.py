@@ -402,6 +402,7 @@ class Run(msgspec.Struct, array_like=True, gc=False):
     size: Number = 0  # of that message's whole data
     traceback: Text = ""  # of its unexpected error, without values
     lacks_journal: bool = False  # no attempt has begun an ask or a step, so the next one won't report "resumed"
+    timers: tuple[tuple[Text, bool], ...] = ()  # the names of those that it has set (True) or cancelled
 
 
 class GrantedKey(NamedTuple):

@@ -15,17 +15,20 @@ REORDERED: Final = " has run again, and has got its outcomes in another order, b
 DEADLOCKED: Final = " has ended with Deadlock after "
 CANCELLED: Final = " has ended with CallCancelled after "
 FORGOTTEN: Final = " keeps failing outside its asks and steps, so its next attempt forgets the failure of "
+_MARKERS: Final = (UNUSED, REORDERED, DEADLOCKED, CANCELLED, FORGOTTEN)
+
+
+def raises_warning(finding: str) -> bool:
+    return any(marker in finding for marker in _MARKERS)
 
 
 def where_to_look(actor: str) -> str:
-    return f"; `coterie actors history {as_argument(actor)} --suspect` lists each such message with its key"
+    return f"; `coterie actors history {as_argument(actor)} --warned` lists each such message with its key"
 
 
 def explain(note: str) -> str:
     """Return the risk and the remedy, as the rest of a sentence about the actor."""
-    marker = min(
-        (UNUSED, REORDERED, DEADLOCKED, CANCELLED, FORGOTTEN), key=lambda each: (note + each).index(each)
-    )  # a step's name may quote another one
+    marker = min(_MARKERS, key=lambda each: (note + each).index(each))  # a step's name may quote another one
     if marker == REORDERED:
         return f"may have decided a race anew: {note}; check its state, and move the waits of its tasks into steps"
     if marker == DEADLOCKED:

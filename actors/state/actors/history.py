@@ -36,7 +36,7 @@ from coterie.actors.state.actors.commands import (
     seq_of,
 )
 from coterie.actors.state.actors.grants import Clock
-from coterie.actors.state.actors.history_rows import Draft, HistoryRows, PastAttempt, PastStep, Record, Sender
+from coterie.actors.state.actors.history_rows import Draft, HistoryRows, PastAttempt, PastStep, Record, Sender, class_of
 from coterie.actors.state.actors.journals import Entry, Journals, journal_key
 from coterie.actors.state.actors.letters import failed_mail
 from coterie.actors.state.tables import Tables, text_key
@@ -133,8 +133,10 @@ class Histories(dict[str, HistoryRows]):
                 self._save(party, row, draft)
                 if run.findings and run.message is not None and draft.findings != (before or _NO_DRAFT).findings:
                     self._add_message(party, run.message, run, draft, "unfinished")  # the status warns now, and the end may be far
+        begun: set[Step] = set()  # a step that fails at once can begin twice in one commit
         for step in () if effects.notes is None else (*effects.notes.started, *effects.notes.steps):
-            self._note_start(party, step)
+            self._note_start(party, step, step in begun)
+            begun.add(step)
 
     def _save(self, party: Party, row: bytes, draft: Draft) -> None:
         drafts = self[party.actor].drafts
@@ -168,13 +170,11 @@ class Histories(dict[str, HistoryRows]):
     def _attempt(self, party: Party, run: Run) -> PastAttempt:
         return PastAttempt(run.attempt, run.event, self._clock.time, run.seconds, self[party.actor].actor.node, run.error)
 
-    def _note_start(self, party: Party, step: Step) -> None:
+    def _note_start(self, party: Party, step: Step, has_begun: bool) -> None:
         rows = self[party.actor]
         row = journal_key(party.key, step.topic, step.seq)
-        if (draft := rows.drafts.get(row)) is None and not rows.actor.history:
-            return
-        draft = before = draft or _NO_DRAFT
-        if self._journals[party.actor].entries.get(row + step.id) is not None:
+        draft = before = rows.drafts.get(row) or Draft(step.topic, step.seq)
+        if has_begun or self._journals[party.actor].entries.get(row + step.id) is not None:
             restarts = dict(draft.restarts)
             restarts[step.id] = restarts.get(step.id, 0) + 1
             draft = draft._replace(restarts=tuple(restarts.items())[-KEPT_STEPS:])
@@ -216,6 +216,8 @@ class Histories(dict[str, HistoryRows]):
             draft = self._after(party, run, draft)
         elif run.seconds is not None:
             draft = Draft("", 0, (self._attempt(party, run),))
+        if draft.restarts:  # these come last, so that they displace no rarer finding
+            draft = _with_findings(draft, _repeats(self._entries(party, run.topic, run.seq)[0], draft))
         if rows.actor.history or draft.findings:
             self._add_message(party, message, run, draft, run.event, reply, outputs)
 
@@ -252,6 +254,7 @@ class Histories(dict[str, HistoryRows]):
             state=run.state,
             rows=run.rows,
             deletes=run.deletes,
+            timers=run.timers,
             attempts=draft.attempts,
             unlisted_attempts=draft.unlisted,
             steps=steps,
@@ -374,6 +377,14 @@ def _unfinished(entries: Sequence[Entry], failures: Mapping[bytes, Entry]) -> li
     """Return the names of the steps that have no outcome since they last began."""
     steps = [each for each in entries if each.callee is None and not each.size]
     return [each.label for each in steps if (mark := failures.get(each.id)) is None or mark.since + mark.took < each.since - 0.0005]
+
+
+def _repeats(entries: Sequence[Entry], draft: Draft) -> list[str]:
+    """Describe the steps that began again. One may have raised after its effect."""
+    restarts = dict(draft.restarts)
+    causes = {step: f", after {name}" for step, error in draft.errors if (name := class_of(error))}
+    repeated = [each for each in entries if each.id in restarts]
+    return [f"the step {each.label!a:.200} began {restarts[each.id] + 1} times{causes.get(each.id, '')}" for each in repeated]
 
 
 def _with_attempt(draft: Draft, attempt: PastAttempt) -> Draft:

@@ -9,10 +9,12 @@ from typing import Annotated, Final
 
 import msgspec
 
-from coterie.actors.state.actors.commands import HISTORY_BUDGET, METHOD, unknown_actor, wrong_address
+from coterie.actors.state.actors.commands import HISTORY_BUDGET, METHOD, Cut, unknown_actor, wrong_address
+from coterie.actors.state.actors.findings import raises_warning
 from coterie.actors.state.actors.history_rows import HistoryRows, Record
 from coterie.actors.state.actors.table import ActorTable
 from coterie.actors.state.tables import Table, pack, text_key
+from coterie.proto.shown_arguments import kept_arguments_text
 
 QUERY: Final = "history"
 PAGE_RECORDS: Final = 1000  # that one read looks at, since the node does nothing else meanwhile
@@ -40,6 +42,7 @@ class HistoryQuery(msgspec.Struct, array_like=True):
     only_errors: bool = False
     only_changes: bool = False
     contains: str = ""
+    only_warned: bool = False
 
     def matches(self, record: Record) -> bool:
         return (
@@ -49,6 +52,7 @@ class HistoryQuery(msgspec.Struct, array_like=True):
             and self.call in ("", record.call)
             and self.sent_by in ("", record.sender and record.sender.step)
             and (bool(record.findings) or not self.only_suspects)
+            and (not self.only_warned or any(map(raises_warning, record.findings)))
             and (not self.min_seconds or sum(each.seconds or 0 for each in record.attempts) >= self.min_seconds)
             and (not self.only_errors or _had_error(record))
             and (not self.only_changes or _may_have_changed(record))
@@ -74,10 +78,20 @@ def _had_error(record: Record) -> bool:
     )
 
 
+def arguments_contain(label: str, arguments: Cut, text: str) -> bool:
+    """Search the stored bytes, and the shown form such as `cents=500`."""
+    if text.encode() in arguments.data:
+        return True
+    return "=" in text and label.endswith(METHOD) and text in kept_arguments_text(arguments.data, arguments.size)
+
+
 def _contains(record: Record, text: str) -> bool:
+    if record.arguments is not None and arguments_contain(record.label, record.arguments, text):
+        return True
     texts = [record.key, record.message_id, record.trace, record.error, *(each.error for each in record.attempts)]
     texts += (part for each in record.steps for part in (each.name, each.error))
-    values = record.arguments, record.reply, record.state, *(each.result for each in record.steps)
+    texts += (*record.findings, *(name for name, _ in record.timers))
+    values = record.reply, record.state, *(each.result for each in record.steps)
     return any(text in each for each in texts) or any(text.encode() in each.data for each in values if each is not None)
 
 
@@ -126,7 +140,7 @@ def _candidates(rows: HistoryRows, query: HistoryQuery) -> Iterator[tuple[Table[
     if query.key:
         digest = text_key(query.key)
         yield from (rows.indexed(row) for row, _ in rows.index.items(digest + query.low, digest + query.high, reverse))
-    elif query.only_suspects:
+    elif query.only_suspects or query.only_warned:
         for table, copy in scan(rows.suspects):
             yield table, copy
             if (whole := rows.records.get(copy.place)) is not None:

@@ -87,6 +87,7 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     findings: tuple[str, ...] = ()  # a record with any is *suspect*
     has_values: bool = True
     traceback: str = ""  # the latest `Run.traceback`
+    timers: tuple[tuple[str, bool], ...] = ()  # as in `Run`
 
     @property
     def place(self) -> bytes:
@@ -248,6 +249,7 @@ def without_values(record: Record) -> Record:
         arguments=None,
         reply=None,
         state=None,
+        timers=(),
         error=class_of(record.error),
         attempts=tuple(each._replace(error=class_of(each.error)) for each in record.attempts),
         steps=tuple(each._replace(result=None, error=class_of(each.error)) for each in record.steps),

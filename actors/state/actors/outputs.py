@@ -34,7 +34,7 @@ from coterie.actors.state.table_kinds import REBUILT, Kind, Scope
 from coterie.actors.state.tables import Table, number_key, pack
 from coterie.proto.dead_letter import LETTER_TICKET, PARTIAL, letter_headers
 from coterie.proto.dead_letter import PREFIX as LETTER
-from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12
+from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13
 from coterie.proto.record_batch import RESERVED_TOPICS, TIMER_HEADER, is_name
 
 TASK: Final = "coterie.task/"  # before the name of a task, as the topic of its dead letter
@@ -115,12 +115,11 @@ class Outputs:
         """Send the outputs and the replies of the messages that a commit has removed."""
         actor = self._table[party.actor]
         histories = self._table.histories
-        is_recorded = bool(actor.history or effects.runs or histories[actor.name].drafts)
-        if is_recorded:
+        if effects.runs or (effects.notes is not None and self._clock.format >= FORMAT_13):
             histories.note_attempts(party, effects)
         if effects.notes is not None and self._clock.format >= FORMAT_11:
             self._table.journals.take_notes(party, effects.notes)
-        if is_recorded:
+        if actor.history or effects.runs or histories[actor.name].drafts:
             histories.end_messages(party, effects, handled, letters)
         if outputs := self._table.journals.end_messages(party, effects, handled, letters, is_new):
             outputs = histories.with_senders(party, outputs, effects.runs)

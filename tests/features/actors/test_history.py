@@ -1,5 +1,6 @@
 """Operators read what has happened to a key or a named actor."""
 
+import json
 import threading
 
 import pytest
@@ -30,6 +31,14 @@ class Account(ClusterActor[int]):
     def bill(self, renames: bool = False) -> None:
         self.node.step("pay" if renames and not OUTAGES else "charge", lambda: "receipt-1")
         self.node.step("mail", mail)
+
+    def insist(self, charges: bool) -> None:
+        if charges:
+            self.node.step("charge", lambda: 1)
+        try:
+            self.node.step("mail", mail)
+        except ConnectionError:
+            self.node.step("mail", mail)
 
     def send(self, name: str, key: str) -> None:
         other = self.node.actor_named(name, Account, key=key)
@@ -79,7 +88,8 @@ def test_a_record_has_the_call_its_attempts_and_its_steps(start, key):
         ("charge", 1, True, None),
         ("mail", 3, False, "ConnectionError: still down"),
     ]
-    assert billed["steps"][0]["result"]["text"] == '"receipt-1"' and not billed["findings"]
+    assert billed["steps"][0]["result"]["text"] == '"receipt-1"'
+    assert billed["findings"] == ["the step 'mail' began 3 times, after ConnectionError"]
     assert fields([refused], "outcome", "error", "state") == [("failed", "HandlerFailed: no debts", None)]
 
 
@@ -108,16 +118,30 @@ def run(node, *arguments):
 @pytest.mark.parametrize("key", ["ada", None])
 def test_without_a_history_only_a_repeated_effect_is_recorded(start, node, key):
     ada, operator = start(key, history=None, finish=True)
-    OUTAGES[:] = ["secret"] * 3
     ada.ask(Account.bill)
     assert operator.history()["records"] == [] and 'history="7d"' in operator.history()["notice"]
     OUTAGES[:] = ["secret"]
+    ada.ask(Account.bill)
+    (retried,) = operator.history(suspect=True)["records"]
+    assert retried["findings"] == ["the step 'mail' began 2 times, after ConnectionError"] and "secret" not in str(retried)
+    assert not any(f"history {ada.name} " in each for each in node.status().warnings)
+    OUTAGES[:] = ["secret"]
     ada.using(message_id="secret").ask(Account.bill, True)
-    (record,) = operator.history(suspect=True)["records"]
+    (record,) = operator.history(warned=True)["records"]
+    assert operator.history(suspect=True, contains="began 2 times")["records"] == [record, retried]
     assert record["key"] == key and "the step 'charge'" in record["findings"][0]
     assert fields(record["attempts"], "error") == [("ConnectionError",), (None,)]
     assert "secret" not in str(record) and "receipt" not in str(record)
-    eventually(lambda: any(f"coterie actors history {ada.name} --suspect" in each for each in node.status().warnings))
+    eventually(lambda: any(f"coterie actors history {ada.name} --warned" in each for each in node.status().warnings))
+
+
+@pytest.mark.parametrize("history", ["7d", None])
+@pytest.mark.parametrize("charges", [True, False])
+def test_a_step_that_its_method_tries_again_is_suspect(start, history, charges):
+    ada, operator = start(history=history)
+    OUTAGES[:] = ["down"]
+    ada.ask(Account.insist, charges)
+    assert fields(records(operator, suspect=True), "findings") == [(["the step 'mail' began 2 times, after ConnectionError"],)]
 
 
 class Slow(ClusterActor[int]):
@@ -209,6 +233,10 @@ class Diary(Account):
         self.pages.append("a")
         self.pages.append("b")
 
+    def plan(self) -> None:
+        self.timers.set("fire", Diary.burn, after="1h")
+        self.timers.cancel("flood")
+
     def burn(self) -> None:
         self.delete_key()
 
@@ -251,7 +279,7 @@ def test_skips_cancels_and_requeues_have_records(start, node, key):
     assert cancelled["attempts"] == [] and fields(skipped["steps"], "outcome") == [("succeeded",), ("failed",)]
     assert requeued["call"] == skipped["call"] and requeued["sender"]["kind"] == "requeue"
     assert fields(requeued["steps"], "earlier", "starts") == [(True, 1), (False, 2)]
-    assert records(operator, suspect=True) == []
+    assert records(operator, suspect=True) == [requeued]
 
 
 class Reader(ClusterActor[int]):
@@ -291,3 +319,37 @@ def test_filters_and_pages_select_records(start):
 def test_a_bad_option_is_refused(start, options):
     with pytest.raises(InvalidRequest, match="history"):
         start(**options)
+
+
+def test_a_record_names_the_timers_that_its_call_has_changed(start, node):
+    ada, operator = start(cls=Diary)
+    ada.tell(Diary.plan)
+    ada.ask(Diary.write)
+    planned, written = records(operator)
+    assert fields(planned["timers"], "name", "change") == [("fire", "set"), ("flood", "cancelled")] and written["timers"] == []
+    assert records(operator, contains="flood") == [planned]
+    assert "cancelled flood" in run(node, ada.name, "--record", planned["id"])
+
+
+def test_python_and_the_command_search_for_arguments_as_they_are_shown(start, node):
+    ada, operator = start()
+    ada.ask(Account.add, 35, "x" * 5000)
+    ada.ask(Account.add, 0, "35")
+    large, small = records(operator)
+    assert operator.history(contains="cents=35", changed=True)["records"] == [large]
+    assert operator.history(contains='cents=0, note="35"')["records"] == [small]
+    assert operator.history(had_error=True)["records"] == operator.history(min_duration="1h")["records"] == []
+    assert "no records" in run(node, ada.name, "--contains", "35", "--changed", "--had-error", "--min-duration", "1h", "--warned")
+
+
+def test_piped_commands_print_states_and_rows_as_json(start, node):
+    def piped(*arguments):
+        return json.loads(clusterctl("actors", *arguments, "--key", "ada", "--addr", node.ref.addresses()["http"]).stdout)
+
+    ada, _ = start(cls=Diary)
+    ada.ask(Diary.add, 2**53 + 1)
+    ada.ask(Diary.write)
+    shown = piped("show", ada.name)
+    assert shown["state"] == 2**53 + 1 and shown["data"]
+    assert fields(shown["rows"][0]["items"], "value") == [("b",), ("a",)]
+    assert fields(piped("rows", ada.name, "pages")["items"], "value") == [("a",), ("b",)]

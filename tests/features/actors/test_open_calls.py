@@ -92,3 +92,26 @@ def test_a_history_is_searched_by_duration_error_change_and_text(node):
     assert keys(minDuration=3600) == []
     with pytest.raises(InvalidRequest, match="give a duration"):
         keys(minDuration="long")
+
+
+@pytest.mark.parametrize("key", ["ada", None])
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_a_search_finds_the_mailbox_in_which_a_message_waits(node, monkeypatch, key, is_paused):
+    def search(text):
+        page = read(node, "actor-calls", name, contains=text)
+        return [each["key"] for each in page["calls"]], page["sampled"]
+
+    name = f"waiting-{key}-{is_paused}"
+    node.register(Account, name=name, each=key and "key", finish=True, backoff=600, history="1h")
+    account = node.actor_named(name, Account, key=key)
+    account.ask(Account.add, 1)
+    if is_paused:
+        node.actor_operator(name).pause()
+    account.tell(Account.pay, "visa")
+    account.using(message_id="order-7").tell(Account.add, 2500)
+    eventually(lambda: search("order-7") == ([key], False))
+    eventually(lambda: is_paused or read(node, "actor-calls", name)["calls"][0]["retryAt"])
+    assert search("cents=2500") == search("visa") == ([key], False)
+    assert search("order-8") == ([], False)
+    monkeypatch.setattr(call_queries, "SEARCHED_MESSAGES", 1)
+    assert search("order-7") == ([], True)

@@ -145,6 +145,7 @@ def test_a_search_of_the_states_leads_to_the_call_behind_a_wrong_balance(page):
     page.press("<img src=x>\\u202e\\n")
     page.wait_for(f"balance 5000 → -{2**53 + 1}", "#content")
     assert "due at" in page.text("[data-id=timers]")
+    assert "set the timer reminder" in page.text("[data-id=past]")
     page.check_widths("hostile")
     page.press("ledger")
     page.wait_for("1 row, the highest id first", "#content")
@@ -161,6 +162,9 @@ def test_a_search_continues_through_pages_without_a_match(page):
     page.wait_for("1 of 1,101 searched keys", "#content")
     page.visit("history?actor=many&contains=-77&since=2020-01-01 10:00")
     page.wait_for("zoe deposit(cents=-77)", "#content")
+    eventually(lambda: page.run("classes().some(each => each.Keys > 1000)"))
+    page.visit("history")
+    page.wait_for("Past calls of many", "#title")
     page.visit("history?actor=many&minDuration=long")
     page.wait_for("give a duration", "#progress")
 
@@ -192,6 +196,11 @@ def test_calls_without_a_history_are_retried_and_cancelled(page):
     OUTAGES["stuck"] = 1
     for key in ("stuck", "hung"):
         page.node.actor_named("unrecorded", Account, key=key).tell(Account.buy, "jam", 300)
+    page.node.actor_named("unrecorded", Account, key="stuck").tell(Account.deposit, 51046)
+    eventually(lambda: page.node.actor_operator("unrecorded").show(key="stuck")["waiting"] == 2)
+    page.visit("history?actor=unrecorded&contains=51046")
+    page.press("stuck", "[data-id=waiting] a")
+    page.wait_for("deposit(cents=51046)", "[data-id=mailbox]")
     page.visit("running")
     page.press("Traceback", "summary")
     for text in ("in mail", "next attempt at", "last attempt (number 1)", "running, "):
@@ -205,3 +214,19 @@ def test_calls_without_a_history_are_retried_and_cancelled(page):
     page.press("hung")
     page.wait_for('history="7d"', "[data-id=past]")
     GATE.set()
+
+
+def test_a_deletion_shows_the_state_that_it_has_removed(page):
+    page.node.actor_named("stock", Stock, key="gone").ask(Stock.take)
+    page.node.actor_operator("stock").delete(key="gone")
+    page.visit("key?actor=stock&key=gone")
+    page.press("deleted the key", "summary")
+    page.wait_for("State before\n1", "details[open]")
+
+
+def test_an_open_page_takes_a_new_token_out_of_its_address(page):
+    page.visit("methods")
+    page.wait_for("Methods", "#title")
+    page.visit("token=new")
+    eventually(lambda: page.run("[sessionStorage.getItem('token'), location.hash]") == ["new", ""])
+    page.run("sessionStorage.clear()")

@@ -92,7 +92,12 @@ def _faults_of_history(world: World) -> Iterator[str]:
             cut_off.update(span.place for span in steps if span.ended is None)
     stopped = [span for attempt in world.attempts if attempt.ending == "interrupted" for span in attempt.spans]
     has_cut_step = any(span.kind == "step" and not isinstance(span.error, Exception | None) and span.has_worked for span in stopped)
-    if rows.suspects and not (has_crashed or has_cut_step or any(attempt.alerts for attempt in world.attempts)):
+    starts = [span.place for attempt in world.attempts for span in attempt.spans if span.kind == "step" and span.has_worked]
+    has_repeat = len(set(starts)) < len(starts)
+    if has_repeat and not rows.suspects and not any(attempt.is_before_upgrade for attempt in world.attempts):
+        yield "unrecorded: a step has run twice, but it has no record"
+    has_repeat |= len({name for _, name, _ in starts}) < len(starts)  # a loop may have tried a failed step again
+    if rows.suspects and not (has_crashed or has_cut_step or has_repeat or any(attempt.alerts for attempt in world.attempts)):
         yield "suspected: no attempt was lost or reported, but it has a record"
     if rows.drafts:
         yield "leak: the draft has outlasted its message"

@@ -6,17 +6,20 @@ Its reports join a commit that leaves anyway. Without a history they have no val
 from __future__ import annotations
 
 import traceback
+from collections.abc import Iterable
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
 from coterie.actors.errors import describe
 from coterie.actors.handler_messages import REQUEUED
 from coterie.actors.service.actors.turns.commits import Batch
-from coterie.actors.state.actors.commands import KEPT_BYTES, KEPT_STEPS, KEPT_TEXT, Cut, Identity, Message, Run, RunEvent, cut
+from coterie.actors.state.actors.commands import KEPT_BYTES, KEPT_STEPS, KEPT_TEXT, Cut, Identity, Message, Run, RunEvent, TimerChange, cut
 from coterie.actors.state.actors.history_rows import class_of
 from coterie.actors.state.tables import pack
 from coterie.proto.record_batch import CLASS_HEADER, IDENTITY_HEADER
 
+KEPT_TIMERS: Final = 20
 KEPT_FRAMES: Final = 8  # the first half of them, and the last
 KEPT_TRACEBACK: Final = 2000  # characters
 _OWN_FILES: Final = str(Path(__file__).parents[3])  # their frames would push out those of the application
@@ -44,6 +47,7 @@ class Runs:
         self.has_cut_step = False  # something other than its own error has ended a running step
         self._error = ""
         self.traceback = ""
+        self._timers: tuple[tuple[str, bool], ...] = ()
         self._errors: dict[bytes, str] = {}
         self._effects: tuple[Cut | None, int | None, bool, tuple[int, int]] = (None, 0, False, (0, 0))
 
@@ -72,12 +76,17 @@ class Runs:
         else:  # a number of rows would say that the state is unchanged
             self._effects = None, None, deletes, outputs
 
+    def note_timers(self, changes: Iterable[TimerChange]) -> None:
+        if self._has_values:
+            self._timers = tuple((each.name, each.data is not None) for each in islice(changes, KEPT_TIMERS))
+
     def end(self, message: Message, attempt: int, seconds: float | None, has_journal: bool, batch: Batch) -> None:
         """Report an attempt. With `seconds=None`, its message ends without a call."""
         topic, seq = Identity.of(message)[:2]
         mail = 0 if message.topic else message.seq
         run = Run(self.event, topic, seq, mail, attempt, seconds, self._error, *self._effects, tuple(self._errors.items()), self.findings)
         run.traceback = self.traceback
+        run.timers = self._timers
         run.lacks_journal = not has_journal
         if message.topic or self.findings:
             run.message = self._excerpt(message)

@@ -289,6 +289,8 @@ class Turn:
             if self._runs is not None:
                 end = len(self.batch().outputs)
                 self._runs.succeed(effects.state, count_of(effects.rows), effects.deletes, (end - len(effects.outputs), end))
+                if effects.timers:
+                    self._runs.note_timers(effects.timers)
             self._move_past(effects.reply)
         self._end_call()
 
