@@ -95,7 +95,9 @@ def run(count: int, seconds: float, directory: Path, tell: Tell) -> Counter[str]
         tell("all hosts have the bad version")
         service.send("during", count, seconds)
         alerts = {name: service.critical_alerts(name) for name in CLASSES}
-        tell(f"the rollback begins; critical alerts so far: {alerts}")
+        # A busy machine needs longer for all attempts, and the requeue must have enough letters to be interrupted.
+        eventually(lambda: service.open_letters(DEFAULT) >= count // 2, "half of the keys have a letter", 3 * PATIENCE, longest_pause=1.0)
+        tell(f"the rollback begins; critical alerts after {seconds:g} s: {alerts}")
         figures = Counter({"keys": count * len(CLASSES), "letters": repair(service, count, tell)})
 
         vaults = service.export(VAULT)
