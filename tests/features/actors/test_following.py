@@ -244,14 +244,22 @@ def test_a_cursor_outlasts_a_restart_but_no_restore(tmp_path):
 
 FORKING = """
 import os
-from coterie import Cluster
-from tests.features.actors.test_following import TIMEOUT, Log, assert_quiet
+import pytest
+from coterie import Cluster, ClusterActor, Rows
+from tests.support.waiting import TIMEOUT
+
+class Log(ClusterActor[None]):
+    lines = Rows[int, list[int]]()
+
+    def write(self, number: int) -> None:
+        self.lines.append([number])
 
 with Cluster.from_env() as cluster:
     cluster.register(Log, name="log", each="key")
     log = cluster.actor_named("log", Log, key="a").using(timeout=TIMEOUT)
     follower = log.rows(Log.lines).follow()
-    assert_quiet(follower)
+    with pytest.raises(TimeoutError):
+        follower.get(0.05)
     if not (child := os.fork()):
         os._exit(follower.get(TIMEOUT).value[0])
     log.ask(Log.write, 7)
