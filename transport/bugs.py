@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Hashable
-from traceback import walk_tb
+from collections.abc import Callable, Hashable, Iterator
+from traceback import format_tb, walk_tb
 from typing import Final, NamedTuple
 
 from coterie.transport.limits import FAILURES_EVERY
@@ -20,18 +20,35 @@ REMOTE_FRAMES: Final = "_coterie_frames"  # the attribute in which an error from
 def bug_of(error: BaseException) -> int:
     """Return a number that stands for the bug, and keeps no frame alive."""
     marks: set[Hashable] = set()  # so the depth of a recursion and the size of a group don't count
+    for each in _with_causes(error):
+        lines = frozenset((frame.f_code.co_filename, line) for frame, line in walk_tb(each.__traceback__))
+        marks.add((type(each).__qualname__, lines, vars(each).get(REMOTE_FRAMES)))
+    return hash(frozenset(marks))
+
+
+def remote_frames(error: BaseException, most: int) -> str:
+    """Return up to `most` characters of frames, which differ for each bug."""
+    _, *causes = _with_causes(error)
+    parts = {f"Caused by {type(each).__name__}:\n{''.join(format_tb(each.__traceback__))}" for each in causes}
+    text = "".join([*format_tb(error.__traceback__), *sorted(parts)])
+    if len(text) <= most:
+        return text
+    heading = f"(only the end of the traceback {abs(bug_of(error)):x})\n"
+    return heading + text[len(heading) - most :]
+
+
+def _with_causes(error: BaseException) -> Iterator[BaseException]:
+    """Yield an error, and then its causes and the members of its groups."""
     seen: set[int] = set()
     pending: list[BaseException | None] = [error]
     while pending:
         if (each := pending.pop()) is None or id(each) in seen:
             continue
         seen.add(id(each))
-        lines = frozenset((frame.f_code.co_filename, line) for frame, line in walk_tb(each.__traceback__))
-        marks.add((type(each).__qualname__, lines, vars(each).get(REMOTE_FRAMES)))
+        yield each
         pending.append(each.__cause__ if each.__suppress_context__ else each.__context__)
         if isinstance(each, BaseExceptionGroup):
             pending += each.exceptions
-    return hash(frozenset(marks))
 
 
 class Line(NamedTuple):

@@ -7,7 +7,6 @@ The reader ignores unknown fields, and uses the defaults of missing ones.
 from __future__ import annotations
 
 import builtins
-import traceback
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
@@ -29,7 +28,7 @@ from coterie.actors.state import messages as shared_state
 from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import Traced, from_text, to_text
 from coterie.proto.packing import small_packer
-from coterie.transport.bugs import REMOTE_FRAMES
+from coterie.transport.bugs import REMOTE_FRAMES, remote_frames
 
 MAX_BYTES: Final = 256 << 20  # of one object
 MAX_TRACEBACK: Final = 4000  # characters
@@ -87,7 +86,10 @@ def decode(data: bytes, local: bool = True) -> Any:
 def _default(value: Any) -> Any:
     fields = _FIELDS.get(value.__class__)
     if fields is not None:
-        return msgpack.ExtType(OBJECT, encode((value.__class__.__name__, {name: getattr(value, name) for name in fields})))
+        content = {name: getattr(value, name) for name in fields}
+        if value.__class__ is handler_messages.Delivered and isinstance(value.error, CoterieError):
+            content["error"] = msgpack.ExtType(ERROR, encode(_parts(value.error, is_of_handler=True)))
+        return msgpack.ExtType(OBJECT, encode((value.__class__.__name__, content)))
     if isinstance(value, BaseException):
         return msgpack.ExtType(ERROR, encode(_parts(value)))
     if isinstance(value, SpanContext):
@@ -149,7 +151,7 @@ def build(name: str, fields: dict[str, Any]) -> Any:
     return made(**{field: value for field, value in fields.items() if field in known})
 
 
-def _parts(error: BaseException) -> tuple[Any, ...]:
+def _parts(error: BaseException, is_of_handler: bool = False) -> tuple[Any, ...]:
     """Return the class names, text, attributes and traceback of an error.
 
     Only errors of the application's code have a traceback.
@@ -157,9 +159,13 @@ def _parts(error: BaseException) -> tuple[Any, ...]:
     names = [made.__name__ for made in type(error).__mro__]
     if isinstance(error, CoterieError):
         simple = (str, int, float, bytes, tuple, list, dict, type(None))
-        return names, str(error), {name: value for name, value in vars(error).items() if isinstance(value, simple)}, ""
+        attributes = {name: value for name, value in vars(error).items() if isinstance(value, simple)}
+        if not is_of_handler:
+            return names, str(error), attributes, ""
+        attributes.pop("__notes__", None)  # they would arrive as a tuple, which `add_note` refuses
+        return names, str(error), attributes, remote_frames(error, MAX_TRACEBACK)
     text = describe(error).removeprefix(f"{type(error).__name__}: ")
-    return names, text, {}, "".join(traceback.format_tb(error.__traceback__))[-MAX_TRACEBACK:]
+    return names, text, {}, remote_frames(error, MAX_TRACEBACK)
 
 
 def build_error(names: tuple[str, ...], text: str, attributes: dict[str, Any], trace: str) -> BaseException:

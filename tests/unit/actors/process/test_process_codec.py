@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -11,9 +12,10 @@ from opentelemetry.trace import SpanContext, TraceFlags
 
 import coterie
 from coterie.actors.handler_messages import Deliver, Delivered, HandleReads
-from coterie.actors.process.codec import Unreadable, decode, encode
+from coterie.actors.process.codec import MAX_TRACEBACK, Unreadable, decode, encode
 from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import Traced
+from coterie.transport.bugs import bug_of
 
 CONTEXT = SpanContext(1 << 127, 1 << 63, is_remote=True, trace_flags=TraceFlags(1))
 MESSAGES = [
@@ -59,6 +61,51 @@ def test_errors_of_the_application_keep_their_name_text_and_traceback() -> None:
     assert isinstance(found, KeyError)
     assert (type(found).__name__, str(found)) == ("OutOfStock", "'pen'")
     assert "test_process_codec.py" in found.__notes__[0]
+
+
+def read_price(error: Exception) -> None:
+    raise error
+
+
+def read_address(error: Exception) -> None:
+    raise error
+
+
+def delivered_error(bug: Callable[[Exception], None], form: str, size: int) -> Any:
+    try:
+        try:
+            bug(coterie.InvalidRequest(str(size)) if form == "own" else KeyError(size))
+        except KeyError as error:
+            if form == "cause":
+                raise RuntimeError(size) from error
+            if form == "group":
+                raise ExceptionGroup("tasks", [error] * size) from None
+            raise RuntimeError(size)  # noqa: B904 - the form "context"
+    except (RuntimeError, ExceptionGroup, coterie.InvalidRequest) as error:
+        error.add_note(f"order {size}")
+        return decode(encode(Delivered(0, error))).error
+
+
+@pytest.mark.parametrize("form", ["cause", "context", "group", "own"])
+def test_the_node_tells_the_bugs_of_a_handler_apart(form: str) -> None:
+    price = delivered_error(read_price, form, 1)
+    assert bug_of(price) != bug_of(delivered_error(read_address, form, 1))
+    assert bug_of(price) == bug_of(delivered_error(read_price, form, 2))
+    assert "in read_price" in price.__notes__[0]
+
+
+def test_bugs_differ_even_in_the_cut_part_of_a_traceback() -> None:
+    def library(error: Exception, depth: int = 100) -> None:
+        if depth % 2:  # Python would fold the repeats of one line
+            library(error, depth - 1)
+        if depth:
+            library(error, depth - 1)
+        raise error
+
+    first = delivered_error(lambda error: library(error, 100), "cause", 1)
+    second = delivered_error(lambda error: library(error, 102), "cause", 1)
+    assert bug_of(first) != bug_of(second)
+    assert len(first.__notes__[0].partition("\n")[2]) == MAX_TRACEBACK
 
 
 def test_fields_and_classes_of_later_versions_are_tolerated() -> None:
