@@ -20,6 +20,7 @@ from coterie.actors.state.tables import END, Table, Tables, pack, text_key
 
 # These limits are part of the protocol.
 SUSPECT_TIME: Final = 30 * 86_400_000  # milliseconds for which a suspect record stays at least
+SUSPECT_ROOM: Final = 256 << 10  # bytes up to which suspect records grow even on a full disk
 ROW_BYTES: Final = 80  # that each row counts besides its value
 ERASED: Final = "(erased)"
 _SET_ASIDE: Final = ("letter", "skipped", "cancelled")  # the outcomes that can leave a dead letter
@@ -176,7 +177,9 @@ class HistoryRows:
         for row in self._rows_of(self._digest_of_message(requeued), 1):
             if (sender := self.indexed(row)[1].sender) is not None:
                 record = msgspec.structs.replace(requeued, sender=sender._replace(kind="requeue"))
-                return without_values(record) if sender.key is None else record
+                if sender.key is None:  # it is erased, so nothing tells which names quote it
+                    return _without_key(without_values(record), Party(sender.name, ""), lambda text: True)
+                return record
         return requeued
 
     def indexed(self, row: bytes) -> tuple[Table[Record], Record]:
@@ -205,9 +208,11 @@ class HistoryRows:
         return most
 
     def shrink_to(self, size: int) -> None:
-        """Remove the oldest records down to a size, but no suspect's copy."""
+        """Remove the oldest records down to a size, and the copies of suspects last."""
         while self.actor.history_bytes > size and (first := self.records.first()) is not None:
             self._remove(self.records, first)
+        while self.actor.history_bytes > max(size, SUSPECT_ROOM) and (first := self.suspects.first()) is not None:
+            self._remove(self.suspects, first)
 
     def drop_some(self, most: int) -> int:
         """Remove some records of a deleted actor. Returns how many are left."""

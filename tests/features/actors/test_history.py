@@ -202,10 +202,11 @@ def test_a_failure_before_the_first_step_hides_no_lost_attempt(start, skips):
 
 class Mailer(ClusterActor[int]):
     def order(self, name: str, address: str) -> None:
-        self.node.actor_named(name, Mailer, key="post").tell(Mailer.deliver, address)
+        self.node.actor_named(name, Mailer, key="post").tell(Mailer.deliver, address, self.key)
 
-    def deliver(self, address: str) -> None:
+    def deliver(self, address: str, sender: str) -> None:
         mail()
+        self.node.step(f"notify {sender}", str)
         self.state += 1
 
 

@@ -64,6 +64,13 @@ def test_the_oldest_records_make_room_but_suspects_stay(carts, is_full):
     assert carts.page().size <= size
 
 
+def test_suspects_stop_growing_on_a_full_disk():
+    carts = Recording()
+    carts.finish(*map(str, range(400)), findings=("x" * 1000,), lacks_space=True)
+    assert carts.page().size <= 256 << 10
+    assert (carts.recorded(key="0"), carts.recorded(key="399")) == ([], [("399", False)])
+
+
 def test_an_idle_leader_removes_a_history_once_no_worker_wants_it():
     carts = Recording()
     carts.finish(*["a"] * 300)
