@@ -382,7 +382,7 @@ class StoreWatch(Generic[T]):
     def _take(self, patience: float) -> list[tuple[str, T]]:
         """Return the new values of the next event."""
         try:
-            keys, answer = self._events.get(timeout=patience)
+            keys, answer = green.take(self._events, patience)
         except queue.Empty:
             return []
         self._unasked += keys

@@ -12,9 +12,11 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
 from coterie.actors.host_process.patches import patching
+
+T = TypeVar("T")
 
 
 def patcher() -> str:
@@ -93,6 +95,17 @@ def new_queue() -> queue.SimpleQueue[Any]:
     if patcher() == "eventlet":  # it leaves the queue of C alone, but patches the locks of the one in Python
         return queue._PySimpleQueue()  # type: ignore[attr-defined, no-any-return]
     return queue.SimpleQueue() if patcher() else _queue.SimpleQueue()
+
+
+def take(items: queue.SimpleQueue[T], timeout: float | None) -> T:
+    """Like `items.get(timeout=timeout)`, which can wait for ever on Python 3.11."""
+    # After a `put`, that call first takes the queue's free lock, and computes the rest of its time. If the thread was held up until
+    # the rest is negative, it waits without a limit. `get_nowait` takes that lock safely.
+    try:
+        return items.get_nowait()
+    except queue.Empty:
+        pass
+    return items.get(timeout=timeout)
 
 
 def only_in_main_thread(module: str) -> bool:

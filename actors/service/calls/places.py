@@ -150,7 +150,7 @@ class ThreadPool:
     def _sleep(self, bell: _Bell) -> bool:
         """Wait until a call needs this thread. Returns False if the thread should end."""
         try:
-            bell.get(timeout=0 if self._closed else IDLE_TIME)
+            green.take(bell, 0 if self._closed else IDLE_TIME)
         except queue.Empty:
             return False
         return not self._closed
@@ -187,7 +187,7 @@ class OnEventLoop:
         check_at = 0.0
         while True:
             try:
-                if (call := self._calls.get(timeout=LOOP_CHECK if self._running else None)) is None:
+                if (call := green.take(self._calls, LOOP_CHECK if self._running else None)) is None:
                     return
                 contextvars.Context().run(self._begin, *call)  # no call sees the variables of an earlier one
             except queue.Empty:

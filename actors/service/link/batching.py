@@ -174,7 +174,7 @@ class Combiner:
                     break
                 before = count
                 with contextlib.suppress(queue.Empty):
-                    all_back.get(timeout=GATHER)
+                    green.take(all_back, GATHER)
         finally:  # a signal may interrupt a caller's thread
             self._wake_at_count = None
             self._send_waiting()

@@ -479,3 +479,28 @@ def test_the_suite_notices_a_disk_in_a_borrowed_thread(tmp_path):
     eventually(lambda: ref.actor.run_if_idle("1-a", may_block=False))
     assert "on_receive" in borrowed.violations.pop()
     ref.stop()
+
+
+def test_a_timer_fires_if_its_time_passes_as_the_wait_begins() -> None:
+    class Imminent(float):
+        def __sub__(self, now: float) -> float:
+            return 1e-9
+
+    class Ticker(Actor):
+        concern = "ticker"
+        ticks = 0
+
+        def on_receive(self, message: object) -> None:
+            self.wake_at(Imminent(time.monotonic()))
+
+        def on_wake(self, now: float) -> None:
+            self.ticks += 1
+            if self.ticks < 5000:
+                self.actor_ref.tell("again")
+
+    ref = Ticker.start("n1")
+    try:
+        ref.tell("begin")
+        eventually(lambda: actor_of(ref).ticks == 5000)
+    finally:
+        ref.stop()
