@@ -25,7 +25,7 @@ KEPT_TRACEBACK: Final = 2000  # characters
 _OWN_FILES: Final = str(Path(__file__).parents[3])  # their frames would push out those of the application
 
 
-def frames_of(error: BaseException) -> str:
+def traceback_without_text(error: BaseException) -> str:
     """Return a traceback without the error's text, so that it needs no erasure."""
     frames = [each for each in traceback.walk_tb(error.__traceback__) if not each[0].f_code.co_filename.startswith(_OWN_FILES)]
     del frames[KEPT_FRAMES // 2 : -KEPT_FRAMES // 2]

@@ -37,7 +37,7 @@ from coterie.actors.service.actors.turns.finishing_waits import FinishingWaits
 from coterie.actors.service.actors.turns.pauses import pause_after
 from coterie.actors.service.actors.turns.replay import Replay
 from coterie.actors.service.actors.turns.row_changes import count_of
-from coterie.actors.service.actors.turns.runs import Runs, frames_of
+from coterie.actors.service.actors.turns.runs import Runs, traceback_without_text
 from coterie.actors.service.actors.turns.suspects import Admission, Suspicion, at_once
 from coterie.actors.service.actors.turns.verdicts import FailedAttempt, Verdict, verdict_for
 from coterie.actors.service.actors.turns.waits import Waits
@@ -467,7 +467,7 @@ class Turn:
         verdict = self._verdict(message, error, self.attempt)
         if self._runs is not None or self._has_journal(message) or verdict is Verdict.RETRY:
             self._reports.fail("cancelled" if waits is not None and waits.is_own_cancel(error) else "failed", describe(error))
-            self._reports.traceback = "" if is_refusal(error) else frames_of(error)
+            self._reports.traceback = "" if is_refusal(error) else traceback_without_text(error)
         match verdict:
             case Verdict.ANSWER:
                 if self._replay is not None:
