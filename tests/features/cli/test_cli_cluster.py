@@ -37,6 +37,7 @@ def took(*command: str) -> float:
     return time.perf_counter() - began
 
 
+@pytest.mark.alone
 def test_clusterctl_answers_little_slower_than_python_starts(cluster: ProcessCluster) -> None:
     addr = cluster.nodes[1].mgmt_addr
     eventually(lambda: clusterctl("status", "--addr", addr).returncode == 0, "the cluster is healthy", within=WAIT)
