@@ -40,7 +40,7 @@ METHODS: Final = "method_totals"
 QUERIES: Final = (CALLS, METHODS)
 MAX_CALLS: Final = 100  # running ones in an answer, and as many stuck ones
 MAX_STEPS: Final = 20  # of one call in an answer
-# One read looks at no more than these:
+# These limits bound the work of one read.
 STUCK_KEYS: Final = 1000
 SEARCHED_MESSAGES: Final = 1000
 ENTRIES: Final = 4000  # of journals

@@ -1,4 +1,4 @@
-"""What one follower has seen, which read it needs next, and what an answer means.
+"""Tracks a follower's position, builds its next read, and checks each answer.
 
 Pure code. Call `pop` while `has_item`. Otherwise send `next_read().request`, and pass its outcome to `take` or `failed`.
 """
