@@ -43,6 +43,7 @@ KEY_SHARED: Final = b"shared state"
 KEY_REACHED: Final = b"reached"
 
 ROW_TABLES: Final = ("rows 0", "rows 1")
+KEY_TABLES: Final = {"rows 0": "copied keys 0", "rows 1": "copied keys 1"}  # see `copied_keys`
 
 batch_key = _BATCH_KEY.pack
 order_key = _ORDER.pack

@@ -53,6 +53,7 @@ from coterie.actors.buffer.format import (
     KEY_ROSTER,
     KEY_SHARED,
     KEY_STATE,
+    KEY_TABLES,
     ROW_TABLES,
     batch_key,
     block_key,
@@ -101,7 +102,7 @@ LAYOUT: Final = Layout(
     newest=NEWEST_FORMAT,
     databases=("topics", "batches", "dedupe"),
     later=("blocks", "results"),
-    optional=("shared", *ROW_TABLES),
+    optional=("shared", *ROW_TABLES, *KEY_TABLES.values()),
     metasync=False,
     remedy=(
         "start the node again if it has stopped, and follow `coterie status`. If that fails and the others have a quorum, "

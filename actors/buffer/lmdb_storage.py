@@ -16,13 +16,14 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import lmdb
 
 from coterie.actors.buffer.contract import NewState, StaleStorage
-from coterie.actors.buffer.format import KEY_SHARED, ROW_TABLES, RowsHead, pack_state_with_rows, unpack_rows_head
+from coterie.actors.buffer.copied_keys import CopiedKeys
+from coterie.actors.buffer.format import KEY_SHARED, KEY_TABLES, ROW_TABLES, RowsHead, pack_state_with_rows, unpack_rows_head
 from coterie.actors.buffer.page_filling import put_rows
 from coterie.actors.buffer.storage import Row, first_rows
 from coterie.actors.disk import lmdb_search
 from coterie.actors.disk.lmdb_env import META, LmdbEnvironment, seal, unseal
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
-from coterie.proto.formats import FORMAT_8, FORMAT_9, FORMAT_10
+from coterie.proto.formats import FORMAT_8, FORMAT_9, FORMAT_10, FORMAT_13
 
 if TYPE_CHECKING:
     from coterie.actors.disk.lmdb_env import Transaction
@@ -131,10 +132,19 @@ class RowTables:
         for key, value in new.changes:
             if value is None:
                 lmdb_search.delete(self._environment, transaction, database, key)
-        put_rows(transaction.cursor(db=database), [(key, value) for key, value in new.changes if value is not None])
+                new.storage.copies.remove(transaction, key)
+        rows = [(key, value) for key, value in new.changes if value is not None]
+        put_rows(transaction.cursor(db=database), rows)
+        self.copy_keys(transaction, new.storage, rows)
         head = pack_state_with_rows(new.head, RowsHead(table, self._count(transaction, table)))
         transaction.put(KEY_SHARED, seal(KEY_SHARED, head), db=meta)
         self._environment.raise_format(transaction, self._format_of(transaction, table))
+
+    def copy_keys(self, transaction: Transaction, storage: LmdbStorage, rows: list[Row], append: bool = False) -> None:
+        """Copy the keys of stored rows, unless an earlier version could delete those."""
+        if self._format_of(transaction, storage.table) >= FORMAT_13:
+            self._environment.raise_format(transaction, FORMAT_13)
+            storage.copies.add(transaction, rows, append)
 
     def _format_of(self, transaction: Transaction, table: str) -> int:
         """Return the format that the rows need. Their lowest keys tell it."""
@@ -167,9 +177,10 @@ class RowTables:
 
     def _delete_some(self, table: str, transaction: Transaction) -> int:
         """Delete the first rows of a table. Returns how many are left."""
-        cursor = transaction.cursor(self._environment.database(table))
+        first = KEY_TABLES[table] if self._count(transaction, KEY_TABLES[table]) else table  # no copy may outlast its row
+        cursor = transaction.cursor(self._environment.database(first))
         cursor.first()
-        for _ in range(min(SWEEP_ROWS, self._count(transaction, table))):
+        for _ in range(min(SWEEP_ROWS, self._count(transaction, first))):
             cursor.delete()
         return self._count(transaction, table)
 
@@ -202,6 +213,7 @@ class LmdbStorage:
         self._environment = environment
         self._tables = tables
         self.table = table
+        self.copies = CopiedKeys(environment, table)
         self.burst = 0.0
         self._database = environment.database(table)
         self._read: _Read | None = None
@@ -213,11 +225,25 @@ class LmdbStorage:
         return self._tables.current == self.table
 
     def get(self, key: bytes) -> bytes | None:
-        value = self._reading(lambda transaction: lmdb_search.find(self._environment, transaction, self._database, key))
-        return None if value is None else _body(self._environment, key, value)
+        return self._reading(partial(self._get, key))
+
+    def _get(self, key: bytes, transaction: Transaction) -> bytes | None:
+        if (value := lmdb_search.find(self._environment, transaction, self._database, key)) is not None:
+            return _body(self._environment, key, value)
+        self.copies.check_absent(transaction, key)
+        return None
 
     def range(self, low: bytes, high: bytes, most: int, reverse: bool = False) -> list[Row]:
-        return self._reading(lambda transaction: first_rows(self._between(transaction, low, high, reverse), most)) if low < high else []
+        return self._reading(partial(self._range, low, high, most, reverse)) if low < high else []
+
+    def _range(self, low: bytes, high: bytes, most: int, reverse: bool, transaction: Transaction) -> list[Row]:
+        rows = first_rows(self._between(transaction, low, high, reverse), most)
+        if rows and reverse:  # the answer says nothing about the keys beyond its last row
+            low = rows[-1][0]
+        elif rows:
+            high = rows[-1][0]
+        self.copies.check_range(transaction, low, high, rows)
+        return rows
 
     def _between(self, transaction: Transaction, low: bytes, high: bytes, reverse: bool) -> Iterator[Row]:
         cursor = transaction.cursor(self._database)
@@ -276,6 +302,7 @@ class LmdbStorage:
         _, added = transaction.cursor(self._database).putmulti(sealed, append=True)
         if added != len(sealed):
             raise ValueError("the keys of the rows don't rise")
+        self._tables.copy_keys(transaction, self, sealed, append=True)
 
     def close(self) -> None:
         self._closed = True

@@ -228,6 +228,9 @@ class LmdbEnvironment:
     def database(self, name: str) -> Database:
         return self._databases[name]
 
+    def optional_database(self, name: str) -> Database | None:
+        return self._databases.get(name)
+
     # -- errors -----------------------------------------------------------------------------------------------------------------------
 
     def damaged(self, what: str) -> Damaged:

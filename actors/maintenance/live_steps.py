@@ -21,7 +21,7 @@ import lmdb
 import msgspec
 
 from coterie.actors.buffer import lmdb_buffer
-from coterie.actors.buffer.format import ROW_TABLES
+from coterie.actors.buffer.format import KEY_TABLES, ROW_TABLES
 from coterie.actors.disk.lmdb_env import CORRUPT, DATA_FILE, Damaged, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.errors import StorageError
@@ -131,7 +131,7 @@ class _Step:
 
 def _list_of(table: str, key: bytes) -> bytes:
     """Return the prefix of the keys that grow together with this one."""
-    if table in ROW_TABLES:
+    if table in (*ROW_TABLES, *KEY_TABLES.values()):
         return prefix_of(key)
     return key[:4] if table == "batches" else b""
 

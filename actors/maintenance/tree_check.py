@@ -9,6 +9,7 @@ import signal
 from collections.abc import Iterator
 from typing import Final
 
+from coterie.actors.buffer.format import KEY_TABLES
 from coterie.actors.disk import lmdb_meta
 from coterie.actors.disk.lmdb_env import DATA_FILE, META, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
@@ -50,6 +51,8 @@ def check_trees(view: LmdbView, report: Reporter) -> None:
             rows += 1
             if table == META and unseal(key, value) is None:  # a look-up by name has missed it
                 report.damage("meta", f"its record {key[:40]!r} is damaged: its checksum does not match")
+            elif table in KEY_TABLES.values() and unseal(key, value) is None:
+                report.damage("checksum", f"a row of the table {table!r} is damaged: its checksum does not match")
         if not report.damaged:
             check_count(view, table, rows, report)
     check_head(view, report)

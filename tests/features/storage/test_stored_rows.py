@@ -6,8 +6,9 @@ import json
 
 import pytest
 
-from coterie import Cluster, ClusterActor, Rows, UndecodablePayload
+from coterie import Cluster, ClusterActor, Rows, StorageError, UndecodablePayload
 from coterie.actors.state.commands import EndProcess
+from tests.support.cores.hiding import hide
 from tests.support.cores.ledgers import Ledgers
 from tests.support.cores.salvaging import NOW, damage
 from tests.support.ports import free_address, free_entry
@@ -56,6 +57,17 @@ def test_a_key_that_has_lost_a_row_waits_for_its_import_and_others_continue(path
         (file := tmp_path / "bob.jsonl").write_text(lines.replace(',"lost":true', ""))
         run("actors", "import", "cart", file, "--overwrite", "--data", path)
         assert bob.ask(Ledger.book, "new") == ["bob-1", "bob-3", "waiting", "new"]
+
+
+@pytest.mark.parametrize(("prefix", "text"), [(b"ur", b"bob-2"), (b"H", b"bob")], ids=["row", "head"])
+def test_a_row_that_a_damaged_page_hides_is_not_absent(path, prefix, text):
+    hide(path / "buffer", prefix, text)
+    with Cluster(data_dir=path, hosts=[free_entry()], request_timeout=TIMEOUT) as node:
+        ada, bob = (node.actor_named("cart", Ledger, key=key).rows(Ledger.entries) for key in ("ada", "bob"))
+        assert (ada.get(2), ada.get(9)) == ("ada-2", None)
+        with pytest.raises(StorageError, match="lacks a row"):
+            bob.get(2)
+    assert clusterctl("check", str(path)).returncode == 1
 
 
 def test_a_restored_node_gives_its_rows_to_a_new_replica(path, tmp_path):

@@ -1,0 +1,71 @@
+"""A row that a damaged page hides is never absent, and a deleted one always is."""
+
+import random
+from contextlib import closing
+
+import pytest
+
+from coterie.actors.buffer.contract import BufferWrite, NewState, StateHead
+from coterie.actors.buffer.copied_keys import COPIED
+from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
+from coterie.actors.buffer.storage import rows_between
+from coterie.actors.disk.lmdb_env import Damaged, Identity
+from coterie.actors.state.actors.key_rows import HEADS
+from coterie.actors.state.actors.user_rows import OWNERS, RETIRED, ROWS, STAGED
+from coterie.proto.command import STATE_TOPIC
+from tests.support.cores.hiding import hide
+
+MARKS = [(b"A%d" % form, b"") for form in range(10, 14)]
+STORED = [(b"ur%03d" % number, b"value") for number in range(500)]
+
+
+def opened(path):
+    return closing(LmdbBuffer.open(path, Identity("n1", "one")))
+
+
+def keep(buffer, index, storage, changes=()):
+    buffer.write(BufferWrite(states={STATE_TOPIC: NewState(StateHead(index, index, 1, 1), [b"b"], storage, changes)}))
+    storage.release()
+
+
+def test_heads_and_all_tables_for_rows_have_copies():
+    assert all(kind.letter.startswith(COPIED) for kind in (HEADS, ROWS, OWNERS, RETIRED, STAGED))
+
+
+@pytest.mark.parametrize("from_snapshot", [False, True])
+@pytest.mark.parametrize("key", [b"ur000", b"ur002", b"ur250", b"ur499"])
+def test_each_read_that_passes_a_hidden_row_fails(tmp_path, key, from_snapshot):
+    with opened(tmp_path) as buffer:
+        storage = buffer.new_storage()
+        if from_snapshot:
+            storage.fill(MARKS + STORED)
+        keep(buffer, 1, storage, [] if from_snapshot else MARKS + STORED)
+    hide(tmp_path, key)
+    with opened(tmp_path) as buffer:
+        storage = buffer.open_storage(1)
+        keep(buffer, 2, storage, [(key + b"0", b"a write beside it")])
+        with pytest.raises(Damaged, match="lacks a row"):
+            storage.get(key)
+        for reverse in (False, True):
+            with pytest.raises(Damaged, match="lacks a row"):
+                list(rows_between(storage, b"ur", b"us", reverse))
+            assert sorted(rows_between(storage, b"ur", key, reverse)) == [row for row in STORED if row[0] < key]
+
+
+def test_deleted_and_replaced_rows_raise_no_alarm(tmp_path):
+    rng = random.Random(1)
+    with opened(tmp_path) as buffer:
+        storage = None
+        for index in range(40):
+            old = storage
+            if index % 5 == 0:
+                model = dict(rng.sample(STORED, 200))
+                storage = buffer.new_storage()
+                storage.fill(MARKS[: rng.choice([3, 4])] + sorted(model.items()))
+            changes = {key: rng.choice([None, value]) for key, value in rng.sample(STORED, 100)}
+            keep(buffer, index + 1, storage, (MARKS if index % 5 == 2 else []) + sorted(changes.items()))
+            if old not in (None, storage):
+                old.close()
+            model |= changes
+            assert [storage.get(key) for key, _ in STORED] == [model.get(key) for key, _ in STORED]
+            assert dict(rows_between(storage, b"ur", b"us", index % 2 == 0)) == {key: value for key, value in model.items() if value}
