@@ -26,17 +26,23 @@ NO_QUORUM: Final = Kind(
     CLUSTER,
     WARNING,
     "Too few voters are alive.",
-    "Start the voters that are down. If their data is lost, [recover the quorum](../operate/runbooks.md#a-lost-quorum).",
+    "Start the missing voters with their data directories. You can't replace a voter without a quorum. "
+    "If too many voters are lost for good, see [a lost quorum](../operate/runbooks.md#a-lost-quorum).",
 )
 NO_LEADER: Final = Kind(
-    "no_leader", CLUSTER, WARNING, "This node knows no leader.", "Wait for the election. If it lasts, check the voters and the network."
+    "no_leader",
+    CLUSTER,
+    WARNING,
+    "This node knows no leader.",
+    "Wait for the election. If it lasts, check the voters, the Raft ports between them, and the other warnings.",
 )
 VOTERS_SILENT: Final = Kind(
     "voters_silent",
     CLUSTER,
     WARNING,
     "Some voters do not answer, but the others form a quorum.",
-    "Start them, or [replace them](../operate/runbooks.md#replace-a-replica).",
+    "Start them, or [replace them](../operate/runbooks.md#replace-a-replica) while the others have a quorum. "
+    "Without `hosts`, use `coterie leave` and `coterie join`.",
 )
 VOTERS_IN_DOUBT: Final = Kind(
     "voters_in_doubt",
@@ -174,7 +180,8 @@ NODE_FAILED: Final = Kind(
     CLUSTER,
     WARNING,
     "A node has failed, and serves no requests.",
-    "Mend the cause that the warning names, and restart the node.",
+    "Mend the cause that the warning names, such as the disk, and restart the node. "
+    "For damaged files, follow [these steps](../operate/troubleshooting.md#damaged-files).",
 )
 PART_RESTARTED: Final = Kind(
     "part_restarted", CLUSTER, WARNING, "A part of a node crashed, and was restarted.", "See the node's log, and report the traceback."
@@ -205,7 +212,11 @@ STATE_MISSING: Final = Kind(
     "Start a node that has the state, and check the gRPC ports.",
 )
 SETTINGS_REFUSED: Final = Kind(
-    "settings_refused", CLUSTER, WARNING, "No node can start with the settings of a new process.", "Correct them, and deploy again."
+    "settings_refused",
+    CLUSTER,
+    WARNING,
+    "No node can start with the settings of a new process.",
+    "Correct them, and deploy again before the whole service restarts. Only the running processes know the old settings.",
 )
 INTERPRETER_BUSY: Final = Kind(
     "interpreter_busy",
@@ -308,7 +319,12 @@ TASKS_WAITING: Final = Kind(
     "tasks_waiting", WORK, WARNING, "Tasks don't start.", "Start or add workers, or resume the queue, as the warning says."
 )
 TASKS_OVERDUE: Final = Kind(
-    "tasks_overdue", WORK, WARNING, "Calls run past their timeout.", "End their process, and give the function `process=True`."
+    "tasks_overdue",
+    WORK,
+    WARNING,
+    "Calls run past their timeout.",
+    "Restart the process that the warning names, if the thread never returns. "
+    "Call `current_run().check()` between the function's steps, or give it `process=True`.",
 )
 TASKS_REPEATED: Final = Kind(
     "tasks_repeated",
@@ -329,23 +345,49 @@ TASKS_DROPPED: Final = Kind(
     WORK,
     WARNING,
     "Failed tasks or results were dropped for lack of space.",
-    "Retry or delete failed tasks, lower `keep`, or return less.",
+    "For failed tasks, pause and correct their function, retry or delete them, and enqueue the dropped work again. "
+    "For results, lower `keep`, or return less.",
 )
 TASKS_FAILED: Final = Kind(
-    "tasks_failed", WORK, WARNING, "Tasks have failed for good.", "See `coterie tasks list --state failed`, then retry or delete them."
+    "tasks_failed",
+    WORK,
+    WARNING,
+    "Tasks have failed for good.",
+    "`coterie tasks list --state failed` shows the errors. "
+    "Correct the cause, then [retry or delete the tasks](../operate/operating-tasks.md).",
 )
 BACKLOG_NEARLY_FULL: Final = Kind(
-    "backlog_nearly_full", WORK, WARNING, "The task queue is nearly full.", "Add workers, cancel tasks, or raise `backlog_size`."
+    "backlog_nearly_full",
+    WORK,
+    WARNING,
+    "The task queue is nearly full.",
+    "Add workers, resume or cancel tasks, or raise `backlog_size` on all nodes.",
 )
 BACKLOG_SIZE_DIFFERS: Final = Kind(
     "backlog_size_differs", WORK, WARNING, "A node has another `backlog_size` than the leader.", "Set the same on all nodes."
 )
 JOB_UNSERVED: Final = Kind(
-    "job_unserved", WORK, WARNING, "No process runs a job.", "Start one that defines it, or see `coterie jobs remove`."
+    "job_unserved",
+    WORK,
+    WARNING,
+    "No process runs a job.",
+    "Start a process that defines the job, and has no `worker=False`. "
+    "If a new version has removed or renamed the job, run `coterie jobs remove NAME`.",
 )
-JOB_FAILED: Final = Kind("job_failed", WORK, WARNING, "The last run of a job failed.", "See `coterie jobs`, and the log of its process.")
+JOB_FAILED: Final = Kind(
+    "job_failed",
+    WORK,
+    WARNING,
+    "The last run of a job failed.",
+    "`coterie jobs` shows the error, and the process's log has the traceback. Correct the cause, and run `coterie jobs run NAME`.",
+)
 JOB_OVERDUE: Final = Kind(
-    "job_overdue", WORK, WARNING, "A run of a job takes unusually long.", "Look at its process, or see `coterie jobs cancel`."
+    "job_overdue",
+    WORK,
+    WARNING,
+    "A run of a job takes unusually long.",
+    "`coterie jobs` shows its process for `py-spy dump`. "
+    "[Cancel the run](../guide/jobs.md#act-on-them), or kill the process, so that another one repeats the run.",
 )
 JOB_SCHEDULES_DIFFER: Final = Kind(
     "job_schedules_differ", WORK, WARNING, "Processes want different schedules for a job.", "Run the same version everywhere."
@@ -371,32 +413,46 @@ MORE_OF_WORK: Final = Kind(
 # -- actors. `ActorStatus.problems` has these codes without "actor_" ------------------------------------------------------------------
 
 ACTOR_FAILED: Final = Kind(
-    "actor_failed", WORK, WARNING, "An actor can't start.", "Correct its code, or its state with `coterie actors replace`."
+    "actor_failed",
+    WORK,
+    WARNING,
+    "An actor can't start.",
+    "Correct the code, or run `coterie actors replace NAME FILE`.",
 )
 ACTOR_STOPPED: Final = Kind(
     "actor_stopped",
     WORK,
     WARNING,
     "An actor has stopped itself, or damage has destroyed its state.",
-    "See the log of its process, and follow the warning.",
+    "Read the log of its process, or replace the state.",
 )
 ACTOR_RETRYING: Final = Kind(
     "actor_retrying",
     WORK,
     WARNING,
     "An actor keeps failing on a message.",
-    "Correct the cause, and run `coterie actors retry`. Skip only a message that can never finish.",
+    "Correct the cause, and run `coterie actors retry NAME`. [Skip](management.md#skip-a-message) only a message that can never finish.",
 )
-ACTOR_HUNG: Final = Kind("actor_hung", WORK, WARNING, "An actor makes no progress.", "End its process, or follow the warning.")
+ACTOR_HUNG: Final = Kind(
+    "actor_hung",
+    WORK,
+    WARNING,
+    "An actor makes no progress.",
+    "Follow the warning. To move the actor, end its process, or run `coterie locks break coterie.on/NAME`.",
+)
 ACTOR_ABSENT: Final = Kind(
-    "actor_absent", WORK, WARNING, "Messages wait for an actor that no process runs.", "Start a process that registers its class."
+    "actor_absent",
+    WORK,
+    WARNING,
+    "Messages wait for an actor that no process runs.",
+    "Start a process that registers its class, or mend the host that the warning names.",
 )
 ACTOR_BLOCKED: Final = Kind(
     "actor_blocked",
     WORK,
     WARNING,
     "The process that has an actor's turn can't run it.",
-    "Upgrade that process, or register the actor's class.",
+    "Register the class, or rename the instance or function that uses its name. Upgrade or stop a process that is too old.",
 )
 ACTOR_FULL: Final = Kind("actor_full", WORK, WARNING, "An actor refuses senders.", "Make it faster, delete keys, or send less.")
 ACTOR_GAP: Final = Kind(
@@ -404,27 +460,39 @@ ACTOR_GAP: Final = Kind(
     WORK,
     WARNING,
     "An actor has missed records that retention had removed.",
-    "Check its state, and keep more with `coterie topics retain`.",
+    "Check the state, and keep more records with `coterie topics retain`.",
 )
 ACTOR_STUCK_KEYS: Final = Kind(
     "actor_stuck_keys",
     WORK,
     WARNING,
     "The messages of some keys keep failing.",
-    "See [One key is stuck](../operate/runbooks.md#one-key-is-stuck).",
+    "Run `coterie actors keys NAME --stuck`. Correct the code and run `coterie actors retry NAME`. "
+    "If the message can never finish, [skip it](../operate/runbooks.md#one-key-is-stuck), or [replace or delete the "
+    "key](management.md#keys-and-timers).",
 )
 ACTOR_HUNG_KEYS: Final = Kind(
-    "actor_hung_keys", WORK, WARNING, "The call of a key does not end.", "See [One key is stuck](../operate/runbooks.md#one-key-is-stuck)."
+    "actor_hung_keys",
+    WORK,
+    WARNING,
+    "The call of a key does not end.",
+    "Find the key with `coterie actors keys NAME --stuck`. End its process, or break the lock that the warning names. "
+    "That process then loses all its keys. If the message can never finish, [skip it](../operate/runbooks.md#one-key-is-stuck).",
 )
 ACTOR_ASKING: Final = Kind(
-    "actor_asking", WORK, WARNING, "An actor has waited long for another one.", "Find out why the other actor doesn't answer."
+    "actor_asking",
+    WORK,
+    WARNING,
+    "An actor has waited long for another one.",
+    "Follow `coterie actors` to the end of the chain, and mend the actor there. "
+    "Ending the caller's process doesn't help, because the next one waits again. To limit the wait, give the ask a `timeout`.",
 )
 ACTOR_BEHIND: Final = Kind(
     "actor_behind",
     WORK,
     WARNING,
     "A message has waited long, although its actor works.",
-    "Make the actor faster, start more processes, or send less.",
+    "Make it faster, or send less. For keys, start more processes, or raise `concurrency`.",
 )
 ACTOR_OVERLOADED: Final = Kind(
     "actor_overloaded",
@@ -433,26 +501,56 @@ ACTOR_OVERLOADED: Final = Kind(
     "An actor keeps getting more asks than it answers.",
     "See [An actor is overloaded](../operate/runbooks.md#an-actor-is-overloaded).",
 )
-ACTOR_LATE: Final = Kind("actor_late", WORK, WARNING, "An actor's timers are late.", "Check the leader's load, clock and disk.")
+ACTOR_LATE: Final = Kind(
+    "actor_late",
+    WORK,
+    WARNING,
+    "An actor's timers are late.",
+    "Check the leader's load, clock and disk. Spread the timers over time.",
+)
 ACTOR_LETTERS: Final = Kind(
-    "actor_letters", WORK, WARNING, "An actor has dead letters.", "See `coterie actors letters`, then requeue or dismiss them."
+    "actor_letters",
+    WORK,
+    WARNING,
+    "An actor has dead letters.",
+    "List them with `coterie actors letters NAME`, and then `requeue` or `dismiss` them. "
+    "The warning also counts those that only the topic has. Requeue these with `coterie dead-letters`, before retention removes them.",
 )
 ACTOR_LARGE: Final = Kind(
-    "actor_large", WORK, WARNING, "An actor's state is near its limit.", "Remove old data, or divide it among more keys."
+    "actor_large",
+    WORK,
+    WARNING,
+    "An actor's state is near its limit.",
+    "Find the keys with `coterie actors keys NAME --largest`. Remove old data from the state, or divide it among more keys.",
 )
 ACTOR_MANY_ROWS: Final = Kind(
-    "actor_many_rows", WORK, WARNING, "The rows of a class are near their budget.", "Delete rows or keys, or raise `row_budget`."
+    "actor_many_rows",
+    WORK,
+    WARNING,
+    "The rows of a class are near their budget.",
+    "Find the keys with `coterie actors keys NAME --largest-rows`. Delete rows or keys, or deploy a larger `row_budget`.",
 )
 ACTOR_ROWS_FULL: Final = Kind(
-    "actor_rows_full", WORK, WARNING, "A class refuses tells and new rows from outside.", "Delete rows or keys, or raise `row_budget`."
+    "actor_rows_full",
+    WORK,
+    WARNING,
+    "A class refuses tells and new rows from outside.",
+    "Delete rows or keys with an `ask`, or deploy a larger `row_budget`.",
 )
-ACTOR_DROPPED: Final = Kind("actor_dropped", WORK, WARNING, "An actor has dropped a tell.", "Give each message its own `message_id`.")
+ACTOR_DROPPED: Final = Kind(
+    "actor_dropped",
+    WORK,
+    WARNING,
+    "An actor has dropped a tell.",
+    "Give each message its own id, and send the dropped one again.",
+)
 ACTOR_UNUSED: Final = Kind(
     "actor_unused",
     WORK,
     WARNING,
     "An actor may have repeated an effect, decided a race anew, or left a message half done.",
-    "Check its state and the effects that the warning names, and follow the warning.",
+    "Check the state and the effects that the warning names, and follow the warning. "
+    "Keep keys, methods and names of steps the same in each attempt, as with `self.node.uuid`.",
 )
 ACTOR_REPLIES_EVICTED: Final = Kind(
     "actor_replies_evicted",
@@ -461,13 +559,19 @@ ACTOR_REPLIES_EVICTED: Final = Kind(
     "A reply to an ask with a `message_id` was dropped within its ten minutes, so a repeat raises `AlreadyApplied`.",
     "Return smaller replies, or omit the `message_id` of asks that only read.",
 )
-ACTOR_PAUSED: Final = Kind("actor_paused", WORK, WARNING, "An actor is paused.", "Run `coterie actors resume`.")
+ACTOR_PAUSED: Final = Kind(
+    "actor_paused",
+    WORK,
+    WARNING,
+    "An actor is paused.",
+    "Run `coterie actors resume NAME`.",
+)
 ACTOR_MISSING_METHOD: Final = Kind(
     "actor_missing_method",
     WORK,
     WARNING,
     "An actor has timers for a method that no process has.",
-    "Restore the method before they are due.",
+    "Restore the method before its timers are due, and keep it until they are replaced.",
 )
 
 KINDS: Final = tuple(kind for kind in tuple(globals().values()) if isinstance(kind, Kind))

@@ -44,7 +44,7 @@ SECTIONS = {
 def page() -> str:
     rows: dict[tuple[str, str], list[str]] = {section: [] for section in SECTIONS}
     for kind in KINDS:
-        rows[kind.scope, kind.severity].append(f"| `{kind.code}` | {kind.meaning} | {kind.remedy} |\n")
+        rows[kind.scope, kind.severity].append(f'| `{kind.code}` | <a id="{kind.code}"></a>{kind.meaning} | {kind.remedy} |\n')
     return HEAD + "".join(
         f"\n## {title}\n\n{text}\n\n| code | meaning | remedy |\n|---|---|---|\n{''.join(rows[section])}"
         for section, (title, text) in SECTIONS.items()
