@@ -114,7 +114,10 @@ class Timers:
         return change._replace(headers=headers, at=plan.due, digest=calendar_digest(schedule))
 
     def cancel(self, name: str | int | UUID) -> None:
-        """Remove a timer, if there is one. Its message never arrives, even if it was due."""
+        """Remove a timer, if there is one.
+
+        That drops its waiting message too, unless the message has begun an ask or a step.
+        """
         self._change(TimerChange(_checked_name(name)))
 
 
