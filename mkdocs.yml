@@ -1,5 +1,5 @@
 site_name: coterie
-site_description: Turn a Python service into a cluster. Nothing else to run.
+site_description: Durable actors that turn a Python service into a cluster. Nothing else to run.
 docs_dir: docs
 site_dir: build/site
 use_directory_urls: false
@@ -34,6 +34,7 @@ validation:
 nav:
   - Home: index.md
   - Start:
+      - Installation: start/installation.md
       - Tutorial: start/tutorial.md
       - Django and Celery: start/django.md
       - Concepts: start/concepts.md
