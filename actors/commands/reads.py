@@ -3,6 +3,7 @@
     read ──► leader: which is the last command? ──► wait until this node has applied it ──► answer
 
 Reads that arrive together share one question. Each answered question also bounds the age of the copy (`CommandProgress.confirmed_at`).
+The only voter of a cluster reuses an answer until its log grows.
 """
 
 from __future__ import annotations
@@ -61,6 +62,7 @@ class CurrentReads:
         self._unasked: list[WaitingRead] = []
         self._asked: list[WaitingRead] = []
         self._question: LightFuture | None = None
+        self._latest = ReadFrom(0, by_lease=False)  # the answer to the latest question
         self._rounds: list[_Round] = []
         self._count = self._size = 0
         self._asked_at = self._retry_at = -math.inf
@@ -125,6 +127,8 @@ class CurrentReads:
 
     def flush(self, now: float) -> None:
         progress = self.progress
+        if self._latest.still_holds is not None and self._ask_at <= now:
+            self._reuse_answer(self._latest.still_holds, now)
         if self._rounds:
             rounds, self._rounds = self._rounds, []
             for each in rounds:
@@ -137,6 +141,13 @@ class CurrentReads:
                     self._rounds.append(each)
         if self._ask_at <= now:
             self._ask(now)
+
+    def _reuse_answer(self, still_holds: Callable[[], bool], now: float) -> None:
+        """Confirm the new reads without a question, if Raft would repeat its answer."""
+        if self._latest.commands <= self.progress.applied and still_holds():
+            self._rounds.append(_Round(self._latest.commands, now, self._unasked))
+            self._unasked = []
+            self._asked_at = now
 
     def _ask(self, now: float) -> None:
         topology, self._asked_at = self._topology, now
@@ -158,7 +169,8 @@ class CurrentReads:
             self._retry_at = self.ports.now() + RETRY_PAUSE
             self._ask_again()
             return
-        command = question.get().commands
+        self._latest = question.get()
+        command = self._latest.commands
         self.progress.exists(command, self.ports.now())
         self._rounds.append(_Round(command, asked_at, self._asked))
         self._question, self._asked = None, []
@@ -249,9 +261,13 @@ def read_from(raft: Ref[ReadIndex], publisher: Ref[CommandsUpTo], lease: bool, c
         point: ReadPoint = asked.get()
         counted = LightFuture()
         publisher.run_for(CommandsUpTo(point.index, channel), counted)
-        counted.on_done(
-            lambda: answer.fail(_typed(counted.error)) if counted.error is not None else answer.set(ReadFrom(counted.get(), point.by_lease))
-        )
+        counted.on_done(partial(finish, point, counted))
+
+    def finish(point: ReadPoint, counted: LightFuture) -> None:
+        if counted.error is not None:
+            answer.fail(_typed(counted.error))
+        else:
+            answer.set(ReadFrom(counted.get(), point.by_lease, point.still_holds))
 
     asked.on_done(indexed)
     return answer

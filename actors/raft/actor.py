@@ -511,7 +511,7 @@ class RaftActor(Actor[_Message]):
             self._leadership.until = max(0.0, self.core.leads_alone_until)
         for context, index, by_lease in ready.confirmed:
             if isinstance(context, LightFuture):
-                context.set(ReadPoint(index, by_lease, self._leadership))
+                context.set(ReadPoint(index, by_lease, self._leadership, self.core.watch_read_index(index)))
         self._fail_reads(ready.unconfirmed)
 
     def _fail_reads(self, contexts: Sequence[object]) -> None:

@@ -8,7 +8,8 @@ hashicorp/raft.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from itertools import repeat
 from random import Random
 from typing import Final
@@ -363,6 +364,13 @@ class RaftCore(Node):
         if self.role is not RaftRole.LEADER:
             raise NotLeading(self.leader)
         leader.ask_read(self, context, lease)
+
+    def watch_read_index(self, index: int) -> Callable[[], bool] | None:
+        """Return a function that says whether a confirmed index serves new reads too.
+
+        Any thread may call that function. Returns None unless this server is the only voter.
+        """
+        return partial(leader.log_ends_at, self, self.term, index) if self.decides_alone else None
 
     def set_room(self, room: int, spare: int, now: float, spent: bool = False) -> None:
         """Report this server's free disk space. A leader that is short of it hands over.

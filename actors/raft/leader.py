@@ -496,6 +496,9 @@ def _keeps_lease(node: Node) -> bool:
 #   server for at least `Settings.voters_hold` (`Node.is_bound`). This requires that the clocks of two servers differ in speed by less than
 #   CLOCK_MARGIN. Votes after a leadership transfer ignore leases, and the offer to take over may arrive late. So a leader that has made
 #   such an offer no longer uses its lease.
+#
+# The only voter needs neither proof again while its log ends at a confirmed index. No other server can commit or be elected before this
+# one appends an entry, since each change of the voters is an entry too.
 
 
 def ask_read(node: Node, context: object, lease: bool) -> None:
@@ -530,6 +533,12 @@ def send_read_round(node: Node) -> None:
     for progress in node.followers.values():
         if progress.connected and progress.round_sent < node.reads.round:
             _send_heartbeat(node, progress)
+
+
+def log_ends_at(node: Node, term: int, index: int) -> bool:
+    """Return whether this server still leads in `term`, with no entry after `index`."""
+    # Other threads call this. They read the term last, which proves that the other two values belong to that term.
+    return node.log.last_index == index and node.role is RaftRole.LEADER and node.term == term
 
 
 def quorum_round(node: Node) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import IO, TYPE_CHECKING, Any, Literal, NamedTuple
 
 import attrs
@@ -233,11 +234,13 @@ class ReadPoint(NamedTuple):
     Attributes:
         index: The log up to this index contains everything that was acknowledged before the request.
         by_lease: Whether the lease was the proof of leadership.
+        still_holds: Returns whether this reply also serves a read that arrives now. Only the sole voter of a cluster gives one.
     """
 
     index: int  # type: ignore[assignment]  # tuple.index() is never wanted here
     by_lease: bool
     leadership: Leadership
+    still_holds: Callable[[], bool] | None = None
 
 
 @attrs.define(frozen=True)

@@ -245,11 +245,12 @@ class ReadFrom(NamedTuple):
 
     Attributes:
         commands: How many commands the reading node's handler must have applied.
-        by_lease: See `ReadPoint`.
+        by_lease, still_holds: See `ReadPoint`. The function never travels to another node.
     """
 
     commands: int
     by_lease: bool
+    still_holds: Callable[[], bool] | None = None
 
 
 @attrs.define(frozen=True)

@@ -66,6 +66,15 @@ def test_concurrent_linearizable_reads_share_rounds(cluster):
         assert 1 <= after["by round"] - before["by round"] <= after["questions"] - before["questions"] < 1000
 
 
+def test_a_single_node_reads_each_command_without_a_question_for_each_read():
+    with LocalCluster(1, handler=Register, **PATIENT) as single:
+        node = single.leader
+        for value in (b"first", b"second"):
+            node.apply("set", value)
+            assert {node.read("get", consistency="linearizable") for _ in range(50)} == {value}
+        assert node.ref.actor._components.replication.read_counters()["questions"] < 50  # the node writes a few entries of its own
+
+
 def test_local_reads_need_no_other_node_and_every_interface_accepts_a_consistency(cluster):
     cluster.apply("set", b"all")
     for name in cluster.names:

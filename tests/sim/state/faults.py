@@ -169,7 +169,9 @@ class StateFaults(FaultInjector):
         kernel.seen["recoveries" if recover else "restores"] += 1
         kernel.note("all", "recovered" if recover else "restored", len(log))
         term = log[-1].term
-        hard = forced_state(source.disk.hard if recover else HardState(term), term, "", world.configuration)
+        hard = forced_state(
+            source.disk.hard if recover else HardState(term), term, source.id if world.size == 1 else "", world.configuration
+        )
         log += forced_entries(len(log), term, world.configuration, any(entry.kind == COMMAND for entry in log))
         for node in world.nodes.values():
             if node.up:

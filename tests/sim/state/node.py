@@ -103,6 +103,8 @@ class StateNode(SimNode):
 class NodeRun:
     """One start of a node."""
 
+    reuses_answers = False  # as a real sole voter does. Most worlds let one node stand for several, whose reads always wait
+
     def __init__(self, node: StateNode) -> None:
         self.node, self.world, self.kernel, self.buffer = node, node.world, node.world.kernel, node.state
         self.thread = Thread(node, self._wake, self._flush)
@@ -132,7 +134,7 @@ class NodeRun:
         self._queue: list[Publish] = []
         self._forwarded: dict[int, Publish] = {}
         self._forwards = self._skipped_in = 0
-        self._counting: list[tuple[int, LightFuture]] = []  # reads that wait for this Raft index
+        self._counting: list[tuple[ReadPoint, LightFuture]] = []  # reads that wait for their Raft index
         self._busy = False  # loading a snapshot, or between two slices
         self.committing = False
         self.feed()
@@ -268,7 +270,7 @@ class NodeRun:
 
     def on_ready(self, ready: Ready) -> None:
         for (confirmed, term), index, by_lease in ready.confirmed:
-            confirmed.set(ReadPoint(index, by_lease, Leadership(term)))
+            confirmed.set(ReadPoint(index, by_lease, Leadership(term), self.node.core.watch_read_index(index)))
         for confirmed, _ in ready.unconfirmed:
             confirmed.fail(NotLeader())
 
@@ -277,18 +279,18 @@ class NodeRun:
 
     def applied(self) -> None:
         waiting, self._counting = self._counting, []
-        for index, reply in waiting:
-            if index <= self.buffer.index:
-                reply.set(ReadFrom(len(self.buffer.commands), False))
+        for point, reply in waiting:
+            if point.index <= self.buffer.index:
+                reply.set(ReadFrom(len(self.buffer.commands), False, point.still_holds if self.reuses_answers else None))
             else:
-                self._counting.append((index, reply))
+                self._counting.append((point, reply))
 
     def _last_command(self, reply: LightFuture) -> None:
         def count() -> None:
             if confirmed.error is not None:
                 reply.fail(confirmed.error)
             else:
-                self._counting.append((confirmed.get().index, reply))
+                self._counting.append((confirmed.get(), reply))
                 self.applied()
 
         confirmed = self._confirm()
