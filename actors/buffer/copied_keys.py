@@ -1,7 +1,7 @@
 """A second copy of some keys of the shared state, in a tree of its own.
 
 LMDB's pages have no checksums, so a damaged header can hide rows whose neighbours are intact. A copy without its row shows that.
-A row without a copy proves nothing, since it may be older than format 13.
+A damaged pointer can also lead to an outdated page, whose rows are intact. So each copy has the checksum of its row's latest value.
 """
 
 from __future__ import annotations
@@ -16,7 +16,14 @@ from coterie.actors.disk.lmdb_env import Damaged, LmdbEnvironment, seal
 if TYPE_CHECKING:
     from coterie.actors.disk.lmdb_env import Transaction
 
-COPIED: Final = (b"H", b"u")  # begin the keys of heads, and of the tables for users' rows
+ALWAYS_COPIED: Final = (b"u",)  # begins the keys of the tables for users' rows
+COPIED: Final = (b"H", *ALWAYS_COPIED)  # a head from before format 13 has no copy
+CHECKSUM_BYTES: Final = 4
+
+
+def is_outdated(key: bytes, sealed: bytes, copy: bytes | None) -> bool:
+    """Return whether a copy says that this row was replaced or deleted."""
+    return key.startswith(ALWAYS_COPIED) if copy is None else copy[CHECKSUM_BYTES:] != sealed[:CHECKSUM_BYTES]
 
 
 class CopiedKeys:
@@ -26,14 +33,19 @@ class CopiedKeys:
         self._environment = environment
         self._database = environment.optional_database(KEY_TABLES[table])  # a read-only file of an earlier version has none
 
-    def add(self, transaction: Transaction, rows: Iterable[Row], append: bool = False) -> None:
+    def add(self, transaction: Transaction, sealed: Iterable[Row], append: bool = False) -> None:
         assert self._database is not None
-        copies = ((key, seal(key, b"")) for key, _ in rows if key.startswith(COPIED))
-        transaction.cursor(self._database).putmulti(copies, overwrite=False, append=append)  # an existing copy dirties no page
+        copies = ((key, seal(key, value[:CHECKSUM_BYTES])) for key, value in sealed)
+        transaction.cursor(self._database).putmulti(copies, append=append)
 
     def remove(self, transaction: Transaction, key: bytes) -> None:
         if self._has_copies(key):
             transaction.delete(key, db=self._database)
+
+    def check_found(self, transaction: Transaction, key: bytes, sealed: bytes) -> None:
+        """Raise Damaged if an intact row contradicts its copy."""
+        if self._has_copies(key) and is_outdated(key, sealed, transaction.get(key, None, self._database)):
+            raise self._environment.damaged("the shared state may have an outdated row, so one of its pages")
 
     def check_absent(self, transaction: Transaction, key: bytes) -> None:
         """Raise Damaged if a key that a look-up has missed should exist."""

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import lmdb
 
 from coterie.actors.buffer.contract import NewState, StaleStorage
-from coterie.actors.buffer.copied_keys import CopiedKeys
+from coterie.actors.buffer.copied_keys import ALWAYS_COPIED, COPIED, CopiedKeys
 from coterie.actors.buffer.format import KEY_SHARED, KEY_TABLES, ROW_TABLES, RowsHead, pack_state_with_rows, unpack_rows_head
 from coterie.actors.buffer.page_filling import put_rows
 from coterie.actors.buffer.storage import Row, first_rows
@@ -66,10 +66,13 @@ class RowTables:
 
     def rows(self, transaction: Transaction, head: RowsHead) -> Iterator[Row]:
         """Yield all rows of a state."""
+        copies = CopiedKeys(self._environment, head.table)
         count = 0
         for key, value in transaction.cursor(db=self._environment.database(head.table)):
             count += 1
-            yield key, _body(self._environment, key, value)
+            body = _body(self._environment, key, value)
+            copies.check_found(transaction, key, value)
+            yield key, body
         if count != head.rows:
             raise self._environment.damaged(f"the shared state has {count} of {head.rows} rows, so it")
 
@@ -135,16 +138,18 @@ class RowTables:
                 new.storage.copies.remove(transaction, key)
         rows = [(key, value) for key, value in new.changes if value is not None]
         put_rows(transaction.cursor(db=database), rows)
-        self.copy_keys(transaction, new.storage, rows)
+        self.copy_keys(transaction, new.storage, ((key, seal(key, value)) for key, value in rows if key.startswith(COPIED)))
         head = pack_state_with_rows(new.head, RowsHead(table, self._count(transaction, table)))
         transaction.put(KEY_SHARED, seal(KEY_SHARED, head), db=meta)
         self._environment.raise_format(transaction, self._format_of(transaction, table))
 
-    def copy_keys(self, transaction: Transaction, storage: LmdbStorage, rows: list[Row], append: bool = False) -> None:
-        """Copy the keys of stored rows, unless an earlier version could delete those."""
+    def copy_keys(self, transaction: Transaction, storage: LmdbStorage, sealed: Iterable[Row], append: bool = False) -> None:
+        """Copy the keys of stored rows, unless an earlier version could change those."""
+        copied: tuple[bytes, ...] = ALWAYS_COPIED
         if self._format_of(transaction, storage.table) >= FORMAT_13:
             self._environment.raise_format(transaction, FORMAT_13)
-            storage.copies.add(transaction, rows, append)
+            copied = COPIED
+        storage.copies.add(transaction, (row for row in sealed if row[0].startswith(copied)), append)
 
     def _format_of(self, transaction: Transaction, table: str) -> int:
         """Return the format that the rows need. Their lowest keys tell it."""
@@ -229,7 +234,9 @@ class LmdbStorage:
 
     def _get(self, key: bytes, transaction: Transaction) -> bytes | None:
         if (value := lmdb_search.find(self._environment, transaction, self._database, key)) is not None:
-            return _body(self._environment, key, value)
+            body = _body(self._environment, key, value)
+            self.copies.check_found(transaction, key, value)
+            return body
         self.copies.check_absent(transaction, key)
         return None
 
@@ -257,6 +264,7 @@ class LmdbStorage:
                 raise self._environment.damaged("the order of its keys")
             if not low <= key < high:
                 return
+            self.copies.check_found(transaction, key, value)
             previous = key
             yield key, body
 

@@ -181,24 +181,24 @@ class Headers(_Pages):
         self._page_bytes = page_bytes
         self._taken = bytearray()  # 1 for each page that is known to be used or free
 
-    def problem(self) -> str:
-        """Return the first damage, or ""."""
+    def problem(self, only: bytes | None = None) -> str:
+        """Return the first damage, or "". `only` leaves out the other named tables."""
         if (meta := self._start) is None:
             return ""
         self._taken = bytearray(meta.last_page + 1)
         try:
             with self._path.open("rb") as self._file:
-                self._take_all(meta)
+                self._take_all(meta, only)
         except _CutOff:
             return "a page is empty, or lies beyond the end of the file"
         except (_Unreadable, struct.error, TypeError, IndexError) as error:
             return str(error)
         return ""
 
-    def _take_all(self, meta: _Meta) -> None:
+    def _take_all(self, meta: _Meta, only: bytes | None) -> None:
         self._take(0, 2)
         self._walk(meta.free)
-        self._walk(meta.main)
+        self._walk(meta.main, only)
         for _, _, value in self._nodes(meta, meta.free.root):
             pages = memoryview(value).cast("P")
             for number in pages[1 : 1 + pages[0]]:
@@ -209,7 +209,7 @@ class Headers(_Pages):
             raise _Unreadable(f"page {first} is listed twice, or does not exist")
         self._taken[first : first + count] = b"\1" * count
 
-    def _walk(self, table: _Table) -> None:
+    def _walk(self, table: _Table, only: bytes | None = None) -> None:
         waiting = [(table.root, 1)] if table.depth else []
         while waiting:
             number, depth = waiting.pop()
@@ -226,7 +226,8 @@ class Headers(_Pages):
                 elif flags == OVERFLOW:
                     self._take_value(_NUMBER.unpack_from(page, at + _NODE.size + key_bytes)[0], _joined(low, high))
                 elif flags == TABLE:
-                    self._walk(_Table(*_TABLE.unpack_from(page, at + _NODE.size + key_bytes)))
+                    if only in (None, page[at + _NODE.size :][:key_bytes]):
+                        self._walk(_Table(*_TABLE.unpack_from(page, at + _NODE.size + key_bytes)))
                 elif flags:
                     raise _Unreadable(f"a row of page {number} has wrong flags")
 

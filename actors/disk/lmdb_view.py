@@ -107,6 +107,10 @@ class LmdbView:
         with self._readable("of tables"):
             return list(self._transaction.cursor().iternext(values=False))
 
+    def has_sound_pages(self, table: str) -> bool:
+        """Return whether a table's pages have intact headers, and none is free."""
+        return not self._headers.problem(table.encode())
+
     def count_pages(self) -> None:
         """Check the headers of all pages, and that used and free pages add up."""
         if problem := self._headers.problem():

@@ -9,7 +9,8 @@ import signal
 from collections.abc import Iterator
 from typing import Final
 
-from coterie.actors.buffer.format import KEY_TABLES
+from coterie.actors.buffer.copied_keys import COPIED, is_outdated
+from coterie.actors.buffer.format import KEY_SHARED, KEY_TABLES, unpack_rows_head
 from coterie.actors.disk import lmdb_meta
 from coterie.actors.disk.lmdb_env import DATA_FILE, META, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
@@ -58,6 +59,18 @@ def check_trees(view: LmdbView, report: Reporter) -> None:
     check_head(view, report)
     if not report.damaged:
         view.count_pages()
+        _check_copies(view, report)
+
+
+def _check_copies(view: LmdbView, report: Reporter) -> None:
+    """Compare the current rows with the copies of their keys, as reads do."""
+    state = unseal(KEY_SHARED, view.get(META, KEY_SHARED) or b"")
+    if state is None or (head := unpack_rows_head(state)) is None:
+        return
+    copies = KEY_TABLES[head.table]
+    has_outdated = any(is_outdated(key, value, view.get(copies, key)) for key, value in view.rows(head.table) if key.startswith(COPIED))
+    if has_outdated or any(view.get(head.table, key) is None for key in view.keys(copies)):
+        report.damage("tree", f"the tables {head.table!r} and {copies!r} contradict each other")
 
 
 def check_head(view: LmdbView, report: Reporter) -> None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from coterie.actors.buffer import format as layout
 from coterie.actors.buffer.contract import BufferWrite, StoredBatch, TopicState, Trim
+from coterie.actors.buffer.copied_keys import is_outdated
 from coterie.actors.buffer.lmdb_buffer import LAYOUT, STATES, LmdbBuffer
 from coterie.actors.buffer.storage import Row, first_rows
 from coterie.actors.disk.lmdb_env import META, Identity, LmdbEnvironment, seal
@@ -37,6 +38,14 @@ class OldBuffer(Source):
     def __init__(self, path: Path, identity: Identity) -> None:
         super().__init__(path, LAYOUT, identity, (layout.KEY_ROSTER, layout.KEY_SHARED))  # the leader writes the roster again
         self.applied = layout.unpack_applied(self.meta[layout.KEY_APPLIED]) if layout.KEY_APPLIED in self.meta else (0, 0)
+
+    def latest_rows(self, table: str) -> Iterator[Row]:
+        """Yield the intact rows of the shared state, and refuse outdated ones."""
+        is_sound = self._view.has_sound_pages(table)  # then the copies may be what is damaged, so we don't read them
+        for key, body in self.rows(table):
+            if not is_sound and is_outdated(key, seal(key, body), self._view.get(layout.KEY_TABLES[table], key)):
+                raise Unsalvageable(f"{self.path}: the pages of the table {table!r} lead to an outdated row")
+            yield key, body
 
 
 def copy_records(old: OldBuffer, log: OldLog, path: Path, identity: Identity) -> list[Loss]:

@@ -57,7 +57,7 @@ def copy_shared_state(old: OldBuffer, log: OldLog, buffer: LmdbBuffer, scratch: 
     if (table := unpack_rows_head(old.meta[KEY_SHARED])) is None:  # before format 8, the blocks have everything
         buffer.write(BufferWrite(states={STATE_TOPIC: NewState(head, blocks)}))
         return []
-    scratch.fill(declared_rows(old.rows(table.table)))
+    scratch.fill(declared_rows(old.latest_rows(table.table)))
     state, sessions, beside = _without_tables(blocks)
     counts = dict(beside["tables"][0][0])
     counts[LETTER] = table.rows - sum(counts.values())

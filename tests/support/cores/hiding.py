@@ -1,11 +1,15 @@
-"""Hides rows as a damaged header of an LMDB page does."""
+"""Hides rows, or brings back earlier ones, as damage in an LMDB page does."""
 
 import mmap
 import struct
 
+from coterie.actors.buffer.lmdb_buffer import LAYOUT
+from coterie.actors.disk.lmdb_env import READ_ONLY, open_engine
+
 LEAF = 2
 HEADER = 16
-CHECKSUM = 4
+COPY = 8  # bytes of the value of a copied key
+ROOT = 8  # bytes of the page number that ends the head of a table
 
 
 def hide(buffer_path, prefix, text=b""):
@@ -21,7 +25,7 @@ def hide(buffer_path, prefix, text=b""):
         for offset in struct.unpack_from(f"<{(lower - HEADER) // 2}H", data, page + HEADER):
             size, key_size = struct.unpack_from("<I2xH", data, page + offset)
             row = data[page + offset + 8 :][: key_size + size]
-            if size > CHECKSUM and row.startswith(prefix) and text in row:
+            if size > COPY and row.startswith(prefix) and text in row:
                 hidden += 1
             else:
                 kept.append(offset)
@@ -29,3 +33,18 @@ def hide(buffer_path, prefix, text=b""):
         struct.pack_into(f"<{len(kept)}H", data, page + HEADER, *kept)
     assert hidden
     file.write_bytes(data)
+
+
+def revive(buffer_path, table, write):
+    """Call `write`, and then point a table at the root page that it had before."""
+    _, before = _head_of(buffer_path, table)
+    write()
+    name, after = _head_of(buffer_path, table)
+    assert before != after
+    file = buffer_path / "data.mdb"
+    file.write_bytes(file.read_bytes().replace(name + after, name + after[:-ROOT] + before[-ROOT:]))
+
+
+def _head_of(buffer_path, table):
+    with open_engine(buffer_path, LAYOUT, 0, **READ_ONLY) as engine, engine.begin() as transaction:
+        return table.encode(), transaction.get(table.encode())

@@ -13,7 +13,7 @@ from coterie.actors.disk.lmdb_env import Damaged, Identity
 from coterie.actors.state.actors.key_rows import HEADS
 from coterie.actors.state.actors.user_rows import OWNERS, RETIRED, ROWS, STAGED
 from coterie.proto.command import STATE_TOPIC
-from tests.support.cores.hiding import hide
+from tests.support.cores.hiding import hide, revive
 
 MARKS = [(b"A%d" % form, b"") for form in range(10, 14)]
 STORED = [(b"ur%03d" % number, b"value") for number in range(500)]
@@ -69,3 +69,24 @@ def test_deleted_and_replaced_rows_raise_no_alarm(tmp_path):
             model |= changes
             assert [storage.get(key) for key, _ in STORED] == [model.get(key) for key, _ in STORED]
             assert dict(rows_between(storage, b"ur", b"us", index % 2 == 0)) == {key: value for key, value in model.items() if value}
+
+
+@pytest.mark.parametrize(("key", "value"), [(b"Hada", b"later"), (b"ur250", b"later"), (b"ur250", None)])
+def test_no_read_returns_a_row_of_an_outdated_page(tmp_path, key, value):
+    def write():
+        with opened(tmp_path) as buffer:
+            keep(buffer, 2, buffer.open_storage(1), [(key, value)])
+
+    with opened(tmp_path) as buffer:
+        keep(buffer, 1, buffer.new_storage(), [*MARKS, (b"Hada", b"value"), *STORED])
+    revive(tmp_path, "rows 0", write)
+    with opened(tmp_path) as buffer:
+        storage = buffer.open_storage(2)
+        assert storage.get(b"ur249") == b"value"
+        with pytest.raises(Damaged, match="outdated row"):
+            storage.get(key)
+        for reverse in (False, True):
+            with pytest.raises(Damaged, match="outdated row"):
+                storage.range(key, key + b"0", 1, reverse)
+        with buffer.frozen() as frozen, pytest.raises(Damaged, match="outdated row"):
+            list(frozen.rows.rows)

@@ -9,7 +9,7 @@ import pytest
 
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import read_node
-from coterie.actors.disk.lmdb_env import Damaged
+from coterie.actors.disk.lmdb_env import Damaged, seal, unseal
 from coterie.actors.maintenance import live_check
 from coterie.actors.maintenance.check import inspect
 from coterie.actors.maintenance.salvage.losses import Unsalvageable
@@ -21,6 +21,7 @@ from coterie.actors.state.actors.user_rows import number_id, spaces_of
 from coterie.actors.state.commands import encode
 from coterie.actors.state.state import SharedState
 from coterie.actors.state.tables import text_key
+from tests.support.cores.hiding import revive
 from tests.support.cores.keys import Carts
 from tests.support.cores.ledgers import LONG, Ledgers, entries
 from tests.support.cores.salvaging import damage, salvaged, state_in
@@ -63,6 +64,40 @@ def damaged(ledgers, tmp_path, *harms):
     for harm in harms:
         damage(path, *harm)
     return path
+
+
+def with_outdated_page(tmp_path, table):
+    path = Ledgers().store(tmp_path / "n1")
+    key, value = next(row for row in rows(path, "buffer", "rows 0") if row[0].startswith(b"ur") and b"bob-2" in row[1])
+    later = seal(key, unseal(key, value).replace(b"bob-2", b"bob-9"))
+    values = {"rows 0": later, "copied keys 0": seal(key, later[:4])}
+    [other] = set(values) - {table}
+    change(path, "buffer", other, key, values[other])
+    revive(path / "buffer", table, lambda: change(path, "buffer", table, key, values[table]))
+    assert inspect(path).damage
+    return path
+
+
+def test_a_salvage_refuses_an_outdated_row(tmp_path):
+    with pytest.raises(Unsalvageable, match="outdated row"):
+        salvaged(with_outdated_page(tmp_path, "rows 0"))
+
+
+def test_outdated_copies_lose_nothing(tmp_path):
+    new, losses = salvaged(with_outdated_page(tmp_path, "copied keys 0"))
+    with state_in(new) as state:
+        assert b'"bob-9"' in values_of(state, "bob") and not losses
+
+
+@pytest.mark.parametrize("harm", ["flipped", "missing", "stray"])
+def test_a_check_finds_a_wrong_copy_and_a_salvage_loses_nothing(tmp_path, harm):
+    ledgers = Ledgers()
+    path = ledgers.store(tmp_path / "n1")
+    key, value = rows(path, "buffer", "copied keys 0")[-1]
+    harms = {"flipped": (key, value[::-1]), "missing": (key, None), "stray": (key + b"0", seal(key + b"0", bytes(4)))}
+    change(path, "buffer", "copied keys 0", *harms[harm])
+    assert inspect(path).damage
+    assert outcome(ledgers, path) == (set(), set())
 
 
 def test_intact_rows_outlast_a_snapshot_and_a_salvage(tmp_path):
