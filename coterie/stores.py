@@ -341,7 +341,8 @@ class StoreWatch(Generic[T]):
         self._events: queue.SimpleQueue[tuple[list[str], LightFuture | None]] = green.new_queue()
         self._ask_at = -math.inf
         self._unasked: list[str] = []
-        self._wake: Callable[[], object] = lambda: None  # of an event loop that waits for `_events`
+        self._bell = green.Bell()
+        self._wake: Callable[[], object] = self._bell.ring  # an event loop that waits for `_events` replaces it
         self.add(keys)
 
     def add(self, keys: Iterable[str]) -> None:
@@ -381,8 +382,10 @@ class StoreWatch(Generic[T]):
 
     def _take(self, patience: float) -> list[tuple[str, T]]:
         """Return the new values of the next event."""
+        if patience and self._events.empty():
+            self._bell.wait(patience)
         try:
-            keys, answer = green.take(self._events, patience)
+            keys, answer = self._events.get_nowait()
         except queue.Empty:
             return []
         self._unasked += keys

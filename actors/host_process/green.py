@@ -6,6 +6,8 @@ Greenlets share one thread, so a call that blocks without their library stops al
 from __future__ import annotations
 
 import _queue
+import _thread
+import contextlib
 import queue
 import select
 import socket
@@ -98,7 +100,10 @@ def new_queue() -> queue.SimpleQueue[Any]:
 
 
 def take(items: queue.SimpleQueue[T], timeout: float | None) -> T:
-    """Like `items.get(timeout=timeout)`, which can wait for ever on Python 3.11."""
+    """Like `items.get(timeout=timeout)`, which can wait for ever on Python 3.11.
+
+    The wait can still last until the next item if a signal handler or a second reader uses up its time. A `Bell` has no such flaw.
+    """
     # After a `put`, that call first takes the queue's free lock, and computes the rest of its time. If the thread was held up until
     # the rest is negative, it waits without a limit. `get_nowait` takes that lock safely.
     try:
@@ -106,6 +111,22 @@ def take(items: queue.SimpleQueue[T], timeout: float | None) -> T:
     except queue.Empty:
         pass
     return items.get(timeout=timeout)
+
+
+class Bell:
+    """Wakes one waiting thread. Any thread or signal handler may ring it."""
+
+    def __init__(self) -> None:
+        self._lock = _thread.allocate_lock()  # free while a ring is unheard
+        self._lock.acquire()
+
+    def ring(self) -> None:
+        with contextlib.suppress(RuntimeError):  # it has rung already
+            self._lock.release()
+
+    def wait(self, timeout: float) -> None:
+        """Wait for a ring since the previous wait, or until the timeout."""
+        self._lock.acquire(timeout=timeout)
 
 
 def only_in_main_thread(module: str) -> bool:

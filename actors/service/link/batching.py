@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import queue
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -97,7 +96,7 @@ class Combiner:
         self._waiting: deque[tuple[Encoded, LightFuture[Outcome]]] = deque()
         self._busy, self._forks = False, forks.count
         self._expected = 0, -math.inf  # threads that may come back, and until when the first one waits for the others
-        self._wake_at_count: tuple[int, queue.SimpleQueue[None]] | None = None  # for `_send_soon`, once that many commands wait
+        self._wake_at_count: tuple[int, green.Bell] | None = None  # for `_send_soon`, once that many commands wait
 
     def apply(self, command: Command) -> Outcome:
         """Return a command's encoded result. Errors are returned or raised."""
@@ -118,7 +117,7 @@ class Combiner:
         if is_first:
             self._send_soon(expected)
         elif (wake := self._wake_at_count) is not None and len(self._waiting) >= wake[0]:
-            wake[1].put(None)
+            wake[1].ring()
         if self._busy:  # otherwise that request has ended before it could see this command
             with contextlib.suppress(pykka.Timeout):
                 reply.get(timeout=LINGER)
@@ -165,7 +164,7 @@ class Combiner:
         try:
             self._busy = True
             self._expected = 0, -math.inf
-            all_back = green.new_queue()
+            all_back = green.Bell()
             self._wake_at_count = expected, all_back
             before = -1
             for _ in range(MOST_GATHERS):
@@ -173,8 +172,7 @@ class Combiner:
                 if count >= expected or count == before:
                     break
                 before = count
-                with contextlib.suppress(queue.Empty):
-                    green.take(all_back, GATHER)
+                all_back.wait(GATHER)
         finally:  # a signal may interrupt a caller's thread
             self._wake_at_count = None
             self._send_waiting()

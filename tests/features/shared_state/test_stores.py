@@ -3,6 +3,9 @@
 import asyncio
 import json
 import os
+import signal
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -185,3 +188,20 @@ def test_values_and_open_groups_are_in_snapshots_and_backups(tmp_path):
         assert not store.put("large", b"")
         assert store.get_many(["large", "late"]) == {"large": value}
         assert store.group("g").expect(1)
+
+
+def test_a_watch_times_out_if_a_signal_handler_outlasts_its_timeout(nodes):
+    watch = nodes["n1"].store("interrupted").watch([])
+    rescued = threading.Event()
+    rescue = threading.Timer(WAIT, lambda: (rescued.set(), watch.add([])))
+    sender = threading.Timer(0.05, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
+    before = signal.signal(signal.SIGUSR1, lambda *_: time.sleep(0.3))
+    try:
+        rescue.start()
+        sender.start()
+        assert watch.get(timeout=0.3) == []
+    finally:
+        rescue.cancel()
+        sender.join()
+        signal.signal(signal.SIGUSR1, before)
+    assert not rescued.is_set()
