@@ -1,6 +1,7 @@
 """The concurrent tasks of one call share its rows."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -62,3 +63,86 @@ def test_the_order_of_reads_does_not_depend_on_where_their_rows_are(stock):
 @pytest.mark.parametrize(("scans", "clears", "found"), [(False, False, None), (True, False, [("b", 1)]), (True, True, [])])
 def test_a_read_has_the_changes_that_came_while_it_waited(stock, scans, clears, found):
     assert stock.ask(Stock.change_during_read, scans, clears) == repr(found)
+
+
+SHIPPED: list[tuple[str, str]] = []
+FAILED: set[str] = set()
+
+
+class Shop(AsyncClusterActor[None]):
+    prices = Rows[str, int]()
+    parcels = Rows[int, str]()
+
+    async def fill(self) -> None:
+        self.prices.put("tea", 3)
+
+    async def order(self, shape: str) -> list[str]:
+        key = self.key
+        is_shipping = asyncio.Event()
+        has_quote = asyncio.Event()
+
+        async def label(article: str) -> str:
+            SHIPPED.append((key, article))
+            is_shipping.set()
+            await has_quote.wait()
+            return f"label of {article}"
+
+        async def ship(article: str) -> str:
+            return await self.node.step(f"ship {self.parcels.append(article)}", partial(label, article))
+
+        async def look_up() -> None:
+            for _ in range(5):
+                await self.prices.get("tea")
+
+        async def tea() -> str:
+            if shape != "reads first":
+                await self.node.step("check", str)
+            await (asyncio.gather(look_up(), look_up()) if shape == "nested" else look_up())
+            return await ship("tea")
+
+        async def rum() -> str:
+            await self.node.step("slow quote", is_shipping.wait)
+            has_quote.set()
+            return await ship("rum")
+
+        labels = await asyncio.gather(tea(), rum())
+        if key not in FAILED:
+            FAILED.add(key)
+            raise ConnectionError("the first attempt fails")
+        return list(labels)
+
+    async def time_out_during_scan(self) -> str:
+        async def scan() -> None:
+            while self.key not in FAILED and not limit.expired():
+                await self.prices.get("tea")
+
+        try:
+            async with asyncio.timeout(0.3) as limit:
+                scanning = asyncio.create_task(scan())
+                await self.node.step("charge", str)
+            result = "charged"
+        except TimeoutError:
+            result = await self.node.step("refund", lambda: "refunded")
+        await scanning
+        if self.key not in FAILED:
+            FAILED.add(self.key)
+            raise ConnectionError("the first attempt fails")
+        return result
+
+
+@pytest.fixture(scope="module")
+def shops(cluster):
+    cluster.register(Shop, name="shop", each="key", finish=True)
+
+
+@pytest.mark.parametrize("shape", ["reads first", "after a step", "nested"])
+def test_a_stored_result_overtakes_no_read_of_another_branch(cluster, shops, shape):
+    shop = cluster.actor_named("shop", Shop, key=shape)
+    shop.ask(Shop.fill)
+    assert shop.ask(Shop.order, shape) == ["label of tea", "label of rum"]
+    assert shop.rows(Shop.parcels).items() == [(1, "tea"), (2, "rum")]
+    assert [article for key, article in SHIPPED if key == shape] == ["tea", "rum"]
+
+
+def test_a_timeout_that_reads_have_caused_recurs_in_the_next_attempt(cluster, shops):
+    assert cluster.actor_named("shop", Shop, key="late").ask(Shop.time_out_during_scan) == "refunded"

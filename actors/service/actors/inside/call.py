@@ -10,7 +10,7 @@ import inspect
 import queue
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from datetime import datetime
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
@@ -22,7 +22,7 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.host_process import green
 from coterie.actors.runtime import LightFuture
 from coterie.actors.service.actors.inside.call_rows import CallRows
-from coterie.actors.service.actors.turns.asks import Beginning, StepResult, StepStart, WaitEvent
+from coterie.actors.service.actors.turns.asks import Beginning, StepResult, StepStart, Wait, WaitEvent
 from coterie.actors.service.actors.turns.stored_failures import causes_of
 from coterie.actors.service.calls.actor_call import CURRENT_CALL, warn_of_late_change, warn_once
 from coterie.actors.state.actors.commands import Output, TimerChange
@@ -235,6 +235,10 @@ class ActorCall:
                 "so the next attempt runs the step again, even after a refund; "
                 "use self.node.using(give_up_after=…).step, and catch GaveUp"
             )
+
+    def arrival_of(self, wait: Wait) -> Callable[[], Awaitable[None]]:
+        """Like `wait.arrival`, but the reads of other tasks precede the outcome."""
+        return wait.arrival(None if self.rows is None else self.rows.order.admit_outcome)
 
     async def before_wait(self) -> None:
         """Wait until a coroutine may begin an ask or a step, or cancel it."""

@@ -5,18 +5,16 @@ from __future__ import annotations
 import inspect
 from collections import OrderedDict
 from collections.abc import Coroutine, Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, StateFull
 from coterie.actors.service.actors.encoding.failures import unstorable
 from coterie.actors.service.actors.encoding.rows import RowCodec
+from coterie.actors.service.actors.inside.read_order import ReadOrder
 from coterie.actors.service.actors.turns.key_turn import READ_AFTER_CALL, RowRead
 from coterie.actors.service.actors.turns.row_changes import size_of_change, size_of_changes
 from coterie.actors.state.actors.commands import RowChanges, Shelf
 from coterie.actors.state.actors.row_queries import RowRange
-
-if TYPE_CHECKING:
-    import asyncio
 
 MAX_CHANGED: Final = 10 << 20  # bytes of rows that one call may change
 MAX_WATCHED: Final = 8 << 20  # bytes of earlier copies that a call keeps to compare. So a scan needs no memory for all rows
@@ -60,7 +58,6 @@ class CallRows:
         changes: By name. They follow those of `stored`.
         size: Of the changes in a command.
         unawaited: The reads of an async class that have not begun, by any token.
-        reading: Lets those reads run one after the other.
     """
 
     def __init__(self, keeper: RowKeeper, reached_budget: str = "") -> None:
@@ -72,10 +69,16 @@ class CallRows:
         self._reached_budget = reached_budget  # see `check_budget`
         self._was_refused = False
         self.unawaited: dict[object, tuple[str, Coroutine[Any, Any, object]]] = {}
-        self.reading: asyncio.Lock | None = None
+        self._order: ReadOrder | None = None
         self._copies: OrderedDict[int, _Copy] = OrderedDict()  # by the identity of their value, oldest first
         self._copies_of: dict[tuple[str, bytes], set[int]] = {}  # the same, by name and id
         self._watched = 0  # their bytes
+
+    @property
+    def order(self) -> ReadOrder:
+        """Only the tasks of an async call may use it."""
+        self._order = self._order or ReadOrder()
+        return self._order
 
     def check_open(self) -> None:
         if not self._is_open:

@@ -259,7 +259,7 @@ class AsyncActorNode(_Node):
         call = self._call_with_message("self.node.refuse_cancel")
         await call.before_wait()
         guard = Guard()
-        arrival = guard.arrival()
+        arrival = call.arrival_of(guard)
         awaiting = Awaiting(self._keeper, call, guard)
         try:
             await arrival()
@@ -418,7 +418,7 @@ class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
         asked, decode = self._encode(args, kwargs)
         call = self._node._asking_call()
         await call.before_wait()
-        arrival = asked.arrival()
+        arrival = call.arrival_of(asked)
         awaiting = Awaiting(self._node._keeper, call, asked)
         controls = awaiting.controls
         awaiting.on_proceed = start_timer

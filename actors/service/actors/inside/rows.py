@@ -206,15 +206,8 @@ class AsyncOwnRows(_OwnRows[K, V]):
         """Return a coroutine without which the call can't end."""
 
         async def read_rows() -> T:
-            import asyncio
-
             del rows.unawaited[reading]
-            # One attempt may find a row in its turn, and the next one at the node. Its tasks must continue in the same order, or
-            # they would begin other steps. So reads take turns, and each one waits.
-            rows.reading = rows.reading or asyncio.Lock()
-            async with rows.reading:
-                await asyncio.sleep(0)
-                return await afinish(reading(call))
+            return await rows.order.read(lambda: afinish(reading(call)))
 
         call = self._call
         with call.using_rows(self._label) as rows:

@@ -114,8 +114,8 @@ class StepRun:
         import asyncio
 
         await self._call.before_wait()
-        begun = self._begun.arrival()
-        stored = self._stored.arrival()
+        begun = self._call.arrival_of(self._begun)
+        stored = self._call.arrival_of(self._stored)
         awaiting = Awaiting(self._keeper, self._call, self._begun)
         controls = awaiting.controls
         self._call.steps.append(self._ended)

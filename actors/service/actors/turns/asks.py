@@ -136,8 +136,12 @@ class Wait:
         if self._owner is not None and self.is_open:
             self._owner.answered(self, outcome)
 
-    def arrival(self) -> Callable[[], Awaitable[None]]:
-        """Return how a coroutine waits. Call it first, so that tasks wake in order."""
+    def arrival(self, admit: Callable[[], Awaitable[None]] | None = None) -> Callable[[], Awaitable[None]]:
+        """Return how a coroutine waits. Call it first, so that tasks wake in order.
+
+        Args:
+            admit: Delays the task once it has its outcome.
+        """
         import asyncio
 
         from coterie.actors.runtime.wakeups import waker
@@ -146,10 +150,12 @@ class Wait:
         self.task = task.get_name() if (task := asyncio.current_task()) else ""
         self.woken, wake = waker()
         self.reply.on_done(wake)
-        return partial(self._wait, self.woken)
+        return partial(self._wait, self.woken, admit)
 
-    async def _wait(self, woken: Awaitable[None]) -> None:
+    async def _wait(self, woken: Awaitable[None], admit: Callable[[], Awaitable[None]] | None) -> None:
         await woken
+        if admit is not None and self.outcome is not RUN:
+            await admit()
         if self._owner is not None:
             self._owner.has_woken(self)
 
