@@ -124,8 +124,8 @@ def _state(node: Node, query: Document) -> Procedure[Document]:
 
 
 def _keys(node: Node, query: Document) -> Procedure[Document]:
-    read, whole = actors_api.read_keys(query)
-    page = actors_api.keys_document((yield node.read(read)), whole)
+    read, whole, with_rows = actors_api.read_keys(query)
+    page = actors_api.keys_document((yield node.read(read)), whole, with_rows)
     if whole and not optional(_fields(query, "knowsRows"), "knowsRows", switch) and any("rowCount" in key for key in page["keys"]):
         remedy = "export with coterie 0.10.0 or later, or pass knowsRows=true and read /actor-rows"
         raise InvalidRequest(f"some keys have rows, which this export would leave out; {remedy}")

@@ -28,8 +28,18 @@ from coterie.actors.state.actors.commands import (
     method_in,
     unknown_actor,
 )
-from coterie.actors.state.actors.key_queries import MAX_PAGE, Activity, KeyReport, Outcome, decode_key_details, decode_key_page, needs_retry
+from coterie.actors.state.actors.key_queries import (
+    MAX_PAGE,
+    Activity,
+    KeyReport,
+    Outcome,
+    decode_key_details,
+    decode_key_page,
+    decode_keys_with_rows,
+    needs_retry,
+)
 from coterie.actors.state.actors.repairs import CorrectState, id_of_message, revision_of_state
+from coterie.actors.state.actors.row_queries import RowPage
 from coterie.actors.state.actors.timers import Timer
 from coterie.actors.state.actors.tombstones import removed_at
 from coterie.actors.state.commands import Conflict, Counted, Progress, Stepped, decode_result
@@ -107,9 +117,7 @@ def key_document(answer: bytes) -> Document:
         "moreOutcomes": has_more,
         "revision": revision_of_state(report.state),
     }
-    if report.head is not None and pages:
-        summary["rows"] = [rows_document(name, report.head.shelves[name], page) for name, page in pages.items()]
-    return summary | _contents(report) | _activity(activity) | details
+    return summary | _rows(report, pages) | _contents(report) | _activity(activity) | details
 
 
 def _activity(activity: Activity) -> Document:
@@ -160,22 +168,33 @@ def outcome_document(outcome: Outcome) -> Document:
     }
 
 
-@named("actor", "prefix", "after", "limit", "stuck", "whole", name="actor")
-def read_keys(query: Document) -> tuple[StateRead, bool]:
-    """Convert the query of GET /actor-keys. Also returns its field `whole`."""
+@named("actor", "prefix", "after", "limit", "stuck", "whole", "firstRows", name="actor")
+def read_keys(query: Document) -> tuple[StateRead, bool, bool]:
+    """Convert the query of GET /actor-keys. Also returns `whole` and `firstRows`."""
     limit = str(query.get("limit") or 100)
     if not (limit.isascii() and limit.isdigit() and len(limit) < 20 and 1 <= int(limit) <= MAX_PAGE):
         raise InvalidRequest(f"limit={shown(limit)}: give a whole number from 1 to {MAX_PAGE}")
     which = "stuck" if optional(query, "stuck", switch) else "all"
     whole = bool(optional(query, "whole", switch))
-    return StateRead("key_page", pack((name_of(query), text_of(query, "prefix"), text_of(query, "after"), int(limit), which, whole))), whole
+    with_rows = whole and bool(optional(query, "firstRows", switch))
+    fields = name_of(query), text_of(query, "prefix"), text_of(query, "after"), int(limit), which, whole, with_rows
+    return StateRead("key_page", pack(fields)), whole, with_rows
 
 
-def keys_document(answer: bytes, whole: bool) -> Document:
-    page = decode_key_page(answer)
+def keys_document(answer: bytes, whole: bool, with_rows: bool) -> Document:
+    page, rows = decode_keys_with_rows(answer) if with_rows else (decode_key_page(answer), {})
     if page.refusal:
         raise InvalidRequest(page.refusal)
-    return {"keys": [_summary(each) | (_contents(each) if whole else {}) for each in page.keys], "next": page.next or None}
+    keys = [_summary(each) | (_contents(each) if whole else {}) for each in page.keys]
+    for key, report in zip(keys, page.keys, strict=True):
+        key.update(_rows(report, rows.get(key["key"])))
+    return {"keys": keys, "next": page.next or None}
+
+
+def _rows(report: KeyReport, pages: dict[str, RowPage] | None) -> Document:
+    if report.head is None or not pages:
+        return {}
+    return {"rows": [rows_document(name, report.head.shelves[name], page) for name, page in pages.items()]}
 
 
 def _summary(report: KeyReport) -> Document:

@@ -42,13 +42,15 @@ class Export:
         """Yield the lines. Call `check` after the last ones."""
         after: str | None = ""
         while after is not None:
-            page = self._get("actor-keys", prefix=prefix, after=after, limit=str(MAX_PAGE), whole="true", knowsRows="true")
+            page = self._get(
+                "actor-keys", prefix=prefix, after=after, limit=str(MAX_PAGE), whole="true", knowsRows="true", firstRows="true"
+            )
             lines: list[bytes] = []
             for key in page["keys"]:
                 if "rowCount" in key:
                     yield lines
                     lines = []
-                    yield from self._with_rows(key["key"])
+                    yield from self._with_rows(key)
                 else:
                     lines += self._line(key)
             yield lines
@@ -69,17 +71,19 @@ class Export:
         is_stored = key["data"] is not None or key["timers"] or "lost" in key or "rows" in key
         return [write_line(key, self._timers(key), is_consistent)] if is_stored else []
 
-    def _with_rows(self, name: str) -> Iterator[list[bytes]]:
+    def _with_rows(self, key: Document) -> Iterator[list[bytes]]:
+        name = key["key"]
         # The key's line comes first, and counts the rows. So an import notices a file that is cut off.
         with tempfile.SpooledTemporaryFile(4 * PAGE_BYTES) as spool:
-            for attempts_left in reversed(range(ATTEMPTS)):
+            for attempt in range(1, ATTEMPTS + 1):
                 spool.seek(0)
                 spool.truncate()
-                key = self._get("actor-key", key=name, firstRows="true")
+                if attempt > 1 or "rows" not in key:  # a page of keys has only the rows of small ones
+                    key = self._get("actor-key", key=name, firstRows="true")
                 # Rows with numbers come last, since appends don't disturb them.
                 shelves = sorted(key.get("rows", ()), key=lambda shelf: shelf["ids"] == "int")
                 checks = (is_same for shelf in shelves for is_same in self._copy(name, shelf, spool))
-                if is_consistent := all(checks if attempts_left else list(checks)):  # the last attempt copies all rows in any case
+                if is_consistent := all(checks if attempt < ATTEMPTS else list(checks)):  # the last attempt copies all rows in any case
                     break
             yield self._line(key, is_consistent)
             spool.seek(0)

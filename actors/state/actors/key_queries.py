@@ -111,6 +111,23 @@ class KeyPage(NamedTuple):
     refusal: str = ""
 
 
+class KeysWithRows(NamedTuple):
+    """For operators. `KeyPage` can't grow either."""
+
+    page: KeyPage
+    rows: dict[str, dict[str, RowPage]]  # by key and name, for the keys whose rows fit into one page
+
+
+class _PageQuery(NamedTuple):
+    name: str
+    prefix: str
+    after: str
+    most: Annotated[int, msgspec.Meta(ge=1, le=MAX_PAGE)]
+    which: Which
+    whole: bool  # with states and timers
+    with_rows: bool = False  # the answer is `KeysWithRows`
+
+
 class _KeyQuery(NamedTuple):
     name: str
     key: str
@@ -120,18 +137,19 @@ class _KeyQuery(NamedTuple):
 
 
 _KEY: Final = msgspec.msgpack.Decoder(_KeyQuery)
-_PAGE: Final = msgspec.msgpack.Decoder(tuple[str, str, str, Annotated[int, msgspec.Meta(ge=1, le=MAX_PAGE)], Which, bool])
+_PAGE: Final = msgspec.msgpack.Decoder(_PageQuery)
 _NUMBERS: Final = msgspec.msgpack.Decoder(list[tuple[int, str]])
 Unnumbered = tuple[int, list[tuple[int, str]]]
 decode_unnumbered: Final = msgspec.msgpack.Decoder(Unnumbered).decode
 decode_key: Final = msgspec.msgpack.Decoder(KeyReport).decode
 decode_key_details: Final = msgspec.msgpack.Decoder(KeyDetails).decode
 decode_key_page: Final = msgspec.msgpack.Decoder(KeyPage).decode
+decode_keys_with_rows: Final = msgspec.msgpack.Decoder(KeysWithRows).decode
 
 
 def answer(
     table: ActorTable, op: str, data: bytes, wall: float = 0.0
-) -> KeyReport | KeyDetails | KeyPage | Unnumbered | ask_queues.Queues | awaited_keys.Demand | list[str] | None:
+) -> KeyReport | KeyDetails | KeyPage | KeysWithRows | Unnumbered | ask_queues.Queues | awaited_keys.Demand | list[str] | None:
     """Raises msgspec.DecodeError."""
     if op == ask_queues.QUERY:
         return ask_queues.answer(table, data)
@@ -143,7 +161,11 @@ def answer(
         return _unnumbered(table, _NUMBERS.decode(data))
     if op == "key_details":
         return _details(table, _KEY.decode(data))
-    return _key(table, *_KEY.decode(data)[:4]) if op == "key" else _page(table, wall, *_PAGE.decode(data))
+    if op == "key":
+        return _key(table, *_KEY.decode(data)[:4])
+    query = _PAGE.decode(data)
+    page = _page(table, wall, query)
+    return KeysWithRows(page, dict(_rows_in(table, query.name, page))) if query.with_rows else page
 
 
 def needs_retry(head: Head) -> bool:
@@ -304,8 +326,8 @@ def _size_of(timer: Timer) -> int:
     return OVERHEAD + len(timer.key) + len(timer.name) + len(timer.data)
 
 
-def _page(table: ActorTable, wall: float, name: str, prefix: str, after: str, most: int, which: Which, whole: bool) -> KeyPage:
-    """Return a page of keys. If `whole` is true, they have their states and timers."""
+def _page(table: ActorTable, wall: float, query: _PageQuery) -> KeyPage:
+    name, prefix, after, most, which, whole, with_rows = query
     if (keys := table.keyed.get(name)) is None:
         return KeyPage(
             [], refusal=f'the actor {name!r} has no keys; it was not registered with each="key"' if name in table else unknown_actor(name)
@@ -319,9 +341,24 @@ def _page(table: ActorTable, wall: float, name: str, prefix: str, after: str, mo
             found.append(_with_timers(report, keys.timers, head.key) if whole and head.timers else report)
             size += len(head.error) + len(report.state or b"") + sum(map(_size_of, found[-1].timers))
             size += sum(OVERHEAD + len(each.actor) + len(each.key) for each in report.callees)
+            size += _size_of_few_rows(head) if with_rows else 0
         if seen == most or size >= PAGE_BYTES:
             return KeyPage(found, head.key)
     return KeyPage(found)
+
+
+def _size_of_few_rows(head: Head) -> int:
+    """Return what a key's rows add to a page of keys, or 0 if they stay out of it."""
+    shelves = head.shelves.values()
+    count = sum(shelf.rows for shelf in shelves)
+    size = sum(shelf.size for shelf in shelves) + OVERHEAD * (count + len(shelves))
+    return size if count < PAGE_ROWS and size < PAGE_BYTES else 0
+
+
+def _rows_in(table: ActorTable, name: str, page: KeyPage) -> Iterator[tuple[str, dict[str, RowPage]]]:
+    for report in page.keys:
+        if (head := report.head) is not None and _size_of_few_rows(head):
+            yield head.key, first_pages(table.keyed[name].rows.user, head.shelves, PAGE_ROWS, reverse=False)
 
 
 def _stuck(table: ActorTable, keys: Keys, prefix: str, after: str, wall: float) -> Iterator[Head]:

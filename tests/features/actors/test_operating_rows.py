@@ -112,6 +112,17 @@ def test_an_export_leaves_out_a_key_that_is_deleted_meanwhile(node, name, ada, o
     assert [json.loads(line)["key"] for line in operator.export_keys()] == ["bob", "bob"]
 
 
+def test_keys_with_few_rows_need_no_requests_of_their_own(operator, monkeypatch):
+    row = ROW.replace(":3}", f':"{"x" * 300_000}"}}')
+    lines = [line.replace("ada", key) for key in "abcde" for line in (HEAD, row)]
+    operator.import_keys(lines)
+    routes = []
+    for route in ("actor-keys", "actor-key", "actor-rows"):
+        before_each(monkeypatch, route, partial(routes.append, route))
+    assert list(operator.export_keys()) == lines
+    assert routes == ["actor-keys"] * 2  # the rows count towards the size of a page
+
+
 def test_a_key_that_keeps_changing_is_marked_and_not_imported(ada, operator, monkeypatch):
     ada.ask(Ledger.note, list(map(str, range(1100))), b"old")
     before_each(monkeypatch, "actor-rows", lambda: ada.ask(Ledger.note, ["0", "999"], str(ada.ask(Ledger.book, 1)).encode()))
