@@ -36,12 +36,14 @@ MAX_BODY: Final = MAX_LINE * 4 // 3 + 4096  # bytes of a request to the route
 MAX_NAMED: Final = 100  # kept keys in a result
 _PADDING: Final = " \t\r\n\ufeff\x1a"  # joined files have byte order marks and Ctrl-Z in their middle
 _SCHEMA: Final = """
+PRAGMA cache_size = -16384; -- KiB
 CREATE TABLE keys (number INTEGER PRIMARY KEY, key BLOB UNIQUE, line BLOB);
 CREATE TABLE shelves (number, key, name, is_text, count, PRIMARY KEY (key, name));
 CREATE TABLE items (number INTEGER PRIMARY KEY, key, name, is_text, id, line, UNIQUE (key, name, id));
 """
 
 Send = Callable[[Document], Document]  # makes a POST /import-keys for one class
+_Key = tuple[int, bytes]  # after the number of its line
 Source = str | os.PathLike[str] | Iterable[str] | Iterable[bytes]
 
 
@@ -165,12 +167,12 @@ def import_lines(
     lines: Iterable[str | bytes],
     overwrite: bool,
     drop_rows: bool,
-    tell: Callable[[int, int], object] = lambda done, total: None,
+    tell: Callable[[str, int, int], object] = lambda part, done, total: None,
 ) -> ImportResult:
     """Check all lines, and then store them in steps.
 
     Args:
-        tell: Gets the number of lines that are done, and of all.
+        tell: Gets the part of the work, and the number of lines that are done, and of all. 0: that is unknown.
     """
     import sqlite3  # some builds of Python lack it, and nothing else needs it
 
@@ -184,8 +186,9 @@ def import_lines(
             for each in _checked(lines):
                 _store(spool, *each)
                 total += 1
+                tell("lines checked", total, 0)
             _check_rows(spool)
-            result = _send_all(lambda fields: send(fields | options), _in_order(spool), lambda done: tell(done, total))
+            result = _send_all(lambda fields: send(fields | options), _in_order(spool), lambda done: tell("lines stored", done, total))
     except sqlite3.OperationalError as error:
         raise StorageError(f"the temporary copy of the lines has failed: {error}; set TMPDIR to a directory with room") from None
     if overwrite and result.kept:
@@ -225,32 +228,33 @@ def _check_rows(spool: sqlite3.Connection) -> None:
             )
 
 
-def _in_order(spool: sqlite3.Connection) -> Iterator[tuple[bytes | None, bytes]]:
+def _in_order(spool: sqlite3.Connection) -> Iterator[tuple[_Key | None, bytes]]:
     """Yield each key with its line, after the lines of its rows, which have None."""
-    for key, line in spool.execute("SELECT key, line FROM keys ORDER BY number"):
+    # The node stores keys in this order. In any other, each key would rewrite pages of its own once the class is large.
+    for number, key, line in spool.execute("SELECT number, key, line FROM keys ORDER BY key"):
         for (row,) in spool.execute("SELECT line FROM items WHERE key = ? ORDER BY name, id", (key,)):
             yield None, row
-        yield key, line
+        yield (number, key), line
 
 
-def _send_all(send: Send, lines: Iterable[tuple[bytes | None, bytes]], tell: Callable[[int], object]) -> ImportResult:
+def _send_all(send: Send, lines: Iterable[tuple[_Key | None, bytes]], tell: Callable[[int], object]) -> ImportResult:
     done = imported = kept = 0
-    named: list[str] = []
+    named: list[_Key] = []
     created = False
     for keys, step in _steps(lines):
         answer = send({"data": base64.b64encode(b"\n".join(step)).decode()})
-        named += [keys[place].decode() for place in answer["kept"][: MAX_NAMED - len(named)]]
+        named = sorted(named + [keys[place] for place in answer["kept"]])[:MAX_NAMED]
         kept += len(answer["kept"])
         imported += len(keys) - len(answer["kept"])
         created |= answer["created"]
         done += len(step)
         tell(done)
-    return ImportResult(imported, kept, named, created)
+    return ImportResult(imported, kept, [key.decode() for _, key in named], created)
 
 
-def _steps(lines: Iterable[tuple[bytes | None, bytes]]) -> Iterator[tuple[list[bytes], list[bytes]]]:
+def _steps(lines: Iterable[tuple[_Key | None, bytes]]) -> Iterator[tuple[list[_Key], list[bytes]]]:
     """Yield the keys and the lines of each request."""
-    keys: list[bytes] = []
+    keys: list[_Key] = []
     step: list[bytes] = []
     size = 0
     for key, line in lines:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import base64
 import contextlib
 import heapq
+import itertools
 import shlex
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -22,12 +23,13 @@ from coterie.cli.cluster import fetch_status, refusal
 from coterie.cli.data import MAX_INPUT
 from coterie.cli.flags import OUTPUT, examples, flag, target_options
 from coterie.cli.maintenance import BUFFER_DIR
-from coterie.cli.output import REFUSED, CommandError, Document, NoAnswer, as_table, print_bytes, print_note, print_result, progress
+from coterie.cli.output import REFUSED, CommandError, Document, NoAnswer, as_table, print_bytes, print_note, print_result
+from coterie.cli.progress import Progress
 from coterie.transport.escaping import as_argument
 from coterie.transport.state_json import state_as_json, state_from_json
 
 if TYPE_CHECKING:  # the commands import it themselves, since it would slow down all others
-    from coterie.actors.management.actor_calls import Call, Calls, Progress
+    from coterie.actors.management.actor_calls import Call, Calls
 
 T = TypeVar("T")
 
@@ -73,14 +75,18 @@ def list_keys(
         raise click.UsageError("--largest and --largest-rows are two orders; give only one")
     order = "stateBytes" if largest else "rowBytes" if largest_rows else ""
     keys: list[Document] = []
-    while True:
-        most = PAGE if order else min(PAGE, limit - len(keys))
-        page = _get(target, "actor-keys", name, prefix=prefix, stuck=str(stuck), after=after, limit=str(most))
-        keys += page["keys"]
-        if order:
-            keys = heapq.nlargest(limit, keys, key=lambda key: key.get(order) or 0)
-        if (after := page["next"]) is None or (len(keys) >= limit and not order):
-            break
+    seen = 0
+    with Progress() as tell:
+        while True:
+            most = PAGE if order else min(PAGE, limit - len(keys))
+            page = _get(target, "actor-keys", name, prefix=prefix, stuck=str(stuck), after=after, limit=str(most))
+            keys += page["keys"]
+            seen += len(page["keys"])
+            tell("keys read", seen)
+            if order:
+                keys = heapq.nlargest(limit, keys, key=lambda key: key.get(order) or 0)
+            if (after := page["next"]) is None or (len(keys) >= limit and not order):
+                break
     print_answer({"keys": keys, "next": after}, "keys_view", output)
 
 
@@ -159,7 +165,7 @@ def history(target: Target, name: str, after: str | None, limit: int, output: st
     """
     from coterie.actors.management import actor_calls
 
-    page = _run(target, name, actor_calls.history(limit, after, **filters))
+    page = _run(target, name, actor_calls.history(limit, after, **filters), "pages read")
     print_answer(page, "record_view" if filters["record"] and page["records"] else "history_view", output)
     if page["next"] is not None:
         print_note(f"for further records, give --after {page['next']}")
@@ -256,7 +262,7 @@ def delete_actor(
     from coterie.actors.management import actor_calls
 
     if key is not None or erase:
-        answer = _run(choice.target(), name, actor_calls.delete(key, erase))
+        answer = _run(choice.target(), name, actor_calls.delete(key, erase), "steps of the erasure")
         outcome = "key erased" if erase else "key deleted" if answer["deleted"] else "it has no such key"
         if answer.get("skipped"):
             outcome += f", and its half-done message ({answer['method'] or 'on_receive'}) has ended"
@@ -272,7 +278,7 @@ def delete_actor(
         target = choice.target()
         if asks:
             _confirm_deletion(name, fetch_status(target.require_http(AVAILABLE)).get("Actors"))
-        answer = _run(target, name, actor_calls.delete(None, erase=False))
+        answer = _run(target, name, actor_calls.delete(None, erase=False), "steps of the deletion")
     except (NoNode, NoAnswer) as error:
         if (isinstance(error, NoAnswer) and error.sent) or (directory := choice.local_directory()) is None:
             raise
@@ -298,7 +304,9 @@ def _delete_in_files(directory: Path, buffer_path: Path | None, name: str, no_no
     from coterie.proto.errors import WireError
 
     try:
-        delete_actor.delete_actor(directory, buffer_path, name)
+        with Progress() as tell:
+            tell("deleting")
+            delete_actor.delete_actor(directory, buffer_path, name)
     except (CoterieError, WireError, OSError) as error:
         raise CommandError(f"delete {name}: no node has answered ({no_node.message.partition(';')[0]}), and {error}", REFUSED) from None
     print_note(f"no node runs, so the actor was deleted in the files of {directory}")
@@ -318,7 +326,7 @@ def letters(target: Target, name: str, key: str | None, method: str | None, limi
     """List the open dead letters of an actor, oldest first."""
     from coterie.actors.management import actor_calls
 
-    answer = _run(target, name, actor_calls.letters(key, method, 0, limit))
+    answer = _run(target, name, actor_calls.letters(key, method, 0, limit), "pages read")
     print_answer(answer, "open_letters_view", output)
     _note_unkept(name, answer)
 
@@ -376,7 +384,7 @@ def retry(target: Target, name: str, key: str | None, output: str | None) -> Non
     """Retry failed messages now, instead of after their pauses."""
     from coterie.actors.management import actor_calls
 
-    answer = _run(target, name, actor_calls.retry(key))
+    answer = _run(target, name, actor_calls.retry(key), "steps of the retry")
     print_result(answer, f"{name}: {answer['retried']:,} retried", output)
 
 
@@ -509,24 +517,26 @@ def _note_unkept(name: str, answer: Document) -> None:
 
 
 @contextlib.contextmanager
-def _progress(what: str) -> Iterator[Progress]:
-    update = partial(progress(), what)
+def _progress(what: str) -> Iterator[Callable[[int, int], None]]:
     try:
-        yield update
+        with Progress() as tell:
+            yield partial(tell, what)
     except (KeyboardInterrupt, NoAnswer):
-        update(0, 0)  # clears the line
         print_note("the work so far is stored; repeat the command for the rest")
         raise
-    finally:
-        update(0, 0)
 
 
-def _run(target: Target, name: str, calls: Calls[T]) -> T:
-    """Make the calls of a command over HTTP."""
+def _run(target: Target, name: str, calls: Calls[T], steps: str = "") -> T:
+    """Make the calls of a command over HTTP. With `steps`, the progress counts them."""
     from coterie.actors.errors import CoterieError, Unreachable
     from coterie.actors.management import actor_calls
 
+    tell = Progress()
+    counter = itertools.count()
+
     def send(call: Call) -> Document:
+        if steps and (done := next(counter)):
+            tell(steps, done)
         try:
             if call.route.startswith("actor-"):
                 return _get(target, call.route, name, **call.fields)
@@ -537,7 +547,8 @@ def _run(target: Target, name: str, calls: Calls[T]) -> T:
             raise Unreachable(error.message) from error  # so that `calls` can try again
 
     try:
-        return actor_calls.run(calls, send)
+        with tell:
+            return actor_calls.run(calls, send)
     except CoterieError as error:
         raise (error.__cause__ if isinstance(error.__cause__, CommandError) else CommandError(str(error), REFUSED)) from None
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from functools import partial
 from typing import Final
 
@@ -10,7 +12,8 @@ import click
 from coterie.cli.client import Target
 from coterie.cli.cluster import refusal
 from coterie.cli.flags import OUTPUT, examples, flag, target_options
-from coterie.cli.output import REFUSED, CommandError, Document, print_bytes, print_note, print_result, progress
+from coterie.cli.output import REFUSED, CommandError, Document, print_bytes, print_note, print_result
+from coterie.cli.progress import Progress
 
 AVAILABLE: Final = "actors are available"
 MAX_SHOWN: Final = 10  # kept keys in the note
@@ -30,9 +33,15 @@ def export_keys(target: Target, name: str, prefix: str) -> None:
     from coterie.actors.management.key_export import Export
 
     export = Export(partial(_get, target, name))
+    shows_progress = not _has_one_output()
+    count = 0
     try:
-        for lines in export.pages(prefix):
-            print_bytes(b"".join(lines))
+        with Progress() as tell:
+            for lines in export.pages(prefix):
+                print_bytes(b"".join(lines))
+                count += len(lines)
+                if shows_progress:
+                    tell("lines exported", count)
         export.check()
     except CoterieError as error:
         raise CommandError(f"export {name}: {error}", REFUSED) from None
@@ -44,6 +53,14 @@ def export_keys(target: Target, name: str, prefix: str) -> None:
         print_note(
             f"the export lacks the effects of the waiting messages ({export.waiting:,}); let the actor handle them, and export again"
         )
+
+
+def _has_one_output() -> bool:
+    """Return whether messages go among the data, as on a terminal or with 2>&1."""
+    try:
+        return os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
+    except OSError:  # an application has replaced them
+        return sys.stdout is sys.stderr
 
 
 def _get(target: Target, name: str, route: str, /, **fields: str) -> Document:
@@ -76,8 +93,8 @@ def import_keys(target: Target, name: str, file: str, overwrite: bool, drop_rows
 
     send = partial(_send, target.require_http(AVAILABLE), name)
     try:
-        with click.open_file(file, "rb") as content:
-            result = import_lines(send, lines_in(content), overwrite, drop_rows, partial(progress(), "lines"))
+        with click.open_file(file, "rb") as content, Progress() as tell:
+            result = import_lines(send, lines_in(content), overwrite, drop_rows, tell)
     except CoterieError as error:
         raise CommandError(f"import {name}: {error}", REFUSED) from None
     except OSError as error:

@@ -37,8 +37,8 @@ from coterie.cli.output import (
     print_line,
     print_note,
     program,
-    progress,
 )
+from coterie.cli.progress import Progress
 from coterie.transport.escaping import as_argument
 
 if TYPE_CHECKING:
@@ -95,7 +95,9 @@ def check(path: str, repl_buffer_dir: Path | None, output: str | None) -> None:
 
 def _actors_document(count: Callable[[], ActorCounts | None]) -> Document | None:
     try:
-        counts = count()
+        with Progress() as tell:
+            tell("counting the actors")
+            counts = count()
     except Exception as error:  # noqa: BLE001 - the numbers are only advice, and must never prevent a backup
         print_note(f"the actors can't be counted: {error}")
         return None
@@ -107,7 +109,8 @@ def _check_directory(directory: Path, buffer: Path | None) -> Document:
     from coterie.actors.maintenance.check import check_directory
 
     try:
-        return check_directory(directory, buffer, progress())
+        with Progress() as tell:
+            return check_directory(directory, buffer, tell)
     except StorageError as error:
         raise CommandError(str(error)) from None
 
@@ -146,18 +149,25 @@ def _temporary_copy() -> Iterator[IO[bytes]]:
 
 
 def _check_backup(file: str) -> Document:
-    from coterie.actors.maintenance.backup import verify
     from coterie.proto.errors import WireError
 
     try:
         with _open_backup(file) as content:
-            return {"sound": True, **_backup_document(file, content, verify(content)), "findings": []}
+            return {"sound": True, **_backup_document(file, content, _verify(content)), "findings": []}
     except WireError as error:
         remedy = "take another backup, or restore an older one"
         finding = {"where": "backup", "kind": "file", "what": str(error), "remedy": remedy, "damage": True}
         return {"sound": False, "path": str(file), "findings": [finding]}
     except OSError as error:
         raise CommandError(f"{file}: {error.strerror}; give a file that you can read") from None
+
+
+def _verify(content: IO[bytes]) -> Verified:
+    from coterie.actors.maintenance.backup import verify
+
+    with Progress() as tell:
+        tell("verifying the backup")
+        return verify(content)
 
 
 def _backup_document(file: Path | str, content: IO[bytes], verified: Verified) -> Document:
@@ -220,7 +230,8 @@ def compact(data_dir: Path, scratch_dir: Path | None, repl_buffer_dir: Path | No
         if finding["damage"]:
             what = f"{finding['where']}: {finding['what']}"
             raise CommandError(f"{data_dir} is damaged, and nothing was changed: {what}. Run coterie check for details", REFUSED)
-    with _as_command_errors():
+    with _as_command_errors(), Progress() as tell:
+        tell("compacting")
         files = compact(data_dir, repl_buffer_dir, scratch_dir)
     if as_table(output):
         for file in files:
@@ -275,8 +286,6 @@ def _send(name: str, fill: Callable[[IO[bytes]], None]) -> Document:
     """Write and verify a backup in a temporary file, then copy it to a stream."""
     import shutil
 
-    from coterie.actors.maintenance.backup import verify
-
     try:
         with streams.writing(name) as out, _temporary_copy() as copy, _as_command_errors():
             if out.isatty():
@@ -285,7 +294,7 @@ def _send(name: str, fill: Callable[[IO[bytes]], None]) -> Document:
                 raise CommandError("standard error goes into the backup, as with 2>&1 or nohup, and would damage it; redirect it elsewhere")
             fill(copy)
             copy.seek(0)
-            document = _backup_document(name, copy, verify(copy))
+            document = _backup_document(name, copy, _verify(copy))
             copy.seek(0)
             shutil.copyfileobj(copy, out, CHUNK)
     except OSError as error:
@@ -310,14 +319,13 @@ def _write(file: Path, force: bool, fill: Callable[[IO[bytes]], None]) -> Docume
         raise CommandError(f"{file}: {error.strerror}; give a directory that this user may write to") from None
     with contextlib.closing(out), _as_command_errors():
         from coterie.actors.disk.flush import flush
-        from coterie.actors.maintenance.backup import verify
 
         try:
             fill(out)
             out.flush()
             flush(out.fileno())
             out.seek(0)
-            document = _backup_document(file, out, verify(out))
+            document = _backup_document(file, out, _verify(out))
             _give_name(Path(out.name), file, force)
         except FileExistsError:
             raise CommandError(f"another process has created {file}; give another name, or --force to replace it", REFUSED) from None
@@ -354,7 +362,8 @@ def _from_directory(directory: Path, buffer: Path | None, out: IO[bytes]) -> Non
     for finding in _check_directory(directory, buffer)["findings"]:
         if finding["kind"] in ("file", "missing"):
             raise CommandError(f"{directory}: {finding['where']}: {finding['what']}; {finding['remedy']}", REFUSED)
-    take(directory, buffer, out, progress())
+    with Progress() as tell:
+        take(directory, buffer, out, tell)
 
 
 def _from_node(target: Target, out: IO[bytes], allow_stale: bool) -> None:
@@ -374,12 +383,15 @@ def _from_node(target: Target, out: IO[bytes], allow_stale: bool) -> None:
         out.seek(0)
         out.truncate()
         synced = 0
-        with stream(target, addr, "/backup?allow_stale=true" if allow_stale else "/backup", BACKUP_TIMEOUT, refused) as answer:
-            while piece := answer.read(CHUNK, BACKUP_TIMEOUT):
-                out.write(piece)
-                if out.tell() - synced >= SYNC_BYTES:  # the node may use the same disk
-                    os.fsync(out.fileno())
-                    synced = out.tell()
+        with Progress() as tell:
+            tell("waiting for the node's snapshot")
+            with stream(target, addr, "/backup?allow_stale=true" if allow_stale else "/backup", BACKUP_TIMEOUT, refused) as answer:
+                while piece := answer.read(CHUNK, BACKUP_TIMEOUT):
+                    out.write(piece)
+                    tell("MiB received", out.tell() >> 20)
+                    if out.tell() - synced >= SYNC_BYTES:  # the node may use the same disk
+                        os.fsync(out.fileno())
+                        synced = out.tell()
 
     def download_if_ready(addr: Address) -> None:
         status, reason = exchange(target, addr, "GET", "/readyz")  # only a node that answers gets the long time for a backup
@@ -483,15 +495,16 @@ def restore(
         raise CommandError("give --id with --raft-addr or --peers; for a replica with --hosts, give none of them")
     if (raft_addr is None) == (peers is None):
         raise CommandError("give either --raft-addr, for a quorum of only this node, or --peers, for several servers")
-    from coterie.actors.maintenance.backup import restore, verify
+    from coterie.actors.maintenance.backup import restore
     from coterie.actors.maintenance.configuration import check_among, peers_document
 
     configuration = _read_peers(peers) if peers is not None else _single_server(id, str(raft_addr))
     with _as_command_errors():
         check_among(id, configuration)
         try:
-            with _open_backup(file) as content:
-                verified = verify(content)
+            with _open_backup(file) as content, Progress() as tell:
+                verified = _verify(content)
+                tell("restoring")
                 made = restore(verified, data_dir, repl_buffer_dir, id, configuration, not deliver_again, skip_missed_runs)
         except OSError as error:
             raise CommandError(f"{file}: {error.strerror}; give a backup that you can read") from None
@@ -640,10 +653,11 @@ def recover(
         print_note("--quorum-lost has no effect with --peers; it only lets --alone accept a damaged node, and this one is intact")
     copy: Path | None = None
     salvaged: Salvaged | None = None
-    with _as_command_errors():
+    with _as_command_errors(), Progress() as tell:
+        tell("recovering")
         losses = unreported_losses(data_dir)
         if dry_run and damage:
-            with preview(data_dir, repl_buffer_dir, copy_to, quorum_lost, progress()) as (repaired, salvaged):
+            with preview(data_dir, repl_buffer_dir, copy_to, quorum_lost, tell) as (repaired, salvaged):
                 planned = plan(repaired, None, _only_server(repaired, None))
         elif dry_run:
             planned = plan(data_dir, repl_buffer_dir, listed or _only_server(data_dir, repl_buffer_dir))
@@ -651,9 +665,9 @@ def recover(
             beside = data_dir.absolute()
             copy = copy_to or beside.with_name(f"{beside.name}.before-recover-{datetime.now(UTC):%Y%m%dT%H%M%SZ}")
             if damage:
-                salvaged = salvage(data_dir, repl_buffer_dir, copy, quorum_lost, progress())
+                salvaged = salvage(data_dir, repl_buffer_dir, copy, quorum_lost, tell)
             configuration = listed or _only_server(data_dir, repl_buffer_dir)
-            planned = recover(data_dir, repl_buffer_dir, configuration, None if damage else copy, progress())
+            planned = recover(data_dir, repl_buffer_dir, configuration, None if damage else copy, tell)
     if salvaged is not None:
         losses = salvaged.losses
         planned = salvaged.with_original_log(planned)

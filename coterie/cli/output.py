@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import re
 import select
 import sys
-import time
-from collections.abc import Callable
+import threading
 from typing import Any, Final
 
 import click
@@ -103,9 +103,33 @@ def print_line(text: str) -> None:
     click.echo(escaped(text))
 
 
+class _StatusLine:
+    """The last line of a terminal on standard error, which any thread may replace."""
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self._is_shown = False
+
+    def show(self, text: str) -> None:
+        columns = os.get_terminal_size(sys.stderr.fileno()).columns or 80
+        with self.lock:
+            self._is_shown = bool(text)
+            sys.stderr.write(f"\r\x1b[K{escaped(text)[: columns - 1]}")  # a line that wraps can't be replaced
+            sys.stderr.flush()
+
+    def clear(self) -> None:
+        if self._is_shown:
+            self.show("")
+
+
+STATUS_LINE: Final = _StatusLine()
+
+
 def print_note(text: str) -> None:
     """Print a message for the operator on standard error."""
-    sys.stderr.write(f"{program()}: {escaped(named(text))}\n")
+    with STATUS_LINE.lock:
+        STATUS_LINE.clear()
+        sys.stderr.write(f"{program()}: {escaped(named(text))}\n")
 
 
 def for_table(part: Any, key_is_field: bool = True) -> Any:
@@ -180,23 +204,3 @@ def status_code(document: Document, work: bool = True) -> int:
         return FAILED
     present = [each for each in warnings_in(document) if each.facts.severity != NOTICE and (work or each.facts.scope != WORK)]
     return OK if document["Healthy"] and not present and len(alive) == len(voters) else REFUSED
-
-
-def progress() -> Callable[[str, int, int], None]:
-    """Return a function (part, done, total) that shows progress on standard error.
-
-    On a terminal, it updates a line in place. Otherwise, it prints a line every five seconds.
-    """
-    live, latest = sys.stderr.isatty(), time.monotonic()
-
-    def update(part: str, done: int, total: int) -> None:
-        nonlocal latest
-        text, now = "" if done >= total else f"{part}: {done} of {total} ({100 * done // total} %)", time.monotonic()
-        if live:
-            sys.stderr.write(f"\r\x1b[K{text}")
-            sys.stderr.flush()
-        elif text and now - latest > 5:
-            latest = now
-            print_note(text)
-
-    return update

@@ -12,6 +12,7 @@ from coterie.cli.client import Target
 from coterie.cli.cluster import fetch_status, refusal
 from coterie.cli.flags import OUTPUT, combine, examples, flag, target_options
 from coterie.cli.output import REFUSED, CommandError, Document, is_celery, print_result, warnings_in
+from coterie.cli.progress import Progress
 from coterie.proto import warning_kinds
 
 STATES: Final = ("delayed", "waiting", "running", "succeeded", "failed", "cancelled")
@@ -150,9 +151,11 @@ def _act(
         # New tasks may arrive or fail as fast as we change them, so stop after as many as there are now.
         queues = _queues(target, name)
         present, count, more = sum(queue[state] for queue in queues for state in counts), 0, True
-        while more and count < present:
-            answer = _post(target, action, {"all": True} if name is None else {"name": name}, f"after {count} tasks, " if count else "")
-            count, more = count + answer["count"], answer["more"]
+        with Progress() as tell:
+            while more and count < present:
+                answer = _post(target, action, {"all": True} if name is None else {"name": name}, f"after {count} tasks, " if count else "")
+                count, more = count + answer["count"], answer["more"]
+                tell(done, count, present)
         print_result({"count": count}, f"{_plural(count, _noun(queues))} {done}", output)
 
 

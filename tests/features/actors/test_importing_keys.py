@@ -101,6 +101,14 @@ def test_timers_fire_with_exact_arguments_although_an_earlier_message_sets_them_
     assert sorted(repr(CALLS.get(timeout=TIMEOUT)) for _ in expected) == sorted(map(repr, expected))
 
 
+def test_kept_keys_are_the_first_ones_of_the_file(node):
+    keys = [f"{number:03}" for number in reversed(range(300))]
+    lines = [json.dumps({"key": key, "state": 1}) for key in keys]
+    operator = node.actor_operator("reversed")
+    operator.import_keys(lines)
+    assert operator.import_keys(lines).kept_keys == keys[:100]
+
+
 def test_unusual_states_and_many_keys_come_back_unchanged(node):
     states = ["null", "0.10000000000000000001", "1e999", '{"$bytes": "/wA="}', f'"{"x" * 2_000_000}"', *map(str, range(300))]
     lines = [f'{{"key":"k{number:03}","state":{state},"timers":[]}}\n' for number, state in enumerate(states)]
