@@ -1,103 +1,212 @@
-"""Measures one node with a million keys, beside one with a tenth of them. `python -m benchmarks.many_keys`.
+"""Measures a node with a million keys, beside one with a tenth of them. `python -m benchmarks.many_keys [FEW MANY]`.
 
-Each key has a state and a timer. Both nodes are filled first, and then take turns.
+Each key has a state and a timer, and the imported file has them in no order. The two nodes take turns at each step.
+The time of a command includes the start of its process. Short steps are medians, and the others are single runs.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import json
 import os
 import random
+import resource
 import signal
+import subprocess
+import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from http.client import HTTPConnection
 from pathlib import Path
 from statistics import median
+from typing import Any, NamedTuple
+from urllib.parse import urlencode
 
-from benchmarks.common import TIMEOUT
 from benchmarks.full_node import restart
 from benchmarks.key_app import Device
 from benchmarks.keys import MESSAGES, ROUNDS, THREADS, start_worker
-from benchmarks.rows import Row, absolute, info, ratio, report
-from coterie import Cluster
-from coterie.actors.service.actors.encoding.methods import MethodCall, encode_content
-from coterie.actors.state.actors.commands import KEYS as WORKER_LOCKS
-from coterie.actors.state.actors.commands import MAX_MAIL, KeyCommit, KeyCommits, Mail, SendMail, TimerChange
-from coterie.actors.state.commands import Done, decode_result, encode
-from coterie.actors.state.messages import request_encoded
-from coterie.proto.record_batch import KEY_HEADER
+from benchmarks.rows import Row, absolute, info, number, ratio, report
+from coterie.actors.maintenance.actor_counts import in_directory
 from tests.chaos.filling import DAY, Server, anonymous_mebibytes
-from tests.chaos.full import addresses, repeating
+from tests.chaos.full import repeating
+from tests.support.ports import free_address
+from tests.support.waiting import eventually
 
-KEYS = 1_000_000
-
-ALARM = encode_content(Device, MethodCall(Device.report, (os.devnull,), {}))
-
-
-def key_of(number: int) -> str:
-    return f"device-{number * 2654435761 % (1 << 32):08x}"  # not in the order of their rows
+MARGIN = 1.2  # ten times the keys may take twelve times as long
+PATIENCE = 1800  # seconds
+VIEWS = 20  # of the status page in one run, since the system counts processor time in steps of 10 ms
 
 
-def step_of(number: int) -> KeyCommit:
-    timer = TimerChange("alarm", *ALARM, after=int(1000 * (DAY + number % 5000)))
-    return KeyCommit(key_of(number), grant=number + 1, number=1, handled=1, state=b"1", replies={}, outputs=[], timers=(timer,))
+def key_of(place: int) -> str:
+    return f"device-{place * 2654435761 % (1 << 32):08x}"  # not in the order of their rows
 
 
-def execute(cluster: Cluster, *commands: SendMail | KeyCommits) -> None:
-    for outcome in cluster.ref.ask(request_encoded([encode(each) for each in commands], TIMEOUT)).outcomes:
-        if not (isinstance(outcome, bytes) and isinstance(decode_result(outcome), Done)):
-            raise RuntimeError(f"the node has refused a command: {outcome!r}")
+def ended_children() -> float:
+    """Return their processor time."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+class Times(NamedTuple):
+    wall: float
+    nodes: float  # this and the next one are processor time, with that of children
+    command: float
+
+
+class Node(Server):
+    def __init__(self, directory: Path, *flags: str) -> None:
+        self.gossip = free_address()
+        self.http = free_address()
+        addresses = "--mem-bind", self.gossip, "--raft-addr", free_address(), "--mgmt-addr", self.http
+        super().__init__(directory, "--id", directory.name, *flags, *addresses)
+
+    def processor_time(self) -> float:
+        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
+        return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+
+    def get(self, route: str, **fields: object) -> Any:
+        """Return the answer of a route. Raises ConnectionError for a refusal too."""
+        with contextlib.closing(HTTPConnection(self.http, timeout=PATIENCE)) as connection:
+            connection.request("GET", f"/{route}?{urlencode({'actor': 'device', **fields})}")
+            answer = connection.getresponse()
+            if answer.status != 200:
+                raise ConnectionError(f"{route}: {answer.read()!r}")
+            return json.load(answer)
+
+    def files(self) -> list[Path]:
+        return [path for path in self.directory.rglob("*") if path.is_file()]
 
 
 class Fleet:
-    """A node whose keys are numbered below `count`."""
+    """A cluster whose keys are numbered below `count`. The stack stops its nodes."""
 
-    def __init__(self, directory: Path, count: int) -> None:
-        self.server = Server(directory, "--id", "n1", "--bootstrap", *addresses())
+    def __init__(self, home: Path, count: int, stack: contextlib.ExitStack) -> None:
         self.count = count
         self.memory = 0.0
-        self.figures: dict[str, list[float]] = {"warm": [], "cold": [], "restart": []}
+        self._home = home
+        self._stack = stack
+        self._nodes: list[Node] = []
+        self._command_time = 0.0
+        home.mkdir()
+        self.node = self._start("n1", "--bootstrap")
+        self._write_keys()
+        self.node.connect().stop()
+        stack.enter_context(repeating(self._watch))
 
-    @contextlib.contextmanager
-    def running(self) -> Iterator[None]:
-        self.server.start()
-        try:
-            self.server.connect().stop()
-            with repeating(self._watch):
-                yield
-        finally:
-            self.server.stop(signal.SIGTERM)
+    def _start(self, name: str, *flags: str) -> Node:
+        node = Node(self._home / name, *flags)
+        node.start()
+        self._stack.callback(node.stop)
+        self._nodes.append(node)
+        return node
+
+    def _write_keys(self) -> None:
+        timer = {"name": "alarm", "method": "report", "arguments": [{"name": "path", "value": os.devnull}]}
+        due = time.time() + DAY
+        with (self._home / "keys").open("w") as out:
+            for place in range(self.count):
+                print(json.dumps({"key": key_of(place), "state": 1, "timers": [timer | {"due": due + place % 5000}]}), file=out)
 
     def _watch(self) -> None:
-        self.memory = max(self.memory, anonymous_mebibytes(self.server.process.pid))
+        self.memory = max(self.memory, anonymous_mebibytes(self.node.process.pid))
 
-    @contextlib.contextmanager
-    def _served(self) -> Iterator[Cluster]:
-        with contextlib.ExitStack() as stack:
-            worker = start_worker({"data_dir": str(self.server.directory), "node_id": "n1"}, stack)
-            stack.callback(worker.end)
-            yield stack.enter_context(self.server.connect())
+    def timed(self, work: Callable[[Fleet], object]) -> Times:
+        before = self._clocks()
+        work(self)
+        return Times(*(now - then for now, then in zip(self._clocks(), before, strict=True)))
 
-    def fill(self) -> None:
-        """Store what `Device.schedule` would. Sending a worker's commands takes a third of the time."""
-        with self.running():
-            with self._served() as cluster:
-                cluster.actor_named("device", Device, key=key_of(0)).ask(Device.count, 0)
-            with self.server.connect() as cluster, cluster.lock(f"{WORKER_LOCKS}filler", ttl=60) as lock:
-                offer = KeyCommits("device", lock.name, lock.token, MAX_MAIL, [], "letters")
-                execute(cluster, offer)
-                for first in range(0, self.count, MAX_MAIL):
-                    numbers = range(first, min(first + MAX_MAIL, self.count))
-                    mail = [Mail(b"0", {KEY_HEADER: key_of(number)}) for number in numbers]
-                    execute(cluster, SendMail("device", mail), offer._replace(commits=[step_of(number) for number in numbers]))
+    def _clocks(self) -> Times:
+        nodes = sum(node.processor_time() for node in self._nodes) + ended_children() - self._command_time
+        return Times(time.monotonic(), nodes, self._command_time)
+
+    def _run(self, *words: object) -> Path:
+        """Run a command, and return the file with its output."""
+        output = self._home / "output"
+        before = ended_children()
+        with output.open("wb") as out:
+            ended = subprocess.run([sys.executable, "-m", "coterie", *map(str, words), "--addr", self.node.http], stdout=out, check=False)
+        self._command_time += ended_children() - before
+        if (words[0], ended.returncode) != ("status", 1):  # it may warn that no process has the class
+            ended.check_returncode()
+        return output
+
+    def _answer(self, *words: object) -> Any:
+        return json.loads(self._run(*words).read_bytes())
+
+    def _expect(self, what: str, *counts: int) -> None:
+        if set(counts) != {self.count}:
+            raise RuntimeError(f"{what} counts {counts} of {self.count} keys")
+
+    def import_keys(self) -> None:
+        self._expect("the import", self._answer("actors", "import", "device", self._home / "keys")["imported"])
+
+    def export_keys(self) -> None:
+        lines = self._run("actors", "export", "device").read_bytes()
+        self._expect("the export", lines.count(b'"state":1,'), lines.count(b'"name":"alarm"'))
+
+    def list_page(self) -> None:
+        self._run("actors", "keys", "device")
+
+    def list_all(self) -> None:
+        self._expect("the list", self._run("actors", "keys", "device", "--limit", self.count).read_bytes().count(b'"key":'))
+
+    def status(self) -> None:
+        self._expect("the status", *(actor["Keys"] for actor in self._answer("status")["Actors"]))
+
+    def restart(self) -> None:
+        restart(self.node, signal.SIGTERM)
+
+    def back_up(self) -> None:
+        counts = self._answer("backup", self._home / "backup")["actors"]
+        self._expect("the backup", counts["keys"], counts["timers"])
+
+    def look_up(self) -> None:
+        for key in self._some_keys(VIEWS):
+            self.node.get("actor-keys", prefix=key, whole=True, knowsRows=True)
+            for route in ("actor-key", "actor-calls", "actor-history"):
+                self.node.get(route, key=key)
+
+    def view_calls(self) -> None:
+        for _ in range(VIEWS):
+            self.node.get("actor-calls", limit=50)
+
+    def view_methods(self) -> None:
+        for _ in range(VIEWS):
+            self.node.get("actor-methods")
+            self.node.get("actor-history", suspect=True, limit=1)
+
+    def add_replica(self) -> None:
+        """Start an empty node, and wait until it answers a current read."""
+        replica = self._start("n2", "--join", self.node.gossip)
+
+        def has_key() -> bool:
+            if replica.process.poll() is not None:
+                raise RuntimeError(replica.log.read_text()[-3000:])
+            with contextlib.suppress(ConnectionError):
+                return replica.get("actor-key", key=key_of(0))["data"] is not None
+            return False
+
+        eventually(has_key, "the replica has caught up", within=PATIENCE, longest_pause=0.1)
+
+    def check_replica(self) -> None:
+        """Stop the replica, and count in its own files."""
+        replica = self._nodes.pop()
+        replica.stop()
+        counts = in_directory(replica.directory, None)
+        self._expect("the replica", *((counts.keys, counts.timers) if counts else ()))
+
+    def _some_keys(self, count: int) -> list[str]:
+        return [key_of(place) for place in random.choices(range(self.count), k=count)]
 
     def rate(self, messages: int) -> float:
         """Return the answers per second of random keys."""
-        keys = [key_of(number) for number in random.choices(range(self.count), k=messages)]
-        with self._served() as cluster, ThreadPoolExecutor(THREADS) as pool:
+        keys = self._some_keys(messages)
+        with contextlib.ExitStack() as stack, self.node.connect() as cluster, ThreadPoolExecutor(THREADS) as pool:
+            stack.callback(start_worker({"data_dir": str(self.node.directory), "node_id": "n1"}, stack).end)
             cluster.actor_named("device", Device, key=keys[0]).ask(Device.count, 0)
             began = time.perf_counter()
             counts = list(pool.map(lambda key: cluster.actor_named("device", Device, key=key).ask(Device.count, 1), keys))
@@ -106,54 +215,83 @@ class Fleet:
             raise RuntimeError("a key has lost its state")
         return messages / seconds
 
-    def measure(self, messages: int) -> None:
-        with self.running():
-            self.figures["warm"].append(self.rate(messages))
-            self.figures["restart"].append(restart(self.server, signal.SIGTERM))
-
-    def measure_cold(self, messages: int) -> None:
-        for path in self._files():
+    def cold_rate(self, messages: int) -> float:
+        self.node.stop(signal.SIGTERM)
+        for path in self.node.files():
             with path.open("rb") as file:
                 os.fsync(file.fileno())
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        with self.running():
-            self.figures["cold"].append(self.rate(messages))
-
-    def _files(self) -> list[Path]:
-        return [path for path in self.server.directory.rglob("*") if path.is_file()]
+        self.node.start()
+        return self.rate(messages)
 
     @property
     def disk(self) -> float:
-        return sum(path.stat().st_blocks for path in self._files()) / 2048
+        return sum(path.stat().st_blocks for path in self.node.files()) / 2048
 
 
-def rows(few: Fleet, many: Fleet) -> Iterator[Row]:
-    ours, theirs = ({name: median(values) for name, values in fleet.figures.items()} for fleet in (many, few))
-    beside = f"{few.count:,} keys"
-    yield absolute("many keys: peak memory", many.memory, "MiB", 250.0, at_least=False)._replace(beside=beside, baseline=few.memory)
-    yield ratio(f"many keys: asks of {THREADS} threads", ours["warm"], "/s", beside, theirs["warm"], 0.75)
-    yield ratio("many keys: restart", ours["restart"], "s", beside, theirs["restart"], 1.25, at_least=False)
-    yield info("many keys: asks with a cold page cache", ours["cold"], "/s")._replace(beside=beside, baseline=theirs["cold"])
-    yield info("many keys: disk", many.disk, "MiB")._replace(beside=beside, baseline=few.disk)
+def say(name: str, size: str, text: str) -> None:
+    print(f"{name:28}{size:>10}  {text}", file=sys.stderr, flush=True)
+
+
+def compare(fleets: Sequence[Fleet], name: str, work: Callable[[Fleet], object], rounds: int = 1, limit: float = 0.0) -> Row:
+    """Time one step in both fleets. Without a limit, it may grow with the keys."""
+    runs: dict[Fleet, list[Times]] = {fleet: [] for fleet in fleets}
+    medians = []
+    for fleet in [*fleets] * rounds:
+        runs[fleet].append(fleet.timed(work))
+        if len(runs[fleet]) == rounds:
+            times = Times(*map(median, zip(*runs[fleet], strict=True)))
+            medians.append(times)
+            say(name, f"{fleet.count:,}", f"{times.wall:8.3f} s; processor: nodes {times.nodes:.2f} s, command {times.command:.2f} s")
+    few, many = medians
+    limit = limit or MARGIN * fleets[1].count / fleets[0].count
+    wall, nodes, command = (f"{ours / theirs:.2f}" if theirs > 0.005 else "-" for ours, theirs in zip(many, few, strict=True))
+    row = ratio(f"many keys: {name}", many.wall, "s", f"{fleets[0].count:,} keys", few.wall, limit, at_least=False)
+    say(name, "ratio", f"{wall:>8}  ; processor: nodes {nodes}, command {command}" + ("" if row.met else f"; ABOVE {limit:g}"))
+    return row
+
+
+def beside(row: Row, few: Fleet, baseline: float) -> Row:
+    say(row.what.partition(": ")[2], "", f"{number(row.figure)} {row.unit}, and {number(baseline)} with {few.count:,} keys")
+    return row._replace(beside=f"{few.count:,} keys", baseline=baseline)
+
+
+def rows(few: Fleet, many: Fleet, rounds: int, messages: int) -> Iterator[Row]:
+    step = partial(compare, (few, many))
+    yield step("import", Fleet.import_keys)
+    yield step("export", Fleet.export_keys)
+    yield step("list all keys", Fleet.list_all)
+    yield step("list 100 keys", Fleet.list_page, rounds)
+    yield step("status", Fleet.status, rounds)
+    yield step(f"{VIEWS} look-ups of a key", Fleet.look_up, rounds)
+    yield step(f"{VIEWS} views of running calls", Fleet.view_calls, rounds)
+    yield step(f"{VIEWS} views of methods", Fleet.view_methods, rounds)
+    yield step("restart", Fleet.restart, rounds, limit=1.25)
+    yield step("backup", Fleet.back_up)
+    if messages:
+        theirs, ours = map(median, zip(*((few.rate(messages), many.rate(messages)) for _ in range(rounds)), strict=True))
+        yield beside(ratio(f"many keys: asks of {THREADS} threads", ours, "/s", "", theirs, 0.75), few, theirs)
+        yield beside(info("many keys: asks with a cold page cache", many.cold_rate(messages), "/s"), few, few.cold_rate(messages))
+    yield beside(info("many keys: disk", many.disk, "MiB"), few, few.disk)
+    yield step("new replica", Fleet.add_replica)
+    yield beside(absolute("many keys: peak memory", many.memory, "MiB", 250.0, at_least=False), few, few.memory)
+    few.check_replica()
+    many.check_replica()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("few", type=int, nargs="?", default=100_000)
+    parser.add_argument("many", type=int, nargs="?", default=1_000_000)
     parser.add_argument("--scale", type=float, default=1.0)
-    scale = parser.parse_args().scale
+    parser.add_argument("--no-asks", action="store_true", help="leave out the rates of a worker")
+    options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no node is left
-    count = int(KEYS * scale)
-    messages = max(THREADS, int(MESSAGES * scale))
-    with tempfile.TemporaryDirectory(prefix="keys-") as name:
-        fleets = Fleet(Path(name, "few"), count // 10), Fleet(Path(name, "many"), count)
-        for fleet in fleets:
-            fleet.fill()
-        for _ in range(ROUNDS if scale >= 1 else 1):
-            for fleet in fleets:
-                fleet.measure(messages)
-        for fleet in fleets:
-            fleet.measure_cold(messages)
-        report(list(rows(*fleets)))
+    messages = 0 if options.no_asks else max(THREADS, int(MESSAGES * options.scale))
+    with tempfile.TemporaryDirectory(prefix="keys-") as home, contextlib.ExitStack() as stack:
+        few = Fleet(Path(home, "few"), int(options.few * options.scale), stack)
+        many = Fleet(Path(home, "many"), int(options.many * options.scale), stack)
+        report(list(rows(few, many, ROUNDS if options.scale >= 1 else 1, messages)))
 
 
 if __name__ == "__main__":
