@@ -39,9 +39,9 @@ def cluster() -> Cluster:
     if (given := _clusters.get("given")) is not None:
         return given
     if _has_django_app():
-        from coterie.django.project import cluster as of_project
+        from coterie.django.loading import project_cluster
 
-        return of_project
+        return project_cluster()
     return _clusters.get("variables") or _clusters.setdefault("variables", Cluster.from_env())
 
 

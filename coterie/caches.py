@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Generic, TypeVar, overload
 
-from coterie.actors.cache.calls import Steps, checked_key, checked_name
+from coterie.actors.cache.bounds import checked_key, checked_name
+from coterie.actors.cache.calls import Steps
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds

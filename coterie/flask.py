@@ -13,7 +13,7 @@ from typing import Any, Final, Self
 from cachelib.serializers import RedisSerializer
 from flask_caching.backends.base import BaseCache
 
-from coterie.actors.cache.calls import checked_name
+from coterie.actors.cache.bounds import checked_name
 from coterie.actors.cache.messages import MAX_KEY
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge
 from coterie.actors.runtime.arguments import warn_once

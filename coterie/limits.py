@@ -12,7 +12,8 @@ import pykka
 from limits.errors import ConfigurationError
 from limits.storage import Storage
 
-from coterie.actors.cache.calls import READ_TIMEOUT, checked_name
+from coterie.actors.cache.bounds import checked_name
+from coterie.actors.cache.calls import READ_TIMEOUT
 from coterie.actors.cache.messages import MAX_KEY
 from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.runtime.arguments import warn_once

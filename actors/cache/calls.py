@@ -35,10 +35,8 @@ from coterie.actors.errors import (
     Overloaded,
     StorageError,
     VersionMismatch,
-    describe,
     late_error,
 )
-from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.outage import Outage
 from coterie.proto.packing import pack
 
@@ -309,25 +307,3 @@ def batches(keys: Sequence[bytes], values: Sequence[bytes] = ()) -> Iterator[tup
         if size > wire.BATCH_BYTES or end - first == wire.MAX_KEYS or end == len(keys):
             yield list(keys[first:end]), list(values[first:end])
             first, size = end, 0
-
-
-def checked_name(name: object) -> str:
-    """Return the name of a cache. Raises InvalidRequest."""
-    return _encoded("name of a cache", name, wire.MAX_NAME).decode()
-
-
-def checked_key(key: object) -> bytes:
-    """Encode a key. Raises InvalidRequest."""
-    return _encoded("key", key, wire.MAX_KEY)
-
-
-def _encoded(what: str, text: object, most: int) -> bytes:
-    if not isinstance(text, str):
-        raise InvalidRequest(f"the {what} must be a string, got {type(text).__name__}; use str()")
-    try:
-        data = plain(text).encode()
-    except UnicodeEncodeError as error:
-        raise InvalidRequest(f"the {what} {text!r:.80} is not valid Unicode: {describe(error)}") from None
-    if not 0 < len(data) <= most:
-        raise InvalidRequest(f"the {what} {text[:40]!r} has {len(data)} bytes; give 1 to {most} bytes, such as a hash of it")
-    return data

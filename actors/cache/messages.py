@@ -11,20 +11,21 @@ from typing import Final, NamedTuple
 
 import attrs
 
+from coterie.actors.cache.bounds import COUNTS as COUNTS
+from coterie.actors.cache.bounds import MAX_KEY as MAX_KEY
+from coterie.actors.cache.bounds import MAX_NAME as MAX_NAME
 from coterie.actors.messages import Request
 from coterie.proto.errors import WireError
 from coterie.proto.packing import pack, unpack
 
 MAX_VALUE: Final = 16 << 20  # bytes
 SMALL_VALUE: Final = 1 << 20  # bytes that every leader takes, whatever its version and its `cache_size`
-MAX_KEY: Final = 1024  # bytes
-MAX_NAME: Final = 255  # bytes
 MAX_KEYS: Final = 1000  # in one request
 BATCH_BYTES: Final = 1 << 19  # a request or an answer ends with the key or value that exceeds this
 MAX_REQUEST: Final = MAX_VALUE + (1 << 20)
 LONGEST_CALL: Final = 300.0  # seconds; the leader remembers the result of a change for that long
 HANDOVER_BITS: Final = 20  # the low bits of an epoch count handovers. Epochs that differ only in those remember the same results
-COUNTS: Final = range(-(1 << 63), 1 << 63)
+
 
 GET, PUT, ADD, TOUCH, DELETE, CLEAR, INCR, INCR_EXISTING = range(8)
 QUERY, EXECUTE, SCAN = range(8, 11)  # since 0.5.0. The first two carry a pipeline (`commands`)

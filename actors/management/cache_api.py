@@ -9,7 +9,8 @@ from typing import Final
 import attrs
 
 from coterie.actors.cache import messages as wire
-from coterie.actors.cache.calls import Caller, checked_key, checked_name
+from coterie.actors.cache.bounds import checked_key, checked_name
+from coterie.actors.cache.calls import Caller
 from coterie.actors.errors import CoterieError
 from coterie.actors.management.field_names import named
 from coterie.actors.management.requests import Document, Operation, refusal_document

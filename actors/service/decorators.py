@@ -14,7 +14,7 @@ from coterie.actors.messages.fields import Unfit, either
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.service.functions import Functions
 from coterie.actors.service.link import Link
-from coterie.actors.service.tasks.worker_settings import DEFAULT_QUEUE
+from coterie.actors.service.tasks.options import DEFAULT_QUEUE
 
 if TYPE_CHECKING:
     from uuid import UUID

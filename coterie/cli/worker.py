@@ -25,6 +25,7 @@ from coterie.actors.messages import GetFailure
 from coterie.actors.runtime import Ref, run_in_thread
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.tasks import worker_settings
+from coterie.actors.service.tasks.options import DEFAULT_QUEUE
 from coterie.aio import AsyncCluster
 from coterie.cli.output import FAILED, REFUSED, CommandError
 from coterie.cli.run import CHECK_INTERVAL, FILES, ServiceManager, stop_signals
@@ -130,7 +131,7 @@ def _work(cluster: Cluster | AsyncCluster, target: str, over: threading.Event) -
     """Wait until `over` is set. Raises CommandError if there is nothing to wait for."""
     functions, manager, ref = cluster._functions, ServiceManager(), cluster.ref
     queues = sorted({task.options.queue for task in functions.tasks.values()})
-    for unknown in sorted(functions.settings.queues - {*queues, worker_settings.DEFAULT_QUEUE}):
+    for unknown in sorted(functions.settings.queues - {*queues, DEFAULT_QUEUE}):
         problem = f"{target} has no task with the queue {unknown!r}; its queues: {', '.join(queues) or 'none'}"
         if queues and not functions.served_tasks():
             raise CommandError(problem)

@@ -9,22 +9,27 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from coterie.django.project import cluster
+from coterie.django.loading import project_cluster as _project_cluster
 
 if TYPE_CHECKING:
     from coterie.django.backend import TaskBackend
     from coterie.django.cache import Cache
     from coterie.django.channel_layer import ChannelLayer
+    from coterie.django.project import cluster
 
 __all__ = ["Cache", "ChannelLayer", "TaskBackend", "cluster"]
 
 
 def __getattr__(name: str) -> Any:
+    if name == "cluster":
+        globals()[name] = _project_cluster()
+        return _project_cluster()
     if name == "Cache":
         from coterie.django.cache import Cache
 
         return Cache
     if name == "ChannelLayer":
+        _project_cluster()  # the layer would import it without the lock for forks
         from coterie.django.channel_layer import ChannelLayer  # only now, because it needs Channels
 
         return ChannelLayer

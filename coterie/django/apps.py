@@ -11,8 +11,8 @@ from django.core import checks
 from django.utils.module_loading import autodiscover_modules, import_string
 
 from coterie.actors.orm.databases import query_threads
-from coterie.django import asgiref_checks, cache_checks, celery_checks, servers, transactions
-from coterie.django.project import SWITCHES, cluster, our_backends, switch
+from coterie.django import asgiref_checks, cache_checks, celery_checks, loading, servers, surroundings, transactions
+from coterie.django.options import SWITCHES, our_backends, switch
 from coterie.entry_points.after_import import after_import
 
 
@@ -47,7 +47,10 @@ class CoterieConfig(AppConfig):
         for name in SWITCHES:
             switch(name)  # raises if the setting is invalid
         query_threads()  # likewise
-        if not cluster.in_tests():
+        if loading.in_worker():  # before `watch`, which imports `django.core.wsgi`
+            loading.preload()
+        if not (surroundings.runs_tests() and loading.project_cluster().in_tests()):
+            after_import("django.test.runner", loading.preload)  # a script may run tests later, whose mocks an import would keep
             servers.watch()
         checks.register(asgiref_checks.check_version)
         checks.register(cache_checks.check_options, checks.Tags.caches)

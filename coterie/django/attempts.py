@@ -24,8 +24,8 @@ from coterie.actors.service.calls.hooks import Arguments
 from coterie.actors.service.calls.run import Run, current_run
 from coterie.actors.service.tasks.invocation import HandBack
 from coterie.actors.state.tasks.commands import TaskRecord
+from coterie.cluster import Cluster
 from coterie.django import packages, reports, results
-from coterie.django.project import cluster
 from coterie.django.reports import Report
 from coterie.transport.interruptions import raise_if_interrupted
 
@@ -43,7 +43,7 @@ _CALLED: Final = contextvars.ContextVar[_Called | None]("coterie_django_called",
 class Queue(QueueTask):
     """The task of coterie that stands for a queue of Django."""
 
-    def __init__(self, options: TaskOptions, on_commit: bool) -> None:
+    def __init__(self, options: TaskOptions, cluster: Cluster, on_commit: bool) -> None:
         super().__init__(_run, options, cluster, on_commit)
 
     @property

@@ -1,15 +1,17 @@
 """A backend for `django.tasks`, and for its backport `django_tasks`.
 
 Each queue is one task of coterie, whose argument names the function. So `concurrency` limits a queue, and its tasks start by priority and then in order.
+Each command creates the backend and declares tasks, so only the methods that need the cluster import it.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -17,16 +19,15 @@ from django.utils import timezone
 
 from coterie.actors.errors import InvalidRequest, UnknownTask
 from coterie.actors.host_process.forks import ProcessLock
-from coterie.actors.service import adapter
-from coterie.actors.service.calls.core import TaskOptions
-from coterie.actors.service.calls.run import CURRENT
-from coterie.actors.service.tasks.task import options_of
-from coterie.actors.service.tasks.worker_settings import DEFAULT_QUEUE, MAX_QUEUE
-from coterie.actors.state.tasks.commands import TaskRecord
-from coterie.django import packages, reports, results, transactions
-from coterie.django.attempts import Queue, stored_metadata
-from coterie.django.project import cluster, lower_keys
-from coterie.django.reports import Report
+from coterie.actors.host_process.imports import IMPORTING
+from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.service.tasks.options import DEFAULT_QUEUE, MAX_QUEUE, option_values
+from coterie.django import loading, packages, transactions
+from coterie.django.options import lower_keys
+
+if TYPE_CHECKING:
+    from coterie.cluster import Cluster
+    from coterie.django.attempts import Queue
 
 _BaseBackend: Any = packages.default().Backend
 transactions.install()  # a module may enqueue before the app is ready
@@ -79,34 +80,57 @@ class TaskBackend(_BaseBackend):
         if isinstance(in_children, _LISTS) and self.queues and (unknown := [name for name in in_children if name not in self.queues]):
             raise ImproperlyConfigured(f"settings.TASKS[{alias!r}]: PROCESS names {unknown[0]!r}, which is not in QUEUES; add it there")
         for name in sorted(self.queues) or [DEFAULT_QUEUE]:
-            self._queue(name)
+            self._declare(name)
+
+    def _declare(self, queue: str) -> None:
+        """Check a queue's options, and add it to the cluster once that is imported."""
+        name = _name_of(self.alias, queue)
+        with self._as_settings():
+            values = option_values(name, self._options_of(queue))
+        # Only the cluster's own check can judge an unusual name or lease.
+        is_usual = name.isprintable() and len(name.encode()) <= MAX_QUEUE and 0 < values["ttl"] <= LONGEST
+        if not (is_usual and loading.postpone((self.alias, queue), partial(self._queue_in, queue))):
+            self._queue(queue)
 
     def _queue(self, name: str) -> Queue:
         """Return the task of coterie for a queue, and let this process run it."""
-        options = self._options_of(name)
+        return self._queue_in(name, loading.project_cluster())
+
+    def _queue_in(self, name: str, cluster: Cluster) -> Queue:
+        with IMPORTING:
+            from coterie.actors.service.tasks.task import options_of
+            from coterie.django.attempts import Queue
+
+        with self._as_settings():
+            options = options_of(_name_of(self.alias, name), **self._options_of(name))
         with _adding():
             queue = _queues.get((self.alias, name))
             if queue is None or not queue.was_made_with(options, self._on_commit):  # tests may override the settings
-                queue = _queues[self.alias, name] = Queue(options, self._on_commit)
+                queue = _queues[self.alias, name] = Queue(options, cluster, self._on_commit)
                 if not _only or name in _only:
                     queue.serve()
         return queue
 
-    def _options_of(self, queue: str) -> TaskOptions:
+    def _options_of(self, queue: str) -> dict[str, Any]:
         given = self._options | {"queue": queue_of(queue)}
         if isinstance(given["process"], _LISTS):
             given["process"] = queue in given["process"]
+        return given
+
+    @contextlib.contextmanager
+    def _as_settings(self) -> Iterator[None]:
+        """Report an invalid option as an error in the settings."""
         try:
-            return options_of(_name_of(self.alias, queue), **given)
+            yield
         except InvalidRequest as error:
             raise ImproperlyConfigured(f"settings.TASKS[{self.alias!r}]: {error}") from None
 
     def validate_task(self, task: Any) -> None:
         """Raise InvalidTask for a task that can't run. Django calls this for each one."""
         self._package.Backend.validate_task(self, task)  # each package has its own exception
-        results.DECLARED[task.module_path] = task
+        packages.DECLARED[task.module_path] = task
         if (self.alias, task.queue_name) not in _queues:  # with empty QUEUES, any name is valid
-            self._queue(task.queue_name)
+            self._declare(task.queue_name)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Enqueue a task. Returns when a quorum has it on disk.
@@ -117,6 +141,11 @@ class TaskBackend(_BaseBackend):
             TypeError, ValueError, PayloadTooLarge: The arguments are no JSON, or too large.
             CoterieError: See `Task.enqueue`.
         """
+        with IMPORTING:
+            from coterie.actors.service import adapter
+            from coterie.actors.state.tasks.commands import TaskRecord
+            from coterie.django import reports, results
+
         self.validate_task(task)
         run_after = task.run_after
         if run_after is not None and timezone.is_naive(run_after):  # only without USE_TZ
@@ -136,7 +165,7 @@ class TaskBackend(_BaseBackend):
         handle = queue.using(run_after=run_after, priority=call["priority"]).enqueue(data)
         if queue.is_eager:
             return self.get_result(handle.id)
-        result = results.result_of(task, json.loads(data), TaskRecord(0, handle.id, queue.name, b"", "waiting", now, now), Report())
+        result = results.result_of(task, json.loads(data), TaskRecord(0, handle.id, queue.name, b"", "waiting", now, now), reports.Report())
         signal = partial(self._package.send, "task_enqueued", type(self), result)
         if adapter.is_held(handle):
             adapter.when_stored(handle, signal)
@@ -146,6 +175,10 @@ class TaskBackend(_BaseBackend):
 
     def save_metadata(self, result_id: str, metadata: dict[str, Any]) -> None:
         """Check the metadata of django-tasks 0.11. The end of the attempt stores it."""
+        with IMPORTING:
+            from coterie.actors.service.calls.run import CURRENT
+            from coterie.django.attempts import stored_metadata
+
         run = CURRENT.get(None)
         if run is None or run.id != result_id:
             raise NotImplementedError("coterie stores only the metadata of a task's own context; change context.metadata in the task")
@@ -157,9 +190,13 @@ class TaskBackend(_BaseBackend):
 
     def get_result(self, result_id: str) -> Any:
         """Return a task with its current state. Raises TaskResultDoesNotExist."""
+        with IMPORTING:
+            from coterie.actors.service import adapter
+            from coterie.django import reports, results
+
         missing = self._package.DoesNotExist
         try:
-            found = cluster.task_result(str(result_id))
+            found = loading.project_cluster().task_result(str(result_id))
         except InvalidRequest as error:  # ids often come from URLs
             raise missing(str(error)) from None
         try:

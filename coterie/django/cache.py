@@ -5,6 +5,7 @@ Whole numbers are stored as text, so that the leader can add to them. All other 
 
 from __future__ import annotations
 
+import functools
 import logging
 import math
 import pickle
@@ -12,7 +13,6 @@ import re
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
-from functools import partial
 from numbers import Number
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, cast
 
@@ -22,22 +22,21 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from coterie.actors.cache.calls import Steps, checked_name
-from coterie.actors.cache.commands import Command
-from coterie.actors.cache.messages import COUNTS
+from coterie.actors.cache.bounds import COUNTS, checked_name
 from coterie.actors.errors import ConfigError, CoterieError, InvalidRequest, PayloadTooLarge, VersionMismatch, describe
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST
-from coterie.actors.service.shared.cache_client import CacheClient, too_large
-from coterie.cluster import connector_of
 from coterie.django.cache_keys import Pattern, escaped, is_shortened, listable, stored_key
-from coterie.django.project import cluster
 from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
+    from coterie.actors.cache.calls import Steps
+    from coterie.actors.cache.commands import Command
+    from coterie.actors.service.shared.cache_client import CacheClient
+    from coterie.django.cache_link import ProjectClient
     from coterie.django.cache_lock import CacheLock
 
 LOG: Final = Log("coterie.django")
@@ -47,10 +46,16 @@ _UNLOADABLE: Final = object()
 _RAISE: Final = object()  # in place of an answer while old nodes run: a leader of 0.4.0 has keys, so none would be true
 _IGNORED: Final = object()  # the result of a call whose error was ignored
 
+_warnings: Final = Repeats(FAILURES_EVERY)  # for the module, since Django creates a backend for each thread
 
-# Django creates a backend for each thread, so these belong to the module.
-_client: Final = CacheClient(lambda: cluster.ref, lambda: cluster.config.request_timeout, lambda: connector_of(cluster))
-_warnings: Final = Repeats(FAILURES_EVERY)
+
+@functools.cache
+def _client() -> ProjectClient:
+    """Import the client at the first call. Each command's checks create a backend."""
+    with IMPORTING:
+        from coterie.django.cache_link import CLIENT
+
+    return CLIENT
 
 
 def _warn(subject: object, text: str) -> None:
@@ -93,7 +98,7 @@ class Connections(NamedTuple):
         with IMPORTING:
             from coterie.django.raw_connection import RawConnection  # it imports redis, which other projects lack
 
-        return RawConnection(_client, self.cache, self.decodes)
+        return RawConnection(_client(), self.cache, self.decodes)
 
     def __getattr__(self, name: str) -> NoReturn:
         text = f"coterie's cache has no cache.client.{name}; use the cache's own methods, or cache.client.get_client()"
@@ -125,8 +130,9 @@ class Cache(BaseCache):
 
     def _call(self, call: Callable[[CacheClient], Steps[Any]], while_old: object, is_optional: bool = False) -> Any:
         """Run a call. While old nodes keep the cache empty, answer as `DummyCache` does."""
+        client = _client()
         try:
-            return _client.run_optional(call) if is_optional else _client.run(call(_client))
+            return client.run_optional(call) if is_optional else client.run(call(client))
         except (InvalidRequest, PayloadTooLarge, ConfigError):  # mistakes, which no outage explains
             raise
         except (CoterieError, pykka.ActorDeadError) as error:
@@ -202,7 +208,7 @@ class Cache(BaseCache):
         if ttl == 0:
             return self.delete(key, version)
         if xx:
-            return self._execute(Command("SET", self._key(key, version), [_dumps(value), b"XX"], ttl))
+            return self._execute(_client().command("SET", self._key(key, version), [_dumps(value), b"XX"], ttl))
         refused = self._put({self._key(key, version): _dumps(value)}, timeout)
         return None if refused is None else not refused
 
@@ -221,7 +227,7 @@ class Cache(BaseCache):
         if refused is None:
             return None
         for key, reason in refused.items():
-            _warn((self._name, PayloadTooLarge), str(too_large(self._name, key, reason, "the key is now absent")))
+            _warn((self._name, PayloadTooLarge), str(_client().too_large(self._name, key, reason, "the key is now absent")))
         return refused
 
     def add(self, key: object, value: object, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
@@ -256,15 +262,15 @@ class Cache(BaseCache):
         if not isinstance(cast(object, delta), Number):
             raise TypeError(f"an increment must be a number, got {type(delta).__name__}; use int() or float()")
         while True:  # a round fails only because another change has succeeded
-            (data,) = yield from client.execute(self._name, [Command("GET", key)])
+            (data,) = yield from client.execute(self._name, [_client().command("GET", key)])
             if data is None:
                 if not creates:
                     return None
                 total = delta
-                command = Command("SET", key, [_dumps(total), b"NX"])
+                command = _client().command("SET", key, [_dumps(total), b"NX"])
             elif isinstance(data, bytes) and isinstance(value := self._loads(data), Number):
                 total = value + delta
-                command = Command("SWAP", key, [data, _dumps(total)])
+                command = _client().command("SWAP", key, [data, _dumps(total)])
             else:
                 raise TypeError(f"cache {self._name!r}: the key's value is not a number; delete it, or count under another key")
             (reply,) = yield from client.execute(self._name, [command])
@@ -324,7 +330,7 @@ class Cache(BaseCache):
 
     def persist(self, key: object, version: int | None = None) -> Any:
         """Remove the expiry of a key. Returns whether it had one."""
-        return self._execute(Command("EXPIRE", self._key(key, version), [b"XX"]))
+        return self._execute(_client().command("EXPIRE", self._key(key, version), [b"XX"]))
 
     def _execute(self, command: Command) -> Any:
         (reply,) = self._change(lambda client: client.execute(self._name, [command]), _RAISE, ignored=[None])
@@ -363,7 +369,9 @@ class Cache(BaseCache):
         cursor = b""
         while True:
             # Like a change, a scan waits for the full timeout in an outage.
-            part = self._change(partial(CacheClient.scan, cache=self._name, beginning=pattern.beginning, cursor=cursor), _RAISE)
+            part = self._change(
+                functools.partial(type(_client()).scan, cache=self._name, beginning=pattern.beginning, cursor=cursor), _RAISE
+            )
             if part is None:
                 yield None
                 return
@@ -378,7 +386,7 @@ class Cache(BaseCache):
         with IMPORTING:  # only now, because it imports redis-py
             from coterie.django.cache_lock import CacheLock
 
-        return CacheLock(_client, self._name, self.make_key(key, version), *args, **options)
+        return CacheLock(_client(), self._name, self.make_key(key, version), *args, **options)
 
     # `BaseCache` runs the other methods in a thread too, since pickling may query the database. It would make these of several calls.
 

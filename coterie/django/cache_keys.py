@@ -7,7 +7,7 @@ import re
 from itertools import takewhile
 from typing import Final
 
-from coterie.actors.cache.messages import MAX_KEY
+from coterie.actors.cache.bounds import MAX_KEY
 from coterie.actors.runtime.arguments import warn_once
 
 KEPT: Final = MAX_KEY - 32  # bytes of a long key that precede its digest

@@ -23,6 +23,7 @@ from coterie.actors.host_process.frame_names import expect
 BACKPORT: Final = "django_tasks"
 NAMES: Final = ("django.tasks", BACKPORT) if django.VERSION >= (6,) else (BACKPORT,)
 OLDEST_BACKPORT: Final = (0, 7)  # Wagtail 7.0 pins it
+DECLARED: Final[dict[str, Any]] = {}  # {path of a function: its task}
 
 # The names of each state in all versions.
 _STATUSES: Final = {

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -26,16 +25,15 @@ from coterie.actors.service.actors.calling import held
 from coterie.actors.service.functions import Functions
 from coterie.actors.service.tasks import deferred, eager_mode
 from coterie.cluster import Cluster
-from coterie.django import surroundings
+from coterie.django import loading, surroundings
+from coterie.django.options import EAGER, EAGER_PROPAGATES, SWITCHES, channel_layers, has_channel_layer, lower_keys, switch
 from coterie.locks import Lock, Locks
 
 if TYPE_CHECKING:
     from coterie.actors.service.tasks.eager import EagerTasks
 
-ON_COMMIT: Final = "on_commit"
-EAGER: Final = "eager"
-EAGER_PROPAGATES: Final = "eager_propagates"
-SWITCHES: Final = (ON_COMMIT, EAGER, EAGER_PROPAGATES)  # the keys of `settings.COTERIE` that are no fields of `Config`
+# A child process finds its worker's cluster by the line that creates it. After a deploy, the two may run different versions of this file.
+_IDENTITY: Final = ("coterie.django.project", "project.py", 242, 2)  # as in 0.9.0
 
 
 class _ProjectFunctions(Functions):
@@ -69,6 +67,7 @@ class ProjectCluster(Cluster):
     def __init__(self) -> None:
         super().__init__(node_id=DEVELOPMENT_ID)  # a placeholder for `config`
         self._functions = _ProjectFunctions()
+        self._functions.origins.identity = _IDENTITY
         self._locks = Locks(lambda: self.ref, "")  # without an id, which would need `config`, and differs in tests
         self._in_tests = False
         self._warm = False  # whether a node has started before the first test
@@ -155,7 +154,7 @@ class ProjectCluster(Cluster):
                 self._warm = True
                 try:
                     with IMPORTING:
-                        import_string(_channel_layers()[0])
+                        import_string(channel_layers()[0])
                     self.start()
                 finally:
                     self.reset()
@@ -178,37 +177,6 @@ class ProjectCluster(Cluster):
 def locks_of_project() -> Locks:
     """Return the locks of `cluster`, which `cache.lock` uses too."""
     return cluster._locks
-
-
-def has_channel_layer() -> bool:
-    """Return whether the project uses coterie's layer for Channels."""
-    return bool(_channel_layers())
-
-
-def _channel_layers() -> list[str]:
-    return [layer["BACKEND"] for layer in our_backends("CHANNEL_LAYERS").values()]
-
-
-def our_backends(setting: str) -> dict[str, Mapping[str, Any]]:
-    """Return the entries of a setting whose `BACKEND` is coterie's, by alias."""
-    given = getattr(settings, setting, None)
-    entries = given.items() if isinstance(given, Mapping) else ()  # the project may use the name for something else
-    return {alias: entry for alias, entry in entries if isinstance(entry, Mapping) and str(entry.get("BACKEND")).startswith("coterie.")}
-
-
-def switch(name: str) -> bool:
-    """Return one of `SWITCHES`. Raises ImproperlyConfigured."""
-    value = lower_keys("COTERIE", getattr(settings, "COTERIE", {})).get(name, False)
-    if not isinstance(value, bool):
-        raise ImproperlyConfigured(f"settings.COTERIE: {name.upper()} must be True or False, got {value!r:.80}")
-    return value
-
-
-def lower_keys(name: str, given: object) -> dict[str, Any]:
-    """Return a setting with keys in lower case. Django's own have upper case."""
-    if not isinstance(given, Mapping):
-        raise ImproperlyConfigured(f"settings.{name} must be a dict, got a {type(given).__name__}")
-    return {str(key).lower(): value for key, value in given.items()}
 
 
 def _defaults() -> dict[str, Any]:
@@ -240,3 +208,4 @@ def _for_tests() -> Config:
 
 
 cluster: Final = ProjectCluster()
+loading.created(cluster)

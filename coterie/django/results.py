@@ -6,7 +6,7 @@ import dataclasses
 import sys
 from datetime import UTC, datetime
 from importlib import import_module
-from typing import Any, Final
+from typing import Any
 
 from django.apps import apps
 from django.conf import settings
@@ -14,9 +14,8 @@ from django.utils import timezone
 
 from coterie.actors.state.tasks.commands import ENDED, TaskRecord
 from coterie.django import packages, reports
+from coterie.django.packages import DECLARED
 from coterie.django.reports import Report
-
-DECLARED: Final[dict[str, Any]] = {}  # {path of a function: its task}
 
 
 def find(path: str) -> Any:

@@ -21,17 +21,15 @@ from django.apps import apps
 from django.conf import settings
 from django.core.handlers.asgi import ASGIHandler
 from django.core.handlers.wsgi import WSGIHandler
-from django.core.management.commands import runserver
 from django.core.signals import request_started
 
 from coterie.actors.errors import CoterieError, describe
 from coterie.actors.host_process import forks
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.host_process.patches import patching
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.futures import resolved
-from coterie.actors.service.link import ending
-from coterie.django import surroundings
-from coterie.django.project import cluster, has_channel_layer
+from coterie.django import loading, surroundings
+from coterie.django.options import has_channel_layer
 from coterie.transport.escaping import escaping_logger
 
 LOG: Final = escaping_logger("coterie.django")
@@ -52,10 +50,13 @@ def watch() -> None:
         ImproperlyConfigured: A server loads the project, and a setting of coterie is invalid.
     """
     if surroundings.in_server():
-        ending.prepare(cluster.config)  # invalid settings fail the deploy here, and not each request
+        with IMPORTING:
+            from coterie.actors.service.link import ending
+
+        ending.prepare(loading.project_cluster().config)  # invalid settings fail the deploy here, and not each request
     request_started.connect(_on_request)
     with patching("runserver.Command.on_bind", _LATE_START):
-        _serve_before(runserver.Command, "on_bind")
+        _serve_before(import_module("django.core.management.commands.runserver").Command, "on_bind")
     if (gunicorn := sys.modules.get("gunicorn.workers.base")) is not None:
         with patching("gunicorn.Worker.run", _LATE_START):
             _watch_gunicorn(gunicorn.Worker)
@@ -74,13 +75,15 @@ def serve() -> LightFuture[None]:
 
     Returns a future that resolves when the first attempt has ended, also if it has failed.
     """
+    forks.notice()
+    loading.preload()  # under `runserver`, the process has looked like any command so far
+    cluster = loading.project_cluster()
     mine: LightFuture[None] = LightFuture()
     if (tried := _serving.setdefault(os.getpid(), mine)) is not mine:
         return tried
     if cluster.in_tests():
         tried.set()
     else:
-        forks.notice()
         cluster._functions.wanted = True  # a request may start the cluster before the thread does
         forks.own_thread("coterie/django", functools.partial(_start, tried)).start()
     return tried
@@ -96,7 +99,7 @@ def _start(tried: LightFuture[None]) -> None:
     pause = 1.0
     while True:
         try:
-            return cluster.work()
+            return loading.project_cluster().work()
         except CoterieError as error:
             LOG.error("this process runs no tasks or jobs yet: %s; trying again in %g s", describe(error), pause)
         finally:
@@ -132,6 +135,9 @@ def _watch_gunicorn(worker: Any) -> None:
 
 
 def _watch_uvicorn(server: Any) -> None:
+    with IMPORTING:
+        from coterie.actors.service.futures import resolved
+
     startup = server.startup
 
     async def start(self: Any, *args: Any, **kwargs: Any) -> None:

@@ -11,13 +11,14 @@ import itertools
 import threading
 import weakref
 from collections import deque
-from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextvars import ContextVar
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from coterie.actors.errors import BatchFailed, Indeterminate, InvalidRequest, Overloaded, UnknownTask, VersionMismatch, describe
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
+from coterie.actors.orm.transactions import TRANSACTIONS
 from coterie.actors.runtime import LightFuture, gather
 from coterie.actors.service.calls.run import CURRENT
 from coterie.actors.service.link import Link, batching
@@ -162,19 +163,6 @@ def find(task_id: str) -> Deferred | None:
 
 
 # -- holders ----------------------------------------------------------------------------------------------------------------------
-
-
-class Transactions:
-    """The link to the application's database. `coterie.django` sets it."""
-
-    # It gets the `on_commit` of a task, which is None if the task leaves it to the project. It returns None if the task need not wait.
-    # Otherwise it returns a function, which gets the task with a hold for the transaction, and must `release` it at the commit.
-    begin: Callable[[bool | None], Callable[[Deferred], object] | None] | None = None
-    # It gets `on_commit` and a function. For a coroutine, it calls the function where `begin` sees the transaction.
-    in_thread: Callable[[bool | None, Callable[[], Any]], Awaitable[Any]] | None = None
-
-
-TRANSACTIONS: Final = Transactions()
 
 
 class Batch:

@@ -20,7 +20,7 @@ from coterie.actors.errors import InvalidRequest, Retry
 from coterie.actors.host_process import frozen_time
 from coterie.actors.host_process.contexts import Assignment
 from coterie.actors.runtime import clock
-from coterie.actors.runtime.arguments import plain, switch
+from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.service.calls import notes, wrappers
 from coterie.actors.service.calls.actor_call import warn_of_bypass
@@ -33,9 +33,9 @@ from coterie.actors.service.link import Link
 from coterie.actors.service.link.batching import Batcher, Combiner
 from coterie.actors.service.tasks import deferred, duplicates, eager_mode, task_spans, waits
 from coterie.actors.service.tasks.deferred import Deferred, adefer, defer, refusal
+from coterie.actors.service.tasks.options import DEFAULT_QUEUE, option_values
 from coterie.actors.service.tasks.task_codec import TaskCodec
 from coterie.actors.service.tasks.task_results import TaskResult, explain_old_node
-from coterie.actors.service.tasks.worker_settings import DEFAULT_QUEUE, queue_name
 from coterie.actors.state import commands, standing
 from coterie.actors.state.earlier.format5 import needs_upgrade
 from coterie.actors.state.messages import random_id
@@ -71,27 +71,7 @@ class _Using(NamedTuple):
 
 def options_of(name: str, **given: object) -> TaskOptions:
     """Check the arguments of the decorator. Raises InvalidRequest."""
-    values: dict[str, Any] = {}
-    for option, value in given.items():
-        least = {"concurrency": 1, "limit": 1, "retries": 0}.get(option)
-        try:
-            if value is None and option in ("limit", "timeout"):
-                values[option] = 0
-            elif value is None and option == "concurrency":
-                values["shared"] = True
-            elif option in ("queue", "process"):
-                values[option] = queue_name(value) if option == "queue" else switch(value)
-            elif least is None:
-                values[option] = seconds(value)
-                if option == "timeout" and not values[option]:
-                    raise ValueError("give a time above zero, or None for no limit")
-            elif isinstance(value, int) and not isinstance(value, bool) and least <= value <= 1_000_000:
-                values[option] = int(value)
-            else:
-                raise ValueError(f"give a whole number from {least} to 1000000")
-        except ValueError as error:
-            raise InvalidRequest(f"task {name!r}: {option}={value!r}: {error}") from None
-    options = TaskOptions(plain(name), **values)
+    options = TaskOptions(plain(name), **option_values(name, given))
     commands.check(Work(options.name, "node", "process", options.concurrency, options.ttl))
     return options
 

@@ -10,10 +10,6 @@ from typing import Any, Final, NamedTuple
 
 from coterie.actors.config import Config
 from coterie.actors.config.fields import split_csv
-from coterie.actors.runtime.arguments import items, plain
-
-DEFAULT_QUEUE: Final = "default"
-MAX_QUEUE: Final = 200  # bytes of a name
 
 _flags: Final[dict[str, Any]] = {}  # for all cluster objects, because the application may start one while it is imported
 
@@ -35,14 +31,6 @@ class WorkerSettings(NamedTuple):
     def serves(self, queue: str) -> bool:
         """Return whether this process runs the tasks of a queue."""
         return not self.queues or queue in self.queues
-
-
-def queue_name(value: object) -> str:
-    """Return the name of a queue, which must fit into a list. Raises ValueError."""
-    name = plain(value)
-    if not isinstance(name, str) or not name.isprintable() or items(name) != [name] or len(name.encode()) > MAX_QUEUE:
-        raise ValueError(f"give a name of 1 to {MAX_QUEUE} bytes without spaces, commas and semicolons")
-    return name
 
 
 def override(flags: Mapping[str, Any]) -> None:

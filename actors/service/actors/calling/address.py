@@ -14,6 +14,7 @@ from opentelemetry.context import get_current
 
 from coterie.actors.errors import DeadlineExceeded, InvalidRequest, UndecodablePayload
 from coterie.actors.messages.fields import as_id, to_seconds
+from coterie.actors.orm.transactions import TRANSACTIONS
 from coterie.actors.replication.publish_checks import check_name, check_timeout
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.runtime.durations import Duration
@@ -124,7 +125,7 @@ class _Address(Generic[M_contra, R_co, S_co]):
         if self._on_commit and not asks:
             if held.hold(held.HeldTell(self.name, self.key, label_in(mail.headers), message_id, partial(self._submit, mail, seconds))):
                 return cast("LightFuture[Output]", succeeded())
-        elif self._on_commit is not False and (is_open := held.TRANSACTIONS.is_open) is not None and is_open():
+        elif self._on_commit is not False and (is_open := TRANSACTIONS.is_open) is not None and is_open():
             self._report_transaction()
         return self._submit(mail, seconds)
 
@@ -156,7 +157,7 @@ class _Address(Generic[M_contra, R_co, S_co]):
     def _cancelling(self, message_id: str | UUID | None, found: list[CancelOutcome]) -> deferred.Steps:
         """Add the outcome to a list."""
         command = CancelMessage(self.name, self.key, self._ticket_to_cancel(message_id))
-        if self._on_commit and (is_open := held.TRANSACTIONS.is_open) is not None and is_open():
+        if self._on_commit and (is_open := TRANSACTIONS.is_open) is not None and is_open():
             raise InvalidRequest("cancel can't wait for the commit; call it after the atomic block, or choose using(on_commit=False)")
         link = first_call.within(self._timeout, self._link)
         while not found:

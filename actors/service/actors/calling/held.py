@@ -12,6 +12,7 @@ from typing import Final
 
 from coterie.actors.errors import InvalidRequest, Overloaded
 from coterie.actors.host_process import forks
+from coterie.actors.orm.transactions import TRANSACTIONS
 from coterie.actors.runtime import LightFuture, gather
 from coterie.actors.service.calls.actor_call import CURRENT_CALL
 from coterie.actors.service.calls.run import CURRENT
@@ -57,16 +58,6 @@ class HeldTell:
             return None
 
 
-class Transactions:
-    """The link to the application's database. `coterie.django` sets it."""
-
-    # Returns whether the caller is inside a transaction, apart from that of a test.
-    is_open: Callable[[], bool] | None = None
-    # Gives a tell to the caller's transaction, which must `release` it at the commit. Returns False without one.
-    hold: Callable[[HeldTell], bool] | None = None
-
-
-TRANSACTIONS: Final = Transactions()
 _numbers: Final = itertools.count()
 _pending: Final[weakref.WeakValueDictionary[int, HeldTell]] = weakref.WeakValueDictionary()  # oldest first
 forks.reset_after_fork(_pending.clear)  # the parent sends them

@@ -12,7 +12,8 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
-from coterie.actors.service.tasks.worker_settings import DEFAULT_QUEUE, WorkerSettings
+from coterie.actors.service.tasks.options import DEFAULT_QUEUE
+from coterie.actors.service.tasks.worker_settings import WorkerSettings
 from coterie.cli import output
 from coterie.cli.worker import apply_flags, work_until_stopped
 from coterie.django.project import cluster

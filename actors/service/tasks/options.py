@@ -1,0 +1,46 @@
+"""Checks each option of a task. It is quick to import, for Django's start."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.runtime.arguments import items, plain, switch
+from coterie.actors.runtime.durations import seconds
+
+DEFAULT_QUEUE: Final = "default"
+MAX_QUEUE: Final = 200  # bytes of a name
+
+
+def queue_name(value: object) -> str:
+    """Return the name of a queue, which must fit into a list. Raises ValueError."""
+    name = plain(value)
+    if not isinstance(name, str) or not name.isprintable() or items(name) != [name] or len(name.encode()) > MAX_QUEUE:
+        raise ValueError(f"give a name of 1 to {MAX_QUEUE} bytes without spaces, commas and semicolons")
+    return name
+
+
+def option_values(name: str, given: Mapping[str, object]) -> dict[str, Any]:
+    """Return the fields of `TaskOptions` for some options. Raises InvalidRequest."""
+    values: dict[str, Any] = {}
+    for option, value in given.items():
+        least = {"concurrency": 1, "limit": 1, "retries": 0}.get(option)
+        try:
+            if value is None and option in ("limit", "timeout"):
+                values[option] = 0
+            elif value is None and option == "concurrency":
+                values["shared"] = True
+            elif option in ("queue", "process"):
+                values[option] = queue_name(value) if option == "queue" else switch(value)
+            elif least is None:
+                values[option] = seconds(value)
+                if option == "timeout" and not values[option]:
+                    raise ValueError("give a time above zero, or None for no limit")
+            elif isinstance(value, int) and not isinstance(value, bool) and least <= value <= 1_000_000:
+                values[option] = int(value)
+            else:
+                raise ValueError(f"give a whole number from {least} to 1000000")
+        except ValueError as error:
+            raise InvalidRequest(f"task {name!r}: {option}={value!r}: {error}") from None
+    return values

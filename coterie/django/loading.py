@@ -1,0 +1,80 @@
+"""Imports the project's cluster at its first use, or at the start of a worker.
+
+Each command runs `django.setup()` and the checks, so the modules for those reach the cluster only through this one.
+A worker may outlive its files, since a deploy replaces them. So it imports at its start, which also lets its forks share the memory.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Hashable
+from importlib import import_module
+from typing import TYPE_CHECKING, Final
+
+from coterie.actors.host_process.imports import IMPORTING
+from coterie.django import surroundings
+
+if TYPE_CHECKING:
+    from coterie.django.project import ProjectCluster
+
+# A process with one of these probably serves requests or tasks. A wrong guess only costs the time of the imports.
+_SIGNS_OF_WORKERS: Final = ("django.core.wsgi", "django.core.asgi", "celery.bin.worker", "celery.apps.worker")
+# What the first use of a backend would import.
+_PRELOADED: Final = (
+    "coterie.django.project",
+    "coterie.django.cache",
+    "coterie.django.cache_link",
+    "coterie.django.commits",
+    "coterie.actors.service.calls.coroutines",
+    "coterie.actors.service.link.reference",
+    "coterie.actors.service.link.remote",
+)
+
+# `IMPORTING` guards the changes of both.
+_cluster: ProjectCluster | None = None  # set only after the postponed work
+_postponed: Final[dict[Hashable, Callable[[ProjectCluster], object]]] = {}
+
+
+def project_cluster() -> ProjectCluster:
+    """Return the project's cluster. The first call imports it, and starts nothing."""
+    if _cluster is not None:
+        return _cluster
+    with IMPORTING:
+        from coterie.django.project import cluster
+
+    return cluster
+
+
+def postpone(key: Hashable, work: Callable[[ProjectCluster], object]) -> bool:
+    """Leave work to the cluster's import, in place of earlier work with this key.
+
+    Returns False, and does nothing, if the cluster exists already.
+    """
+    if _cluster is not None:
+        return False
+    with IMPORTING:
+        if is_early := _cluster is None:
+            _postponed[key] = work
+    return is_early
+
+
+def created(cluster: ProjectCluster) -> None:
+    """Do the postponed work, before any other thread can get the cluster."""
+    global _cluster  # noqa: PLW0603 - a fact about the process
+    with IMPORTING:
+        for work in _postponed.values():
+            work(cluster)
+        _cluster = cluster
+        _postponed.clear()
+
+
+def in_worker() -> bool:
+    """Return whether a web server or Celery seems to load the project."""
+    return any(name in sys.modules for name in _SIGNS_OF_WORKERS) or surroundings.in_server()
+
+
+def preload() -> None:
+    """Import now what the backends need to reach a node."""
+    with IMPORTING:
+        for name in _PRELOADED:
+            import_module(name)
