@@ -7,9 +7,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final
 
-from coterie.django.loading import project_cluster as _project_cluster
+from coterie.actors.host_process.imports import IMPORTING
 
 if TYPE_CHECKING:
     from coterie.django.backend import TaskBackend
@@ -19,22 +20,14 @@ if TYPE_CHECKING:
 
 __all__ = ["Cache", "ChannelLayer", "TaskBackend", "cluster"]
 
+# Each is imported at its first use. The cluster takes long, the layer needs Channels, and the tasks need Django 6 or the backport.
+_MODULE_OF: Final = {"Cache": "cache", "ChannelLayer": "channel_layer", "TaskBackend": "backend", "cluster": "project"}
+
 
 def __getattr__(name: str) -> Any:
-    if name == "cluster":
-        globals()[name] = _project_cluster()
-        return _project_cluster()
-    if name == "Cache":
-        from coterie.django.cache import Cache
-
-        return Cache
-    if name == "ChannelLayer":
-        _project_cluster()  # the layer would import it without the lock for forks
-        from coterie.django.channel_layer import ChannelLayer  # only now, because it needs Channels
-
-        return ChannelLayer
-    if name != "TaskBackend":
+    if name not in _MODULE_OF:
         raise AttributeError(f"module 'coterie.django' has no attribute {name!r}")
-    from coterie.django.backend import TaskBackend  # only now, because it needs Django 6 or the backport
-
-    return TaskBackend
+    with IMPORTING:
+        value = getattr(import_module(f"{__name__}.{_MODULE_OF[name]}"), name)
+    globals()[name] = value
+    return value

@@ -84,6 +84,22 @@ def test_a_command_checks_the_settings_without_importing_the_cluster(tmp_path: P
     run(tmp_path, SETUP + COMMAND + then)
 
 
+GUARDED = """
+from coterie.actors.host_process.imports import IMPORTING
+
+class Watcher:
+    def find_spec(name, path, target=None):
+        assert not name.startswith("coterie.") or IMPORTING._is_owned(), name
+
+sys.meta_path.insert(0, Watcher)
+from coterie.django import Cache, cluster
+"""
+
+
+def test_a_fork_must_wait_for_each_late_import(tmp_path: Path) -> None:
+    run(tmp_path, SETUP + GUARDED)
+
+
 CHILD = """
 from coterie import Config
 from coterie.actors.service.link import child_role
