@@ -217,6 +217,7 @@ class FrozenRows(NamedTuple):
     number: int
     size: int
     rows: Iterable[Row]
+    copied_bytes: int = 0  # that `copied_keys` adds in a buffer, but not in a snapshot
 
 
 class Frozen(NamedTuple):

@@ -255,7 +255,8 @@ class LmdbBuffer(LmdbStore):
         if head is None:
             return None
         rows = Anew(lambda: self._unhurried(self._rows.rows(transaction, head)))
-        return FrozenRows(head.rows, self._environment.size_of(transaction, head.table), rows)
+        copied_bytes = self._environment.size_of(transaction, KEY_TABLES[head.table])
+        return FrozenRows(head.rows, self._environment.size_of(transaction, head.table), rows, copied_bytes)
 
     def _unhurried(self, items: Iterator[T]) -> Iterator[T]:
         give_way = self._environment.give_way

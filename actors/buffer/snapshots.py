@@ -305,7 +305,7 @@ def _row_frames(frozen: Frozen) -> Iterator[bytes]:
     if frozen.rows is not None:
         head = frozen.state.states[STATE_TOPIC]
         yield encode_frame(SHARED_STATE, *head)
-        for block in encode_rows(Announced(head.index, frozen.rows.number, frozen.rows.size), frozen.rows.rows):
+        for block in encode_rows(Announced(head.index, frozen.rows.number, frozen.rows.size + frozen.rows.copied_bytes), frozen.rows.rows):
             yield encode_frame(SHARED_ROWS, block)
 
 

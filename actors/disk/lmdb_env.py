@@ -495,6 +495,8 @@ class LmdbEnvironment:
 
     def size_of(self, transaction: Transaction, name: str) -> int:
         """Return the bytes of the pages that a database uses."""
+        if name not in self._databases:  # an optional one
+            return 0
         table = transaction.stat(self._databases[name])
         return (table["branch_pages"] + table["leaf_pages"] + table["overflow_pages"]) * table["psize"]
 

@@ -281,3 +281,11 @@ def test_commands_that_the_state_covers_are_dropped_when_room_is_short(disk, mon
     finally:
         writer.stop()
     assert disk.state(STATE_TOPIC).first_seq == first
+
+
+def test_a_follower_asks_for_room_for_the_copied_keys_too(disk, monkeypatch):
+    rows = [(b"ur%0400d" % number, b"") for number in range(500)]
+    asked = []
+    monkeypatch.setattr(MemoryBuffer, "require_room", lambda _, size: asked.append(size))
+    install(MemoryBuffer(), holding(disk, 5, rows), True)
+    assert max(asked) > 2 * sum(len(key) for key, _ in rows)
