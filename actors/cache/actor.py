@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from coterie.actors.cache.core import HANDOVER, REQUESTS, TICK, Answer, CacheCore, Keeper, Stream, View
 from coterie.actors.cache.messages import MAX_REQUEST, CacheChange, CacheRead
+from coterie.actors.cache.mirror import Mirror
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.mesh import Mesh, Send
 from coterie.actors.raft.messages import Leadership, ReadIndex, ReadPoint
@@ -110,9 +111,22 @@ class CacheActor(Actor[CacheMessage]):
         """Stop serving, and return the keeper, which no other thread uses afterwards."""
         with self._lock:
             keeper = self._core.keeper
-            self._core = CacheCore(self.node, self._size, self, random.SystemRandom())
+            self._begin_empty()
             self._view = View()
         return keeper
+
+    def use_mirror(self, mirror: Mirror) -> None:
+        """Copy the entries that are read from now on. Any thread may call this."""
+        with self._lock:
+            self._core.keeper.store.mirror = mirror
+
+    def _begin_empty(self) -> None:
+        before = self._core.keeper.store
+        self._core = CacheCore(self.node, self._size, self, random.SystemRandom())
+        if before.mirror is not None:
+            before.mirror.clear()
+            self._core.keeper.store.mirror = before.mirror
+            before.mirror = None
 
     def request(self, message: CacheRead | CacheChange, reply: LightFuture) -> None:
         """Answer a process of this node. Any thread may call this. Raises InvalidRequest."""
@@ -137,8 +151,10 @@ class CacheActor(Actor[CacheMessage]):
             except Exception:
                 self.log.exception("the cache has failed, and continues empty")
                 self._core.close()
-                self._core = CacheCore(self.node, self._size, self, random.SystemRandom())
+                self._begin_empty()
                 self._core.set_view(self._view, now)
+            if (mirror := self._core.keeper.store.mirror) is not None:
+                self._share_lease(mirror, now)
             while self._stopping and not self._core.keeper.hands_over(now):
                 self._post(self._stopping.pop().set, b"")
             while self._transferring and not self._core.keeper.takes_over(now):
@@ -156,6 +172,15 @@ class CacheActor(Actor[CacheMessage]):
     def _lease(self, now: float) -> int:
         leadership = self._leadership
         return leadership.term if now < self._lease_until and time.monotonic() < leadership.until else 0
+
+    def _share_lease(self, mirror: Mirror, now: float) -> None:
+        """Let the mirror count only while this node would answer without a new proof."""
+        leadership = self._leadership
+        if not self._core.keeper.serves_in(leadership.term):
+            mirror.revoke()
+        elif mirror.is_wanted:
+            leadership.on_shortened = mirror.revoke  # before we read the lease, which Raft may end at any moment
+            mirror.renew(now, lambda: min(self._lease_until, now + leadership.until - time.monotonic()))
 
     # -- the actor's own thread -----------------------------------------------------------------------------------------------
 

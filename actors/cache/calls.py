@@ -68,6 +68,7 @@ class Caller:
         is_patient: Returns whether a change should wait in full, although an earlier one has waited in vain.
         outage: Shared with the other callers of this process.
         reconnect: See `Link.reconnect`.
+        mirrored: Returns the values of all given keys of a cache without a request, or None.
     """
 
     def __init__(
@@ -78,12 +79,14 @@ class Caller:
         is_patient: Callable[[], bool] = lambda: True,
         outage: Outage | None = None,
         reconnect: Callable[[], None] = lambda: None,
+        mirrored: Callable[[str, list[bytes]], list[bytes | None] | None] | None = None,
     ) -> None:
         self._name, self._clock = name, clock
         self._restarts_until = restarts_until
         self._is_patient = is_patient
         self._outage = outage or Outage()
         self._reconnect = reconnect
+        self._mirrored = mirrored
         self._stamp = (0, 0.0, 0.0)  # the leader's epoch, a time of its clock, and a time of ours at which that one had passed
         self._lock = threading.RLock()  # guards the fields below; a signal handler may make a call
         self._number = 0
@@ -93,6 +96,8 @@ class Caller:
 
     def get(self, cache: str, keys: list[bytes], timeout: float | None = None) -> Steps[list[bytes | None]]:
         """Return the value of each key, or None. Without a leader, all keys are absent."""
+        if self._mirrored is not None and self._may_skip_node() and (hits := self._mirrored(cache, keys)) is not None:
+            return hits
         values: list[bytes | None] = []
         while len(values) < len(keys):
             part = keys if len(keys) == 1 else next(batches(keys[len(values) : len(values) + wire.MAX_KEYS]))[0]
@@ -100,6 +105,11 @@ class Caller:
                 return values + [None] * (len(keys) - len(values))
             values += found
         return values
+
+    def _may_skip_node(self) -> bool:
+        if (self._open or self._abandoned) and self._clock() < self._latest_end:  # a read must not overtake a change of this caller
+            return False
+        return not self._outage.waited  # only an answer ends an outage
 
     def ttl(self, cache: str, key: bytes, timeout: float | None = None) -> Steps[float | None]:
         """Return the seconds that a key has left. Without a leader, it is absent."""

@@ -1,6 +1,6 @@
 """The cache of one node, without threads, sockets or clocks.
 
-The leader's `Keeper` has the only copy, and answers only with a proof that it still leads. So there is nothing to invalidate.
+The leader's `Keeper` has the only copy, and answers only with a proof that it still leads. Its `mirror` counts under the same proof.
 A new term begins empty, unless the leader of the term just before it is the same node, or stops answering and hands its entries over.
 A sole voter hands them to its own next run, through a file (`file`).
 On the other nodes, a `Relay` passes requests on. Nobody here retries: that is up to the `Caller` (`calls`).
@@ -192,6 +192,10 @@ class Keeper:
     def _serves(self) -> bool:
         return self._view.leads and self._view.term == self._term and not self._sealed
 
+    def serves_in(self, term: int) -> bool:
+        """Return whether a lease of this term lets the entries answer reads."""
+        return term == self._term and self._serves()
+
     def request(self, answer: Answer, changes: bool, data: bytes, now: float, lease: int) -> None:
         """Answer a request, now or after the next proof of leadership.
 
@@ -217,7 +221,7 @@ class Keeper:
     def confirmed(self, term: int, now: float) -> None:
         """Continue after `Ports.confirm`. `term` is 0 if this node does not lead."""
         proven, self._proving = self._proving or [], None
-        serves = term == self._term and self._serves()
+        serves = self.serves_in(term)
         for answer, changes, data in proven:
             answer(self._answer(changes, data, now) if serves else self._view.no_leader())
         self._prove()
@@ -289,6 +293,8 @@ class Keeper:
                 continue
             self.hits += 1
             values.append(entry[0])
+            if self.store.mirror is not None:
+                self.store.mirror.put(operation.cache, key, entry[0], entry[1])
             if (size := size + len(entry[0])) > wire.BATCH_BYTES:
                 break
         return DONE, values
@@ -509,6 +515,7 @@ class Keeper:
         # They are in the order of use, so one with a long timeout only delays the others.
         while self._sessions and next(iter(self._sessions.values())).until < now:
             self._sessions.popitem(last=False)
+        self.store.note_mirror_hits(now)
         return self.store.reclaim(now, STEP)
 
     def status(self) -> CacheStatus:
@@ -518,7 +525,7 @@ class Keeper:
             keys=sum(len(space.entries) for space in store.spaces.values()),
             used=store.bytes,
             limit=store.size,
-            hits=self.hits,
+            hits=self.hits + (store.mirror.hits() if store.mirror is not None else 0),
             misses=self.misses,
             evictions=store.evictions,
             expired=store.expired,

@@ -11,6 +11,7 @@ from collections import OrderedDict, defaultdict
 from typing import Final
 
 from coterie.actors.cache.hashes import Value
+from coterie.actors.cache.mirror import Mirror
 
 ENTRY_BYTES: Final = 384  # memory that an entry takes besides its key and value
 SPACE_BYTES: Final = 1024  # the same for a cache that has entries
@@ -42,11 +43,13 @@ class Store:
     Attributes:
         spaces: The caches that have entries, by name.
         bytes: The memory in use. It includes cleared and expired entries until `reclaim` has freed them.
+        mirror: Has copies of some entries. Each change of an entry removes it first, which drops its copy.
     """
 
     def __init__(self, size: int) -> None:
         self.size, self.bytes = size, 0
         self.evictions = self.expired = 0
+        self.mirror: Mirror | None = None
         self.spaces: OrderedDict[str, Space] = OrderedDict()
         self._by_prefix: dict[bytes, Space] = {}  # also the cleared ones
         self._cleared: OrderedDict[bytes, Space] = OrderedDict()
@@ -71,6 +74,12 @@ class Store:
         space.entries.move_to_end(key)
         return entry
 
+    def note_mirror_hits(self, now: float) -> None:
+        """Count the latest hits in the mirror as uses."""
+        if self.mirror is not None:
+            for cache, key in self.mirror.take_used():
+                self.get(cache, key, now)
+
     def put(self, cache: str, key: bytes, value: Value, expiry: float, now: float, used: int = 0) -> None:
         """Store an entry, and evict others if necessary.
 
@@ -80,6 +89,9 @@ class Store:
         self.delete(cache, key, now)
         if expiry <= now or not self.fits(key, value):  # it would evict everything, and then itself
             return
+        size = PREFIX + len(key) + len(value) + ENTRY_BYTES
+        if self.bytes + size + SPACE_BYTES > self.size or self._entries >= MOST_ENTRIES:
+            self.note_mirror_hits(now)  # before an eviction, and so that the new entry is the latest
         self._uses = max(self._uses, used) + 1
         space = self.spaces.get(cache) or self._new_space(cache)
         key, slot = space.prefix + key, _slot(expiry, now)
@@ -89,7 +101,6 @@ class Store:
             space.entries.move_to_end(key, last=False)
         if slot:
             self._expiring.setdefault(slot, set()).add(key)
-        size = len(key) + len(value) + ENTRY_BYTES
         space.bytes += size
         self.bytes += size
         self._entries += 1
@@ -131,10 +142,14 @@ class Store:
         """Make the entries of a cache unreachable. `reclaim` frees them."""
         if (space := self.spaces.pop(cache, None)) is not None:
             self._cleared[space.prefix] = space
+            if self.mirror is not None:
+                self.mirror.clear()
 
     def clear_all(self) -> None:
         self._cleared |= {space.prefix: space for space in self.spaces.values()}
         self.spaces.clear()
+        if self.mirror is not None:
+            self.mirror.clear()
 
     def take(self) -> tuple[str, bytes, Entry]:
         """Remove and return the most recently used entry, of each cache in turn."""
@@ -190,6 +205,8 @@ class Store:
 
     def _remove(self, space: Space, key: bytes) -> Entry:
         entry = space.entries.pop(key)
+        if self.mirror is not None:
+            self.mirror.drop(space.name, key[PREFIX:])
         del self._buckets[_bucket(key)][key]
         size = len(key) + len(entry[0]) + ENTRY_BYTES
         space.bytes -= size

@@ -25,6 +25,7 @@ from coterie.actors.buffer.contract import ReplicationBuffer
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.cache.actor import AwaitHandover, CacheActor, CacheMessage, Offered
+from coterie.actors.cache.mirror import LONGEST_LEASE
 from coterie.actors.config import Config, check_network, gossip_security, open_secret, open_tls, open_tokens, unverified_ids
 from coterie.actors.delivery.commands import CommandsMessage
 from coterie.actors.disk.crash_file import CrashFile
@@ -227,6 +228,8 @@ class Components:
             return MemoryLog(), MemoryBuffer()
         directory = self.directory = DataDir.open(config.data_dir, config.node_id)
         self._closing.append(lambda: self._unlock(directory))
+        if (directory.path / "node.sock").exists():  # the last node was killed, so processes may still trust its mirror of the cache
+            time.sleep(LONGEST_LEASE)
         if config.repl_buffer_dir and Path(config.repl_buffer_dir).is_dir():
             refuse_shared(Path(config.repl_buffer_dir), "repl_buffer_dir", trusted=directory.path.stat().st_uid)
         buffer_path = directory.buffer_path(config.repl_buffer_dir)

@@ -56,6 +56,7 @@ class Welcome:
         problem: Why no node can start with the settings of the process, or "".
         has_cache: The node's version has the cache.
         has_classes: The node takes the class of a publish, and the id of a `tell`.
+        mirror_reader: The number under which the process counts its hits in the cache's mirror. None: it gets no mirror.
     """
 
     version: str
@@ -66,6 +67,15 @@ class Welcome:
     problem: str = ""
     has_cache: bool = False
     has_classes: bool = False
+    mirror_reader: int | None = None
+
+
+@attrs.define(eq=False)
+class OpenMirror:
+    """Asks for the cache's mirror, on a connection of its own. See `mirror_access`."""
+
+    layout: int
+    clock_offsets: str
 
 
 @attrs.define(eq=False)

@@ -29,6 +29,7 @@ import coterie
 from coterie import __version__
 from coterie.actors.broadcasts.messages import LIVE_REQUESTS, MAX_QUEUED, Listen, LiveMessage, LiveMissed, StopListening
 from coterie.actors.cache.messages import CacheChange, CacheRead
+from coterie.actors.cache.mirror import READERS, Mirror
 from coterie.actors.config import Config, project
 from coterie.actors.disk import reservation
 from coterie.actors.disk.os_errors import storage_errors
@@ -64,11 +65,13 @@ from coterie.actors.process.messages import (
     Hello,
     Leaving,
     OfferHandler,
+    OpenMirror,
     OpenWatch,
     Restart,
     StartTracing,
     Welcome,
 )
+from coterie.actors.process.mirror_access import can_read, send_mirror
 from coterie.actors.process.settings import start_problem
 from coterie.actors.process.telemetry import LogForwarder, Losses, forward_spans
 from coterie.actors.replication.publish_run import PublishRun
@@ -91,7 +94,7 @@ DETACH_PATIENCE: Final = 2.0  # seconds for a handler to finish its records befo
 CHECK_INTERVAL: Final = 0.02  # seconds between checks whether it has
 RETURN_INTERVAL: Final = 0.5  # seconds between checks whether the service may still return
 RETIRE_PATIENCE: Final = 60.0  # seconds; systemd kills a service 90 s after SIGTERM
-_FOR_SERVER: Final = frozenset({Hello, OfferHandler, Restart, Detach, Ending, GetAccess})
+_FOR_SERVER: Final = frozenset({Hello, OfferHandler, Restart, Detach, Ending, GetAccess, OpenMirror})
 _FOR_STATE: Final = frozenset({*STATE_COMMANDS, StateRead})
 _SECURITY: Final = (
     *("node_id", "secret", "secret_file", "tls_from_secret", "tls_enable"),
@@ -99,7 +102,7 @@ _SECURITY: Final = (
 )
 
 
-_ForServer = Hello | OfferHandler | Restart | Detach | Ending | GetAccess
+_ForServer = Hello | OfferHandler | Restart | Detach | Ending | GetAccess | OpenMirror
 
 
 class _Received(NamedTuple):
@@ -126,6 +129,8 @@ class ServiceProcess:
 
     def __init__(self, sock: socket.socket, name: str, node: ClusterRef, server: Ref[Any]) -> None:
         self._node, self._server = node, server
+        self.sock = sock
+        self.mirror_reader: int | None = None  # see `Welcome`
         self._checks: dict[int, LeadershipCheck] = {}
         self._watchers: dict[int, _Watcher] = {}
         self._numbers = itertools.count(1)
@@ -372,6 +377,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
         self._offers: dict[str, dict[ServiceProcess, OfferHandler]] = {}  # by the handler's name; the first one of each is in use
         self._handlers: dict[str, Ref[Any]] = {}  # the proxy in use, by name
         self._registering: dict[str, LightFuture] = {}  # the registration of each proxy in use
+        self._mirror: Mirror | None = None  # of the cache, once a process has asked for it
         with storage_errors(self._directory):
             for left in self._directory.glob(f"{NAMED}*"):  # their process has ended before it could take them over
                 left.unlink(missing_ok=True)
@@ -395,6 +401,8 @@ class ServiceServer(Actor[ServiceServerMessage]):
 
         A closed connection tells a process that everything is released. So a node that a service has started keeps them until it exits.
         """
+        if self._mirror is not None:
+            self._mirror.close()  # first, since the next node waits for its lease only if the socket is left
         path = self._directory / SOCKET
         with contextlib.suppress(OSError):
             if path.stat().st_ino == self._file:  # otherwise the next node runs already
@@ -460,6 +468,8 @@ class ServiceServer(Actor[ServiceServerMessage]):
         if isinstance(request, Restart):
             self._requested = self._restart("as requested")
             return True
+        if isinstance(request, OpenMirror):
+            return self._open_mirror(process, request)
         if isinstance(request, GetAccess):
             return Access(self._addresses, {name: getattr(self._config, name) for name in _SECURITY})
         name = request.handler.name or ""
@@ -479,6 +489,24 @@ class ServiceServer(Actor[ServiceServerMessage]):
         return LATER
 
     # -- processes ------------------------------------------------------------------------------------------------------------
+
+    def _open_mirror(self, process: ServiceProcess, request: OpenMirror) -> None:
+        """Send the cache's mirror if the process can use it, and close the connection."""
+        try:
+            if can_read(request) and self._node.cache is not None and (cache := self._node.cache.actor):
+                if self._mirror is None:
+                    self._mirror = Mirror()
+                    cache.use_mirror(self._mirror)
+                send_mirror(process.sock, self._mirror)
+        except OSError as error:
+            self.log.debug("a process reads the cache without shared memory: %s", error)
+        process.connection.close()
+
+    def _number_reader(self, process: ServiceProcess) -> int | None:
+        """Give a process a free number for its hits in the mirror, and return that."""
+        taken = {other.mirror_reader for other in self._processes}
+        process.mirror_reader = next((number for number in range(READERS) if number not in taken), None)
+        return process.mirror_reader
 
     def _attach(self, process: ServiceProcess, hello: Hello) -> Any:
         if hello.settings.get("node_id") != self.node:
@@ -510,7 +538,15 @@ class ServiceServer(Actor[ServiceServerMessage]):
         differing, reply = self._differing(hello), self.reply_to
         settings = node_settings(self._config) if differing else None
         welcome = Welcome(
-            __version__, self._addresses, self._linger is None, differing, settings, problem, has_cache=True, has_classes=True
+            __version__,
+            self._addresses,
+            self._linger is None,
+            differing,
+            settings,
+            problem,
+            has_cache=True,
+            has_classes=True,
+            mirror_reader=self._number_reader(process),
         )
         if not hello.process or reply is None:
             return welcome

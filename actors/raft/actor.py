@@ -454,7 +454,7 @@ class RaftActor(Actor[_Message]):
         if ready is None:
             return None
         if self._leadership.until and self.core.may_be_succeeded:
-            self._leadership.until = 0.0  # must happen before we send the message that lets another server campaign
+            self._leadership.set_until(0.0)  # must happen before we send the message that lets another server campaign
         if ready.committed and _applies_at_once(ready):
             self._pass_on(ready)
         for send in ready.before:
@@ -508,7 +508,7 @@ class RaftActor(Actor[_Message]):
         if ready.confirmed:
             if self._leadership.term != self.core.term:
                 self._leadership = Leadership(self.core.term)
-            self._leadership.until = max(0.0, self.core.leads_alone_until)
+            self._leadership.set_until(max(0.0, self.core.leads_alone_until))
         for context, index, by_lease in ready.confirmed:
             if isinstance(context, LightFuture):
                 context.set(ReadPoint(index, by_lease, self._leadership, self.core.watch_read_index(index)))

@@ -220,12 +220,21 @@ class Leadership:
         term: The term of this leadership.
         until: The monotonic time before which no other server can be elected. The Raft actor sets it to 0 when the leadership ends early or
             is offered to another server.
+        on_shortened: Ends a copy of the lease, before `set_until` returns.
     """
 
-    __slots__ = ("term", "until")
+    __slots__ = ("on_shortened", "term", "until")
 
     def __init__(self, term: int, until: float = 0.0) -> None:
         self.term, self.until = term, until
+        self.on_shortened: Callable[[], None] = lambda: None
+
+    def set_until(self, until: float) -> None:
+        """Extend or shorten the lease."""
+        is_shorter = until < self.until
+        self.until = until
+        if is_shorter:
+            self.on_shortened()
 
 
 class ReadPoint(NamedTuple):

@@ -31,6 +31,7 @@ from coterie.actors.process.messages import (
     Restart,
     Welcome,
 )
+from coterie.actors.process.mirror_access import MirrorAccess
 from coterie.actors.runtime import LightFuture, presence, run_in_thread
 from coterie.actors.service.link import child_role, ending, masters
 from coterie.actors.service.link.asking import STOP_TIMEOUT, ask_node
@@ -156,6 +157,8 @@ class LocalRoute:
         if session.requests.direct is not None:
             session.requests.direct.close()
         session.requests.direct = direct
+        number = welcome.mirror_reader
+        session.mirror = None if number is None else MirrorAccess(Path(self._config.data_dir), connection, number)
         return connection
 
     def abandon(self, attempt: LightFuture[_Greeted]) -> None:

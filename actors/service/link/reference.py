@@ -138,6 +138,12 @@ class SharedRef(pykka.ActorRef[Session]):
             actor.requests.request(message, future, at_once=True)
         return future
 
+    def read_mirror(self, cache: str, keys: list[bytes]) -> list[bytes | None] | None:
+        """Return the values of all keys from the node's memory, or None."""
+        session: Session | None = None if self._forked else self._node.actor
+        mirror = session.mirror if session is not None else None
+        return mirror.get(cache, keys) if mirror is not None else None
+
     def count_failed_tell(self, error: BaseException) -> None:
         """Show the failure of a `tell` in the node's status and metrics."""
         with contextlib.suppress(pykka.ActorDeadError):

@@ -41,6 +41,7 @@ from coterie.actors.process.messages import (
     Hello,
     Leaving,
 )
+from coterie.actors.process.mirror_access import MirrorAccess
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, clock, gather, presence
 from coterie.actors.runtime.outage import Outage
 from coterie.actors.service.link.receivers import HandlerEnded, Handlers, Listeners, Positions, Watches
@@ -131,6 +132,7 @@ class Session(Actor[SessionMessage]):
         own_actors: The application's actors that were started from `config`.
         restarts_until: See `Link.restarts_until`.
         outage: See `Link.outage`.
+        mirror: The cache's mirror, if the node is on this host and may have one.
         first_greeting: See `greeting_within`.
         hurried: Resolved, and then replaced, by `reconnect`.
     """
@@ -149,6 +151,7 @@ class Session(Actor[SessionMessage]):
         self.own_actors: list[Ref[Never]] = []
         self.restarts_until = 0.0
         self.outage = Outage()
+        self.mirror: MirrorAccess | None = None
         self.first_greeting = _first_greeting.get()
         self.hurried = LightFuture[None]()
         self.requests = requests = Requests(self, self.route, config.request_timeout, self.route.moves)
@@ -189,6 +192,7 @@ class Session(Actor[SessionMessage]):
 
     def _detach(self) -> None:
         """Detach from the node, and stop the application's actors."""
+        self.mirror = None
         self.requests.close()
         self.listeners.end(Unreachable(f"this process has stopped using the node {self.node}, so no further message comes"))
         if self._attempt is not None:

@@ -33,7 +33,7 @@ from coterie.actors.errors import (
 from coterie.actors.host_process import forks
 from coterie.actors.runtime import clock
 from coterie.actors.service.futures import resolved
-from coterie.actors.service.link import Link
+from coterie.actors.service.link import Link, innermost
 from coterie.actors.service.link.connector import Connector, in_task
 
 T = TypeVar("T")
@@ -75,7 +75,9 @@ class CacheClient:
         own = self._own
         link = self._latest = self._link()
         if own is None or own[0] != forks.count or own[1] is not link:
-            caller = Caller(random.SystemRandom().getrandbits(63), clock.now, link.restarts_until, in_task, link.outage, link.reconnect)
+            mirrored = getattr(innermost(link), "read_mirror", None)  # a node in a thread has no mirror
+            name = random.SystemRandom().getrandbits(63)
+            caller = Caller(name, clock.now, link.restarts_until, in_task, link.outage, link.reconnect, mirrored)
             own = self._own = forks.count, link, caller
         return own[2]
 
@@ -208,6 +210,7 @@ class CacheClient:
     async def run_async(self, steps: Steps[T]) -> T:
         """Run a call on the running event loop."""
         answer: bytes | Exception | None = None
+        step = None
         try:
             while True:
                 step, answer = steps.send(answer), None
@@ -226,9 +229,11 @@ class CacheClient:
                     answer = _explained(error, link)
         except StopIteration as end:
             result: T = end.value
-            return result
         finally:
             steps.close()
+        if step is None:  # a loop of hits in the mirror must not starve other tasks
+            await asyncio.sleep(0)
+        return result
 
 
 def _misses(count: int) -> Steps[list[bytes | None]]:
