@@ -1,4 +1,4 @@
-"""The entries that were read lately, in memory that the leader shares on its host.
+"""Recently read entries, in memory that the leader shares on its host.
 
 Only the node writes entries, and readers take no lock. The head has the lease, the index a slot for each key, and the ring the records.
 Checksums reveal a part that is half written, in whatever order its bytes become visible. See docs/internals/architecture.md.
