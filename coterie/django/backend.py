@@ -24,6 +24,7 @@ from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.service.tasks.options import DEFAULT_QUEUE, MAX_QUEUE, option_values
 from coterie.django import loading, packages, transactions
 from coterie.django.options import lower_keys
+from coterie.django.postponed import postpone
 
 if TYPE_CHECKING:
     from coterie.cluster import Cluster
@@ -89,7 +90,7 @@ class TaskBackend(_BaseBackend):
             values = option_values(name, self._options_of(queue))
         # Only the cluster's own check can judge an unusual name or lease.
         is_usual = name.isprintable() and len(name.encode()) <= MAX_QUEUE and 0 < values["ttl"] <= LONGEST
-        if not (is_usual and loading.postpone((self.alias, queue), partial(self._queue_in, queue))):
+        if not (is_usual and postpone((self.alias, queue), partial(self._queue_in, queue))):
             self._queue(queue)
 
     def _queue(self, name: str) -> Queue:

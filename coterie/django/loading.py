@@ -6,8 +6,8 @@ A worker may outlive its files, since a deploy replaces them. So it imports at i
 
 from __future__ import annotations
 
+import functools
 import sys
-from collections.abc import Callable, Hashable
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
@@ -30,42 +30,14 @@ _PRELOADED: Final = (
     "coterie.actors.service.link.remote",
 )
 
-# `IMPORTING` guards the changes of both.
-_cluster: ProjectCluster | None = None  # set only after the postponed work
-_postponed: Final[dict[Hashable, Callable[[ProjectCluster], object]]] = {}
 
-
+@functools.cache
 def project_cluster() -> ProjectCluster:
     """Return the project's cluster. The first call imports it, and starts nothing."""
-    if _cluster is not None:
-        return _cluster
     with IMPORTING:
         from coterie.django.project import cluster
 
     return cluster
-
-
-def postpone(key: Hashable, work: Callable[[ProjectCluster], object]) -> bool:
-    """Leave work to the cluster's import, in place of earlier work with this key.
-
-    Returns False, and does nothing, if the cluster exists already.
-    """
-    if _cluster is not None:
-        return False
-    with IMPORTING:
-        if is_early := _cluster is None:
-            _postponed[key] = work
-    return is_early
-
-
-def created(cluster: ProjectCluster) -> None:
-    """Do the postponed work, before any other thread can get the cluster."""
-    global _cluster  # noqa: PLW0603 - a fact about the process
-    with IMPORTING:
-        for work in _postponed.values():
-            work(cluster)
-        _cluster = cluster
-        _postponed.clear()
 
 
 def in_worker() -> bool:

@@ -25,7 +25,7 @@ from coterie.actors.service.actors.calling import held
 from coterie.actors.service.functions import Functions
 from coterie.actors.service.tasks import deferred, eager_mode
 from coterie.cluster import Cluster
-from coterie.django import loading, surroundings
+from coterie.django import postponed, surroundings
 from coterie.django.options import EAGER, EAGER_PROPAGATES, SWITCHES, channel_layers, has_channel_layer, lower_keys, switch
 from coterie.locks import Lock, Locks
 
@@ -208,4 +208,4 @@ def _for_tests() -> Config:
 
 
 cluster: Final = ProjectCluster()
-loading.created(cluster)
+postponed.created(cluster)
