@@ -1,6 +1,7 @@
 """The concurrent tasks of one call share its rows."""
 
 import asyncio
+import time
 from functools import partial
 
 import pytest
@@ -129,6 +130,32 @@ class Shop(AsyncClusterActor[None]):
             raise ConnectionError("the first attempt fails")
         return result
 
+    async def race_beside_scan(self, scanner: str) -> list[str]:
+        arrivals: list[str] = []
+        has_tea = asyncio.Event()
+
+        async def scan(branch: str) -> None:
+            until = time.monotonic() + 0.8
+            while branch == scanner and self.key in FAILED and time.monotonic() < until:  # the second attempt reads more slowly
+                await self.prices.get("tea")
+
+        async def tea() -> None:
+            await self.node.step("check", str)
+            await scan("winner")
+            arrivals.append(await self.node.step("tea", lambda: "tea"))
+            has_tea.set()
+
+        async def rum() -> None:
+            await self.node.step("rum", has_tea.wait)
+            arrivals.append("rum")
+
+        await asyncio.gather(tea(), rum(), scan("bystander"))
+        await self.node.step(f"pay {arrivals[0]}", SHIPPED.append, (self.key, arrivals[0]))
+        if self.key not in FAILED:
+            FAILED.add(self.key)
+            raise ConnectionError("the first attempt fails")
+        return arrivals
+
 
 @pytest.fixture(scope="module")
 def shops(cluster):
@@ -146,3 +173,12 @@ def test_a_stored_result_overtakes_no_read_of_another_branch(cluster, shops, sha
 
 def test_a_timeout_that_reads_have_caused_recurs_in_the_next_attempt(cluster, shops):
     assert cluster.actor_named("shop", Shop, key="late").ask(Shop.time_out_during_scan) == "refunded"
+
+
+@pytest.mark.parametrize("scanner", ["winner", "bystander"])
+def test_slow_reads_do_not_change_the_winner_of_a_race(cluster, shops, scanner):
+    shop = cluster.actor_named("shop", Shop, key=scanner)
+    shop.ask(Shop.fill)
+    arrivals = shop.ask(Shop.race_beside_scan, scanner)
+    assert [article for key, article in SHIPPED if key == scanner] == ["tea"]
+    assert arrivals == ["tea", "rum"]

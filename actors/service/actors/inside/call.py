@@ -238,7 +238,7 @@ class ActorCall:
 
     def arrival_of(self, wait: Wait) -> Callable[[], Awaitable[None]]:
         """Like `wait.arrival`, but the reads of other tasks precede the outcome."""
-        return wait.arrival(None if self.rows is None else self.rows.order.admit_outcome)
+        return wait.arrival(None if self.rows is None else self.rows.order)
 
     async def before_wait(self) -> None:
         """Wait until a coroutine may begin an ask or a step, or cancel it."""

@@ -28,6 +28,11 @@ class ReadOrder:
         self._hold()  # other tasks may be on the way to their first read
         self._release()
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a task reads, or waits behind a read. Any thread may ask."""
+        return self._outcomes.locked() or self._holds > 0
+
     async def read(self, reading: Callable[[], Awaitable[T]]) -> T:
         """Run a read after the earlier ones."""
         import asyncio

@@ -81,6 +81,14 @@ class WaitOwner(Protocol):
     def has_woken(self, wait: Wait) -> None: ...
 
 
+class OutcomeGate(Protocol):
+    """Delays the outcomes of a coroutine while it reads rows."""
+
+    @property
+    def is_busy(self) -> bool: ...
+    async def admit_outcome(self) -> None: ...
+
+
 class Wait:
     """One wait of a call: an `Asked`, a `StepStart` or a `StepResult`.
 
@@ -91,8 +99,10 @@ class Wait:
         woken: A coroutine awaits this in place of `reply`.
         task: The name of the task that waits, if the call is a coroutine.
         mark_id, error: Those of the stored failure with which it ends, if any.
+        gate: That of its call, if that is a coroutine with rows.
     """
 
+    gate: OutcomeGate | None = None
     mark_id = b""
     error: BaseException | None = None
 
@@ -136,26 +146,23 @@ class Wait:
         if self._owner is not None and self.is_open:
             self._owner.answered(self, outcome)
 
-    def arrival(self, admit: Callable[[], Awaitable[None]] | None = None) -> Callable[[], Awaitable[None]]:
-        """Return how a coroutine waits. Call it first, so that tasks wake in order.
-
-        Args:
-            admit: Delays the task once it has its outcome.
-        """
+    def arrival(self, gate: OutcomeGate | None = None) -> Callable[[], Awaitable[None]]:
+        """Return how a coroutine waits. Call it first, so that tasks wake in order."""
         import asyncio
 
         from coterie.actors.runtime.wakeups import waker
 
         self.blocks = False
+        self.gate = gate
         self.task = task.get_name() if (task := asyncio.current_task()) else ""
         self.woken, wake = waker()
         self.reply.on_done(wake)
-        return partial(self._wait, self.woken, admit)
+        return partial(self._wait, self.woken)
 
-    async def _wait(self, woken: Awaitable[None], admit: Callable[[], Awaitable[None]] | None) -> None:
+    async def _wait(self, woken: Awaitable[None]) -> None:
         await woken
-        if admit is not None and self.outcome is not RUN:
-            await admit()
+        if self.gate is not None and self.outcome is not RUN:
+            await self.gate.admit_outcome()
         if self._owner is not None:
             self._owner.has_woken(self)
 

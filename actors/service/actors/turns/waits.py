@@ -453,7 +453,8 @@ class Waits:
 
     def flush(self) -> None:
         """Stop waiting for stored asks that the call doesn't make."""
-        if self.held or self._order.is_next_under_way:
+        is_reading = any(wait.gate is not None and wait.gate.is_busy for wait in self.open)
+        if self.held or self._order.is_next_under_way or is_reading:
             pass  # the delay is ours: the call lacks an admission, or the event loop or the node is slow
         elif self._order.has_early:
             self._order.skip_missing()
