@@ -242,10 +242,10 @@ def compare(fleets: Sequence[Fleet], name: str, work: Callable[[Fleet], object],
         if len(runs[fleet]) == rounds:
             times = Times(*map(median, zip(*runs[fleet], strict=True)))
             medians.append(times)
-            say(name, f"{fleet.count:,}", f"{times.wall:8.3f} s; processor: nodes {times.nodes:.2f} s, command {times.command:.2f} s")
+            say(name, f"{fleet.count:,}", f"{times.wall:8.3f} s; processor: nodes {times.nodes:z.2f} s, command {times.command:.2f} s")
     few, many = medians
     limit = limit or MARGIN * fleets[1].count / fleets[0].count
-    wall, nodes, command = (f"{ours / theirs:.2f}" if theirs > 0.005 else "-" for ours, theirs in zip(many, few, strict=True))
+    wall, nodes, command = (f"{ours / theirs:z.2f}" if theirs > 0.005 else "-" for ours, theirs in zip(many, few, strict=True))
     row = ratio(f"many keys: {name}", many.wall, "s", f"{fleets[0].count:,} keys", few.wall, limit, at_least=False)
     say(name, "ratio", f"{wall:>8}  ; processor: nodes {nodes}, command {command}" + ("" if row.met else f"; ABOVE {limit:g}"))
     return row
