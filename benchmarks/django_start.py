@@ -53,7 +53,7 @@ def measure(folder: Path, settings: str) -> list[float]:
     return [float(word) for word in output.splitlines()[-1].split()]
 
 
-def main(rounds: int = 11) -> None:
+def main(rounds: int = 9) -> None:
     times: dict[str, list[list[float]]] = {name: [] for name in SETTINGS}
     with tempfile.TemporaryDirectory() as directory:
         folder = Path(directory)
