@@ -176,11 +176,11 @@ class _Address(Generic[M_contra, R_co, S_co]):
     def _position(self) -> StatePosition[Any]:
         return StatePosition(Party(self.name, self.key), partial(read_state, self._cls), self._timeout)
 
-    def _reading(self, found: list[bytes | None]) -> deferred.Steps:
-        """Add the stored state to a list."""
+    def _reading(self, found: list[bytes | None], block: bool) -> deferred.Steps:
+        """Add the stored state to a list. See `_read` for `block`."""
         link = first_call.within(self._timeout, self._link)
         if not self.key:
-            yield (read := link.ask(StateRead("actor", pack([self.name]), self._timeout), block=False))
+            yield (read := _read(link, StateRead("actor", pack([self.name]), self._timeout), block))
             record, stored = decode_actor(read.get())
             if record is not None and record.lost:
                 raise UndecodablePayload(f"the actor {self.name!r} {lost_to_damage(record)}")
@@ -189,7 +189,7 @@ class _Address(Generic[M_contra, R_co, S_co]):
             if record is None or stored is not None:
                 found.append(stored)
                 return
-        read = link.ask(StateRead("key", pack((self.name, self.key, False)), self._timeout), block=False)
+        read = _read(link, StateRead("key", pack((self.name, self.key, False)), self._timeout), block)
         yield gather([read])
         if not self.key and isinstance(read.error, InvalidRequest):  # a node of 0.6.0, which has no keys
             found.append(None)
@@ -198,6 +198,15 @@ class _Address(Generic[M_contra, R_co, S_co]):
         if report.refusal and not (report.unknown and is_declared(link, self.name)):
             raise InvalidRequest(report.refusal)
         found.append(report.state)
+
+
+def _read(link: Link, message: StateRead, block: bool) -> LightFuture[bytes]:
+    """Send a read. With `block`, wait here, which saves two switches of threads."""
+    if not block:
+        return link.ask(message, block=False)
+    answer: LightFuture[bytes] = LightFuture()
+    answer.settle(lambda: link.ask(message))
+    return answer
 
 
 class ActorAddress(_Address[M_contra, R_co, S_co]):
@@ -330,7 +339,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
             NoQuorum, Overloaded, AccessDenied: Nothing was read. It needs the role `operate`.
         """
         found: list[bytes | None] = []
-        deferred.run(self._reading(found))
+        deferred.run(self._reading(found, block=True))
         return read_state(self._cls, *found)
 
     @overload
@@ -410,7 +419,7 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
     async def state(self) -> Any:
         """Return the last committed state. See `ActorAddress.state`."""
         found: list[bytes | None] = []
-        await deferred.arun(self._reading(found))
+        await deferred.arun(self._reading(found, block=False))
         return read_state(self._cls, *found)
 
     @overload
