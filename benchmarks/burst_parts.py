@@ -32,6 +32,7 @@ from tests.support.waiting import eventually
 
 LIBRARY = Path(coterie.__file__).resolve().parents[1]
 BACKLOG = 2000  # tasks or tells for each second of a burst
+READ_KEYS = 200  # that a burst of reads visits in turn
 OPERATIONS = {  # the operation of `load_app`, and its callers
     "named_asks": ("named ask", 16),
     "async_tasks": ("async task with its result", 1000),
@@ -48,11 +49,12 @@ Bursts = dict[str, Callable[[float], float]]  # each function takes the seconds 
 
 
 class Part(NamedTuple):
-    """Figures that share their running systems. `start` takes "coterie" or the name of the peer."""
+    """Figures that share their running systems. `start` takes "coterie" or another system's name."""
 
     start: Callable[[str, contextlib.ExitStack], Bursts]
     peer: str = ""
     has_peer: Callable[[], bool] = lambda: False
+    ceiling: str = ""  # a system that does only the unavoidable work
 
 
 def repeat(call: Callable[[], object], seconds: float, threads: int = 1) -> int:
@@ -74,6 +76,22 @@ def median_of(measure: Callable[[], float], seconds: float) -> float:
     found: list[float] = []
     repeat(lambda: found.append(measure()), seconds)
     return statistics.median(found)
+
+
+def median_us(call: Callable[[str], object], names: list[str], expected: object, seconds: float) -> float:
+    """Return the median time of a call for one key after another, and check each result."""
+    turns = itertools.cycle(names)
+
+    def measure() -> float:
+        name = next(turns)
+        began = time.perf_counter()
+        found = call(name)
+        took = time.perf_counter() - began
+        if found != expected:
+            raise RuntimeError(f"the call for {name} returned {found!r} instead of {expected!r}")
+        return 1e6 * took
+
+    return median_of(measure, seconds)
 
 
 def lead_from_first_host(cluster: coterie.Cluster) -> None:
@@ -187,6 +205,30 @@ def start_keys(system: str, stack: contextlib.ExitStack) -> Bursts:
     return {"asks": asks, "ask_ms": partial(median_of, lambda: keys.latency(target, f"new{next(numbers)}-", 1)), "tells": tells}
 
 
+def start_state(system: str, stack: contextlib.ExitStack) -> Bursts:
+    home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="state-")))
+    target = (keys.start_coterie if system == "coterie" else keys.start_restate)(home, stack)
+    names = [f"device{number}" for number in range(READ_KEYS)]
+    for name in names:
+        target.ask(name, "count", 7)
+    return {"state_us": partial(median_us, target.state, names, 7)}
+
+
+def start_cache(nodes: int, system: str, stack: contextlib.ExitStack) -> Bursts:
+    from benchmarks import django_caches  # only these parts need Django
+
+    cache = django_caches.start(system, nodes, stack)
+    names = [f"key{number}" for number in range(READ_KEYS)]
+    value = "x" * 200
+
+    def put(name: str) -> None:
+        cache.set(name, value, 86_400)
+
+    for name in names:
+        put(name)
+    return {"get_us": partial(median_us, cache.get, names, value), "set_us": partial(median_us, put, names, None)}
+
+
 def start_operations(nodes: int, _: str, stack: contextlib.ExitStack) -> Bursts:
     site = stack.enter_context(sites.running(nodes, LIBRARY))
 
@@ -223,6 +265,9 @@ PARTS = {
     "tasks3": Part(partial(start_tasks, 3), "dramatiq", partial(tasks.installed, "dramatiq")),
     "celery": Part(start_celery, "redis", partial(tasks.installed, "celery")),
     "keys": Part(start_keys, "restate", restate_peer.is_installed),
+    "state": Part(start_state, "restate", restate_peer.is_installed),
+    "cache1": Part(partial(start_cache, 1), "redis", partial(tasks.installed, "django")),
+    "cache3": Part(partial(start_cache, 3), "redis", partial(tasks.installed, "django"), ceiling="relay"),
     "operations1": Part(partial(start_operations, 1)),
     "operations3": Part(partial(start_operations, 3)),
     "readme": Part(start_readme),

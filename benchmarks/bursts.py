@@ -1,7 +1,7 @@
 """Compares this checkout with earlier ones and with peers, on a machine whose speed drifts.
 
 All systems of a part start together, and then take turns in short bursts. Each ratio compares two bursts of one round.
-Figures that end in _ms or _s are times. The others are rates per second.
+Figures that end in _us, _ms or _s are times. The others are rates per second.
 """
 
 from __future__ import annotations
@@ -69,6 +69,8 @@ def measure(name: str, libraries: dict[str, Path], options: argparse.Namespace) 
         processes = {label: start("coterie", imports) for label, imports in libraries.items()}
         if peer:
             processes[peer] = start(peer, None)
+        if options.peers and part.ceiling:
+            processes[part.ceiling] = start(part.ceiling, None)
         figures, *_ = [json.loads(process.receive()) for process in processes.values()]
         if options.figures and not set(figures) & set(options.figures):
             sys.exit(f"{name} has none of the figures {options.figures}: give some of {','.join(figures)}")
@@ -100,7 +102,7 @@ def main() -> None:
     parser.add_argument("--only", type=sites.choice_of(list(PARTS)), default=list(PARTS), help=f"some of {','.join(PARTS)}")
     parser.add_argument("--figures", type=lambda text: text.split(","), help="only these figures, such as rate,asks")
     parser.add_argument("--against", nargs="+", action="extend", default=[], metavar="CHECKOUT_OR_COMMIT")
-    parser.add_argument("--no-peers", dest="peers", action="store_false", help="leave out Dramatiq, Redis and Restate")
+    parser.add_argument("--no-peers", dest="peers", action="store_false", help="leave out Dramatiq, Redis, Restate and the relay")
     parser.add_argument("--rounds", type=int, default=6, help="best a multiple of the number of systems")
     parser.add_argument("--seconds", type=float, default=1.0, help="the length of a burst")
     options = parser.parse_args()

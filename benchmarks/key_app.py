@@ -68,7 +68,11 @@ def restate_app() -> Any:
         context.object_send(report, context.key(), path, send_delay=timedelta(seconds=when - time.time()))
         return await add(context, 1)
 
+    async def state(context: Any, _: int) -> int:
+        return await context.get("state") or 0
+
     service = restate.VirtualObject("device")
+    service.handler(kind="shared")(state)
     count, report, linger, schedule = (service.handler()(each) for each in (count, report, linger, schedule))
     return restate.app([service])
 

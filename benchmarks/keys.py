@@ -50,10 +50,11 @@ ROWS: restate_peer.Rows = {
 
 
 class Target(NamedTuple):
-    """Running devices. The calls take a key, the name of a method, and its argument."""
+    """Running devices. `ask` and `tell` take a key, a method's name, and its argument."""
 
     ask: Callable[[str, str, object], Any]
     tell: Callable[[str, str, object], object]
+    state: Callable[[str], int]
     pids: tuple[int, int]
 
 
@@ -72,6 +73,7 @@ def start_coterie(directory: Path, stack: contextlib.ExitStack) -> Target:
     return Target(
         lambda key, method, argument: device(key=key).ask(getattr(Device, method), argument),
         lambda key, method, argument: device(key=key).tell(getattr(Device, method), argument),
+        lambda key: device(key=key).state(),
         (node_of(directory / "node"), worker.process.pid),
     )
 
@@ -81,6 +83,7 @@ def start_restate(directory: Path, stack: contextlib.ExitStack) -> Target:
     return Target(
         lambda key, method, argument: ingress.post(f"/device/{key}/{method}", argument),
         lambda key, method, argument: ingress.post(f"/device/{key}/{method}/send", argument),
+        lambda key: ingress.post(f"/device/{key}/state", 0),
         (server, worker),
     )
 

@@ -1,6 +1,7 @@
 """Runs a server of Restate with one worker process, as a baseline for actors.
 
 It needs the packages restate-sdk and granian, and `restate-server` on the PATH.
+The server asks GitHub for its latest release, even without telemetry. To prevent that, run the benchmark in a network namespace.
 """
 
 from __future__ import annotations

@@ -273,7 +273,9 @@ def test_bursts_rotate_their_order_and_compare_figures_of_one_round() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("part", "figure"), [("tasks1", "drain"), ("keys", "tells"), ("readme", "program_s")])
+@pytest.mark.parametrize(
+    ("part", "figure"), [("tasks1", "drain"), ("keys", "tells"), ("state", "state_us"), ("cache3", "get_us"), ("readme", "program_s")]
+)
 def test_bursts_measure_each_checkout(part: str, figure: str) -> None:
     done = benchmark("benchmarks.bursts", "--only", part, "--against", ".", "--no-peers", "--rounds", "1", "--seconds", "0.05")
     assert done.returncode == 0, done.stderr
