@@ -519,7 +519,7 @@ def _note_unkept(name: str, answer: Document) -> None:
 @contextlib.contextmanager
 def _progress(what: str) -> Iterator[Callable[[int, int], None]]:
     try:
-        with Progress() as tell:
+        with Progress(logs=True) as tell:
             yield partial(tell, what)
     except (KeyboardInterrupt, NoAnswer):
         print_note("the work so far is stored; repeat the command for the rest")

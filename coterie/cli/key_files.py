@@ -93,7 +93,7 @@ def import_keys(target: Target, name: str, file: str, overwrite: bool, drop_rows
 
     send = partial(_send, target.require_http(AVAILABLE), name)
     try:
-        with click.open_file(file, "rb") as content, Progress() as tell:
+        with click.open_file(file, "rb") as content, Progress(logs=True) as tell:
             result = import_lines(send, lines_in(content), overwrite, drop_rows, tell)
     except CoterieError as error:
         raise CommandError(f"import {name}: {error}", REFUSED) from None

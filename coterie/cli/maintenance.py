@@ -109,7 +109,7 @@ def _check_directory(directory: Path, buffer: Path | None) -> Document:
     from coterie.actors.maintenance.check import check_directory
 
     try:
-        with Progress() as tell:
+        with Progress(logs=True) as tell:
             return check_directory(directory, buffer, tell)
     except StorageError as error:
         raise CommandError(str(error)) from None
@@ -362,7 +362,7 @@ def _from_directory(directory: Path, buffer: Path | None, out: IO[bytes]) -> Non
     for finding in _check_directory(directory, buffer)["findings"]:
         if finding["kind"] in ("file", "missing"):
             raise CommandError(f"{directory}: {finding['where']}: {finding['what']}; {finding['remedy']}", REFUSED)
-    with Progress() as tell:
+    with Progress(logs=True) as tell:
         take(directory, buffer, out, tell)
 
 
@@ -653,7 +653,7 @@ def recover(
         print_note("--quorum-lost has no effect with --peers; it only lets --alone accept a damaged node, and this one is intact")
     copy: Path | None = None
     salvaged: Salvaged | None = None
-    with _as_command_errors(), Progress() as tell:
+    with _as_command_errors(), Progress(logs=True) as tell:
         tell("recovering")
         losses = unreported_losses(data_dir)
         if dry_run and damage:

@@ -21,9 +21,14 @@ LOG_PAUSES: Final = (10.0, 20.0, 30.0, 60.0)
 
 
 class Progress:
-    """Shows its latest call until the block ends. Print the answer after the block."""
+    """Shows its latest call until the block ends. Print the answer after the block.
 
-    def __init__(self) -> None:
+    Args:
+        logs: Show it without a terminal too. Scripts rely on the silence of most commands, and cron mails each line.
+    """
+
+    def __init__(self, logs: bool = False) -> None:
+        self._is_wanted = logs or sys.stderr.isatty()
         self._began = time.monotonic()
         self._latest = "", 0, 0
         self._ended = threading.Event()
@@ -40,7 +45,7 @@ class Progress:
     def __call__(self, part: str, done: int = 0, total: int = 0) -> None:
         """Note how far this part of the work is. A total of 0 is unknown."""
         self._latest = part, done, total
-        if self._thread.ident is None:
+        if self._is_wanted and self._thread.ident is None:
             self._thread.start()
 
     def _show(self) -> None:
