@@ -11,7 +11,7 @@ from django.core import checks
 from django.utils.module_loading import autodiscover_modules, import_string
 
 from coterie.actors.orm.databases import query_threads
-from coterie.django import asgiref_checks, cache_checks, celery_checks, loading, servers, surroundings, transactions
+from coterie.django import asgiref_checks, cache_checks, celery_checks, loading, preloads, servers, surroundings, transactions
 from coterie.django.options import SWITCHES, our_backends, switch
 from coterie.entry_points.after_import import after_import
 
@@ -48,9 +48,10 @@ class CoterieConfig(AppConfig):
             switch(name)  # raises if the setting is invalid
         query_threads()  # likewise
         if loading.in_worker():  # before `watch`, which imports `django.core.wsgi`
-            loading.preload()
+            preloads.preload()
+        after_import("freezegun", preloads.preload)  # an import under a frozen clock would keep the false classes
         if not (surroundings.runs_tests() and loading.project_cluster().in_tests()):
-            after_import("django.test.runner", loading.preload)  # a script may run tests later, whose mocks an import would keep
+            after_import("django.test.runner", preloads.preload)  # a script may run tests later, whose mocks an import would keep
             servers.watch()
         checks.register(asgiref_checks.check_version)
         checks.register(cache_checks.check_options, checks.Tags.caches)

@@ -6,8 +6,9 @@ from typing import Final
 
 from coterie.actors.cache.commands import Command
 from coterie.actors.service.shared.cache_client import CacheClient, too_large
+from coterie.actors.service.shared.timed_locks import TimedLocks
 from coterie.cluster import connector_of
-from coterie.django.project import cluster
+from coterie.django.project import cluster, locks_of_project
 
 
 class ProjectClient(CacheClient):
@@ -18,3 +19,4 @@ class ProjectClient(CacheClient):
 
 
 CLIENT: Final = ProjectClient(lambda: cluster.ref, lambda: cluster.config.request_timeout, lambda: connector_of(cluster))
+LOCKS: Final = TimedLocks(lambda: cluster.ref, locks_of_project())

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import threading
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Self
 from urllib.parse import quote
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.service.shared.cache_client import CacheClient
 from coterie.actors.service.shared.keeper import TaskLock
 from coterie.actors.service.shared.names import shortened
 from coterie.actors.service.shared.timed_locks import TimedLocks
-from coterie.django.project import cluster, locks_of_project
+from coterie.django.loading import project_cluster
 from coterie.proto.record_batch import MAX_NAME
 
 __all__ = ["CacheLock", "LockError", "LockNotOwnedError"]
@@ -33,7 +35,14 @@ if not TYPE_CHECKING:
     with contextlib.suppress(ImportError):
         from redis.exceptions import LockError, LockNotOwnedError
 
-_locks: Final = TimedLocks(lambda: cluster.ref, locks_of_project())
+
+@functools.cache
+def _locks() -> TimedLocks:
+    # Applications import this module without `IMPORTING`. To import the cluster then could deadlock with another thread's first use.
+    with IMPORTING:
+        from coterie.django.cache_link import LOCKS
+
+    return LOCKS
 
 
 class CacheLock:
@@ -98,7 +107,7 @@ class CacheLock:
         elif wait is not None:
             wait = max(0.0, _seconds("blocking_timeout", wait))
         self._await_leader()
-        item = _locks.take(self._shared_name, wait, timeout, cluster.config.request_timeout)
+        item = _locks().take(self._shared_name, wait, timeout, project_cluster().config.request_timeout)
         if item is not None:
             self._local.item = item
         return item is not None
@@ -106,20 +115,20 @@ class CacheLock:
     def locked(self) -> bool:
         """Return whether any process holds the lock."""
         self._await_leader()
-        return bool(_locks.token(self._shared_name))
+        return bool(_locks().token(self._shared_name))
 
     def owned(self) -> bool:
         """Return whether this object holds the lock."""
         if (item := getattr(self._local, "item", None)) is None:
             return False
         self._await_leader()
-        return _locks.holds(item)
+        return _locks().holds(item)
 
     def release(self) -> None:
         """Release the lock. Raises LockNotOwnedError if it has ended earlier."""
         item = self._acquired()
         self._local.item = None  # first, because the next holder may share this object
-        self._check(item, _locks.release(item))
+        self._check(item, _locks().release(item))
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
         """Add seconds to the time that is left, or replace that time. Returns True."""
@@ -130,7 +139,7 @@ class CacheLock:
         if seconds < 0 and not replace_ttl:
             raise InvalidRequest(f"additional_time must not be negative, got {seconds:g}; shorten a lock with replace_ttl=True")
         self._await_leader()
-        self._check(item, _locks.extend(item, seconds, bool(replace_ttl)) if seconds > 0 else _locks.holds(item))
+        self._check(item, _locks().extend(item, seconds, bool(replace_ttl)) if seconds > 0 else _locks().holds(item))
         return True
 
     def reacquire(self) -> bool:

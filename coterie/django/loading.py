@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import sys
-from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 from coterie.actors.host_process.imports import IMPORTING
@@ -19,16 +18,6 @@ if TYPE_CHECKING:
 
 # A process with one of these probably serves requests or tasks. A wrong guess only costs the time of the imports.
 _SIGNS_OF_WORKERS: Final = ("django.core.wsgi", "django.core.asgi", "celery.bin.worker", "celery.apps.worker")
-# What the first use of a backend would import.
-_PRELOADED: Final = (
-    "coterie.django.project",
-    "coterie.django.cache",
-    "coterie.django.cache_link",
-    "coterie.django.commits",
-    "coterie.actors.service.calls.coroutines",
-    "coterie.actors.service.link.reference",
-    "coterie.actors.service.link.remote",
-)
 
 
 @functools.cache
@@ -43,10 +32,3 @@ def project_cluster() -> ProjectCluster:
 def in_worker() -> bool:
     """Return whether a web server or Celery seems to load the project."""
     return any(name in sys.modules for name in _SIGNS_OF_WORKERS) or surroundings.in_server()
-
-
-def preload() -> None:
-    """Import now what the backends need to reach a node."""
-    with IMPORTING:
-        for name in _PRELOADED:
-            import_module(name)

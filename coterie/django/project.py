@@ -25,7 +25,7 @@ from coterie.actors.service.actors.calling import held
 from coterie.actors.service.functions import Functions
 from coterie.actors.service.tasks import deferred, eager_mode
 from coterie.cluster import Cluster
-from coterie.django import postponed, surroundings
+from coterie.django import postponed, preloads, surroundings
 from coterie.django.options import EAGER, EAGER_PROPAGATES, SWITCHES, channel_layers, has_channel_layer, lower_keys, switch
 from coterie.locks import Lock, Locks
 
@@ -110,6 +110,7 @@ class ProjectCluster(Cluster):
     def start(self) -> Self:
         """Connect to the cluster. See `Cluster.start`."""
         self.in_tests()
+        preloads.preload()  # any command may outlive its files
         return super().start()
 
     def _awaits_node(self) -> bool:

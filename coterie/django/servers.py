@@ -28,7 +28,7 @@ from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.host_process.patches import patching
 from coterie.actors.runtime import LightFuture
-from coterie.django import loading, surroundings
+from coterie.django import loading, preloads, surroundings
 from coterie.django.options import has_channel_layer
 from coterie.transport.escaping import escaping_logger
 
@@ -76,7 +76,7 @@ def serve() -> LightFuture[None]:
     Returns a future that resolves when the first attempt has ended, also if it has failed.
     """
     forks.notice()
-    loading.preload()  # under `runserver`, the process has looked like any command so far
+    preloads.preload()  # under `runserver`, the process has looked like any command so far
     cluster = loading.project_cluster()
     mine: LightFuture[None] = LightFuture()
     if (tried := _serving.setdefault(os.getpid(), mine)) is not mine:

@@ -173,3 +173,39 @@ assert double.get_result(result.id).args == [21]
 )
 def test_a_worker_first_uses_the_backends_after_a_deploy_has_removed_its_files(project: Project, module: str) -> None:  # noqa: F811
     project.run("python", "-c", f"import {module}" + SETUP + DEPLOY)
+
+
+def test_a_connected_command_first_uses_the_backends_after_a_deploy(project: Project) -> None:  # noqa: F811
+    project.run("python", "-c", SETUP + "double.enqueue(1)" + DEPLOY)
+
+
+FROZEN = """
+import freezegun, warnings
+
+warnings.simplefilter("error", RuntimeWarning)
+with freezegun.freeze_time("2020-01-01"):
+    before = loaded()
+    from coterie.django import cluster
+    assert loaded() == before  # they would keep freezegun's classes and clocks
+"""
+
+
+def test_a_command_first_uses_the_cluster_while_the_time_is_frozen(tmp_path: Path) -> None:
+    pytest.importorskip("freezegun")
+    run(tmp_path, SETUP + FROZEN)
+
+
+DIRECT = """
+import threading
+from coterie.actors.host_process.imports import IMPORTING
+
+with IMPORTING:  # as in a first use, which would then wait for the other thread's import
+    thread = threading.Thread(target=__import__, args=["coterie.django.cache_lock"], daemon=True)
+    thread.start()
+    thread.join(100)
+    assert not thread.is_alive() and "coterie.django.cache_lock" in sys.modules
+"""
+
+
+def test_a_thread_imports_the_errors_of_locks_during_the_first_use_of_another(tmp_path: Path) -> None:
+    run(tmp_path, SETUP + DIRECT)

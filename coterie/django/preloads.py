@@ -1,0 +1,26 @@
+"""Imports the backends before a deploy or a mock can spoil their first use."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import Final
+
+from coterie.actors.host_process.imports import IMPORTING
+
+# What the first use of a backend would import.
+_PRELOADED: Final = (
+    "coterie.django.project",
+    "coterie.django.cache",
+    "coterie.django.cache_link",
+    "coterie.django.commits",
+    "coterie.actors.service.calls.coroutines",
+    "coterie.actors.service.link.reference",
+    "coterie.actors.service.link.remote",
+)
+
+
+def preload() -> None:
+    """Import now what the backends need to reach a node."""
+    with IMPORTING:
+        for name in _PRELOADED:
+            import_module(name)
