@@ -101,9 +101,11 @@ def clock_offsets() -> str | None:
     """Return the offsets of this process's time namespace, or None if unknown."""
     own = Path("/proc/self")
     with contextlib.suppress(OSError):
-        if own / "ns/time" not in list((own / "ns").iterdir()):  # the kernel has no such namespaces
-            return ""
-        if (own / "ns/time").readlink() == (own / "ns/time_for_children").readlink():  # the file describes the latter
+        try:
+            namespace = (own / "ns/time").readlink()  # after `setuid`, a process may not list that directory
+        except FileNotFoundError:
+            return "" if (own / "ns").is_dir() else None  # the kernel has no such namespaces, or /proc is missing
+        if namespace == (own / "ns/time_for_children").readlink():  # the file describes the latter
             return (own / "timens_offsets").read_text()
     return None
 

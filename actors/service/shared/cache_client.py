@@ -30,7 +30,7 @@ from coterie.actors.errors import (
     Unreachable,
     VersionMismatch,
 )
-from coterie.actors.host_process import forks
+from coterie.actors.host_process import forks, green
 from coterie.actors.runtime import clock
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.link import Link, innermost
@@ -173,6 +173,7 @@ class CacheClient:
     def run(self, steps: Steps[T]) -> T:
         """Run a call in this thread."""
         answer: bytes | Exception | None = None
+        step = None
         try:
             while True:
                 step, answer = steps.send(answer), None
@@ -186,9 +187,11 @@ class CacheClient:
                     answer = _explained(error, link)
         except StopIteration as end:
             result: T = end.value
-            return result
         finally:
             steps.close()  # at once, so that the next change knows that this one was interrupted
+        if step is None and green.patcher():  # a loop of hits in the mirror must not starve other greenlets
+            time.sleep(0)
+        return result
 
     def run_optional(self, change: Callable[[CacheClient], Steps[T]]) -> T:
         """Run a change whose errors the application ignores. See `Outage`."""

@@ -127,3 +127,47 @@ with Cluster(SETTINGS, data_dir="data") as cluster:
 def test_a_forked_child_asks_for_its_own_mirror(tmp_path, is_green):
     patch = "from gevent import monkey; monkey.patch_all()" if is_green else ""
     assert output_of(tmp_path, patch + FORKING).endswith("inherited: False\n0 2\n")
+
+
+GREEN = """
+import threading
+from coterie import Cluster
+from coterie.actors.cache.mirror import MirrorReader
+
+answers = []
+get = MirrorReader.get
+MirrorReader.get = lambda *arguments: answers.append(get(*arguments)) or answers[-1]
+
+with Cluster(SETTINGS, data_dir="data") as cluster:
+    cache = cluster.cache("c")
+    cache.put("a", 1)
+    while not any(answers):
+        spawn((other := threading.Event()).set)
+        value = cache.get("a", timeout=60)
+    print(value, other.is_set())
+"""
+
+
+@pytest.mark.parametrize(
+    "patch",
+    ["from gevent import monkey, spawn; monkey.patch_all()", "from eventlet import monkey_patch, spawn; monkey_patch()"],
+    ids=["gevent", "eventlet"],
+)
+def test_a_greenlet_gets_hits_and_lets_others_run(tmp_path, patch):
+    pytest.importorskip(patch.split()[1])
+    assert output_of(tmp_path, patch + GREEN).endswith("1 True\n")
+
+
+CHANGING_USER = """
+import os
+from coterie.actors.process.mirror_access import clock_offsets
+
+before = clock_offsets()
+os.setuid(54321)
+print(clock_offsets() == before)
+"""
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can change its user")
+def test_a_worker_that_has_changed_its_user_still_knows_its_clock(tmp_path):
+    assert output_of(tmp_path, CHANGING_USER) == "True\n"
