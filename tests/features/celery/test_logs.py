@@ -9,7 +9,7 @@ from kombu import Connection, Exchange
 
 
 @pytest.mark.parametrize("formatter", [logging.Formatter(), ColorFormatter(use_color=False)])
-@pytest.mark.parametrize("module", ["celery.chords", "celery.worker", "celery.callbacks", "django.servers", "django.transactions"])
+@pytest.mark.parametrize("module", ["celery.chords", "celery.worker", "celery.callbacks", "django.servers", "django.commits"])
 def test_messages_and_tracebacks_are_escaped(module, formatter, caplog):
     log = importlib.import_module(f"coterie.{module}").LOG
     log.error("%s has failed", "100%s\nERROR \x1b[2J", exc_info=ValueError("a\nERROR \x1b[2J"))
