@@ -105,6 +105,7 @@ def test_a_message_that_is_removed_while_it_runs_has_no_effect(scene, key, work)
     gate.reached()
     assert scene.address.cancel(message_id="7") == "removed"
     gate.open()
+    eventually(lambda: not shown(scene)["waiting"])  # or the next message could run in the refused turn, and again after it
     scene.address.ask(Plain.play)
     assert (scene.results(), charges, operator(scene).letters()["total"]) == (["2"], [] if work == "none" else [2], 0)
     assert [each for each in scene.cluster.status().warnings if scene.name in each] == []
