@@ -70,6 +70,9 @@ class FinishingWaits(Waits):
         # The work that this attempt has begun, and that lacks an outcome. A step that awaits a coroutine has a way to interrupt it.
         self._live: dict[Beginning, Callable[[], object] | None] = {}
         self._interrupted: dict[Beginning, MarkKind] = {}  # until their coroutines have ended
+        self._ended: Wait | None = None  # the latest wait that this attempt has given up or cancelled
+        self._unaware: set[Beginning] = set()  # the work that began before the call could see that
+        self._skips_pause = False  # such a step has failed, and so has kept the call from its undo
         stored = replay.stored.values()
         self._is_cancelled = MarkKind.REQUEST in map(mark_of, stored)
         self._is_too_late = any(each.is_final or (each.size and mark_of(each)) for each in stored)  # the call may be undoing its work
@@ -92,6 +95,8 @@ class FinishingWaits(Waits):
     @property
     def longest_pause(self) -> float:
         """The seconds after which a retry must begin, so that a wait can give up."""
+        if self._skips_pause:  # a wait ends only once, so later attempts pause again
+            return 0.0
         # A deadline that had passed before this attempt would end each further pause too.
         return max(0.0, self._deadlines.first_after(self._began) - self._now())
 
@@ -129,6 +134,8 @@ class FinishingWaits(Waits):
             marks.append(deadline.mark)
         self._note_marks(marks)
         self._live[wait] = None
+        if self._ended is not None and self._ended.is_open:
+            self._unaware.add(wait)
         super()._send(wait, is_fresh and not marks)
 
     def _note_marks(self, marks: Sequence[Mark]) -> None:
@@ -245,6 +252,7 @@ class FinishingWaits(Waits):
         if kind is None and (start.give_up_after is None or event.outcome is not None):
             wait.resolve(event.error)
         else:
+            self._skips_pause |= self.failure is None and start in self._unaware
             self.failure = self.failure or event.error
             self._open(wait, WaitPhase.PENDING)
 
@@ -345,6 +353,8 @@ class FinishingWaits(Waits):
 
     def _end_for_good(self, wait: Wait, kind: MarkKind) -> None:
         start = beginning_of(wait)
+        if kind is not MarkKind.GUARD:
+            self._ended = wait
         self._note_marks(self._failures.bind())  # they have led the call to this place
         self.note_order(is_final=True)
         deadline = self._deadlines.of(start)
