@@ -7,7 +7,7 @@ from typing import Final
 
 from coterie.actors.host_process.imports import IMPORTING
 
-# What the first use of a backend would import.
+# The backends import these modules at their first use.
 _PRELOADED: Final = (
     "coterie.django.project",
     "coterie.django.cache",
