@@ -104,6 +104,63 @@ def test_a_coroutine_that_hangs_beside_a_failed_step_holds_up_no_refund(scene, l
     assert scene.results() == ["done"]
 
 
+@pytest.mark.parametrize("limit", [None, "1h"])
+def test_a_step_that_fails_beside_a_cancelled_one_holds_up_no_refund(scene, limit):
+    async def book(key):
+        tried.add(key)
+        raise ConnectionError
+
+    async def script(actor):
+        node = actor.node.using(give_up_after=limit) if limit else actor.node
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(node.step("flight", asyncio.sleep, 3600))
+                group.create_task(node.step("hotel", book, actor.key))
+        except* CallCancelled:
+            result = await actor.node.step("refund", failing())
+        return result
+
+    tried = set()
+    scene.start(script, finish=True, backoff="1h")
+    trips = [scene.cluster.actor_named(scene.name, scene.cls, key=number) for number in range(20)]
+    for number, trip in enumerate(trips):
+        trip.using(message_id="trip").tell(scene.cls.play)
+        eventually(lambda key=str(number): key in tried)
+        assert trip.cancel(message_id="trip") == "requested"
+    assert [eventually(lambda trip=trip: trip.state().results) for trip in trips] == [["done"]] * 20
+
+
+@pytest.mark.parametrize("hotel", ["step", "patient step", "ask"])
+def test_a_branch_gives_up_although_another_fails_sooner_than_it_replays(scene, hotel):
+    def fly():
+        has_flown.set()
+        raise ConnectionError
+
+    def book(*_):
+        assert has_flown.wait(TIMEOUT)
+        raise ConnectionError
+
+    async def flight(node):
+        for number in range(30):
+            await node.step(f"quote {number}", str)
+        await node.using(give_up_after=1).step("flight", fly)
+
+    async def script(actor):
+        node = actor.node.using(give_up_after="1h") if hotel == "patient step" else actor.node
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(flight(actor.node))
+                group.create_task(scene.account(actor, "a").ask(Account.add, 5) if hotel == "ask" else node.step("hotel", book))
+        except* GaveUp:
+            result = await actor.node.step("refund", failing())
+        return result
+
+    has_flown = threading.Event()
+    scene.open_bank(book)
+    scene.start(script, finish=True, backoff="1h")
+    assert play(scene) == "done"
+
+
 @pytest.mark.parametrize("option", ["timeout", "give_up_after"])
 @KEYS
 def test_a_late_answer_does_not_undo_a_refund(scene, key, option):

@@ -7,8 +7,8 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from coterie.actors.service.actors.inside.call import ActorCall, Keeper
-from coterie.actors.service.actors.turns.asks import Beginning, Cancelled, Interruptible, Uncancelled
+from coterie.actors.service.actors.inside.call import LEAD_PASSES, ActorCall, Keeper
+from coterie.actors.service.actors.turns.asks import Beginning, Calm, Cancelled, Interruptible, Uncancelled
 
 if TYPE_CHECKING:
     import asyncio
@@ -32,10 +32,12 @@ class Awaiting:
         self._wait = wait
         self._timer: asyncio.TimerHandle | None = None
         self._scope: asyncio.Timeout | None = None
+        self._calming: asyncio.Task[None] | None = None  # the event loop has only a weak reference
         self.on_proceed: Callable[[], object] | None = None
         wait.handled = sys.exception()
         wait.is_unwinding = isinstance(wait.handled, asyncio.CancelledError) and task.cancelling() > 0
         wait.on_postponed = lambda seconds: self._soon(self._postpone, seconds)
+        wait.request_calm = lambda: self._soon(self._request_calm)
         call.check_caught(wait, task)
         self.controls = keeper.begin_wait(call, wait)
 
@@ -59,6 +61,22 @@ class Awaiting:
             if self.on_proceed is not None:
                 self.on_proceed()
 
+    def _request_calm(self) -> None:
+        self._calming = self._loop.create_task(self._report_calm())
+
+    async def _report_calm(self) -> None:
+        import asyncio
+
+        try:
+            for _ in range(2 * LEAD_PASSES):  # after an error, the next wait begins only when its lead has ended
+                await asyncio.sleep(0)
+            if self._wait.gate is not None:
+                await self._wait.gate.admit_outcome()
+                for _ in range(2 * LEAD_PASSES):
+                    await asyncio.sleep(0)
+        finally:
+            self.controls.report(Calm())
+
     async def interruptibly(self, awaitable: Awaitable[object]) -> object:
         """Await a step's coroutine. Raises TimeoutError if the turn interrupts it."""
         import asyncio
@@ -77,7 +95,7 @@ class Awaiting:
             self._scope.reschedule(0)
 
     def end(self) -> None:
-        self._wait.on_postponed = self._wait.handled = self.on_proceed = None
+        self._wait.on_postponed = self._wait.request_calm = self._wait.handled = self.on_proceed = None
         if self._timer is not None:
             self._timer.cancel()
 

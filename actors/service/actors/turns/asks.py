@@ -181,6 +181,7 @@ class _Beginning(Wait):
         handled: The error that its task was handling when it began.
         is_unwinding: Whether that is the cancellation of the task, which has yet to reach its cause.
         on_postponed: A coroutine must report `Uncancelled` after so many seconds.
+        request_calm: Makes a coroutine report `Calm`. None once its task has left this wait.
         reports: Whether its turn wants each `WaitEvent`.
         is_cancelled: Whether the turn has got `Cancelled`.
     """
@@ -189,6 +190,7 @@ class _Beginning(Wait):
     handled: BaseException | None = None
     is_unwinding = False
     on_postponed: Callable[[float], object] | None = None
+    request_calm: Callable[[], object] | None = None
     reports = False
     is_cancelled = False
 
@@ -295,13 +297,17 @@ class Uncancelled(NamedTuple):
     """The time of a POSTPONED wait has passed."""
 
 
+class Calm(NamedTuple):
+    """The call's tasks have had time to react to the outcomes before the request."""
+
+
 class Interruptible(NamedTuple):
     """A step awaits its coroutine. Any thread may interrupt that."""
 
     interrupt: Callable[[], object]
 
 
-WaitEvent = StepFailed | Cancelled | Uncancelled | Interruptible
+WaitEvent = StepFailed | Cancelled | Uncancelled | Calm | Interruptible
 
 
 class Answers:

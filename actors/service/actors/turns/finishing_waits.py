@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from coterie.actors.errors import DeadlineExceeded, describe
@@ -16,6 +17,7 @@ from coterie.actors.service.actors.turns.asks import (
     RUN,
     Asked,
     Beginning,
+    Calm,
     Cancelled,
     Guard,
     Interruptible,
@@ -30,6 +32,7 @@ from coterie.actors.service.actors.turns.asks import (
     error_for,
 )
 from coterie.actors.service.actors.turns.deadlines import Deadlines
+from coterie.actors.service.actors.turns.deferred_errors import DeferredErrors
 from coterie.actors.service.actors.turns.replay import Replay, describe_wait, listed, was_got
 from coterie.actors.service.actors.turns.stored_failures import Failure, StoredFailures, error_of_mark, is_seen_by_caller
 from coterie.actors.service.actors.turns.waits import Waiter, Waits
@@ -64,17 +67,16 @@ class FinishingWaits(Waits):
         self._can_mark = can_mark
         self._failures = StoredFailures(message, replay)
         self._deadlines = Deadlines(message, replay)
+        self._deferred = DeferredErrors(replay)
         self._effects: dict[bytes, str] = {}  # describes the steps and the asks that may have had an effect, by id
         self._finished: set[bytes] = set()  # those of them that have succeeded
         self._refused: list[bytes] = []  # the ids of the asks whose callees have refused
         # The work that this attempt has begun, and that lacks an outcome. A step that awaits a coroutine has a way to interrupt it.
         self._live: dict[Beginning, Callable[[], object] | None] = {}
         self._interrupted: dict[Beginning, MarkKind] = {}  # until their coroutines have ended
-        self._ended: Wait | None = None  # the latest wait that this attempt has given up or cancelled
-        self._unaware: set[Beginning] = set()  # the work that began before the call could see that
-        self._skips_pause = False  # such a step has failed, and so has kept the call from its undo
         stored = replay.stored.values()
         self._is_cancelled = MarkKind.REQUEST in map(mark_of, stored)
+        self._has_deadlines = MarkKind.CLOCK in map(mark_of, stored)
         self._is_too_late = any(each.is_final or (each.size and mark_of(each)) for each in stored)  # the call may be undoing its work
 
     @property
@@ -95,8 +97,6 @@ class FinishingWaits(Waits):
     @property
     def longest_pause(self) -> float:
         """The seconds after which a retry must begin, so that a wait can give up."""
-        if self._skips_pause:  # a wait ends only once, so later attempts pause again
-            return 0.0
         # A deadline that had passed before this attempt would end each further pause too.
         return max(0.0, self._deadlines.first_after(self._began) - self._now())
 
@@ -122,6 +122,7 @@ class FinishingWaits(Waits):
 
     def _start_anew(self, wait: Beginning, is_closing: bool, is_fresh: bool = False) -> None:
         if wait.give_up_after is not None:
+            self._has_deadlines = True
             self._deadlines.add(wait, wait.give_up_after, self._now())
         super()._start(wait, is_closing, is_fresh)
 
@@ -134,8 +135,6 @@ class FinishingWaits(Waits):
             marks.append(deadline.mark)
         self._note_marks(marks)
         self._live[wait] = None
-        if self._ended is not None and self._ended.is_open:
-            self._unaware.add(wait)
         super()._send(wait, is_fresh and not marks)
 
     def _note_marks(self, marks: Sequence[Mark]) -> None:
@@ -215,10 +214,15 @@ class FinishingWaits(Waits):
     def report(self, wait: Beginning, event: WaitEvent, is_closing: bool) -> None:
         """Take what has happened to a wait inside the call."""
         match event:
+            case StepFailed() if self._defers_errors and event.outcome is None and wait not in self._interrupted:
+                self._deferred.defer(event.wait, partial(self._fail_deferred_step, event))
             case StepFailed():
                 self._fail_step(event)
             case Cancelled():
                 self._note_cancelled(wait, event)
+                self._deferred.deliver(wait)
+            case Calm():
+                self._deferred.note_calm([*self.open, *self.held])
             case Uncancelled():
                 self._proceed(wait, is_closing)
             case Interruptible() if wait in self._live:
@@ -252,7 +256,6 @@ class FinishingWaits(Waits):
         if kind is None and (start.give_up_after is None or event.outcome is not None):
             wait.resolve(event.error)
         else:
-            self._skips_pause |= self.failure is None and start in self._unaware
             self.failure = self.failure or event.error
             self._open(wait, WaitPhase.PENDING)
 
@@ -314,6 +317,44 @@ class FinishingWaits(Waits):
         self._failures.note_cancelled(failure, event)
         self._order.note_outcome(self._now())
 
+    # -- unexpected errors beside other tasks -----------------------------------------------------------------------------------
+
+    @property
+    def _defers_errors(self) -> bool:
+        """Whether another task could get `GaveUp` or `CallCancelled` in this attempt."""
+        return (self._is_cancelled or self._has_deadlines) and not (self.blocks or self._is_ending)
+
+    def _fail_deferred_step(self, event: StepFailed) -> None:
+        start = event.wait.start
+        if start.is_cancelled or start.request_calm is None:
+            self.end_step(event.wait, None)
+            event.wait.resolve(event.error)
+        else:
+            self._fail_step(event)
+
+    def answered(self, wait: Wait, outcome: Output) -> None:
+        is_new_error = outcome.kind == "error" and not wait.mark_id and not self._outcomes.is_final(wait)
+        if is_new_error and self._defers_errors and isinstance(wait, Asked) and not is_seen_by_caller(error_for(wait.ask, outcome)):
+            self._deferred.defer(wait, partial(self._fail_deferred_ask, wait, outcome))
+            self._deferred.advance()
+        else:
+            super().answered(wait, outcome)
+
+    def _fail_deferred_ask(self, wait: Asked, outcome: Output) -> None:
+        if wait.is_open and not (wait.mark_id or wait.is_cancelled or wait.request_calm is None):
+            super().answered(wait, outcome)
+
+    def release(self) -> None:
+        self._deferred.note_releasing(self.held)
+        super().release()
+        self._deferred.advance()
+
+    def end(self, error: BaseException) -> None:
+        for wait in self._deferred.take_all():
+            if isinstance(wait, StepResult):  # it isn't open yet
+                wait.resolve(error)
+        super().end(error)
+
     # -- giving up and cancelling -----------------------------------------------------------------------------------------------
 
     def cancel(self) -> None:
@@ -353,8 +394,6 @@ class FinishingWaits(Waits):
 
     def _end_for_good(self, wait: Wait, kind: MarkKind) -> None:
         start = beginning_of(wait)
-        if kind is not MarkKind.GUARD:
-            self._ended = wait
         self._note_marks(self._failures.bind())  # they have led the call to this place
         self.note_order(is_final=True)
         deadline = self._deadlines.of(start)
@@ -367,6 +406,10 @@ class FinishingWaits(Waits):
         for wait in tuple(self._live) if self._must_cancel or self._is_overdue else ():
             self._enforce(wait)
         super()._advance()
+        if self._is_ending:  # no further outcome is read
+            self._deferred.deliver_all()
+            self._end_attempt()
+        self._deferred.advance()
 
     @property
     def wake_at(self) -> float:

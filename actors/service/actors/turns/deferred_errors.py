@@ -1,0 +1,70 @@
+"""Keeps back unexpected errors until a coroutine has its stored outcomes. Pure code.
+
+Such an error ends the attempt. Another task may be about to get `GaveUp` or `CallCancelled`, and its undo would then wait for a retry.
+To the call and the journal, a deferred error looks like a function or a callee that has taken a little longer to fail.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from coterie.actors.service.actors.turns.asks import Beginning, Wait, WaitPhase, beginning_of
+from coterie.actors.service.actors.turns.replay import Replay
+
+
+class DeferredErrors:
+    """The deferred errors of one attempt. Call `advance` after each change of its waits."""
+
+    def __init__(self, replay: Replay) -> None:
+        self._replay = replay
+        self._deliveries: dict[Beginning, tuple[Wait, Callable[[], object]]] = {}
+        self._request_calm: Callable[[], object] | None = None  # of the latest deferred wait. It works after that wait too
+        self._awaited: Wait | None = None  # its stored outcome is on the way to the call
+        self._is_requested = False  # `Calm` will come
+        self._is_disturbed = False  # the call has got a stored outcome since that request
+
+    def defer(self, wait: Wait, deliver: Callable[[], object]) -> None:
+        start = beginning_of(wait)
+        if (request_calm := start.request_calm) is None:
+            deliver()
+        else:
+            self._deliveries[start] = wait, deliver
+            self._request_calm = request_calm
+
+    def deliver(self, start: Beginning) -> None:
+        if start in self._deliveries:
+            _, deliver = self._deliveries.pop(start)
+            deliver()
+
+    def deliver_all(self) -> None:
+        for deliver in self.take_all().values():
+            deliver()
+
+    def take_all(self) -> dict[Wait, Callable[[], object]]:
+        deliveries = dict(self._deliveries.values())
+        self._deliveries.clear()
+        self._request_calm = None
+        return deliveries
+
+    def advance(self) -> None:
+        if self._request_calm is None or self._is_requested or (self._awaited is not None and self._is_coming(self._awaited)):
+            return
+        self._is_requested = True
+        self._is_disturbed = False
+        self._request_calm()
+
+    def note_releasing(self, held: Iterable[Wait]) -> None:
+        self._is_disturbed |= self._is_requested and any(map(self._is_coming, held))
+
+    def note_calm(self, waits: Iterable[Wait]) -> None:
+        """Deliver the errors, unless the call has more to react to."""
+        self._is_requested = False
+        self._awaited = next(filter(self._is_coming, waits), None)
+        if self._awaited is None and not self._is_disturbed:
+            self.deliver_all()
+
+    def _is_coming(self, wait: Wait) -> bool:
+        if wait.phase not in (WaitPhase.PENDING, WaitPhase.HELD):  # an EARLY one may wait for work that follows a deferred error
+            return False
+        stored = self._replay.stored.get(wait.id)
+        return bool(wait.mark_id) or (stored is not None and stored.size > 0 and wait not in self._deliveries)
