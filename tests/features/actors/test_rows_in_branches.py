@@ -39,6 +39,15 @@ class Stock(AsyncClusterActor[None]):
         self.counts.delete("a")
         return repr(await read)
 
+    async def count_in_two_loops(self, begins_in_thread: bool) -> int:
+        async def count(name: str) -> int:
+            counts = await asyncio.gather(*map(self.counts.get, "ab"))
+            return await self.node.step(name, lambda: sum(counts))
+
+        total = 0 if begins_in_thread else await count("before")
+        total += await asyncio.to_thread(asyncio.run, count("in a thread"))
+        return total + await count("after")
+
 
 @pytest.fixture(scope="module")
 def stocks(cluster):
@@ -64,6 +73,11 @@ def test_the_order_of_reads_does_not_depend_on_where_their_rows_are(stock):
 @pytest.mark.parametrize(("scans", "clears", "found"), [(False, False, None), (True, False, [("b", 1)]), (True, True, [])])
 def test_a_read_has_the_changes_that_came_while_it_waited(stock, scans, clears, found):
     assert stock.ask(Stock.change_during_read, scans, clears) == repr(found)
+
+
+@pytest.mark.parametrize(("begins_in_thread", "total"), [(True, 4), (False, 6)])
+def test_a_second_event_loop_reads_rows_and_runs_steps(stock, begins_in_thread, total):
+    assert stock.ask(Stock.count_in_two_loops, begins_in_thread) == total
 
 
 SHIPPED: list[tuple[str, str]] = []
@@ -156,6 +170,42 @@ class Shop(AsyncClusterActor[None]):
             raise ConnectionError("the first attempt fails")
         return arrivals
 
+    async def race_with_pause_after_scan(self) -> list[str]:
+        arrivals: list[str] = []
+        has_tea = asyncio.Event()
+
+        async def tea() -> None:
+            until = time.monotonic() + 1.6
+            while self.key in FAILED and time.monotonic() < until:
+                await self.prices.get("tea")
+            await asyncio.sleep(0.3 if self.key in FAILED else 1.5)  # the first attempt sets the limit
+            arrivals.append(await self.node.step("tea", lambda: "tea"))
+            has_tea.set()
+
+        async def rum() -> None:
+            await self.node.step("rum", has_tea.wait)
+            arrivals.append("rum")
+
+        await asyncio.gather(tea(), rum())
+        await self.node.step(f"pay {arrivals[0]}", str)
+        if self.key not in FAILED:
+            FAILED.add(self.key)
+            raise ConnectionError("the first attempt fails")
+        return arrivals
+
+    async def poll_without_stored_step(self) -> str:
+        if self.key not in FAILED:
+            await self.node.step("removed", str)
+        kept = asyncio.ensure_future(self.node.step("kept", lambda: "kept"))
+        while not kept.done():
+            await self.prices.get("tea")
+            await asyncio.sleep(0.05)
+        await self.node.step("last", str)
+        if self.key not in FAILED:
+            FAILED.add(self.key)
+            raise ConnectionError("the first attempt fails")
+        return await kept
+
 
 @pytest.fixture(scope="module")
 def shops(cluster):
@@ -182,3 +232,15 @@ def test_slow_reads_do_not_change_the_winner_of_a_race(cluster, shops, scanner):
     arrivals = shop.ask(Shop.race_beside_scan, scanner)
     assert [article for key, article in SHIPPED if key == scanner] == ["tea"]
     assert arrivals == ["tea", "rum"]
+
+
+def test_slow_reads_leave_the_winner_its_time_for_other_work(cluster, shops):
+    shop = cluster.actor_named("shop", Shop, key="pause")
+    shop.ask(Shop.fill)
+    assert shop.ask(Shop.race_with_pause_after_scan) == ["tea", "rum"]
+
+
+def test_a_call_that_polls_a_row_stops_waiting_for_a_removed_step(cluster, shops):
+    shop = cluster.actor_named("shop", Shop, key="poll")
+    shop.ask(Shop.fill)
+    assert shop.ask(Shop.poll_without_stored_step) == "kept"

@@ -69,16 +69,20 @@ class CallRows:
         self._reached_budget = reached_budget  # see `check_budget`
         self._was_refused = False
         self.unawaited: dict[object, tuple[str, Coroutine[Any, Any, object]]] = {}
-        self._order: ReadOrder | None = None
+        self._orders: dict[object, ReadOrder] = {}  # by event loop. A thread of the call may run its own
         self._copies: OrderedDict[int, _Copy] = OrderedDict()  # by the identity of their value, oldest first
         self._copies_of: dict[tuple[str, bytes], set[int]] = {}  # the same, by name and id
         self._watched = 0  # their bytes
 
     @property
     def order(self) -> ReadOrder:
-        """Only the tasks of an async call may use it."""
-        self._order = self._order or ReadOrder()
-        return self._order
+        """That of the running event loop. Only the tasks of an async call may use it."""
+        import asyncio
+
+        loop = asyncio.get_running_loop()
+        if loop not in self._orders:
+            self._orders[loop] = ReadOrder()
+        return self._orders[loop]
 
     def check_open(self) -> None:
         if not self._is_open:

@@ -10,6 +10,8 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
+from coterie.actors.runtime import clock
+
 CALM_PASSES: Final = 16  # of the event loop, in which a task reaches its next read. Each `gather` or task on its way needs up to three
 T = TypeVar("T")
 
@@ -25,13 +27,20 @@ class ReadOrder:
         self._outcomes = asyncio.Lock()
         self._holds = 0  # one for each read, and for each task that has just continued
         self._calm = asyncio.Event()  # set exactly while there is no hold
+        self._busy: tuple[float, float | None] = 0.0, None  # the seconds of ended holds, and since when there is one
         self._hold()  # other tasks may be on the way to their first read
         self._release()
 
     @property
     def is_busy(self) -> bool:
         """Whether a task reads, or waits behind a read. Any thread may ask."""
-        return self._outcomes.locked() or self._holds > 0
+        return (self._outcomes.locked() or self._holds > 0) and self._loop.is_running()  # a loop that has ended releases no hold
+
+    @property
+    def busy_time(self) -> float:
+        """The seconds for which it has been busy so far. Any thread may ask."""
+        seconds, since = self._busy
+        return seconds if since is None or not self._loop.is_running() else seconds + clock.now() - since
 
     async def read(self, reading: Callable[[], Awaitable[T]]) -> T:
         """Run a read after the earlier ones."""
@@ -54,6 +63,8 @@ class ReadOrder:
             self._release()
 
     def _hold(self) -> None:
+        if not self._holds:
+            self._busy = self.busy_time, clock.now()
         self._holds += 1
         self._calm.clear()
 
@@ -65,4 +76,5 @@ class ReadOrder:
             return
         self._holds -= 1
         if not self._holds:
+            self._busy = self.busy_time, None
             self._calm.set()

@@ -86,6 +86,8 @@ class OutcomeGate(Protocol):
 
     @property
     def is_busy(self) -> bool: ...
+    @property
+    def busy_time(self) -> float: ...
     async def admit_outcome(self) -> None: ...
 
 
@@ -103,6 +105,7 @@ class Wait:
     """
 
     gate: OutcomeGate | None = None
+    _read_time = 0.0  # the gate's `busy_time` at the latest `take_read_time`
     mark_id = b""
     error: BaseException | None = None
 
@@ -154,10 +157,18 @@ class Wait:
 
         self.blocks = False
         self.gate = gate
+        self.take_read_time()
         self.task = task.get_name() if (task := asyncio.current_task()) else ""
         self.woken, wake = waker()
         self.reply.on_done(wake)
         return partial(self._wait, self.woken)
+
+    def take_read_time(self) -> float:
+        """Return for how many seconds its call has read rows since the last such query."""
+        before = self._read_time
+        if self.gate is not None:
+            self._read_time = self.gate.busy_time
+        return self._read_time - before
 
     async def _wait(self, woken: Awaitable[None]) -> None:
         await woken

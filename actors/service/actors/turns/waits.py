@@ -27,7 +27,7 @@ from coterie.actors.service.actors.turns.asks import (
 )
 from coterie.actors.service.actors.turns.commits import BATCH_BYTES, Batch
 from coterie.actors.service.actors.turns.replay import Replay
-from coterie.actors.service.actors.turns.replay_order import ReplayOrder
+from coterie.actors.service.actors.turns.replay_order import ORDER_WAIT, ReplayOrder
 from coterie.actors.state.actors.commands import CHANGED, MAX_ASKS, Got, Identity, Mark, Output, mark_of, size_of
 
 MAX_WAITING_BYTES: Final = 12 << 20  # of the asks for which one call waits. They must fit into one request
@@ -237,6 +237,7 @@ class Waits:
         self.has_withheld_step = False
         self.has_given_up = False
         self.since = self.released_at = math.inf
+        self._extended_until = -math.inf  # see `_extend_by_reads`
 
     @property
     def open(self) -> Collection[Wait]:
@@ -449,10 +450,25 @@ class Waits:
 
     @property
     def wake_at(self) -> float:
-        return self._order.wake_at(has_unmatched=bool(self._table.unmatched), has_postponed=self._table.postponed > 0)
+        return self._order_limit()
+
+    def _order_limit(self) -> float:
+        limit = self._order.wake_at(has_unmatched=bool(self._table.unmatched), has_postponed=self._table.postponed > 0)
+        return max(limit, self._extended_until)
+
+    def _extend_by_reads(self) -> bool:
+        """Give back the time that reads of rows took. Return whether some is left."""
+        delayed = [wait for wait in self.open if wait.phase in (WaitPhase.EARLY, WaitPhase.UNMATCHED)]
+        seconds = max((wait.take_read_time() for wait in delayed), default=0.0)
+        if seconds > 0:
+            self._extended_until = min(self._order_limit(), self._now()) + min(seconds, ORDER_WAIT)
+        return self._extended_until > self._now()
 
     def flush(self) -> None:
         """Stop waiting for stored asks that the call doesn't make."""
+        if self._extend_by_reads():
+            self._turn.follow_waits()
+            return
         is_reading = any(wait.gate is not None and wait.gate.is_busy for wait in self.open)
         if self.held or self._order.is_next_under_way or is_reading:
             pass  # the delay is ours: the call lacks an admission, or the event loop or the node is slow
