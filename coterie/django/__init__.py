@@ -16,12 +16,12 @@ if TYPE_CHECKING:
     from coterie.django.backend import TaskBackend
     from coterie.django.cache import Cache
     from coterie.django.channel_layer import ChannelLayer
-    from coterie.django.project import cluster
+    from coterie.django.project_cluster import cluster
 
 __all__ = ["Cache", "ChannelLayer", "TaskBackend", "cluster"]
 
 # Each is imported at its first use. The cluster takes long, the layer needs Channels, and the tasks need Django 6 or the backport.
-_MODULE_OF: Final = {"Cache": "cache", "ChannelLayer": "channel_layer", "TaskBackend": "backend", "cluster": "project"}
+_MODULE_OF: Final = {"Cache": "cache", "ChannelLayer": "channel_layer", "TaskBackend": "backend", "cluster": "project_cluster"}
 
 
 def __getattr__(name: str) -> Any:

@@ -8,7 +8,7 @@ from coterie.actors.cache.commands import Command
 from coterie.actors.service.shared.cache_client import CacheClient, too_large
 from coterie.actors.service.shared.timed_locks import TimedLocks
 from coterie.cluster import connector_of
-from coterie.django.project import cluster, locks_of_project
+from coterie.django.project_cluster import cluster, locks_of_project
 
 
 class ProjectClient(CacheClient):

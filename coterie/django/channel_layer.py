@@ -32,7 +32,7 @@ from coterie.actors.service.calls.actor_call import warn_of_bypass
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.shared.listeners import Hub, Hubs, Inbox, positive
 from coterie.cluster import broadcasts_of, connector_of
-from coterie.django.project import cluster
+from coterie.django import cluster
 from coterie.proto.packing import pack
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log

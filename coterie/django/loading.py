@@ -14,7 +14,7 @@ from coterie.actors.host_process.imports import IMPORTING
 from coterie.django import surroundings
 
 if TYPE_CHECKING:
-    from coterie.django.project import ProjectCluster
+    from coterie.django.project_cluster import ProjectCluster
 
 # A process with one of these probably serves requests or tasks. A wrong guess only costs the time of the imports.
 _SIGNS_OF_WORKERS: Final = ("django.core.wsgi", "django.core.asgi", "celery.bin.worker", "celery.apps.worker")
@@ -24,7 +24,7 @@ _SIGNS_OF_WORKERS: Final = ("django.core.wsgi", "django.core.asgi", "celery.bin.
 def project_cluster() -> ProjectCluster:
     """Return the project's cluster. The first call imports it, and starts nothing."""
     with IMPORTING:
-        from coterie.django.project import cluster
+        from coterie.django.project_cluster import cluster
 
     return cluster
 

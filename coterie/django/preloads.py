@@ -9,7 +9,7 @@ from coterie.actors.host_process.imports import IMPORTING
 
 # The backends import these modules at their first use.
 _PRELOADED: Final = (
-    "coterie.django.project",
+    "coterie.django.project_cluster",
     "coterie.django.cache",
     "coterie.django.cache_link",
     "coterie.django.commits",

@@ -209,3 +209,37 @@ with IMPORTING:  # as in a first use, which would then wait for the other thread
 
 def test_a_thread_imports_the_errors_of_locks_during_the_first_use_of_another(tmp_path: Path) -> None:
     run(tmp_path, SETUP + DIRECT)
+
+
+DURING_FIRST_USE = """
+import faulthandler, threading
+from coterie.actors.host_process import imports
+
+faulthandler.dump_traceback_later(100, exit=True)
+lock = imports.IMPORTING
+is_waiting = threading.Event()
+
+class WatchedLock:
+    def __enter__(self):
+        if not lock.acquire(blocking=False):
+            is_waiting.set()
+            lock.acquire()
+
+    def __exit__(self, *error):
+        lock.release()
+
+imports.IMPORTING = WatchedLock()
+{setup}
+with lock:  # the first use has begun
+    thread = threading.Thread(target=__import__, args=["{module}"])
+    thread.start()
+    is_waiting.wait()
+    from coterie.django import cluster
+thread.join()
+assert sys.modules["{module}"].cluster is cluster
+"""
+
+
+@pytest.mark.parametrize("module", ["project", "management.commands.coterie_worker"])
+def test_a_thread_imports_a_module_with_the_cluster_during_the_first_use_of_another(tmp_path: Path, module: str) -> None:
+    run(tmp_path, DURING_FIRST_USE.format(setup=SETUP, module=f"coterie.django.{module}"))

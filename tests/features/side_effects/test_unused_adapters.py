@@ -84,7 +84,7 @@ print([name for name in sys.modules.keys() - before if name.startswith("coterie"
 @pytest.mark.parametrize("value", ["None", "{'nightly': 'shop.report'}"])
 def test_the_names_of_unused_settings_and_packages_are_free(tmp_path: Path, value: str) -> None:
     files = {f"{name}.py": "print('imported')" for name in ("channels", "sentry_sdk", "django_tasks")}
-    program = SETUP + "from coterie.django.project import has_channel_layer; print(has_channel_layer())"
+    program = SETUP + "from coterie.django.project_cluster import has_channel_layer; print(has_channel_layer())"
     ran = run(tmp_path, program, f"TASKS = CHANNEL_LAYERS = {value}", files)
     assert (ran.stdout, ran.stderr) == ("False\n", "")
 
