@@ -225,7 +225,7 @@ class KeyTurn(Turn):
         self.version = -1  # the call may swallow even this, so no later turn may use its instance
         self.close()
         if self._waits is not None and self._waits.runs_step:  # that step would run twice, so `flush` abandons the call after it
-            self._waits.has_withheld_step = True
+            self._waits.withhold_steps()
         else:
             self._abandon()
 

@@ -350,6 +350,12 @@ class Waits:
         else:
             batch.begun.append(wait)
 
+    def withhold_steps(self) -> None:
+        """Begin nothing further. See `has_withheld_step`."""
+        self.has_withheld_step = True
+        self._advance()
+        self._turn.follow_waits()
+
     def note_order(self, is_final: bool) -> None:
         """Store the order of the latest outcomes. `is_final`: an ask or a step follows."""
         if notes := self._outcomes.take_notes(self._message, is_final):
