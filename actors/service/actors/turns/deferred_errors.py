@@ -23,6 +23,9 @@ class DeferredErrors:
         self._is_requested = False  # `Calm` will come
         self._is_disturbed = False  # the call has got a stored outcome since that request
 
+    def __contains__(self, start: Beginning) -> bool:
+        return start in self._deliveries
+
     def defer(self, wait: Wait, deliver: Callable[[], object]) -> None:
         start = beginning_of(wait)
         if (request_calm := start.request_calm) is None:

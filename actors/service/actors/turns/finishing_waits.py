@@ -388,6 +388,8 @@ class FinishingWaits(Waits):
             return
         if wait.phase is WaitPhase.PENDING and self.failure is None:
             self._end_for_good(wait, kind)
+        elif isinstance(wait, StepStart) and wait in self._deferred:  # the other errors must then wait for its mark
+            self._deferred.deliver(wait)
         elif (interrupt := self._live[wait]) is not None:
             self._interrupted[wait] = kind
             interrupt()
