@@ -1,6 +1,7 @@
 """The unexpected error of one branch waits for the others, but never for ever."""
 
 import asyncio
+import contextlib
 import threading
 
 import msgspec
@@ -8,6 +9,7 @@ import pytest
 
 from coterie import AsyncClusterActor, CallCancelled, Rows
 from coterie.testing import LocalActor
+from tests.support.scenes import Scene
 from tests.support.waiting import TIMEOUT
 
 
@@ -79,3 +81,32 @@ def test_plain_steps_that_fail_together_after_a_cancel_need_no_retry_for_the_ref
     with LocalActor(Trip, finish=True) as trip, trip.cancel_after("charge"):
         trip.tell(Trip.plan)
     assert events == ["attempt", "refund"]
+
+
+def test_a_step_fails_after_a_second_event_loop_has_cancelled_a_failed_one(cluster, run):
+    async def refuse(has_failed):
+        has_failed.set()
+        raise ConnectionError
+
+    async def book(node):
+        has_failed = asyncio.Event()
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(node.step("book", refuse, has_failed))
+            await has_failed.wait()
+            task.cancel()
+
+    def in_thread(node):
+        with contextlib.closing(asyncio.new_event_loop()) as loop:
+            loop.run_until_complete(book(node))
+
+    async def script(actor):
+        await actor.node.using(give_up_after="1h").step("charge", str)
+        await asyncio.to_thread(in_thread, actor.node)
+        with contextlib.suppress(ConnectionError):
+            await actor.node.step("mail", refuse, asyncio.Event())
+        return "done"
+
+    scene = Scene(cluster, run, "second loop")
+    scene.start(script, finish=True, backoff="1h")
+    scene.tell()
+    assert scene.results() == ["done"]

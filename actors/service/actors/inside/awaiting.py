@@ -62,7 +62,8 @@ class Awaiting:
                 self.on_proceed()
 
     def _request_calm(self) -> None:
-        self._calming = self._loop.create_task(self._report_calm())
+        if self._wait.request_calm is not None:
+            self._calming = self._loop.create_task(self._report_calm())
 
     async def _report_calm(self) -> None:
         import asyncio
@@ -98,6 +99,8 @@ class Awaiting:
         self._wait.on_postponed = self._wait.request_calm = self._wait.handled = self.on_proceed = None
         if self._timer is not None:
             self._timer.cancel()
+        if self._calming is not None and not self._loop.is_closed():
+            self._calming.cancel()
 
     def note_error(self, error: BaseException) -> None:
         import asyncio

@@ -6,9 +6,9 @@ To the call and the journal, a deferred error looks like a function or a callee 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
-from coterie.actors.service.actors.turns.asks import Beginning, Wait, WaitPhase, beginning_of
+from coterie.actors.service.actors.turns.asks import Asked, Beginning, Wait, WaitPhase, beginning_of
 from coterie.actors.service.actors.turns.replay import Replay
 
 
@@ -18,9 +18,8 @@ class DeferredErrors:
     def __init__(self, replay: Replay) -> None:
         self._replay = replay
         self._deliveries: dict[Beginning, tuple[Wait, Callable[[], object]]] = {}
-        self._request_calm: Callable[[], object] | None = None  # of the latest deferred wait. It works after that wait too
         self._awaited: Wait | None = None  # its stored outcome is on the way to the call
-        self._is_requested = False  # `Calm` will come
+        self._reporter: Beginning | None = None  # will report `Calm`. It is deferred, so its event loop still runs
         self._is_disturbed = False  # the call has got a stored outcome since that request
 
     def __contains__(self, start: Beginning) -> bool:
@@ -28,13 +27,14 @@ class DeferredErrors:
 
     def defer(self, wait: Wait, deliver: Callable[[], object]) -> None:
         start = beginning_of(wait)
-        if (request_calm := start.request_calm) is None:
+        if start.request_calm is None:
             deliver()
         else:
             self._deliveries[start] = wait, deliver
-            self._request_calm = request_calm
 
     def deliver(self, start: Beginning) -> None:
+        if start is self._reporter:
+            self._reporter = None
         if start in self._deliveries:
             _, deliver = self._deliveries.pop(start)
             deliver()
@@ -46,22 +46,28 @@ class DeferredErrors:
     def take_all(self) -> dict[Wait, Callable[[], object]]:
         deliveries = dict(self._deliveries.values())
         self._deliveries.clear()
-        self._request_calm = None
+        self._reporter = None
         return deliveries
 
     def advance(self) -> None:
-        if self._request_calm is None or self._is_requested or (self._awaited is not None and self._is_coming(self._awaited)):
+        if not self._deliveries or self._reporter is not None or (self._awaited is not None and self._is_coming(self._awaited)):
             return
-        self._is_requested = True
+        self._reporter = next(reversed(self._deliveries))
         self._is_disturbed = False
-        self._request_calm()
+        if (request_calm := self._reporter.request_calm) is not None:  # otherwise its task has just left, and `deliver` follows
+            request_calm()
 
-    def note_releasing(self, held: Iterable[Wait]) -> None:
-        self._is_disturbed |= self._is_requested and any(map(self._is_coming, held))
+    def note_releasing(self, held: Collection[Wait]) -> None:
+        self._is_disturbed |= self._reporter is not None and any(map(self._is_coming, held))
+        for wait in held if self._deliveries else ():
+            if isinstance(wait, Asked):  # it may have timed out or given up, which drops its error
+                self.deliver(wait)
 
-    def note_calm(self, waits: Iterable[Wait]) -> None:
+    def note_calm(self, reporter: Beginning, waits: Iterable[Wait]) -> None:
         """Deliver the errors, unless the call has more to react to."""
-        self._is_requested = False
+        if reporter is not self._reporter:
+            return
+        self._reporter = None
         self._awaited = next(filter(self._is_coming, waits), None)
         if self._awaited is None and not self._is_disturbed:
             self.deliver_all()

@@ -222,7 +222,7 @@ class FinishingWaits(Waits):
                 self._note_cancelled(wait, event)
                 self._deferred.deliver(wait)
             case Calm():
-                self._deferred.note_calm([*self.open, *self.held])
+                self._deferred.note_calm(wait, [*self.open, *self.held])
             case Uncancelled():
                 self._proceed(wait, is_closing)
             case Interruptible() if wait in self._live:
