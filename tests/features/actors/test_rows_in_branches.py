@@ -7,6 +7,8 @@ from functools import partial
 import pytest
 
 from coterie import AsyncClusterActor, Rows
+from coterie.testing import LocalActor
+from tests.support.waiting import TIMEOUT
 
 
 class Stock(AsyncClusterActor[None]):
@@ -244,3 +246,24 @@ def test_a_call_that_polls_a_row_stops_waiting_for_a_removed_step(cluster, shops
     shop = cluster.actor_named("shop", Shop, key="poll")
     shop.ask(Shop.fill)
     assert shop.ask(Shop.poll_without_stored_step) == "kept"
+
+
+def test_a_local_repeat_that_polls_a_row_reports_a_removed_step():
+    class Poller(AsyncClusterActor[None]):
+        prices = Rows[str, int]()
+
+        async def poll(self) -> None:
+            if not results:
+                await self.node.step("removed", str)
+            kept = asyncio.ensure_future(self.node.step("kept", lambda: "kept"))
+            async with asyncio.timeout(TIMEOUT):
+                while not kept.done():
+                    await self.prices.get("tea")
+                    await asyncio.sleep(0.01)
+            results.append(await kept)
+            await self.node.step("last", str)
+
+    results = []
+    with LocalActor(Poller, key="k") as poller, pytest.raises(AssertionError, match="'removed'"), poller.repeat_after("last"):
+        poller.tell(Poller.poll)
+    assert results == ["kept", "kept"]

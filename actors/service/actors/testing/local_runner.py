@@ -307,16 +307,18 @@ class LocalRunner:
         if moment == self.turn.give_up_at:
             self._waking = asyncio.create_task(self._give_up(moment), context=Context())
         elif moment <= self._now + ORDER_WAIT:
-            self._waking = asyncio.create_task(self._wake(moment), context=Context())
+            # An extension has real seconds. In a longer pause, a call that polls a row would always earn the next one.
+            seconds = moment - self._now if moment == self.turn.extended_until else self._patience
+            self._waking = asyncio.create_task(self._wake(moment, seconds), context=Context())
 
     async def _give_up(self, moment: float) -> None:
         await asyncio.sleep(moment - self._now)  # in real seconds, since the test can't call `advance` during a call
         self._skip_to(moment)
 
-    async def _wake(self, moment: float) -> None:
+    async def _wake(self, moment: float, seconds: float) -> None:
         cancelled = threading.Event()
         try:
-            await asyncio.to_thread(cancelled.wait, self._patience)  # the test may have frozen the clock of the event loop
+            await asyncio.to_thread(cancelled.wait, seconds)  # the test may have frozen the clock of the event loop
         finally:
             cancelled.set()
         self._skip_to(moment)

@@ -244,6 +244,11 @@ class Turn:
         return math.inf if (waits := self._finishing) is None else waits.give_up_at
 
     @property
+    def extended_until(self) -> float:
+        """The time to which reads of rows have extended the limit of a replay."""
+        return -math.inf if self._waits is None else self._waits.extended_until
+
+    @property
     def longest_pause(self) -> float:
         """The seconds within which another attempt must follow the current one."""
         return math.inf if (waits := self._finishing) is None else waits.longest_pause

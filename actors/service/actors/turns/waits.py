@@ -237,7 +237,7 @@ class Waits:
         self.has_withheld_step = False
         self.has_given_up = False
         self.since = self.released_at = math.inf
-        self._extended_until = -math.inf  # see `_extend_by_reads`
+        self.extended_until = -math.inf  # see `_extend_by_reads`
 
     @property
     def open(self) -> Collection[Wait]:
@@ -460,15 +460,15 @@ class Waits:
 
     def _order_limit(self) -> float:
         limit = self._order.wake_at(has_unmatched=bool(self._table.unmatched), has_postponed=self._table.postponed > 0)
-        return max(limit, self._extended_until)
+        return max(limit, self.extended_until)
 
     def _extend_by_reads(self) -> bool:
         """Give back the time that reads of rows took. Return whether some is left."""
         delayed = [wait for wait in self.open if wait.phase in (WaitPhase.EARLY, WaitPhase.UNMATCHED)]
         seconds = max((wait.take_read_time() for wait in delayed), default=0.0)
         if seconds > 0:
-            self._extended_until = min(self._order_limit(), self._now()) + min(seconds, ORDER_WAIT)
-        return self._extended_until > self._now()
+            self.extended_until = min(self._order_limit(), self._now()) + min(seconds, ORDER_WAIT)
+        return self.extended_until > self._now()
 
     def flush(self) -> None:
         """Stop waiting for stored asks that the call doesn't make."""
