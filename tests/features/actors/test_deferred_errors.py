@@ -3,13 +3,16 @@
 import asyncio
 import contextlib
 import threading
+import time
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
-from coterie import AsyncClusterActor, CallCancelled, Rows
+from coterie import AsyncClusterActor, CallCancelled, GaveUp, Rows
+from coterie.actors.service.actors.turns.asks import Answers
 from coterie.testing import LocalActor
-from tests.support.scenes import Scene
+from tests.support.scenes import Account, Scene
 from tests.support.waiting import TIMEOUT
 
 
@@ -110,3 +113,74 @@ def test_a_step_fails_after_a_second_event_loop_has_cancelled_a_failed_one(clust
     scene.start(script, finish=True, backoff="1h")
     scene.tell()
     assert scene.results() == ["done"]
+
+
+@pytest.fixture
+def slow_read(monkeypatch):
+    """Let the reads of the stored result of the step "slow" fail for 3 seconds."""
+
+    def read(answers, part, result):
+        nonlocal ends_at
+        if slow := [(key, wait) for key, wait in part if getattr(wait, "name", "") == "slow"]:
+            ends_at = ends_at or time.monotonic() + 3
+            original(answers, slow, SimpleNamespace(error=TimeoutError()) if time.monotonic() < ends_at else result)
+        original(answers, [each for each in part if each not in slow], result)
+
+    ends_at = None
+    original = Answers._read
+    monkeypatch.setattr(Answers, "_read", read)
+
+
+@pytest.mark.usefixtures("slow_read")
+def test_a_caught_error_beside_a_slow_read_does_not_change_the_winner_of_a_race(cluster, run):
+    async def look_up():
+        raise ConnectionError
+
+    async def script(actor):
+        async def quote(name, function):
+            await actor.node.step(name, function)
+            arrivals.append(name)
+            has_winner.set()
+
+        async def quote_without_cache():
+            with contextlib.suppress(ConnectionError):
+                await actor.node.step("cache", look_up)
+            await quote("b", str)
+
+        arrivals = []
+        has_winner = asyncio.Event()
+        await actor.node.using(give_up_after="1h").step("charge", str)
+        await asyncio.gather(quote("a", has_winner.wait), quote_without_cache(), actor.node.step("slow", has_winner.wait))
+        await actor.node.step(f"pay {arrivals[0]}", paid.append, arrivals[0])
+        if crashes:
+            raise crashes.pop()
+
+    paid = []
+    crashes = [RuntimeError()]
+    scene = Scene(cluster, run, "race")
+    scene.start(script, finish=True, backoff=0.01)
+    scene.tell()
+    scene.results()
+    assert paid == ["b"]
+
+
+@pytest.mark.usefixtures("slow_read")
+def test_an_ask_that_gives_up_beside_a_slow_read_has_its_last_error(cluster, run):
+    def refuse(_):
+        raise ConnectionError("the bank is down")
+
+    async def script(actor):
+        slow = actor.node.step("slow", str)
+        if crashes:
+            await slow
+            raise crashes.pop()
+        with pytest.raises(GaveUp) as caught:
+            await asyncio.gather(slow, scene.account(actor, "a").using(give_up_after=2).ask(Account.add, 5))
+        return caught.value
+
+    crashes = [RuntimeError()]
+    scene = Scene(cluster, run, "last error")
+    scene.open_bank(refuse)
+    scene.start(script, finish=True, backoff=0.01)
+    scene.tell()
+    assert "the bank is down" in scene.results()[0]

@@ -15,12 +15,15 @@ from coterie.actors.service.actors.turns.replay import Replay
 class DeferredErrors:
     """The deferred errors of one attempt. Call `advance` after each change of its waits."""
 
-    def __init__(self, replay: Replay) -> None:
+    def __init__(self, replay: Replay, now: Callable[[], float]) -> None:
         self._replay = replay
+        self._now = now
         self._deliveries: dict[Beginning, tuple[Wait, Callable[[], object]]] = {}
         self._awaited: Wait | None = None  # its stored outcome is on the way to the call
         self._reporter: Beginning | None = None  # will report `Calm`. It is deferred, so its event loop still runs
         self._is_disturbed = False  # the call has got a stored outcome since that request
+        self._seconds = 0.0  # see `take_time`
+        self._counted_at: float | None = None  # None while no error is deferred
 
     def __contains__(self, start: Beginning) -> bool:
         return start in self._deliveries
@@ -49,7 +52,21 @@ class DeferredErrors:
         self._reporter = None
         return deliveries
 
+    def take_time(self) -> float:
+        """Return for how many seconds errors were deferred since the last such query."""
+        self._count_time()
+        seconds = self._seconds
+        self._seconds = 0.0
+        return seconds
+
+    def _count_time(self) -> None:
+        now = self._now()
+        if self._counted_at is not None:
+            self._seconds += now - self._counted_at
+        self._counted_at = now if self._deliveries else None
+
     def advance(self) -> None:
+        self._count_time()
         if not self._deliveries or self._reporter is not None or (self._awaited is not None and self._is_coming(self._awaited)):
             return
         self._reporter = next(reversed(self._deliveries))
@@ -60,7 +77,7 @@ class DeferredErrors:
     def note_releasing(self, held: Collection[Wait]) -> None:
         self._is_disturbed |= self._reporter is not None and any(map(self._is_coming, held))
         for wait in held if self._deliveries else ():
-            if isinstance(wait, Asked):  # it may have timed out or given up, which drops its error
+            if isinstance(wait, Asked):  # it may have timed out, which drops its error
                 self.deliver(wait)
 
     def note_calm(self, reporter: Beginning, waits: Iterable[Wait]) -> None:

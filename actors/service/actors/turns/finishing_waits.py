@@ -67,7 +67,7 @@ class FinishingWaits(Waits):
         self._can_mark = can_mark
         self._failures = StoredFailures(message, replay)
         self._deadlines = Deadlines(message, replay)
-        self._deferred = DeferredErrors(replay)
+        self._deferred = DeferredErrors(replay, now)
         self._effects: dict[bytes, str] = {}  # describes the steps and the asks that may have had an effect, by id
         self._finished: set[bytes] = set()  # those of them that have succeeded
         self._refused: list[bytes] = []  # the ids of the asks whose callees have refused
@@ -344,6 +344,10 @@ class FinishingWaits(Waits):
         if wait.is_open and not (wait.mark_id or wait.is_cancelled or wait.request_calm is None):
             super().answered(wait, outcome)
 
+    def _take_read_time(self) -> float:
+        # A task may catch its deferred error, and then make the next stored ask. An error waits for rows too, so the times overlap.
+        return max(super()._take_read_time(), self._deferred.take_time())
+
     def release(self) -> None:
         self._deferred.note_releasing(self.held)
         super().release()
@@ -386,10 +390,10 @@ class FinishingWaits(Waits):
             return
         if (kind := MarkKind.GAVE_UP if self._is_overdue else self._reason_to_end(wait)) is None:
             return
-        if wait.phase is WaitPhase.PENDING and self.failure is None:
-            self._end_for_good(wait, kind)
-        elif isinstance(wait, StepStart) and wait in self._deferred:  # the other errors must then wait for its mark
+        if wait in self._deferred:  # its error ends it, and the other errors must then wait for its mark
             self._deferred.deliver(wait)
+        elif wait.phase is WaitPhase.PENDING and self.failure is None:
+            self._end_for_good(wait, kind)
         elif (interrupt := self._live[wait]) is not None:
             self._interrupted[wait] = kind
             interrupt()

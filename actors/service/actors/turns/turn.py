@@ -245,7 +245,7 @@ class Turn:
 
     @property
     def extended_until(self) -> float:
-        """The time to which reads of rows have extended the limit of a replay."""
+        """The time to which reads have extended the limit of a replay."""
         return -math.inf if self._waits is None else self._waits.extended_until
 
     @property

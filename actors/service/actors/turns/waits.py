@@ -462,10 +462,13 @@ class Waits:
         limit = self._order.wake_at(has_unmatched=bool(self._table.unmatched), has_postponed=self._table.postponed > 0)
         return max(limit, self.extended_until)
 
-    def _extend_by_reads(self) -> bool:
-        """Give back the time that reads of rows took. Return whether some is left."""
+    def _take_read_time(self) -> float:
         delayed = [wait for wait in self.open if wait.phase in (WaitPhase.EARLY, WaitPhase.UNMATCHED)]
-        seconds = max((wait.take_read_time() for wait in delayed), default=0.0)
+        return max((wait.take_read_time() for wait in delayed), default=0.0)
+
+    def _extend_by_reads(self) -> bool:
+        """Give back the time that reads took. Return whether some is left."""
+        seconds = self._take_read_time()
         if seconds > 0:
             self.extended_until = min(self._order_limit(), self._now()) + min(seconds, ORDER_WAIT)
         return self.extended_until > self._now()
