@@ -46,6 +46,13 @@ def test_an_ask_that_is_no_longer_cancelled_gets_no_timeout_from_its_past() -> N
     check([program], stride=1)
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("name", ["59120247", "7d7c7db8"], ids=["in a retry", "in a loop"])
+def test_a_cancel_just_before_the_function_of_a_step_is_no_repeat(name: str) -> None:
+    (program,) = (each for each in programs() if each.id == name)
+    check([program], stride=1)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("part", range(PARTS))
 def test_all_programs_keep_their_branches_and_end(part: int) -> None:

@@ -403,6 +403,7 @@ class Run(msgspec.Struct, array_like=True, gc=False):
     traceback: Text = ""  # of its unexpected error, without values
     lacks_journal: bool = False  # no attempt has begun an ask or a step, so the next one won't report "resumed"
     timers: tuple[tuple[Text, bool], ...] = ()  # the names of those that it has set (True) or cancelled
+    unrun: tuple[Ticket, ...] = ()  # the steps that gave up or were cancelled after their start was stored, but before their function
 
 
 class GrantedKey(NamedTuple):

@@ -165,6 +165,8 @@ class Histories(dict[str, HistoryRows]):
             draft = _with_attempt(draft, self._attempt(party, run))
         errors = tuple((dict(draft.errors) | dict(run.errors)).items())[-KEPT_STEPS:]
         draft = _with_findings(draft, run.findings)
+        for step in run.unrun:
+            draft = _with_restarts(draft, step, -1)
         return draft._replace(errors=errors, is_open=run.lacks_journal, traceback=run.traceback or draft.traceback)
 
     def _attempt(self, party: Party, run: Run) -> PastAttempt:
@@ -175,9 +177,7 @@ class Histories(dict[str, HistoryRows]):
         row = journal_key(party.key, step.topic, step.seq)
         draft = before = rows.drafts.get(row) or Draft(step.topic, step.seq)
         if has_begun or self._journals[party.actor].entries.get(row + step.id) is not None:
-            restarts = dict(draft.restarts)
-            restarts[step.id] = restarts.get(step.id, 0) + 1
-            draft = draft._replace(restarts=tuple(restarts.items())[-KEPT_STEPS:])
+            draft = _with_restarts(draft, step.id, 1)
         if draft.doubts_next_step:
             finding = f"the step {step.name!a:.200} may have begun just before an attempt was lost"
             draft = _with_findings(draft, [finding])._replace(doubts_next_step=False)
@@ -212,7 +212,7 @@ class Histories(dict[str, HistoryRows]):
         if run.event == "skipped" and draft.is_open:  # a requeue would run these steps again
             names = _unfinished(*self._entries(party, run.topic, run.seq))
             draft = _with_findings(draft, [f"the step {name!a:.200} had no outcome when an operator ended its message" for name in names])
-        if draft is not _NO_DRAFT or run.findings or run.errors:
+        if draft is not _NO_DRAFT or run.findings or run.errors or run.unrun:
             draft = self._after(party, run, draft)
         elif run.seconds is not None:
             draft = Draft("", 0, (self._attempt(party, run),))
@@ -383,8 +383,16 @@ def _repeats(entries: Sequence[Entry], draft: Draft) -> list[str]:
     """Describe the steps that began again. One may have raised after its effect."""
     restarts = dict(draft.restarts)
     causes = {step: f", after {name}" for step, error in draft.errors if (name := class_of(error))}
-    repeated = [each for each in entries if each.id in restarts]
+    repeated = [each for each in entries if restarts.get(each.id, 0) > 0]
     return [f"the step {each.label!a:.200} began {restarts[each.id] + 1} times{causes.get(each.id, '')}" for each in repeated]
+
+
+def _with_restarts(draft: Draft, step: bytes, change: int) -> Draft:
+    restarts = dict(draft.restarts)
+    if change < 0 and step not in restarts and len(restarts) >= KEPT_STEPS:  # it must not displace a repeat
+        return draft
+    restarts[step] = max(-1, restarts.get(step, 0) + change)
+    return draft._replace(restarts=tuple(restarts.items())[-KEPT_STEPS:])
 
 
 def _with_attempt(draft: Draft, attempt: PastAttempt) -> Draft:

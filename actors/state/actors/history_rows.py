@@ -103,7 +103,7 @@ class Draft(NamedTuple):
     attempts: tuple[PastAttempt, ...] = ()
     unlisted: int = 0
     findings: tuple[str, ...] = ()
-    restarts: tuple[tuple[bytes, int], ...] = ()
+    restarts: tuple[tuple[bytes, int], ...] = ()  # one less than its starts, so -1 if its function has never run
     errors: tuple[tuple[bytes, str], ...] = ()
     resumed_at: int = 0  # the `Journal.count` when the latest attempt began
     is_open: bool = True  # the end of the latest attempt with a journal is not stored

@@ -49,6 +49,7 @@ class Runs:
         self.traceback = ""
         self._timers: tuple[tuple[str, bool], ...] = ()
         self._errors: dict[bytes, str] = {}
+        self._unrun: tuple[bytes, ...] = ()
         self._effects: tuple[Cut | None, int | None, bool, tuple[int, int]] = (None, 0, False, (0, 0))
 
     def _text(self, error: str) -> str:
@@ -62,6 +63,11 @@ class Runs:
     def fail_step(self, step: bytes, error: BaseException) -> None:
         if len(self._errors) < KEPT_STEPS:
             self._errors[step] = self._text(describe(error))
+
+    def skip_step(self, step: bytes) -> None:
+        """Note that no function has run for a stored start."""
+        if len(self._unrun) < KEPT_STEPS:
+            self._unrun += (step,)
 
     def fail(self, event: RunEvent, error: str) -> None:
         self.event = event
@@ -87,6 +93,7 @@ class Runs:
         run = Run(self.event, topic, seq, mail, attempt, seconds, self._error, *self._effects, tuple(self._errors.items()), self.findings)
         run.traceback = self.traceback
         run.timers = self._timers
+        run.unrun = self._unrun
         run.lacks_journal = not has_journal
         if message.topic or self.findings:
             run.message = self._excerpt(message)

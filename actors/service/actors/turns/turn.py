@@ -895,6 +895,8 @@ class Turn:
         # came. The next attempt would then call the outside service with other arguments, such as another idempotency key.
         for wait in batch.begun:
             if wait.mark_id:  # it has given up or was cancelled meanwhile
+                if isinstance(wait, StepStart) and wait.is_open:
+                    self._reports.skip_step(wait.entry_id)
                 continue
             if isinstance(wait, StepStart):
                 wait.answer(RUN)
