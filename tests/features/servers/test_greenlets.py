@@ -12,6 +12,8 @@ import os, signal, subprocess, sys, threading, time, warnings
 def patch():
     warnings.simplefilter("ignore")
     if sys.argv[1] == "eventlet":
+        # Its resolver can import truststore, for which `monkey_patch` prints a traceback even without coterie.
+        os.environ["EVENTLET_NO_GREENDNS"] = "yes"
         import eventlet
         eventlet.monkey_patch()
     else:
