@@ -21,7 +21,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
-from coterie.actors.service.actors.definition import CallOptions
+from coterie.actors.service.actors.definition import CallOptions, _state_codec
 from coterie.proto.formats import FORMAT_11
 from tests.sim.state.actor_rules import RULES
 from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS
@@ -54,6 +54,7 @@ class StepWorld(AskWorld):
         super().__init__(seed, nodes)
         random = self.kernel.random
         ACCOUNTS.seed(seed)
+        _state_codec.cache_clear()  # a new codec draws one account, so earlier runs must leave none
         names = random.choice(("k", "ka", "ka", "kl", "kab"))
         self.classes = {name: random.choice((ASYNC, ASYNC, BLOCKING)) for name in names}
         self.patterns = {name: f"{name}.*" for name in names if name in "ab"}
