@@ -32,11 +32,12 @@ from coterie.actors.service.calls.actor_call import warn_of_bypass
 from coterie.actors.service.futures import resolved
 from coterie.actors.service.shared.listeners import Hub, Hubs, Inbox, positive
 from coterie.cluster import broadcasts_of, connector_of
-from coterie.django import cluster
+from coterie.django.loading import project_cluster
 from coterie.proto.packing import pack
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
 
+cluster: Final = project_cluster()
 LOG: Final = Log("coterie.django")
 SWEEP_EVERY: Final = 5.0  # seconds between searches for expired messages and abandoned channels
 OWNER_PATIENCE: Final = 5.0  # seconds for another process to confirm a change of its channel's groups

@@ -1,4 +1,4 @@
-"""Keeps back unexpected errors until a coroutine has its stored outcomes. Pure code.
+"""Keeps back unexpected errors until a call has its stored outcomes. Pure code.
 
 Such an error ends the attempt. Another task may be about to get `GaveUp` or `CallCancelled`, and its undo would then wait for a retry.
 To the call and the journal, a deferred error looks like a function or a callee that has taken a little longer to fail.
@@ -13,7 +13,7 @@ from coterie.actors.service.actors.turns.replay import Replay
 
 
 class DeferredErrors:
-    """The deferred errors of one attempt. Call `advance` after each change of its waits."""
+    """The deferred errors of one attempt. Call `advance` when its waits change."""
 
     def __init__(self, replay: Replay, now: Callable[[], float]) -> None:
         self._replay = replay
