@@ -184,3 +184,30 @@ def test_an_ask_that_gives_up_beside_a_slow_read_has_its_last_error(cluster, run
     scene.start(script, finish=True, backoff=0.01)
     scene.tell()
     assert "the bank is down" in scene.results()[0]
+
+
+@pytest.mark.usefixtures("slow_read")
+def test_an_earlier_deferral_does_not_delay_a_stored_result_beyond_its_timeout(cluster, run):
+    async def look_up():
+        raise ConnectionError
+
+    async def script(actor):
+        await actor.node.using(give_up_after="1h").step("charge", str)
+        await asyncio.gather(actor.node.step("slow", str), actor.node.step("cache", look_up), return_exceptions=True)
+        if crashes:
+            await actor.node.step("removed by a deploy", str)
+        try:
+            async with asyncio.timeout(None if crashes else 2):
+                await actor.node.step("ship", effects.append, "ship")
+        except TimeoutError:
+            await actor.node.step("refund", effects.append, "refund")
+        if crashes:
+            raise crashes.pop()
+
+    effects = []
+    crashes = [RuntimeError()]
+    scene = Scene(cluster, run, "earlier deferral")
+    scene.start(script, finish=True, backoff=0.01)
+    scene.tell()
+    scene.results()
+    assert effects == ["ship"]

@@ -106,6 +106,7 @@ class Wait:
 
     gate: OutcomeGate | None = None
     _read_time = 0.0  # the gate's `busy_time` at the latest `take_read_time`
+    deferred_time = 0.0  # see `DeferredErrors.take_time`
     mark_id = b""
     error: BaseException | None = None
 

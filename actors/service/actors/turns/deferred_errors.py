@@ -22,7 +22,7 @@ class DeferredErrors:
         self._awaited: Wait | None = None  # its stored outcome is on the way to the call
         self._reporter: Beginning | None = None  # will report `Calm`. It is deferred, so its event loop still runs
         self._is_disturbed = False  # the call has got a stored outcome since that request
-        self._seconds = 0.0  # see `take_time`
+        self._seconds = 0.0  # for which any error was deferred
         self._counted_at: float | None = None  # None while no error is deferred
 
     def __contains__(self, start: Beginning) -> bool:
@@ -52,12 +52,12 @@ class DeferredErrors:
         self._reporter = None
         return deliveries
 
-    def take_time(self) -> float:
-        """Return for how many seconds errors were deferred since the last such query."""
+    def take_time(self, wait: Wait) -> float:
+        """Return the seconds of deferrals since the last such query for a wait."""
         self._count_time()
-        seconds = self._seconds
-        self._seconds = 0.0
-        return seconds
+        before = wait.deferred_time
+        wait.deferred_time = self._seconds
+        return self._seconds - before
 
     def _count_time(self) -> None:
         now = self._now()

@@ -344,9 +344,13 @@ class FinishingWaits(Waits):
         if wait.is_open and not (wait.mark_id or wait.is_cancelled or wait.request_calm is None):
             super().answered(wait, outcome)
 
-    def _take_read_time(self) -> float:
+    def _open(self, wait: Wait, phase: WaitPhase) -> None:
+        self._deferred.take_time(wait)  # earlier deferrals have not delayed it
+        super()._open(wait, phase)
+
+    def _take_read_time(self, wait: Wait) -> float:
         # A task may catch its deferred error, and then make the next stored ask. An error waits for rows too, so the times overlap.
-        return max(super()._take_read_time(), self._deferred.take_time())
+        return max(super()._take_read_time(wait), self._deferred.take_time(wait))
 
     def release(self) -> None:
         self._deferred.note_releasing(self.held)

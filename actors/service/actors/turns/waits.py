@@ -462,13 +462,13 @@ class Waits:
         limit = self._order.wake_at(has_unmatched=bool(self._table.unmatched), has_postponed=self._table.postponed > 0)
         return max(limit, self.extended_until)
 
-    def _take_read_time(self) -> float:
-        delayed = [wait for wait in self.open if wait.phase in (WaitPhase.EARLY, WaitPhase.UNMATCHED)]
-        return max((wait.take_read_time() for wait in delayed), default=0.0)
+    def _take_read_time(self, wait: Wait) -> float:
+        return wait.take_read_time()
 
     def _extend_by_reads(self) -> bool:
         """Give back the time that reads took. Return whether some is left."""
-        seconds = self._take_read_time()
+        delayed = [wait for wait in self.open if wait.phase in (WaitPhase.EARLY, WaitPhase.UNMATCHED)]
+        seconds = max(map(self._take_read_time, delayed), default=0.0)
         if seconds > 0:
             self.extended_until = min(self._order_limit(), self._now()) + min(seconds, ORDER_WAIT)
         return self.extended_until > self._now()
