@@ -232,8 +232,8 @@ class ActorCall:
             self.unexpected = None
             warn_once(
                 f"{self.actor_class.__qualname__} has begun other work after the unexpected error of a step. That error isn't stored, "
-                "so the next attempt runs the step again, even after a refund; "
-                "use self.node.using(give_up_after=…).step, and catch GaveUp"
+                "so the next attempt runs the step again, even after a refund, and another branch can win a race; "
+                "use self.node.using(give_up_after=…).step, and catch GaveUp, or catch the error inside the step's function"
             )
 
     def arrival_of(self, wait: Wait) -> Callable[[], Awaitable[None]]:
