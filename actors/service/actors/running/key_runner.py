@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
+from collections.abc import Collection
 from functools import partial
 from typing import Final
 
@@ -80,8 +81,8 @@ class KeyRunner(Tenure):
         except RuntimeError as error:  # the system refuses a thread
             self._give_up(error)
 
-    def _open_turns(self) -> list[Turn]:
-        return list(self._worker.turns.values())
+    def _open_turns(self) -> Collection[Turn]:
+        return self._worker.turns.values()
 
     def _close(self) -> None:
         self._worker.close()
@@ -114,11 +115,11 @@ class KeyRunner(Tenure):
         if worker.has_finished:
             self._leave_at = min(self._leave_at, clock.now() + LEAVE_WAIT)
         ends = bool(worker.lost) or worker.settled or (worker.has_finished and clock.now() >= self._leave_at)
-        evict_at = self._evict(math.inf if ends else clock.now())
         if worker.is_known and not self.offered.done:
             self.offered.set(None)
         if self.over.done:
             return
+        evict_at = self._evict(math.inf if ends else clock.now())
         if worker.lost and not worker.has_finished:
             LOG.warning("the actor %r has lost its keys in this process, which stores nothing further: %s", self.offer.name, worker.lost)
         if worker.lost or (ends and not self._stopping):
@@ -188,13 +189,15 @@ class KeyRunner(Tenure):
                 self._flush()
 
     def _done(self, turn: KeyTurn) -> None:
-        if (taken := self._taken.pop(turn, None)) is None:
+        if turn in self._taken:
+            self._stop([self._taken.pop(turn)])
+        elif self.over.done:  # `_evict` has stopped the idle instances, and would scan all others for each call that ends
+            self._stop([self._kept.pop(turn.key).activation])
+        else:
             kept = self._kept[turn.key]
             kept.weight = 1 + turn.shed() // STATE_PER_INSTANCE
             self._weight += kept.weight
-        else:
-            self._stop([taken])
-        if turn.lost and turn.lost != TAKEN:  # the cluster still counts this grant
+        if turn.lost and turn.lost != TAKEN and not self._worker.lost:  # the cluster still counts this grant
             self._worker.lose(turn.lost)
         self._worker.done(turn)
 

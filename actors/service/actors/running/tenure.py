@@ -8,7 +8,8 @@ from __future__ import annotations
 import abc
 import math
 import threading
-from collections.abc import Callable, Iterable
+from collections import deque
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
@@ -35,6 +36,9 @@ MAX_LOGGED_KEYS: Final = 20  # for one bug in `FAILURES_EVERY`
 MAX_LOGGED_STEPS: Final = 3  # that a stop waits for
 ORDERS_WAIT: Final = 20.0  # seconds that a read waits in the node
 ORDERS_PAUSE: Final = 1.0  # seconds before the next one if it has failed, or if nodes of 0.7.0 may remain
+FEW_TURNS: Final = 64  # beyond these, or beyond an answer of `FEW_BYTES`, the engine's thread takes the node's answers
+FEW_BYTES: Final = 8192
+ANSWERS_PER_FLUSH: Final = 64  # in that thread. Calls wait for the mutex meanwhile
 
 
 class Tenure(abc.ABC):
@@ -84,6 +88,7 @@ class Tenure(abc.ABC):
         self.gave_up = False
         self._is_busy = False  # with a change or a flush
         self._needs_flush = False
+        self._answers: deque[Callable[[], object]] = deque()  # that wait for the engine. Any thread appends, without the mutex
         self._confirming = False
         self._ordered = 0  # the latest `ActorRecord.ordered` that it has followed
         self._wake_at = math.inf  # when the engine calls `_tick`
@@ -94,7 +99,7 @@ class Tenure(abc.ABC):
         """Take the effects of a message that has succeeded."""
 
     @abc.abstractmethod
-    def _open_turns(self) -> Iterable[Turn]:
+    def _open_turns(self) -> Collection[Turn]:
         """Return the turns that may be in a call."""
 
     @abc.abstractmethod
@@ -193,7 +198,28 @@ class Tenure(abc.ABC):
             self._apply(self._follow)
 
     def _when_done(self, future: LightFuture, then: Callable[[LightFuture], object]) -> None:
-        future.on_done(partial(self.change, then, future))
+        future.on_done(partial(self._answered, then, future))
+
+    def _answered(self, then: Callable[[LightFuture], object], future: LightFuture) -> None:
+        # This thread reads all answers of the node. If it waited for the mutex, or worked off a backlog, the answers about leases
+        # would be late, and the process would lose its locks. It only saves a thread switch where that is cheap.
+        if not self._answers and _is_small(future) and self.mutex.acquire(blocking=False):
+            try:
+                if len(self._open_turns()) <= FEW_TURNS:
+                    self.change(then, future)
+                    return
+            finally:
+                self.mutex.release()
+        self._answers.append(partial(then, future))
+        self.engine.soon(self._take_answers)
+
+    def _take_answers(self) -> None:
+        if not self._answers:  # an earlier call has taken several
+            return
+        with self.mutex:
+            for _ in range(min(len(self._answers), ANSWERS_PER_FLUSH)):
+                self._apply(self._answers.popleft())
+            self._flush()
 
     def _wake_by(self, when: float) -> None:
         """Let the engine flush at this time, or earlier."""
@@ -222,6 +248,10 @@ class Tenure(abc.ABC):
         self._confirming = False
         if answer.error is not None or not answer.get():
             self._lose(self._lock.why or "its lease has ended")
+
+
+def _is_small(answer: LightFuture) -> bool:
+    return answer.error is not None or not isinstance(value := answer.get(), bytes) or len(value) <= FEW_BYTES
 
 
 def _omissions(line: Line) -> str:
