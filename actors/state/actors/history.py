@@ -389,10 +389,10 @@ def _repeats(entries: Sequence[Entry], draft: Draft) -> list[str]:
 
 def _with_restarts(draft: Draft, step: bytes, change: int) -> Draft:
     restarts = dict(draft.restarts)
-    if change < 0 and step not in restarts and len(restarts) >= KEPT_STEPS:  # it must not displace a repeat
-        return draft
     restarts[step] = max(-1, restarts.get(step, 0) + change)
-    return draft._replace(restarts=tuple(restarts.items())[-KEPT_STEPS:])
+    if len(restarts) > KEPT_STEPS:
+        del restarts[min(restarts, key=lambda each: restarts[each] > 0)]  # the oldest, but a repeat only if all are repeats
+    return draft._replace(restarts=tuple(restarts.items()))
 
 
 def _with_attempt(draft: Draft, attempt: PastAttempt) -> Draft:

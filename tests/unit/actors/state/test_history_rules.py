@@ -6,7 +6,7 @@ import pytest
 
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.state.actors import history_queries
-from coterie.actors.state.actors.commands import DeleteActor, ExpireRows, Run
+from coterie.actors.state.actors.commands import KEPT_STEPS, DeleteActor, ExpireRows, Notes, Run, Step
 from coterie.actors.state.actors.operations import AWAITS_OUTBOX
 from coterie.actors.state.actors.repairs import EraseTraces
 from coterie.actors.state.actors.upkeep import TimerFiring
@@ -111,3 +111,15 @@ def test_an_erasure_takes_steps_and_a_deleted_class_leaves_nothing(carts):
     carts.leave("w")
     assert isinstance(carts.do(DeleteActor("cart")), Done)
     assert carts.state.tables.with_rows(Scope.ACTOR) == []
+
+
+def test_steps_that_never_ran_displace_no_repeat():
+    carts = Recording()
+    carts.send("a")
+    seq = carts.state.actors.numbered
+    charge, refund = (Step(name.encode().ljust(16), "", seq, name) for name in ("charge", "refund"))
+    stopped = Run("stopped", "", seq, seq, 1, 0.1, unrun=tuple(number.to_bytes(16) for number in range(KEPT_STEPS - 1)))
+    for step, runs in (charge, ()), (refund, (stopped,)):
+        carts.work("w", carts.step("a", notes=Notes(steps=[step, step]), runs=runs, handled=0, ending=""), history=DAY)
+    carts.work("w", carts.step("a", runs=(Run("succeeded", "", seq, seq, 1, 0.1),)), history=DAY)
+    assert list(carts.page().records[0].findings) == ["the step 'charge' began 2 times", "the step 'refund' began 2 times"]
