@@ -187,17 +187,21 @@ def test_an_ask_that_gives_up_beside_a_slow_read_has_its_last_error(cluster, run
 
 
 @pytest.mark.usefixtures("slow_read")
-def test_an_earlier_deferral_does_not_delay_a_stored_result_beyond_its_timeout(cluster, run):
+@pytest.mark.parametrize("quote_time", [0, 1.4])  # with 1.4 s, its wait ends in the middle of an extension
+def test_an_earlier_deferral_does_not_delay_a_stored_result_beyond_its_timeout(cluster, run, quote_time):
     async def look_up():
         raise ConnectionError
 
     async def script(actor):
         await actor.node.using(give_up_after="1h").step("charge", str)
-        await asyncio.gather(actor.node.step("slow", str), actor.node.step("cache", look_up), return_exceptions=True)
+        steps = [actor.node.step("slow", str), actor.node.step("cache", look_up)]
+        if quote_time:
+            steps.append(actor.node.step("quote", asyncio.sleep, quote_time))
+        await asyncio.gather(*steps, return_exceptions=True)
         if crashes:
             await actor.node.step("removed by a deploy", str)
         try:
-            async with asyncio.timeout(None if crashes else 2):
+            async with asyncio.timeout(None if crashes else 1):
                 await actor.node.step("ship", effects.append, "ship")
         except TimeoutError:
             await actor.node.step("refund", effects.append, "refund")
@@ -206,7 +210,7 @@ def test_an_earlier_deferral_does_not_delay_a_stored_result_beyond_its_timeout(c
 
     effects = []
     crashes = [RuntimeError()]
-    scene = Scene(cluster, run, "earlier deferral")
+    scene = Scene(cluster, run, f"earlier deferral {quote_time}")
     scene.start(script, finish=True, backoff=0.01)
     scene.tell()
     scene.results()

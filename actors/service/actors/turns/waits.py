@@ -430,6 +430,8 @@ class Waits:
             self._match(asked)
         if unmatched and self.blocks:  # it has no other tasks
             self._refuse_unmatched()
+        if not (unmatched or self._order.has_early):  # a later wait must not inherit the rest, or its timeout could expire
+            self.extended_until = -math.inf
         self._end_attempt()
 
     def _match(self, asked: Asked) -> None:
