@@ -6,6 +6,9 @@ import pytest
 
 from coterie import AsyncClusterActor
 from coterie.actors.service.actors.turns.turn import Turn
+from coterie.actors.state.commands import BreakLock
+from coterie.actors.state.messages import request
+from coterie.actors.state.positions import PREFIX
 from tests.support.waiting import TIMEOUT, eventually
 
 
@@ -64,3 +67,16 @@ def test_locks_work_while_a_worker_takes_a_backlog(cluster, run, monkeypatch):
         with worker.lock("backlog", wait=5) as held:
             held.check()
     eventually(lambda: [counter.state() for counter in counters] == [1] * 100)
+
+
+def test_locks_work_while_a_busy_class_loses_its_own(cluster, run, monkeypatch):
+    worker = run(Counter, "broken")
+    counter = cluster.actor_named("broken", Counter)
+    assert counter.ask(Counter.add) == 1
+    with Stall(monkeypatch, "succeeded") as stall:
+        counter.tell(Counter.add)
+        assert stall.has_begun.wait(TIMEOUT)
+        cluster.ref.ask(request(BreakLock(PREFIX + "broken")))
+        with worker.lock("broken", wait=5) as held:
+            held.check()
+    assert counter.ask(Counter.add) == 3

@@ -1,6 +1,7 @@
 """The one thread that keeps the time for all actors of a process.
 
-Hosts and turns are state machines without threads of their own. No code of the application runs here, and nothing blocks.
+Hosts and turns are state machines without threads of their own. No code of the application runs here.
+It waits only for the mutex of a `Tenure`.
 """
 
 from __future__ import annotations

@@ -192,6 +192,7 @@ class KeyRunner(Tenure):
         if turn in self._taken:
             self._stop([self._taken.pop(turn)])
         elif self.over.done:  # `_evict` has stopped the idle instances, and would scan all others for each call that ends
+            turn.shed()
             self._stop([self._kept.pop(turn.key).activation])
         else:
             kept = self._kept[turn.key]

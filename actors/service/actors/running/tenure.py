@@ -121,7 +121,7 @@ class Tenure(abc.ABC):
     def start(self) -> None:
         self.engine.soon(self.meter.report)
         self.over.on_done(partial(self.engine.soon, self.meter.close))  # before the release of the lock, for which a stop waits
-        self._lock.gone.on_done(lambda: self.change(self._lose, self._lock.why))
+        self._when_done(self._lock.gone, lambda _: self._lose(self._lock.why))
         self._read_orders()
 
     def _read_orders(self) -> None:
@@ -210,16 +210,19 @@ class Tenure(abc.ABC):
                     return
             finally:
                 self.mutex.release()
-        self._answers.append(partial(then, future))
+        # A loss goes first, since an earlier answer could begin a step that the next holder runs too.
+        (self._answers.appendleft if future is self._lock.gone else self._answers.append)(partial(then, future))
         self.engine.soon(self._take_answers)
 
     def _take_answers(self) -> None:
         if not self._answers:  # an earlier call has taken several
             return
         with self.mutex:
-            for _ in range(min(len(self._answers), ANSWERS_PER_FLUSH)):
-                self._apply(self._answers.popleft())
-            self._flush()
+            try:
+                for _ in range(min(len(self._answers), ANSWERS_PER_FLUSH)):
+                    self._apply(self._answers.popleft())
+            finally:
+                self._flush()
 
     def _wake_by(self, when: float) -> None:
         """Let the engine flush at this time, or earlier."""
