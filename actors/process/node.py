@@ -19,6 +19,7 @@ from typing import Final
 from coterie.actors.config import Config, development
 from coterie.actors.process.codec import decode, encode
 from coterie.actors.process.connection import drain
+from coterie.actors.process.heap import share_one_heap
 from coterie.actors.process.launch import OUTPUT, read_with_length, unlock, with_length
 from coterie.actors.process.server import Retire, ServiceServer, stop_node
 from coterie.actors.process.serving import ServingSupervisor
@@ -43,6 +44,7 @@ def main() -> None:
         signal.signal(number, signal.SIG_IGN)  # asks a service to reload, for example, and may reach all of its processes
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # the service may block signals to wait for them
     raise_file_limit()
+    share_one_heap()
     faulthandler.disable()  # so that the node can point it at its `CrashFile`
     end = partial(over.put, False)
     output = logging.StreamHandler()

@@ -38,6 +38,7 @@ from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.errors import ConfigError, CoterieError
 from coterie.actors.messages import NO_LEADER, ElectionEnd, ElectionStart, Event, GetFailure, LeaderChanged, MemberEvent, Subscribe
 from coterie.actors.node.messages import GetReadiness
+from coterie.actors.process.heap import share_one_heap
 from coterie.actors.process.launch import LOCAL
 from coterie.actors.runtime.arguments import trimmed
 from coterie.cli.flags import SETTING_NAMES, TLS_NAMES, variable_of
@@ -148,6 +149,7 @@ def run_node(given: Mapping[str, Any], log_level: str = "info", log_format: str 
         config = with_node_id(config)  # the log, the spans and the socket for services all need it
     except CoterieError as error:
         raise CommandError(f"the node did not start: {error}", REFUSED) from None
+    share_one_heap()
     handler = configure(log_level, log_format, sys.stderr)
     try:
         end_tracing = start_tracing(config.node_id, console=bool(given.get("trace")))
