@@ -390,9 +390,9 @@ def _repeats(entries: Sequence[Entry], draft: Draft) -> list[str]:
 def _with_restarts(draft: Draft, step: bytes, change: int) -> Draft:
     restarts = dict(draft.restarts)
     restarts[step] = max(-1, restarts.get(step, 0) + change)
-    if len(restarts) > KEPT_STEPS:
-        del restarts[min(restarts, key=lambda each: restarts[each] > 0)]  # the oldest, but a repeat only if all are repeats
-    return draft._replace(restarts=tuple(restarts.items()))
+    repeated = [each for each in restarts.items() if each[1] > 0]
+    unrun = [each for each in restarts.items() if each[1] < 0]  # they have their own limit, so that they displace no repeat
+    return draft._replace(restarts=(*repeated[-KEPT_STEPS:], *unrun[-KEPT_STEPS:]))
 
 
 def _with_attempt(draft: Draft, attempt: PastAttempt) -> Draft:

@@ -118,8 +118,9 @@ def test_steps_that_never_ran_displace_no_repeat():
     carts.send("a")
     seq = carts.state.actors.numbered
     charge, refund = (Step(name.encode().ljust(16), "", seq, name) for name in ("charge", "refund"))
-    stopped = Run("stopped", "", seq, seq, 1, 0.1, unrun=tuple(number.to_bytes(16) for number in range(KEPT_STEPS - 1)))
-    for step, runs in (charge, ()), (refund, (stopped,)):
-        carts.work("w", carts.step("a", notes=Notes(steps=[step, step]), runs=runs, handled=0, ending=""), history=DAY)
+    unrun = [Step(number.to_bytes(16), "", seq, f"book {number}") for number in range(KEPT_STEPS)]
+    stopped = Run("stopped", "", seq, seq, 1, 0.1, unrun=tuple(step.id for step in unrun))
+    for steps, runs in ([charge, charge, *unrun], ()), ([refund, refund, *unrun], (stopped,)):
+        carts.work("w", carts.step("a", notes=Notes(steps=steps), runs=runs, handled=0, ending=""), history=DAY)
     carts.work("w", carts.step("a", runs=(Run("succeeded", "", seq, seq, 1, 0.1),)), history=DAY)
     assert list(carts.page().records[0].findings) == ["the step 'charge' began 2 times", "the step 'refund' began 2 times"]
