@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from coterie import AsyncClusterActor, CallCancelled, GaveUp, Rows
+from coterie.actors.service.actors.turns import replay_order, waits
 from coterie.actors.service.actors.turns.asks import Answers
 from coterie.testing import LocalActor
 from tests.support.scenes import Account, Scene
@@ -187,8 +188,8 @@ def test_an_ask_that_gives_up_beside_a_slow_read_has_its_last_error(cluster, run
 
 
 @pytest.mark.usefixtures("slow_read")
-@pytest.mark.parametrize("quote_time", [0, 1.4])  # with 1.4 s, its wait ends in the middle of an extension
-def test_an_earlier_deferral_does_not_delay_a_stored_result_beyond_its_timeout(cluster, run, quote_time):
+@pytest.mark.parametrize("quote_time", [0, 2.7])  # with 2.7 s, its wait ends early in an extension
+def test_an_earlier_deferral_does_not_delay_a_stored_result_beyond_its_timeout(cluster, run, monkeypatch, quote_time):
     async def look_up():
         raise ConnectionError
 
@@ -201,13 +202,15 @@ def test_an_earlier_deferral_does_not_delay_a_stored_result_beyond_its_timeout(c
         if crashes:
             await actor.node.step("removed by a deploy", str)
         try:
-            async with asyncio.timeout(None if crashes else 1):
+            async with asyncio.timeout(None if crashes else 2):
                 await actor.node.step("ship", effects.append, "ship")
         except TimeoutError:
             await actor.node.step("refund", effects.append, "refund")
         if crashes:
             raise crashes.pop()
 
+    for module in replay_order, waits:
+        monkeypatch.setattr(module, "ORDER_WAIT", 3.0)
     effects = []
     crashes = [RuntimeError()]
     scene = Scene(cluster, run, f"earlier deferral {quote_time}")

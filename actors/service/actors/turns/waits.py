@@ -33,6 +33,7 @@ from coterie.actors.state.actors.commands import CHANGED, MAX_ASKS, Got, Identit
 MAX_WAITING_BYTES: Final = 12 << 20  # of the asks for which one call waits. They must fit into one request
 MAX_RESULT_BYTES: Final = 64 << 20  # of the steps of one message
 _AWAITED: Final = (WaitPhase.PENDING, WaitPhase.EARLY)  # open, and with an id
+_DELAYED: Final = (WaitPhase.EARLY, WaitPhase.UNMATCHED)  # by a replay
 _W = TypeVar("_W", bound=Wait)
 
 
@@ -238,6 +239,7 @@ class Waits:
         self.has_given_up = False
         self.since = self.released_at = math.inf
         self.extended_until = -math.inf  # see `_extend_by_reads`
+        self._extended: list[Wait] = []  # those that were delayed at the latest extension
 
     @property
     def open(self) -> Collection[Wait]:
@@ -430,7 +432,9 @@ class Waits:
             self._match(asked)
         if unmatched and self.blocks:  # it has no other tasks
             self._refuse_unmatched()
-        if not (unmatched or self._order.has_early):  # a later wait must not inherit the rest, or its timeout could expire
+        while self._extended and self._extended[-1].phase not in _DELAYED:
+            self._extended.pop()
+        if not self._extended:  # a later wait must not inherit the rest, or its timeout could expire
             self.extended_until = -math.inf
         self._end_attempt()
 
@@ -469,9 +473,10 @@ class Waits:
 
     def _extend_by_reads(self) -> bool:
         """Give back the time that reads took. Return whether some is left."""
-        delayed = [wait for wait in self.open if wait.phase in (WaitPhase.EARLY, WaitPhase.UNMATCHED)]
+        delayed = [wait for wait in self.open if wait.phase in _DELAYED]
         seconds = max(map(self._take_read_time, delayed), default=0.0)
         if seconds > 0:
+            self._extended = delayed
             self.extended_until = min(self._order_limit(), self._now()) + min(seconds, ORDER_WAIT)
         return self.extended_until > self._now()
 
