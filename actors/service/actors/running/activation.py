@@ -178,6 +178,7 @@ class Activation(Performer):
 
     def _next(self) -> Message | None:
         with self._tenure.mutex:
+            self._tenure.follow_loss()
             turn = self._turn
             if not (turn.accepts and turn.has_message):
                 return None

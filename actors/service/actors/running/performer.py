@@ -93,6 +93,7 @@ class Performer:
             )
         tenure = self._tenure
         with tenure.mutex:
+            tenure.follow_loss()
             call.check_open(wait.description)  # under the mutex, so the turn is still at this call
             assert self._instance is not None
             turn = self._turn  # a key's instance may have another one by the time that a step ends

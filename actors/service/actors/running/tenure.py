@@ -210,14 +210,14 @@ class Tenure(abc.ABC):
                     return
             finally:
                 self.mutex.release()
-        # A loss goes first, since an earlier answer could begin a step that the next holder runs too.
-        (self._answers.appendleft if future is self._lock.gone else self._answers.append)(partial(then, future))
+        self._answers.append(partial(then, future))
         self.engine.soon(self._take_answers)
 
     def _take_answers(self) -> None:
         if not self._answers:  # an earlier call has taken several
             return
         with self.mutex:
+            self.follow_loss()
             try:
                 for _ in range(min(len(self._answers), ANSWERS_PER_FLUSH)):
                     self._apply(self._answers.popleft())
@@ -237,6 +237,11 @@ class Tenure(abc.ABC):
                 if clock.now() >= self._deadline and not self.over.done:
                     self._apply(self._lose, "its grace period has ended")
                 self._flush()
+
+    def follow_loss(self) -> None:
+        """Take a loss that waits for the engine. Call it under the mutex, before new work."""
+        if self._lock.gone.done and not self.over.done:
+            self.change(self._lose, self._lock.why)
 
     def _holds(self) -> bool:
         """Return whether the lease proves that it has the lock. Otherwise, find out."""
