@@ -137,8 +137,10 @@ class Grants(dict[str, Grant]):
         return self.workers.values()
 
     def _needs_format_13(self, head: Head) -> bool:
-        has_earlier = self._clock.format >= FORMAT_13 and not all(worker.reads for worker in self.workers.values())
-        return has_earlier and (bool(head.shelves) or self._has_marks(head))
+        for worker in self.workers.values():  # each grant passes here twice, and `all` is slow
+            if not worker.reads:
+                return self._clock.format >= FORMAT_13 and (bool(head.shelves) or self._has_marks(head))
+        return False
 
     def unpark(self) -> None:
         """Give the parked keys a new try. Their line becomes one for any worker."""

@@ -105,13 +105,13 @@ class _Unsent(msgspec.Struct):
     commit: KeyCommit
     size: int  # in a command
     growth: int  # on the disks
+    work: int
 
-    @property
-    def work(self) -> int:
-        """What it costs the node, in keys."""
-        commit = self.commit
-        rows = count_of(commit.rows) if commit.rows else 0
-        return 1 + (commit.handled + len(commit.outputs) + len(commit.timers) + len(commit.asks) + rows) // ROWS_PER_KEY
+
+def _work_of(commit: KeyCommit) -> int:
+    """Return what a commit costs the node, in keys."""
+    rows = count_of(commit.rows) if commit.rows else 0
+    return 1 + (commit.handled + len(commit.outputs) + len(commit.timers) + len(commit.asks) + rows) // ROWS_PER_KEY
 
 
 class KeyWorker:
@@ -537,7 +537,7 @@ class KeyWorker:
                 self.needs_state |= turn.needs_state
                 commit, batch = turn.next_commit()
                 size = batch.size + len(turn.key) + len(batch.error) + len(batch.state or b"")
-                self._unsent.append(_Unsent(turn, commit, size, batch.size + batch.growth))
+                self._unsent.append(_Unsent(turn, commit, size, batch.size + batch.growth, _work_of(commit)))
         if not (self._unsent or self._must_offer):
             return
         chosen, growth = self._choose()
@@ -592,7 +592,7 @@ class KeyWorker:
             self.lose(result.text if isinstance(result, Refused) else "its lease has ended, or the actor was deleted")
             return
         self._offered = capacity
-        self._pace.took(self._ports.now() - sent_at, sum(each.work for each in sent))
+        self._pace.took(self._ports.now() - sent_at, sum([each.work for each in sent]))
         self._reserve.committed(self._ports.now() - sent_at, len(sent))
         if self._unsent and not sent:  # the disks have room for none of them
             self.committer.back_off()
