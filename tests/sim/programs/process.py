@@ -107,6 +107,9 @@ class Process:
 
     # -- as a `Tenure` ----------------------------------------------------------------------------------------------------------
 
+    def follow_loss(self) -> None:
+        """Do nothing, because `crash` takes effect at once."""
+
     def change(self, method: Callable[..., object], *args: object) -> None:
         method(*args)
         self._flush_in(0)

@@ -239,7 +239,7 @@ class Tenure(abc.ABC):
                 self._flush()
 
     def follow_loss(self) -> None:
-        """Take a loss that waits for the engine. Call it under the mutex, before new work."""
+        """Take a loss that waits for the engine. Call it under the mutex."""
         if self._lock.gone.done and not self.over.done:
             self.change(self._lose, self._lock.why)
 
