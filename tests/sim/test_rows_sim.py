@@ -15,5 +15,6 @@ def test_rows_and_followers_agree_with_a_plain_model():
 
 
 @pytest.mark.parametrize("bug", BROKEN, ids=lambda bug: bug.__name__)
+@pytest.mark.ci
 def test_the_simulator_finds_each_planted_bug(bug):
     run(find(bug.__name__, BROKEN[bug], run, range(300)))  # the bug is the cause

@@ -159,6 +159,7 @@ def test_commands_exist(page: Path) -> None:
 
 
 @pages
+@pytest.mark.ci
 def test_errors_and_messages_exist(page: Path) -> None:
     """A CamelCase name must be defined in the code or listed here."""
     theirs = {

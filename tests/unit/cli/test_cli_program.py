@@ -183,6 +183,7 @@ def completed(shell: str, words: str) -> list[str]:
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
+@pytest.mark.ci
 def test_completion_works_in_every_shell(shell: str) -> None:
     script = CliRunner().invoke(cli.commands, ["completion", shell]).stdout
     assert "_COTERIE_COMPLETE" in script and f"{shell}_complete" in script

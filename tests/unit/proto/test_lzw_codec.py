@@ -66,6 +66,7 @@ def test_limit_is_exact():
         decompress(bomb, 99_999)
 
 
+@pytest.mark.ci
 def test_data_that_expands_too_much_is_refused_quickly():
     bomb = compress(bytes(8 << 20))
     with at_most(5), pytest.raises(WireError, match="more than"):

@@ -119,6 +119,7 @@ def encode_entries(entries):
 
 @settings(deadline=None)
 @given(st.lists(st.one_of(append_requests.map(lambda r: [r]), other_requests.map(lambda r: [r]), snapshots()), max_size=4), st.integers())
+@pytest.mark.ci
 def test_requests_are_decoded_from_chunks_of_any_size(runs, seed):
     sent = [message for run in runs for message in run]
     decoder = RequestDecoder()

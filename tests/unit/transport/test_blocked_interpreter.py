@@ -253,6 +253,7 @@ def test_server_with_an_overlong_name_is_refused():
 
 @pytest.mark.parametrize("by", [by_grpc, by_http])
 @pytest.mark.parametrize("broken", [str, wrapped], ids=["one line", "many lines"])
+@pytest.mark.ci
 def test_payload_of_16_mib_is_read_in_slices(by, broken):
     read = by(json.dumps({"topic": "größe", "data": broken(TEXT)}).encode())
     found = read()

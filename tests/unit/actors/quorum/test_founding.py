@@ -200,6 +200,7 @@ def test_lost_disks_cause_no_second_cluster_when_all_nodes_are_seeds() -> None:
 
 
 @pytest.mark.parametrize("first", [("n1",), ("n1", "n2"), ("n1", "n2", "n3")])
+@pytest.mark.ci
 def test_first_node_that_loses_its_disk_forms_no_second_cluster(first: tuple[str, ...]) -> None:
     simulations = [run(seed, 3, 3, seeds=3, first=first, losses=True) for seed in range(150)]
     assert not [(seed, simulation.second_clusters) for seed, simulation in enumerate(simulations) if simulation.second_clusters]

@@ -46,6 +46,7 @@ def test_a_ticket_goes_on_time_without_a_further_message(rows):
 
 
 @pytest.mark.parametrize("pause", [1, 7, 60])
+@pytest.mark.ci
 def test_the_tickets_of_a_burst_go_on_time_beside_rare_messages(pause):
     carts = working()
     leader = Leader(carts)

@@ -232,6 +232,7 @@ class OddCalls(Calls):
 
 
 @pytest.mark.parametrize("seed", [*range(30), 280])
+@pytest.mark.ci
 def test_no_well_formed_command_makes_the_rules_raise_or_miscount(seed):
     calls = OddCalls(seed)
     for number in range(50):

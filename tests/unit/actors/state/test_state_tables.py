@@ -126,6 +126,7 @@ def commits_of_state(rng, state, log):
 
 
 @pytest.mark.parametrize("seed", range(1, 16))
+@pytest.mark.ci
 def test_a_state_that_commits_and_crashes_is_like_one_that_does_neither(seed):
     rng = Random(seed)
     stream = StreamWithStores(seed)

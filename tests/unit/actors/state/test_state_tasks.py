@@ -203,6 +203,7 @@ def random_command(rng, state):
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.ci
 def test_a_state_from_a_snapshot_continues_like_the_original(seed):
     rng, state, copy = random.Random(seed), State(), State()
     for step in range(400):
