@@ -118,7 +118,8 @@ def test_no_single_malicious_input_deposes_the_leader(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_the_leader_survives_5000_hostile_clients_and_keeps_half_of_its_write_rate(tmp_path: Path) -> None:
-    with cluster_under_load(tmp_path) as cluster:
+    # In the application's process, the growth depends on the number of its allocator's arenas.
+    with cluster_under_load(tmp_path, isolation="process") as cluster:
         measurement = cluster.measure_attack(ALL_AT_ONCE, 5.0, lambda: honest_clients_connect(cluster))
         print(f"\n{measurement}")
         assert sum(did.get("connections", 0) for name, did in measurement.did.items() if name.startswith("idle")) >= len(PORTS) * IDLE

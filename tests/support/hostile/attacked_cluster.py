@@ -93,8 +93,7 @@ def post(node: Node, path: str, body: Any) -> tuple[int, dict[str, Any]]:
 
 
 def resident_bytes(node: Node) -> int:
-    assert node.process is not None
-    text = Path(f"/proc/{node.process.pid}/status").read_text()
+    text = Path(f"/proc/{node.node_pid}/status").read_text()
     return next(int(line.split()[1]) << 10 for line in text.splitlines() if line.startswith("VmRSS"))
 
 

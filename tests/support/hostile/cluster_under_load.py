@@ -124,8 +124,7 @@ class ClusterUnderLoad:
 
 
 def processor_seconds(node: Node) -> float:
-    assert node.process is not None
-    fields = Path(f"/proc/{node.process.pid}/stat").read_text().rpartition(")")[2].split()
+    fields = Path(f"/proc/{node.node_pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 

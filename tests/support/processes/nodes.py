@@ -213,6 +213,12 @@ class Node:
         if node:
             os.kill(node, number)
 
+    @property
+    def node_pid(self) -> int:
+        """The process in which the node itself runs."""
+        assert self.process is not None
+        return self._node_process() or self.process.pid
+
     def _node_process(self) -> int:
         return node_of(Path(self.config["data_dir"])) if self.config["isolation"] == "process" else 0
 
