@@ -218,3 +218,31 @@ def test_an_earlier_deferral_does_not_delay_a_stored_result_beyond_its_timeout(c
     scene.tell()
     scene.results()
     assert effects == ["ship"]
+
+
+@pytest.mark.ci
+def test_many_asks_with_deferred_errors_give_up_one_after_another(cluster, run, caplog):
+    class Payroll(AsyncClusterActor[None]):
+        wages = Rows[str, int]()
+
+        async def pay(self, count: int) -> list[str]:
+            async def scan():  # it defers the errors
+                while time.monotonic() < end + 1:
+                    await self.wages.get("ada")
+
+            async def transfer(number):
+                seconds = max(0.001, end + number * 50e-6 - time.monotonic())  # the next one is due before this one has given up
+                await scene.account(self, "a").using(give_up_after=seconds).ask(Account.add, number)
+
+            _, *errors = await asyncio.gather(scan(), *map(transfer, range(count)), return_exceptions=True)
+            return [type(error).__name__ for error in errors]
+
+    def refuse(_):
+        raise ConnectionError
+
+    scene = Scene(cluster, run, "payroll")
+    scene.open_bank(refuse)
+    run(Payroll, "payroll", each="key", finish=True, backoff=0.01)
+    end = time.monotonic() + 6
+    assert cluster.actor_named("payroll", Payroll, key="k").using(timeout=2 * TIMEOUT).ask(Payroll.pay, 3000) == ["GaveUp"] * 3000
+    assert "RecursionError" not in caplog.text

@@ -74,6 +74,7 @@ class FinishingWaits(Waits):
         # The work that this attempt has begun, and that lacks an outcome. A step that awaits a coroutine has a way to interrupt it.
         self._live: dict[Beginning, Callable[[], object] | None] = {}
         self._interrupted: dict[Beginning, MarkKind] = {}  # until their coroutines have ended
+        self._is_enforcing = False  # `flush` is ending the waits whose deadlines have passed
         stored = replay.stored.values()
         self._is_cancelled = MarkKind.REQUEST in map(mark_of, stored)
         self._has_deadlines = MarkKind.CLOCK in map(mark_of, stored)
@@ -430,9 +431,15 @@ class FinishingWaits(Waits):
         return math.inf if self.has_withheld_step else self._deadlines.wake_at
 
     def flush(self) -> None:
+        if self._is_enforcing:  # a deferred error makes the worker flush again. With many deadlines, the stack would overflow
+            return
         due = self._deadlines.take_due(self._now())
-        for wait in tuple(self._live) if due and self._is_overdue else due:
-            self._enforce(wait)
+        self._is_enforcing = True
+        try:
+            for wait in tuple(self._live) if due and self._is_overdue else due:
+                self._enforce(wait)
+        finally:
+            self._is_enforcing = False
         if self._now() >= super().wake_at:
             super().flush()
 
