@@ -216,6 +216,8 @@ class Histories(dict[str, HistoryRows]):
             draft = self._after(party, run, draft)
         elif run.seconds is not None:
             draft = Draft("", 0, (self._attempt(party, run),))
+        if draft.lacks_restarts:
+            draft = _with_findings(draft, [f"over {KEPT_STEPS} steps began again, so some counts of starts are too low"])
         if draft.restarts:  # these come last, so that they displace no rarer finding
             draft = _with_findings(draft, _repeats(self._entries(party, run.topic, run.seq)[0], draft))
         if rows.actor.history or draft.findings:
@@ -389,10 +391,12 @@ def _repeats(entries: Sequence[Entry], draft: Draft) -> list[str]:
 
 def _with_restarts(draft: Draft, step: bytes, change: int) -> Draft:
     restarts = dict(draft.restarts)
-    restarts[step] = max(-1, restarts.get(step, 0) + change)
+    least = 0 if draft.lacks_restarts else -1  # a step whose count was dropped has run
+    restarts[step] = max(least, restarts.get(step, 0) + change)
     repeated = [each for each in restarts.items() if each[1] > 0]
     unrun = [each for each in restarts.items() if each[1] < 0]  # they have their own limit, so that they displace no repeat
-    return draft._replace(restarts=(*repeated[-KEPT_STEPS:], *unrun[-KEPT_STEPS:]))
+    lacks_restarts = draft.lacks_restarts or len(repeated) > KEPT_STEPS
+    return draft._replace(restarts=(*repeated[-KEPT_STEPS:], *unrun[-KEPT_STEPS:]), lacks_restarts=lacks_restarts)
 
 
 def _with_attempt(draft: Draft, attempt: PastAttempt) -> Draft:

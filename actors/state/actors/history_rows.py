@@ -109,6 +109,7 @@ class Draft(NamedTuple):
     is_open: bool = True  # the end of the latest attempt with a journal is not stored
     doubts_next_step: bool = False  # a lost attempt may have begun it without a commit
     traceback: str = ""  # the latest `Run.traceback`
+    lacks_restarts: bool = False  # `restarts` had no room for a step that began again
 
 
 _decode: Final = msgspec.msgpack.Decoder(Record).decode

@@ -124,3 +124,19 @@ def test_steps_that_never_ran_displace_no_repeat():
         carts.work("w", carts.step("a", notes=Notes(steps=steps), runs=runs, handled=0, ending=""), history=DAY)
     carts.work("w", carts.step("a", runs=(Run("succeeded", "", seq, seq, 1, 0.1),)), history=DAY)
     assert list(carts.page().records[0].findings) == ["the step 'charge' began 2 times", "the step 'refund' began 2 times"]
+
+
+@pytest.mark.parametrize("count", [KEPT_STEPS, KEPT_STEPS + 50])
+def test_a_message_with_too_many_repeats_to_count_stays_suspect_and_hides_no_first_start(count):
+    carts = Recording()
+    carts.send("a")
+    seq = carts.state.actors.numbered
+    charge = Step(b"charge".ljust(16), "", seq, "charge")
+    books = [Step(number.to_bytes(16), "", seq, f"book {number}") for number in range(count)]
+    for steps, runs in ([charge, charge, *books], ()), (books, (Run("retried", "", seq, seq, 1, 0.1),)):
+        carts.work("w", carts.step("a", notes=Notes(steps=steps), runs=runs, handled=0, ending=""), history=DAY)
+    unrun = tuple(step.id for step in books[:KEPT_STEPS])
+    carts.work("w", carts.step("a", runs=(Run("succeeded", "", seq, seq, 2, 0.1, unrun=unrun),)), history=DAY)
+    (record,) = carts.page().records
+    assert min(step.starts for step in record.steps) == 1
+    assert "over 100 steps began again, so some counts of starts are too low" in record.findings
