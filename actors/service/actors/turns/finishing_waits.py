@@ -74,7 +74,7 @@ class FinishingWaits(Waits):
         # The work that this attempt has begun, and that lacks an outcome. A step that awaits a coroutine has a way to interrupt it.
         self._live: dict[Beginning, Callable[[], object] | None] = {}
         self._interrupted: dict[Beginning, MarkKind] = {}  # until their coroutines have ended
-        self._is_enforcing = False  # `flush` is ending the waits whose deadlines have passed
+        self._is_flushing = False
         stored = replay.stored.values()
         self._is_cancelled = MarkKind.REQUEST in map(mark_of, stored)
         self._has_deadlines = MarkKind.CLOCK in map(mark_of, stored)
@@ -396,7 +396,8 @@ class FinishingWaits(Waits):
         if (kind := MarkKind.GAVE_UP if self._is_overdue else self._reason_to_end(wait)) is None:
             return
         if wait in self._deferred:  # its error ends it, and the other errors must then wait for its mark
-            self._deferred.deliver(wait)
+            if self.failure is None:  # otherwise `_advance` delivers all errors, without a recursion for each
+                self._deferred.deliver(wait)
         elif wait.phase is WaitPhase.PENDING and self.failure is None:
             self._end_for_good(wait, kind)
         elif (interrupt := self._live[wait]) is not None:
@@ -431,17 +432,17 @@ class FinishingWaits(Waits):
         return math.inf if self.has_withheld_step else self._deadlines.wake_at
 
     def flush(self) -> None:
-        if self._is_enforcing:  # a deferred error makes the worker flush again. With many deadlines, the stack would overflow
+        if self._is_flushing:  # each change makes a worker for keys flush again. With many deadlines, the stack would overflow
             return
         due = self._deadlines.take_due(self._now())
-        self._is_enforcing = True
+        self._is_flushing = True
         try:
             for wait in tuple(self._live) if due and self._is_overdue else due:
                 self._enforce(wait)
+            if self._now() >= super().wake_at:
+                super().flush()
         finally:
-            self._is_enforcing = False
-        if self._now() >= super().wake_at:
-            super().flush()
+            self._is_flushing = False
 
     # -- outcomes ---------------------------------------------------------------------------------------------------------------
 
