@@ -58,6 +58,7 @@ TRIM_STEP: Final = 8  # records that a command may remove for each new one. `Exp
 MAX_HEADERS: Final = 64  # of a message that gets one more
 
 _CONTINUING: Final = ("resumed", "retried", "stopped")  # the events after which the message stays
+_LOW_COUNTS: Final = f"over {KEPT_STEPS} steps began again, so some counts of starts are too low"
 _NO_DRAFT: Final = Draft()
 _decode_sender: Final = msgspec.json.Decoder(Sender).decode
 
@@ -216,11 +217,9 @@ class Histories(dict[str, HistoryRows]):
             draft = self._after(party, run, draft)
         elif run.seconds is not None:
             draft = Draft("", 0, (self._attempt(party, run),))
-        if draft.lacks_restarts:
-            draft = _with_findings(draft, [f"over {KEPT_STEPS} steps began again, so some counts of starts are too low"])
         if draft.restarts:  # these come last, so that they displace no rarer finding
             draft = _with_findings(draft, _repeats(self._entries(party, run.topic, run.seq)[0], draft))
-        if rows.actor.history or draft.findings:
+        if rows.actor.history or draft.findings or draft.lacks_restarts:
             self._add_message(party, message, run, draft, run.event, reply, outputs)
 
     def _add_message(
@@ -261,7 +260,7 @@ class Histories(dict[str, HistoryRows]):
             unlisted_attempts=draft.unlisted,
             steps=steps,
             unlisted_steps=unlisted,
-            findings=draft.findings,
+            findings=(*draft.findings[: KEPT_FINDINGS - 1], _LOW_COUNTS) if draft.lacks_restarts else draft.findings,
             traceback=run.traceback or draft.traceback,
         )
         self._add(rows, rows.with_first_sender(record) if REQUEUED in headers else record)

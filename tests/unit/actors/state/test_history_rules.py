@@ -140,3 +140,16 @@ def test_a_message_with_too_many_repeats_to_count_stays_suspect_and_hides_no_fir
     (record,) = carts.page().records
     assert min(step.starts for step in record.steps) == 1
     assert "over 100 steps began again, so some counts of starts are too low" in record.findings
+
+
+def test_the_findings_of_a_lost_attempt_leave_room_for_that_about_low_counts():
+    carts = Recording()
+    carts.send("a")
+    seq = carts.state.actors.numbered
+    books = [Step(number.to_bytes(16), "", seq, f"book {number}") for number in range(KEPT_STEPS + 1)]
+    for runs in (), (Run("resumed", "", seq, attempt=1),):
+        carts.work("w", carts.step("a", notes=Notes(steps=books), runs=runs, handled=0, ending=""), history=DAY)
+    carts.work("w", carts.step("a", runs=(Run("succeeded", "", seq, seq, 1, 0.1),)), history=DAY)
+    first, *_, last = carts.page().records[0].findings
+    assert first == "the step 'book 0' had no outcome when its attempt was lost"
+    assert last == "over 100 steps began again, so some counts of starts are too low"
