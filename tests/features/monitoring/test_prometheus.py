@@ -561,7 +561,7 @@ def test_alert_for_a_damaged_row(watched: Watched) -> Iterator[None]:
     clusterctl(watched, "backup", str(watched.directory / "before-damage"))  # commits the row
     flip_stored(watched.settings["data_dir"], b"soon damaged")
     with pytest.raises(StorageError):
-        watched.worker.queue("mail").peek(0, 2)
+        pytest.fail(f"the read has returned {watched.worker.queue('mail').peek(0, 2)}")
     yield
 
 

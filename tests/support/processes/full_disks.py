@@ -20,9 +20,40 @@ from tests.support.processes.disks import Mounts, Tmpfs
 from tests.support.processes.nodes import CommandFailed, Node, ProcessCluster
 from tests.support.waiting import eventually
 
-SIZE: Final = "48m"
+SIZE: Final = 48  # MiB
+GROWTH: Final = 8  # MiB, for a disk that lacks room for the records of the quorum
 TOPICS: Final = ("a", "b", "c", "d")
 REFUSED: Final = "publishes and commands are refused"
+
+
+class Disk:
+    """The disk of a node. It may fill up while the other two still take records."""
+
+    def __init__(self, mounts: Mounts, node: Node) -> None:
+        self._log = node.directory / f"{node.name}.stderr"
+        self._tmpfs = Tmpfs(mounts, node.directory / f"disk-{node.name}", f"{SIZE}m")
+        self._refusals = 0
+        node.machine = mounts.prefix
+        node.config["data_dir"] = str(self._tmpfs.path / "data")
+
+    def enlarge_if_asked(self) -> None:
+        refusals = len(re.findall("could not install a snapshot.*the disk has no room", self._log.read_text()))
+        if refusals > self._refusals:
+            self._refusals = refusals
+            self._tmpfs.enlarge(f"{SIZE + GROWTH * refusals}m")
+
+
+def settle(cluster: ProcessCluster, disks: list[Disk]) -> None:
+    """Wait until each node has delivered the records that will be deleted next."""
+
+    def has_all() -> bool:
+        for disk in disks:
+            disk.enlarge_if_asked()
+        first, *others = ({each["topic"]: each["seq"] for each in node.status(local=True)["topics"]} for node in cluster.nodes)
+        return all(each == first for each in others)
+
+    eventually(has_all, "all nodes have stored the same", within=60)
+    cluster.wait_settled(60)
 
 
 def fill(cluster: ProcessCluster, name: str) -> list[str]:
@@ -84,9 +115,7 @@ def free_space(cluster: ProcessCluster, delete: bool) -> None:
 def run(directory: Path, mounts: Mounts, rounds: int) -> dict[str, int]:
     """Return how many publishes had which outcome."""
     cluster = ProcessCluster(directory)
-    for node in cluster.nodes:
-        disk = Tmpfs(mounts, directory / f"disk-{node.name}", SIZE)
-        node.machine, node.config["data_dir"] = mounts.prefix, str(disk.path / "data")
+    disks = [Disk(mounts, node) for node in cluster.nodes]
     publishers: list[str] = []
     try:
         cluster.start()
@@ -95,7 +124,7 @@ def run(directory: Path, mounts: Mounts, rounds: int) -> dict[str, int]:
             began = time.monotonic()
             publishers += fill(cluster, f"round{number}")
             assert all(node.running for node in cluster.nodes)
-            cluster.wait_settled(60)
+            settle(cluster, disks)
             free_space(cluster, delete=bool(number % 2))
             after = cluster.nodes[number % 3]
             eventually(

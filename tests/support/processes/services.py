@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import mmap
 import os
 import shutil
 import signal
@@ -236,9 +237,13 @@ def clusterctl_run(directory: Path) -> Iterator[int]:
 
 def flip_stored(directory: Path, text: bytes) -> None:
     """Flip a bit in each copy of `text` in a node's buffer, which may be open."""
-    with (directory / "buffer" / "data.mdb").open("r+b") as file:
-        data, at = file.read(), -1
-        assert text in data
-        while (at := data.find(text, at + 1)) >= 0:
+    with (directory / "buffer" / "data.mdb").open("r+b", buffering=0) as file:
+
+        def find() -> int:
+            with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+                return data.find(text)
+
+        assert find() >= 0
+        while (at := find()) >= 0:  # each search starts anew, because a commit may have copied an intact page meanwhile
             file.seek(at)
             file.write(bytes([text[0] ^ 1]))
