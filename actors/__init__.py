@@ -1,6 +1,5 @@
-"""The actors of a node, and the code that runs in the application's process.
+"""The cluster: the six actors of a node, and what they need.
 
-Six actors form the base of a node: `membership.actor`, `raft.actor`, `replication.publisher`, `replication.subscriber`,
-`management.server` and `event_bus`. `node` starts them and the node's other actors. `runtime` has their base class, which extends pykka.
-`service` is the application's side, including `ClusterActor`. docs/internals/architecture.md lists the six with their messages.
+They are `membership.actor`, `raft.actor`, `replication.publisher`, `replication.subscriber`, `management.server` and `event_bus`.
+`runtime` has their base class, which extends pykka. `coterie.node` starts them. README.md lists their messages.
 """

@@ -38,10 +38,10 @@ from coterie.actors.host_process.annotations import written_signature
 from coterie.actors.host_process.overrides import calls_inherited, locks_taken, needs_no_arguments
 from coterie.actors.messages import DeadLetter, Each, StartAt
 from coterie.actors.orm.databases import FreshConnections
+from coterie.actors.pending_publishes import Outcome, TellCollector
 from coterie.actors.runtime import Actor
 from coterie.actors.runtime.registry import InternalEntry
 from coterie.actors.state_file import StateFile
-from coterie.actors.told import Outcome, TellCollector
 from coterie.actors.tracing import TRACING, attributes_of, context_of
 from coterie.proto import record_batch
 from coterie.proto.command_state import chunk_blocks

@@ -23,8 +23,8 @@ import msgpack
 from benchmarks import common, hosts
 from benchmarks.rows import Row, absolute, info, ratio, report
 from coterie import Cluster, NoQuorum, Overloaded
-from coterie.actors.state.messages import StateRead, request
-from coterie.actors.state.tasks.commands import ChangeTasks
+from coterie.state.messages import StateRead, request
+from coterie.state.tasks.commands import ChangeTasks
 from tests.support.processes.nodes import node_of
 
 SIZES = (50_000, 500_000)

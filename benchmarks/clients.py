@@ -26,11 +26,11 @@ from benchmarks import common
 from benchmarks.idle import processor_seconds, resident_megabytes
 from benchmarks.rows import Row, absolute, info, table
 from coterie import Cluster, __version__
-from coterie.actors.process.codec import encode
-from coterie.actors.process.connection import HEAD
-from coterie.actors.process.messages import Attach, ClientHello, OpenWatch
-from coterie.actors.process.remote_connection import HEARTBEAT, PROTOCOL
-from coterie.actors.state.messages import WatchMap
+from coterie.node.ipc.codec import encode
+from coterie.node.ipc.connection import HEAD
+from coterie.node.ipc.messages import Attach, ClientHello, OpenWatch
+from coterie.node.ipc.remote_connection import HEARTBEAT, PROTOCOL
+from coterie.state.messages import WatchMap
 from coterie.transport.connection_limit import raise_file_limit
 from coterie.transport.secret import new_secret
 from coterie.transport.secret_tls import SecretTls

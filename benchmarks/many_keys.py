@@ -30,7 +30,7 @@ from benchmarks.full_node import restart
 from benchmarks.key_app import Device
 from benchmarks.keys import MESSAGES, ROUNDS, THREADS, start_worker
 from benchmarks.rows import Row, absolute, info, number, ratio, report
-from coterie.actors.maintenance.actor_counts import in_directory
+from coterie.node.maintenance.actor_counts import in_directory
 from tests.chaos.filling import DAY, Server, anonymous_mebibytes
 from tests.chaos.full import repeating
 from tests.support.ports import free_address

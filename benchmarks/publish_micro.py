@@ -13,10 +13,10 @@ from typing import Any
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.handler import HandlerActor
 from coterie.actors.messages import Publish
-from coterie.actors.node.replication import PeerLinks, Replication
 from coterie.actors.raft.messages import Committed, Propose
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import Actor
+from coterie.node.replication import PeerLinks, Replication
 from coterie.proto.raft_messages import COMMAND, LogEntry
 
 

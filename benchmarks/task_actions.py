@@ -11,10 +11,10 @@ import sys
 import time
 from collections.abc import Callable
 
-from coterie.actors.state.commands import Command, Counted, decode_result, encode
-from coterie.actors.state.limits import SetLimits
-from coterie.actors.state.state import SharedState
-from coterie.actors.state.tasks.commands import MAX_STEP, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, Work
+from coterie.state.commands import Command, Counted, decode_result, encode
+from coterie.state.limits import SetLimits
+from coterie.state.state import SharedState
+from coterie.state.tasks.commands import MAX_STEP, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, Work
 
 NOW = 1_800_000_000_000
 # The first half of each backlog belongs to another name, and stays.

@@ -27,7 +27,7 @@ from coterie import deprecated
 if sys.platform == "win32":
     raise ImportError("coterie does not run on Windows, because it needs Unix sockets and file locks; use it inside WSL (`wsl --install`)")
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 deprecated.install()
 
 # The public names of each module. __init__.pyi lists the same names for type checkers.
@@ -42,7 +42,7 @@ _NAMES = {
     ),
     "coterie.actors.event_bus": "EventStream",
     "coterie.actors.handler": "HandlerActor Record",
-    "coterie.actors.management.key_import": "ImportResult",
+    "coterie.node.operations.key_import": "ImportResult",
     "coterie.actors.messages": (
         "ActorStatus "
         "Applied Apply BroadcastStatus CacheStatus CacheUsage ClusterStatus DeadLetter DeadLettered DeadLetters DeleteTopics ElectionEnd ElectionStart "
@@ -51,19 +51,19 @@ _NAMES = {
         "Read RegisterHandler ReplicationGap Requeue Retention RosterMember SetRetention Status StoreStatus Subscribe "
         "TaskQueueStatus TopicStatus WarningRecord TransferLeadership Write"
     ),
-    "coterie.actors.service.actors.actor": "AsyncClusterActor ClusterActor",
-    "coterie.actors.service.actors.calling.address": "ActorAddress AsyncActorAddress",
-    "coterie.actors.service.actors.calling.followers": "AsyncFollower Follower",
-    "coterie.actors.service.actors.following.positions": "FollowedRow",
-    "coterie.actors.service.actors.calling.rows": "AsyncRowReader RowReader",
-    "coterie.actors.service.actors.inside.rows": "AsyncOwnRows OwnRows",
-    "coterie.actors.service.actors.rows": "Rows",
-    "coterie.actors.service.actors.running.hooks": "ActorRun",
-    "coterie.actors.service.supervisor": "ClusterSupervisor SupervisorRef",
-    "coterie.actors.state.actors.repairs": "CancelOutcome",
+    "coterie.durable.actor": "AsyncClusterActor ClusterActor",
+    "coterie.durable.caller.address": "ActorAddress AsyncActorAddress",
+    "coterie.durable.caller.followers": "AsyncFollower Follower",
+    "coterie.durable.following.positions": "FollowedRow",
+    "coterie.durable.caller.rows": "AsyncRowReader RowReader",
+    "coterie.durable.call.rows": "AsyncOwnRows OwnRows",
+    "coterie.durable.rows": "Rows",
+    "coterie.durable.running.hooks": "ActorRun",
+    "coterie.service.supervisor": "ClusterSupervisor SupervisorRef",
+    "coterie.state.durable.repairs": "CancelOutcome",
     "coterie.aio": "AsyncCluster",
     "coterie.cluster": "Cluster",
-    "coterie.actors.service.calls.run": "Run current_run",
+    "coterie.sdk.calls.run": "Run current_run",
     "coterie.operators": "ActorOperator AsyncActorOperator",
     "coterie.tasks": "Task TaskFailure TaskResult",
 }

@@ -7,8 +7,8 @@ import sys
 from typing import Final
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.service.shared.cache_client import CacheClient
 from coterie.cluster import Cluster, connector_of
+from coterie.sdk.shared.cache_client import CacheClient
 
 __all__ = ["cluster", "use"]
 

@@ -48,20 +48,20 @@ from coterie.actors.messages import (
 from coterie.actors.messages.fields import Unfit
 from coterie.actors.runtime import LightFuture, gather, run_in_thread
 from coterie.actors.runtime.durations import Duration
-from coterie.actors.service.actors.calling.naming import AsyncNaming
-from coterie.actors.service.base import ClusterBase
-from coterie.actors.service.futures import AsyncStream, resolved
-from coterie.actors.service.link import Link, R, child_role
-from coterie.actors.service.records import encode_many, encode_value
-from coterie.actors.service.registration import REGISTER_PATIENCE
-from coterie.actors.service.shared.cache_client import CacheClient
-from coterie.actors.service.supervisor import ClusterSupervisor
 from coterie.broadcasts import AsyncListener, Broadcasts
 from coterie.caches import AsyncCache, Caches
 from coterie.deprecated import renamed
+from coterie.durable.caller.naming import AsyncNaming
 from coterie.locks import AsyncLock, Locks
 from coterie.maps import AsyncMap, Maps
 from coterie.operators import AsyncActorOperator
+from coterie.sdk.futures import AsyncStream, resolved
+from coterie.sdk.link import Link, R, child_role
+from coterie.sdk.shared.cache_client import CacheClient
+from coterie.service.base import ClusterBase
+from coterie.service.records import encode_many, encode_value
+from coterie.service.registration import REGISTER_PATIENCE
+from coterie.service.supervisor import ClusterSupervisor
 from coterie.stores import AsyncStore
 from coterie.transport.logs import Log
 

@@ -14,12 +14,12 @@ from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import whole
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
-from coterie.actors.service.calls.actor_call import warn_of_bypass
-from coterie.actors.service.futures import resolved
-from coterie.actors.service.link import first_call
-from coterie.actors.service.payloads import decoder
-from coterie.actors.service.shared.broadcast_checks import check_broadcast_name, encode_broadcast
-from coterie.actors.service.shared.listeners import Hubs, Inbox, positive
+from coterie.sdk.calls.actor_call import warn_of_bypass
+from coterie.sdk.futures import resolved
+from coterie.sdk.link import first_call
+from coterie.sdk.payloads import decoder
+from coterie.sdk.shared.broadcast_checks import check_broadcast_name, encode_broadcast
+from coterie.sdk.shared.listeners import Hubs, Inbox, positive
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Generic, TypeVar, overload
 
-from coterie.actors.cache.bounds import checked_key, checked_name
-from coterie.actors.cache.calls import Steps
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
-from coterie.actors.service.payloads import decoder, encoder
-from coterie.actors.service.shared.cache_client import CacheClient
+from coterie.mesh.cache.bounds import checked_key, checked_name
+from coterie.mesh.cache.calls import Steps
+from coterie.sdk.payloads import decoder, encoder
+from coterie.sdk.shared.cache_client import CacheClient
 
 __all__ = ["AsyncCache", "Cache"]
 

@@ -45,14 +45,14 @@ from coterie.actors.messages import (
 )
 from coterie.actors.messages.fields import Unfit
 from coterie.actors.runtime.durations import Duration
-from coterie.actors.service.actors.calling.naming import Naming
-from coterie.actors.service.base import ClusterBase
-from coterie.actors.service.link import Link, first_call
-from coterie.actors.service.link.connector import Connector
-from coterie.actors.service.link.start import awaits_node
-from coterie.actors.service.records import encode_many, encode_value
-from coterie.actors.service.supervisor import ClusterSupervisor, SupervisorRef
 from coterie.deprecated import renamed
+from coterie.durable.caller.naming import Naming
+from coterie.sdk.link import Link, first_call
+from coterie.sdk.link.connector import Connector
+from coterie.sdk.link.start import awaits_node
+from coterie.service.base import ClusterBase
+from coterie.service.records import encode_many, encode_value
+from coterie.service.supervisor import ClusterSupervisor, SupervisorRef
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -557,8 +557,8 @@ class Cluster(Naming, ClusterBase):
         """
         if self.__caches is None:
             with IMPORTING:
-                from coterie.actors.service.shared.cache_client import CacheClient
                 from coterie.caches import Cache, Caches
+                from coterie.sdk.shared.cache_client import CacheClient
 
                 client = CacheClient(lambda: self.ref, lambda: self._node_config().request_timeout, lambda: self._link_connector)
                 self.__caches = self.__caches or Caches(client, Cache)

@@ -1,6 +1,6 @@
 """The names of earlier versions, which keep working with a DeprecationWarning.
 
-This module imports nothing of coterie until a program uses such a name, so every package may import it.
+This module also imports the earlier paths of `moved`. It loads no other part of coterie until a program uses such a name.
 """
 
 from __future__ import annotations
@@ -11,8 +11,13 @@ import sys
 import warnings
 from collections.abc import Callable
 from importlib.machinery import ModuleSpec
-from types import ModuleType
-from typing import Any, Final, TypeVar, cast
+from types import CodeType, ModuleType
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+from coterie import moved
+
+if TYPE_CHECKING:
+    from importlib.abc import InspectLoader
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -23,10 +28,10 @@ NAMES: Final = {
     "coterie.actors.base.LATER": "coterie.actors.runtime.LATER",
     "coterie.actors.base.Ref": "coterie.actors.runtime.Ref",
     "coterie.actors.event_stream.EventStream": "coterie.EventStream",
-    "coterie.actors.process.reference.SharedRef": "coterie.actors.service.link.reference.SharedRef",
+    "coterie.actors.process.reference.SharedRef": "coterie.sdk.link.reference.SharedRef",
     "coterie.actors.service.isolation.ClusterSupervisor": "coterie.ClusterSupervisor",
     "coterie.actors.service.link.start.ClusterSupervisor": "coterie.ClusterSupervisor",
-    "coterie.actors.service.reference.SharedRef": "coterie.actors.service.link.reference.SharedRef",
+    "coterie.actors.service.reference.SharedRef": "coterie.sdk.link.reference.SharedRef",
     "coterie.actors.supervisor.ClusterSupervisor": "coterie.ClusterSupervisor",
     "coterie.cli_tables.members_view": "coterie.cli.tables.members_view",
     "coterie.cli_tables.show": "coterie.cli.tables.show",
@@ -36,37 +41,14 @@ NAMES: Final = {
 }
 _MODULES: Final = frozenset(path.rpartition(".")[0] for path in NAMES)
 
-# {earlier module: present module}, for the modules that pickles name. They give no warning, because no program has written them.
-MOVED: Final = {
-    f"coterie.actors.service.{earlier}": f"coterie.actors.service.{present}"
-    for earlier, present in (
-        ("actors.address", "actors.calling.address"),
-        ("actors.failures", "actors.encoding.failures"),
-        ("actors.local", "actors.testing.local_actor"),
-        ("actors.local_actors", "actors.testing.local_actors"),
-        ("actors.methods", "actors.encoding.methods"),
-        ("actors.node", "actors.inside.node"),
-        ("actors.timers", "actors.inside.timers"),
-        ("receivers.classes.actor", "actors.actor"),
-        ("receivers.classes.address", "actors.calling.address"),
-        ("runners.children.application", "tasks.children.application"),
-        ("runners.children.messages", "tasks.children.messages"),
-        ("runners.children.telemetry", "tasks.children.telemetry"),
-        ("runners.core", "calls.core"),
-        ("runners.definitions.task", "tasks.task"),
-        ("runners.definitions.task_results", "tasks.task_results"),
-        ("runners.hooks", "calls.hooks"),
-        ("runners.run", "calls.run"),
-    )
-}
-_PACKAGES: Final = frozenset(f"coterie.actors.service.{name}" for name in ("receivers", "receivers.classes", "runners.definitions"))
 
-
-def names_of(module: str) -> Callable[[str], Any]:
-    """Return a `__getattr__` that finds the earlier names of a module."""
+def _names_of(module: str, successor: ModuleType | None) -> Callable[[str], Any]:
+    """Return a `__getattr__` that finds a name in `NAMES`, or in the module's successor."""
 
     def find(name: str) -> Any:
         present = NAMES.get(f"{module}.{name}")
+        if present is None and successor is not None and not name.startswith("__"):
+            return getattr(successor, name)
         if present is None:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         warnings.warn(f"{module}.{name} is deprecated; use {present}", DeprecationWarning, stacklevel=2)
@@ -88,33 +70,40 @@ def renamed(method: F, name: str) -> F:
     return cast(F, alias)
 
 
-def pickle_as_before(*definitions: object) -> None:
-    """Let pickles name these classes and functions by paths that 0.6.0 can load."""
-    earlier = {present: path for path, present in MOVED.items()}
-    for each in definitions:
-        each.__module__ = earlier.get(each.__module__, each.__module__)
-
-
-class _RemovedModules:
-    """Imports the modules in `NAMES` and `MOVED` that have no file."""
+class _EarlierModules:
+    """Imports the modules that have moved, and those that only `NAMES` has."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        is_known = name in _MODULES or name in MOVED or name in _PACKAGES
-        return ModuleSpec(name, cast(Any, self), is_package=name in _PACKAGES) if is_known else None
+        if not name.startswith("coterie."):
+            return None
+        found = moved.find(name)
+        if found is None and name not in _MODULES and name not in moved.REMOVED_PACKAGES:
+            return None
+        is_package = name in moved.REMOVED_PACKAGES or (found is not None and found.submodule_search_locations is not None)
+        return ModuleSpec(name, cast(Any, self), origin=found.origin if found else None, loader_state=found, is_package=is_package)
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Let Python create an ordinary module."""
 
     def exec_module(self, module: ModuleType) -> None:
-        if present := MOVED.get(module.__name__):
-            vars(module).update(
-                {name: value for name, value in vars(importlib.import_module(present)).items() if not name.startswith("__")}
-            )
+        name = module.__name__
+        found = cast(ModuleSpec, module.__spec__).loader_state
+        present = found and importlib.import_module(found.name)
+        # A package needs a module of its own. With the present `__path__`, Python would load each submodule a second time.
+        if present and name not in _MODULES and not hasattr(module, "__path__"):
+            sys.modules[name] = present
             return
-        names = [name for where, _, name in (path.rpartition(".") for path in NAMES) if where == module.__name__]
-        vars(module).update(__getattr__=names_of(module.__name__), __all__=names)
+        vars(module)["__getattr__"] = _names_of(name, present)
+        if name in _MODULES:
+            vars(module)["__all__"] = [last for where, _, last in (path.rpartition(".") for path in NAMES) if where == name]
+
+    def get_code(self, name: str) -> CodeType | None:
+        """Return the code for `python -m`, with which a running node starts its helpers."""
+        found = moved.find(name)
+        return cast("InspectLoader", found.loader).get_code(found.name) if found else None
 
 
 def install() -> None:
-    """Make the removed modules importable."""
-    sys.meta_path.append(_RemovedModules())  # last, so that only imports which would fail reach it
+    """Make the earlier modules importable."""
+    # The finder comes first, because an upgrade can leave a folder with only `__pycache__`, which Python takes for a package.
+    sys.meta_path.insert(0, _EarlierModules())

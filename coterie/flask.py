@@ -13,15 +13,15 @@ from typing import Any, Final, Self
 from cachelib.serializers import RedisSerializer
 from flask_caching.backends.base import BaseCache
 
-from coterie.actors.cache.bounds import checked_name
-from coterie.actors.cache.messages import MAX_KEY
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST
-from coterie.actors.service.shared.cache_client import too_large
-from coterie.actors.service.shared.names import shortened
 from coterie.adapters import cache_client, cache_name
 from coterie.entry_points import limits_url  # noqa: F401 - registers the URL
+from coterie.mesh.cache.bounds import checked_name
+from coterie.mesh.cache.messages import MAX_KEY
+from coterie.sdk.shared.cache_client import too_large
+from coterie.sdk.shared.names import shortened
 from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log

@@ -12,14 +12,14 @@ import pykka
 from limits.errors import ConfigurationError
 from limits.storage import Storage
 
-from coterie.actors.cache.bounds import checked_name
-from coterie.actors.cache.calls import READ_TIMEOUT
-from coterie.actors.cache.messages import MAX_KEY
 from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
-from coterie.actors.service.shared.names import shortened
 from coterie.adapters import cache_client, cache_name, cluster
+from coterie.mesh.cache.bounds import checked_name
+from coterie.mesh.cache.calls import READ_TIMEOUT
+from coterie.mesh.cache.messages import MAX_KEY
+from coterie.sdk.shared.names import shortened
 
 __all__ = ["FixedWindowStorage"]
 

@@ -27,10 +27,10 @@ from coterie.actors.runtime import LightFuture, Ref
 from coterie.actors.runtime.arguments import plain, warn_once
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.runtime.futures import succeeded
-from coterie.actors.service.futures import resolved
-from coterie.actors.service.holder import LostFlag
-from coterie.actors.service.shared.keeper import Confirm, LeaveLock, Locks, Take, TaskLock, taken_here
-from coterie.actors.state.commands import Acquire, check
+from coterie.sdk.futures import resolved
+from coterie.sdk.holder import LostFlag
+from coterie.sdk.shared.keeper import Confirm, LeaveLock, Locks, Take, TaskLock, taken_here
+from coterie.state.commands import Acquire, check
 
 __all__ = ["AsyncHeld", "AsyncLock", "Held", "Lock", "Locks"]
 

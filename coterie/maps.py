@@ -19,15 +19,15 @@ from coterie.actors.messages import to_seconds
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import if_valid, plain, whole
 from coterie.actors.runtime.durations import Duration, seconds
-from coterie.actors.service.futures import AsyncStream, resolved
-from coterie.actors.service.link import first_call
-from coterie.actors.service.link.batching import Batcher
-from coterie.actors.service.payloads import decoder, encoder
-from coterie.actors.service.shared.map_copy import PATIENCE, Load, MapCopies, MapCopy, undecodable
-from coterie.actors.service.shared.views import Change, Deleted, Entry, Expired, Put, Snapshot, Values, View, Watch
-from coterie.actors.state import commands
-from coterie.actors.state.messages import StateRead, request
 from coterie.proto.packing import pack
+from coterie.sdk.futures import AsyncStream, resolved
+from coterie.sdk.link import first_call
+from coterie.sdk.link.batching import Batcher
+from coterie.sdk.payloads import decoder, encoder
+from coterie.sdk.shared.map_copy import PATIENCE, Load, MapCopies, MapCopy, undecodable
+from coterie.sdk.shared.views import Change, Deleted, Entry, Expired, Put, Snapshot, Values, View, Watch
+from coterie.state import commands
+from coterie.state.messages import StateRead, request
 
 __all__ = ["AsyncMap", "Change", "Deleted", "Entry", "Expired", "Map", "Maps", "Put", "Snapshot", "Values", "View", "Watch"]
 

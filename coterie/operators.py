@@ -11,20 +11,20 @@ from uuid import UUID
 
 from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.host_process.imports import IMPORTING
-from coterie.actors.management import actor_calls
-from coterie.actors.management.actor_calls import Call, Calls, Document, Progress
 from coterie.actors.messages import Request
 from coterie.actors.messages.fields import as_handler_name, as_id
 from coterie.actors.messages.requests import Operate
 from coterie.actors.runtime.durations import Duration, seconds
-from coterie.actors.service.actors.encoding.names import check_key
-from coterie.actors.service.futures import resolved
-from coterie.actors.service.link import Link
-from coterie.actors.state.messages import request
+from coterie.durable.encoding.names import check_key
+from coterie.node.operations import actor_calls
+from coterie.node.operations.actor_calls import Call, Calls, Document, Progress
+from coterie.sdk.futures import resolved
+from coterie.sdk.link import Link
+from coterie.state.messages import request
 from coterie.transport.state_json import state_from_json
 
 if TYPE_CHECKING:
-    from coterie.actors.management.key_import import ImportResult, Source
+    from coterie.node.operations.key_import import ImportResult, Source
 
 T = TypeVar("T")
 Key = str | int | UUID
@@ -49,8 +49,8 @@ class _Operator:
         Raises `error` if it has another cause.
         """
         with IMPORTING:
-            from coterie.actors.service.actors.calling.sending import declaration
-            from coterie.actors.state.actors.commands import unknown_actor
+            from coterie.durable.caller.sending import declaration
+            from coterie.state.durable.commands import unknown_actor
 
         command = declaration(link, self._name or "")
         if command is None or str(error) != unknown_actor(command.actor):
@@ -69,7 +69,7 @@ class _Operator:
 
     def _pages(self, prefix: str) -> Iterator[list[bytes]]:
         with IMPORTING:  # it takes long, and few programs need it
-            from coterie.actors.management.key_export import Export
+            from coterie.node.operations.key_export import Export
 
         def get(route: str, /, **fields: str) -> Document:
             return self._send(Call(route, fields))
@@ -80,7 +80,7 @@ class _Operator:
 
     def _import(self, source: Source, overwrite: bool, drop_rows: bool) -> ImportResult:
         with IMPORTING:
-            from coterie.actors.management.key_import import import_keys
+            from coterie.node.operations.key_import import import_keys
 
         return import_keys(lambda fields: self._send(Call("import-keys", fields)), source, overwrite, drop_rows)
 

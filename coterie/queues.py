@@ -25,13 +25,18 @@ from coterie.actors.errors import InvalidRequest, Unreachable
 from coterie.actors.host_process import forks
 from coterie.actors.runtime import LightFuture, Ref, clock
 from coterie.actors.runtime.durations import Duration, seconds
-from coterie.actors.service.link import Link
-from coterie.actors.service.link.batching import Combiner
-from coterie.actors.service.tasks.deferred import Deferred, defer, refusal
-from coterie.actors.service.tasks.queues.claim import Claim
-from coterie.actors.service.tasks.queues.inbox import Demand, Held, Inbox
-from coterie.actors.service.tasks.queues.pipeline import Pipeline, enqueuing
-from coterie.actors.service.tasks.queues.receiver import (
+from coterie.proto.packing import pack
+from coterie.sdk.link import Link
+from coterie.sdk.link.batching import Combiner
+from coterie.state import commands
+from coterie.state.messages import StateRead, random_id, request
+from coterie.state.standing import CONTINUES, NEW, continuing, of_caller
+from coterie.state.tasks.commands import HOOK_PREFIX, MAX_SHORT, MAX_STEP, ChangeTasks, Enqueue, Outcome, TaskRecord, Work
+from coterie.taskqueue.tasks.deferred import Deferred, defer, refusal
+from coterie.taskqueue.tasks.queues.claim import Claim
+from coterie.taskqueue.tasks.queues.inbox import Demand, Held, Inbox
+from coterie.taskqueue.tasks.queues.pipeline import Pipeline, enqueuing
+from coterie.taskqueue.tasks.queues.receiver import (
     ENDED,
     Close,
     Confirm,
@@ -44,11 +49,6 @@ from coterie.actors.service.tasks.queues.receiver import (
     Settle,
     Want,
 )
-from coterie.actors.state import commands
-from coterie.actors.state.messages import StateRead, random_id, request
-from coterie.actors.state.standing import CONTINUES, NEW, continuing, of_caller
-from coterie.actors.state.tasks.commands import HOOK_PREFIX, MAX_SHORT, MAX_STEP, ChangeTasks, Enqueue, Outcome, TaskRecord, Work
-from coterie.proto.packing import pack
 from coterie.transport.logs import Log
 
 __all__ = ["Consumer", "Message", "Pipeline", "Queue", "continuing"]

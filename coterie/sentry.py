@@ -15,11 +15,11 @@ from typing import Any, Final
 
 from coterie.actors.errors import Retry
 from coterie.actors.handler import Record
-from coterie.actors.service.actors.running import hooks as actor_hooks
-from coterie.actors.service.calls import hooks
-from coterie.actors.service.calls.interruptions import LoopEnded
-from coterie.actors.service.calls.run import Run
-from coterie.actors.service.topics import function as topics
+from coterie.durable.running import hooks as actor_hooks
+from coterie.sdk.calls import hooks
+from coterie.sdk.calls.interruptions import LoopEnded
+from coterie.sdk.calls.run import Run
+from coterie.topics import function as topics
 
 try:
     import sentry_sdk

@@ -36,15 +36,15 @@ from coterie.actors.host_process import green
 from coterie.actors.runtime import LightFuture, arguments
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import Duration, seconds
-from coterie.actors.service.accepted import Write
-from coterie.actors.service.futures import resolved, waker
-from coterie.actors.service.link import Link, first_call
-from coterie.actors.service.payloads import decoder, encoder
-from coterie.actors.state import commands, standing
-from coterie.actors.state.limits import UNLIMITED
-from coterie.actors.state.messages import MAX_BATCH_BYTES, AppliedBatch, StateRead, request, request_encoded
-from coterie.actors.state.stores.commands import GROUP_LOCK, AddPart, DeleteStored, ExpectParts, IncrStored, PutStored, TouchStored
 from coterie.proto.packing import pack
+from coterie.sdk.accepted import Write
+from coterie.sdk.futures import resolved, waker
+from coterie.sdk.link import Link, first_call
+from coterie.sdk.payloads import decoder, encoder
+from coterie.state import commands, standing
+from coterie.state.limits import UNLIMITED
+from coterie.state.messages import MAX_BATCH_BYTES, AppliedBatch, StateRead, request, request_encoded
+from coterie.state.stores.commands import GROUP_LOCK, AddPart, DeleteStored, ExpectParts, IncrStored, PutStored, TouchStored
 
 __all__ = ["AsyncGroup", "AsyncStore", "AsyncStoreWatch", "Group", "OpenGroup", "Store", "StoreWatch"]
 

@@ -42,30 +42,30 @@ from coterie.actors.messages import Applied, Published, PublishedMany, RegisterH
 from coterie.actors.messages.fields import to_seconds
 from coterie.actors.runtime import Ref
 from coterie.actors.runtime.durations import Duration
-from coterie.actors.service.actors.calling import held
-from coterie.actors.service.actors.calling.naming import Naming
-from coterie.actors.service.actors.encoding.names import check_actor_name, check_key
-from coterie.actors.service.actors.hints import Key
-from coterie.actors.service.actors.running.failure_log import FAILURE_LOGS, FailureLog
-from coterie.actors.service.actors.testing.local_actor import LocalActor
-from coterie.actors.service.actors.testing.local_actors import LocalActors
-from coterie.actors.service.actors.testing.waiting import ActorWaiter
-from coterie.actors.service.decorators import Decorators
-from coterie.actors.service.functions import Functions
-from coterie.actors.service.link import Link
-from coterie.actors.service.tasks import deferred, eager_mode
-from coterie.actors.service.tasks.eager import EagerTasks
-from coterie.actors.service.topics.function import TopicFunction
-from coterie.actors.state.commands import Counted, decode_result
-from coterie.actors.state.messages import StateRead, request
-from coterie.actors.state.tasks.commands import MAX_STEP, ChangeTasks
 from coterie.aio import AsyncCluster
 from coterie.broadcasts import Listener
 from coterie.caches import Cache
 from coterie.cluster import Cluster
+from coterie.durable.caller import held
+from coterie.durable.caller.naming import Naming
+from coterie.durable.encoding.names import check_actor_name, check_key
+from coterie.durable.hints import Key
+from coterie.durable.running.failure_log import FAILURE_LOGS, FailureLog
+from coterie.durable.testing.local_actor import LocalActor
+from coterie.durable.testing.local_actors import LocalActors
+from coterie.durable.testing.waiting import ActorWaiter
 from coterie.locks import Lock
 from coterie.maps import Map
+from coterie.sdk.link import Link
+from coterie.service.decorators import Decorators
+from coterie.service.functions import Functions
+from coterie.state.commands import Counted, decode_result
+from coterie.state.messages import StateRead, request
+from coterie.state.tasks.commands import MAX_STEP, ChangeTasks
 from coterie.stores import Store
+from coterie.taskqueue.tasks import deferred, eager_mode
+from coterie.taskqueue.tasks.eager import EagerTasks
+from coterie.topics.function import TopicFunction
 from coterie.transport.addresses import parse_address
 
 __all__ = [

@@ -14,7 +14,7 @@ from typing import Final
 import hypothesis
 import pytest
 
-from coterie.actors.service import unstarted
+from coterie.service import unstarted
 from coterie.transport import logs
 from tests.support import borrowed, patience
 from tests.support.campaigns import share

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import attrs
 
 import coterie
-from coterie.actors.service.actors.inside.node import ActorNode, InnerAddress
+from coterie.durable.call.node import ActorNode, InnerAddress
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs/reference/api.md"

@@ -22,7 +22,7 @@ HERE = make_data_dir_tasks.HERE.with_name("actors")
 # A leader empties the outbox at once. With this in its process, it sends nothing while the file `hold` exists.
 HOLD_OUTBOX = """
 import math, os
-from coterie.actors.state.actors.outbox import OutboxSender
+from coterie.state.durable.outbox import OutboxSender
 due_at = OutboxSender.due_at
 OutboxSender.due_at = lambda *arguments: math.inf if os.path.exists({hold!r}) else due_at(*arguments)
 """

@@ -16,16 +16,16 @@ from typing import Any
 import msgpack
 import msgspec
 
-from coterie.actors.state.commands import encode
-from coterie.actors.state.state import SharedState
+from coterie.state.commands import encode
+from coterie.state.state import SharedState
 from tools.make_rule_digests import Stream
 
 try:
-    from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
-    from coterie.actors.state.tasks.commands import SetTaskPolicy
+    from coterie.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
+    from coterie.state.tasks.commands import SetTaskPolicy
 except ImportError:  # version 0.4.0
-    from coterie.actors.state.store_commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
-    from coterie.actors.state.task_commands import SetTaskPolicy
+    from coterie.state.store_commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
+    from coterie.state.task_commands import SetTaskPolicy
 
 HERE = Path(__file__).resolve().parent.parent / "tests" / "data" / "format_7_rules.json"
 SEEDS = range(24)

@@ -3,7 +3,7 @@
     python tools/make_rule_digests.py FILE
 
 Version 0.3.0 wrote the file in the repository. Keep it and the streams as they are: other digests mean that this version would diverge
-from older nodes in one cluster, or replay an old log differently. tests/unit/actors/state/test_earlier_rules.py compares them.
+from older nodes in one cluster, or replay an old log differently. tests/unit/state/test_earlier_rules.py compares them.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from typing import Any, TypeVar
 
 import msgpack
 
-from coterie.actors.state.commands import BeginTerm, Claim, EndProcess, ExpireLeases, RegisterJob, encode
-from coterie.actors.state.state import SharedState
+from coterie.state.commands import BeginTerm, Claim, EndProcess, ExpireLeases, RegisterJob, encode
+from coterie.state.state import SharedState
 
 try:
-    from coterie.actors.state.tasks.commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, UpgradeTasks, Work
+    from coterie.state.tasks.commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, UpgradeTasks, Work
 except ImportError:  # up to version 0.4.0
-    from coterie.actors.state.task_commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, UpgradeTasks, Work
+    from coterie.state.task_commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, UpgradeTasks, Work
 
 HERE = Path(__file__).resolve().parent.parent / "tests" / "data" / "earlier_rules.json"
 SEEDS = range(48)

@@ -25,8 +25,9 @@ from google.protobuf.descriptor import FileDescriptor
 import coterie
 from coterie import cli, deprecated
 from coterie.actors.management import http_app, requests
-from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.raft.messages import RaftReport
+from coterie.node.metrics.metrics import Metrics
+from coterie.node.operations.http_paths import feature_paths
 from coterie.proto.generated import client_pb2, cluster_pb2
 from coterie.testing import FREE_PORT
 from tools import generate_api
@@ -133,7 +134,7 @@ def json_keys(*kinds: Any) -> Iterator[str]:
 
 def routes() -> Iterator[str]:
     """Yield the HTTP routes, the gRPC methods, and the fields of their messages."""
-    app: Any = http_app.http_app(mock.Mock(max_payload=1))
+    app: Any = http_app.http_app(mock.Mock(max_payload=1), more_paths=feature_paths)
     yield from (f"route {method} {route.path}" for route in app.routes for method in route.methods - {"HEAD"})
     yield from (f"json {key}" for key in json_keys(coterie.ClusterStatus, RaftReport))
     file: FileDescriptor

@@ -23,7 +23,7 @@ from typing import IO, Any, Final, cast
 
 import attrs
 
-from coterie.actors.buffer.arriving_rows import ArrivingRows
+from coterie.actors.buffer.arriving_tables import ArrivingRows
 from coterie.actors.buffer.contract import (
     Anew,
     BufferState,

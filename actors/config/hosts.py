@@ -1,6 +1,6 @@
 """Parses `Config.hosts`, and looks up its entries.
 
-Nodes, clients and the command all use this module, so it imports no storage and no server. `actors/node/replica.py` derives the settings of
+Nodes, clients and the command all use this module, so it imports no storage and no server. `coterie/node/replica.py` derives the settings of
 a node from the entries.
 """
 

@@ -23,8 +23,8 @@ from coterie.actors.commands.proposals import Proposals, Request
 from coterie.actors.commands.reads import CurrentReads
 from coterie.actors.commands.sessions import Sessions
 from coterie.actors.commands.snapshots import FETCH_PAUSE, FetchState, Replaced, Snapshots
-from coterie.actors.delivery.actor import CommandsMoved
 from coterie.actors.delivery.command_log import CommandLog
+from coterie.actors.delivery.messages import CommandsMoved
 from coterie.actors.delivery.reads import CHANNEL
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.topic_queue import TopicQueue

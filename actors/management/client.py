@@ -29,9 +29,9 @@ from coterie.actors.messages import Applied, Joined, Left, Published, Retention
 from coterie.actors.replication.messages import HandlerTrouble, ReadFrom
 from coterie.actors.runtime import LightFuture, gather
 from coterie.actors.runtime.futures import then
-from coterie.actors.state.ownership import client_node, is_client
 from coterie.actors.tracing import headers_of
 from coterie.proto import cluster_json
+from coterie.proto.client_names import client_node, is_client
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.errors import WireError
 from coterie.proto.formats import NEWEST_FORMAT

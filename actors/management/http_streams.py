@@ -1,4 +1,4 @@
-"""The streaming HTTP answers: GET /events, /map-changes, /records and /backup."""
+"""The streaming HTTP answers: GET /events, /records and /backup."""
 
 from __future__ import annotations
 
@@ -14,16 +14,13 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
 from coterie.actors.buffer.reader import StoredRecord
-from coterie.actors.errors import InvalidRequest, Overloaded, Unreachable
+from coterie.actors.errors import Overloaded, Unreachable
 from coterie.actors.management.access import role_of, shown_event
 from coterie.actors.management.messages import TakeBackup, TakenBackup
-from coterie.actors.management.private_names import check_map
 from coterie.actors.management.requests import parse_follow, parse_tail
 from coterie.actors.management.service import ClusterService, result_of, threadsafe_setter
-from coterie.actors.management.state_api import MapStream, changes_lines
 from coterie.actors.management.subscriptions import Tail
 from coterie.actors.messages import Event, Subscribe
-from coterie.actors.state.messages import MapChanges, StopWatch, WatchMap
 from coterie.proto.backup import frames
 from coterie.proto.untrusted import dump_json, encode_base64
 from coterie.transport.tokens import Role
@@ -93,27 +90,14 @@ class EventFeed:
         if not parse_follow(request.query_params):
             return await self._latest(role_of(request))
         message, role = Subscribe(capacity=CAPACITY), role_of(request)
-        stream = await self._open(message, lambda stream: stream)
+        stream = await self.open_stream(message, lambda stream: stream)
 
         async def lines(event: Event) -> list[bytes]:
             return [_line(event_document(shown_event(event, role)))]
 
-        return self._answer(stream, lines)
+        return self.response(stream, lines)
 
-    async def map_changes(self, request: Request) -> StreamingResponse:
-        """Return a map and its changes as a stream. Raises the same errors as `answer`."""
-        name = request.query_params.get("map", "")
-        if not name:
-            raise InvalidRequest("map='': give the name of a map")
-        check_map(name, role_of(request))
-        changes = MapStream(lambda stream: self._service.request(StopWatch(stream)))
-
-        async def lines(some: MapChanges) -> list[bytes]:
-            return await asyncio.to_thread(lambda: list(changes_lines(some)))  # a large map takes long, and other requests must not wait
-
-        return self._answer(await self._open(WatchMap(name, changes), lambda _: changes), lines)
-
-    async def _open(self, message: Any, stream_of: Callable[[Any], Any]) -> Any:
+    async def open_stream(self, message: Any, stream_of: Callable[[Any], Any]) -> Any:
         """Send a message that opens a stream, and add the stream."""
         if self._closed.is_set():
             raise Unreachable("this node is stopping; listen to another node")
@@ -136,7 +120,9 @@ class EventFeed:
             stream.end()
         return stream
 
-    def _answer(self, stream: Any, lines: Lines) -> StreamingResponse:
+    def response(self, stream: Any, lines: Lines) -> StreamingResponse:
+        """Return the answer that sends the events of an open stream."""
+
         def on_end() -> None:
             self._streams.discard(stream)
             stream.close()

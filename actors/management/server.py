@@ -15,7 +15,7 @@ import attrs
 from coterie.actors.errors import BindFailed, ConfigError
 from coterie.actors.management.access import Access, guarded_services
 from coterie.actors.management.grpc_api import client_service, management_services
-from coterie.actors.management.http_app import http_app
+from coterie.actors.management.http_app import MorePaths, http_app
 from coterie.actors.management.http_streams import EventFeed, RecordFeed
 from coterie.actors.management.node_api import NodePorts, node_service
 from coterie.actors.management.probes import serve_probes
@@ -125,6 +125,7 @@ class ManagementServer(Actor[OpenServers]):
         replication: The functions that serve subscribers.
         board: The health of the gRPC services.
         tokens: The valid tokens. If None, every caller may do everything.
+        more_paths: Returns the HTTP paths of the features.
     """
 
     concern = "management"
@@ -140,6 +141,7 @@ class ManagementServer(Actor[OpenServers]):
         stream_limits: StreamLimits | None = None,
         tls: Tls | None = None,
         tokens: TokenFile | None = None,
+        more_paths: MorePaths | None = None,
         **actor: Any,
     ) -> None:
         super().__init__(**actor)
@@ -152,6 +154,7 @@ class ManagementServer(Actor[OpenServers]):
         self._stream_limits = stream_limits
         self._tls = tls
         self._tokens = tokens
+        self._more_paths = more_paths
         # Don't use `tls.refusal` here. If `tls_verify_ids` is off, it also accepts certificates of operators, which contain no node id.
         self._access = Access(tokens, lambda certificate: bool(node_ids(certificate)), self.node, settings.owner_only)
         self._feed: EventFeed | None = None
@@ -221,7 +224,7 @@ class ManagementServer(Actor[OpenServers]):
         http_setting, grpc_setting = ("mgmt_addr", "grpc_addr") if self._settings.mgmt_proto == "http" else ("http_addr", "mgmt_addr")
         self._feed = EventFeed(self._service)
         records = RecordFeed(self.node, self._replication.tail)
-        app = http_app(self._service, self._feed, self._settings.hosts, self._access, records)
+        app = http_app(self._service, self._feed, self._settings.hosts, self._access, records, self._more_paths)
         self._http = HttpServer(http_bind, app, self.node, http_setting, tls=self._tls)
         if self._settings.probe_addr:
             self._probes = serve_probes(self._service, self._settings.probe_addr, self.node)

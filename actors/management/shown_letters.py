@@ -1,4 +1,4 @@
-"""Decodes dead letters, from their topic and from the rows of actors."""
+"""Decodes the dead letters of the dead-letter topic."""
 
 from __future__ import annotations
 
@@ -8,11 +8,8 @@ import attrs
 
 from coterie.actors.handler_messages import FOR_HANDLER
 from coterie.actors.messages import DeadLetter, Published
-from coterie.actors.state.actors.commands import METHOD, label_in, method_in
-from coterie.actors.state.actors.letters import Fate, Letter
 from coterie.proto.dead_letter import FIELDS, PREFIX
 from coterie.proto.record_batch import KEY_HEADER, Record, content_of, visible
-from coterie.proto.shown_arguments import arguments_text
 
 MAX_LETTERS: Final = 1000  # in one page
 MAX_SEQ: Final = 1 << 62
@@ -28,18 +25,7 @@ def read_letter(seq: int, time: float, record: Record) -> DeadLetter | None:
     Returns:
         None for an ordinary record that an application published to that topic.
     """
-    return _decoded(seq, time, *content_of(record))
-
-
-def with_call(letter: DeadLetter, headers: dict[str, str], fate: Fate) -> DeadLetter:
-    """Add what only the letter of an actor has."""
-    arguments = arguments_text(letter.data) if method_in(headers) else None
-    return attrs.evolve(letter, method=label_in(headers).removesuffix(METHOD), arguments=arguments, fate=fate.name.lower())
-
-
-def letter_of_row(row: Letter) -> DeadLetter | None:
-    letter = _decoded(row.number, row.time, row.data, row.headers)
-    return letter and with_call(letter, row.headers, Fate.OPEN)
+    return decode_letter(seq, time, *content_of(record))
 
 
 @attrs.define(slots=True)
@@ -49,7 +35,8 @@ class NotRequeued(Published):
     notice: str
 
 
-def _decoded(seq: int, time: float, data: bytes, headers: dict[str, str] | None) -> DeadLetter | None:
+def decode_letter(seq: int, time: float, data: bytes, headers: dict[str, str] | None) -> DeadLetter | None:
+    """Build a letter from its data and headers, or return None if they are no letter's."""
     if headers is None:
         return None
     try:

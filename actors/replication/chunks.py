@@ -84,7 +84,7 @@ class Chunk:
         refused: Whether a leader has refused the chunk.
         forced: See `ProposeCommands`. Such chunks get a log entry of their own.
         newer: See `ProposeCommands`. Such chunks are forwarded apart from others.
-        told: A handler waits for these records, see `actors/told.py`. They keep their place until they are committed.
+        told: A handler waits for these records, see `actors/pending_publishes.py`. They keep their place until they are committed.
         maybe_logged: The chunk is sent again, although it may already be in the log.
         settled: The callers have their answer. The records may still enter the log.
     """

@@ -27,8 +27,8 @@ _PRELOADED: Final = (
     "coterie.maps",
     "coterie.queues",
     "coterie.stores",
-    "coterie.actors.service.link.reference",
-    "coterie.actors.service.link.remote",
+    "coterie.sdk.link.reference",
+    "coterie.sdk.link.remote",
 )
 
 with patching("celery.BACKEND_ALIASES", "Celery doesn't know the result backend coterie://"):

@@ -14,12 +14,12 @@ from celery import states
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import AsyncResult, ResultSet
 
-from coterie.actors.service.link.first_call import LEAST_WAIT
-from coterie.actors.service.tasks import deferred
 from coterie.celery import chords, outages
 from coterie.celery.callbacks import Callbacks
 from coterie.celery.storage import HELD_RESULT, Storage, Unstored
+from coterie.sdk.link.first_call import LEAST_WAIT
 from coterie.stores import StoreWatch
+from coterie.taskqueue.tasks import deferred
 
 BRIEF: Final = 1.0  # seconds; a shorter timeout may end before the cluster has answered, so a last read follows it
 

@@ -6,9 +6,9 @@ import contextlib
 import json
 from typing import NamedTuple
 
-from coterie.actors.state import standing
 from coterie.celery import worker
 from coterie.cluster import Cluster
+from coterie.state import standing
 
 
 class Binding(NamedTuple):

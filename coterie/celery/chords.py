@@ -22,10 +22,10 @@ from kombu.exceptions import EncodeError
 
 from coterie.actors.errors import InvalidRequest, LockLost
 from coterie.actors.host_process.patches import patching
-from coterie.actors.state.messages import random_id
 from coterie.celery.process import UNAVAILABLE
 from coterie.celery.resending import sent_once
 from coterie.celery.storage import HELD_RESULT, Storage
+from coterie.state.messages import random_id
 from coterie.stores import MAX_BUDGET, Group, OpenGroup
 from coterie.transport.interruptions import raise_if_interrupted
 

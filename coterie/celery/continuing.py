@@ -20,10 +20,10 @@ from celery import current_app, signals
 
 from coterie.actors.errors import describe
 from coterie.actors.host_process.frame_names import expect
-from coterie.actors.service.accepted import awaiting_outcomes
-from coterie.actors.state import standing
 from coterie.celery import stopping, time_limits
 from coterie.celery.process import UNAVAILABLE
+from coterie.sdk.accepted import awaiting_outcomes
+from coterie.state import standing
 
 T = TypeVar("T")
 

@@ -16,10 +16,10 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from coterie.actors.errors import CoterieError, describe
-from coterie.actors.service.tasks.queues.claim import Claim
-from coterie.actors.state.messages import random_id
 from coterie.celery import continuing, process, stopping, time_limits
 from coterie.queues import Message
+from coterie.state.messages import random_id
+from coterie.taskqueue.tasks.queues.claim import Claim
 
 LOG: Final = logging.getLogger("coterie.celery")
 SLOW: Final = 1.0  # seconds in which a healthy cluster or parent answers

@@ -17,10 +17,10 @@ from celery import signals
 from celery.concurrency import get_implementation, prefork
 from celery.contrib.testing.worker import TestWorkController, test_worker_stopped
 
-from coterie.actors.service.link.start import socket_for_children
 from coterie.celery import channel, process
 from coterie.cluster import Cluster
 from coterie.django import isolation, project
+from coterie.sdk.link.start import socket_for_children
 
 
 class _Workers:

@@ -19,10 +19,10 @@ from kombu.transport import base
 from kombu.utils import json
 
 from coterie.actors.errors import PayloadTooLarge
-from coterie.actors.state.messages import random_id
-from coterie.actors.state.tasks.commands import MAX_PRIORITY
 from coterie.celery.resending import repeatable_id
 from coterie.queues import Message
+from coterie.state.messages import random_id
+from coterie.state.tasks.commands import MAX_PRIORITY
 
 EARLY: Final = timedelta(seconds=10)  # by which a delayed message reaches its worker before its time
 REDIS_PRIORITIES: Final = 9  # the highest number

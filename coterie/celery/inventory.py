@@ -13,13 +13,13 @@ from typing import Any, Final, NamedTuple
 import msgpack
 from kombu.transport import memory
 
-from coterie.actors.state.messages import StateRead
 from coterie.celery import process
 from coterie.celery.bindings import Bindings
 from coterie.celery.channel import Channel
 from coterie.celery.envelope import TRANSIENT
 from coterie.celery.live import MAILBOX
 from coterie.proto.packing import pack
+from coterie.state.messages import StateRead
 
 BINDINGS: Final = "_kombu.binding."  # in Redis, between the key prefix and an exchange
 SCAN_STEP: Final = 1000  # keys

@@ -10,8 +10,8 @@ from typing import Any, TypedDict
 
 from celery.beat import ScheduleEntry
 
-from coterie.actors.state.commands import MAX_KEY
 from coterie.maps import Map
+from coterie.state.commands import MAX_KEY
 
 Schedule = Mapping[object, ScheduleEntry]
 

@@ -18,14 +18,14 @@ from urllib.parse import quote
 
 import pykka
 
-from coterie.actors.broadcasts.messages import MAX_MESSAGE
 from coterie.actors.errors import CoterieError, describe
 from coterie.actors.host_process import forks
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.messages import random_id
 from coterie.broadcasts import Listener
 from coterie.celery.envelope import Incoming
 from coterie.cluster import Cluster, broadcasts_of
+from coterie.mesh.broadcasts.messages import MAX_MESSAGE
+from coterie.state.messages import random_id
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
 

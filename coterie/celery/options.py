@@ -13,8 +13,8 @@ from celery.exceptions import ImproperlyConfigured
 
 from coterie.actors.runtime.arguments import trimmed
 from coterie.actors.runtime.durations import LONGEST, seconds
-from coterie.actors.state.tasks.commands import CELERY
 from coterie.celery import process
+from coterie.state.tasks.commands import CELERY
 
 LOG: Final = logging.getLogger("coterie.celery")
 DEFAULT_TTL: Final = 30.0

@@ -15,12 +15,12 @@ from typing import Final, TypeVar
 from kombu.exceptions import OperationalError
 
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.link import Link
-from coterie.actors.service.link.connector import Writer, in_task
-from coterie.actors.state.tasks.commands import CELERY
 from coterie.celery import policies, process, stopping, worker
 from coterie.cluster import connector_of
 from coterie.queues import Queues
+from coterie.sdk.link import Link
+from coterie.sdk.link.connector import Writer, in_task
+from coterie.state.tasks.commands import CELERY
 
 T = TypeVar("T")
 

@@ -18,10 +18,10 @@ from kombu.exceptions import KombuError
 from kombu.utils.functional import maybe_list
 
 from coterie.actors.errors import CoterieError, DiskFull, InvalidRequest, Overloaded
-from coterie.actors.state.commands import Delete, encode
-from coterie.actors.state.messages import MAX_BATCH, random_id, request_encoded
 from coterie.cluster import Cluster
 from coterie.maps import Change, Put, Snapshot, Watch
+from coterie.state.commands import Delete, encode
+from coterie.state.messages import MAX_BATCH, random_id, request_encoded
 
 LOG: Final = logging.getLogger("coterie.celery")
 # Celery's workers have the same two limits.

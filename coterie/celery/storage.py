@@ -21,11 +21,11 @@ from kombu.utils.functional import retry_over_time
 from coterie.actors.errors import DiskFull
 from coterie.actors.runtime import arguments
 from coterie.actors.runtime.durations import LONGEST
-from coterie.actors.state.stores.commands import MAX_CONTENT
 from coterie.celery import continuing, early_acks, outages, worker
 from coterie.celery.options import BACKEND_OPTIONS, check_backend, expiry
 from coterie.celery.process import UNAVAILABLE, cluster, namespace
 from coterie.celery.resending import current_occasion
+from coterie.state.stores.commands import MAX_CONTENT
 from coterie.stores import MAX_BUDGET, Store
 
 T = TypeVar("T")

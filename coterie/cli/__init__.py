@@ -96,7 +96,7 @@ def restart(data: Path | None) -> None:
     The node first transfers its leadership. The service then starts it with its current settings and version.
     If `coterie run` or a service manager has started the node, restart that process instead.
     """
-    from coterie.actors.process.messages import Restart
+    from coterie.node.ipc.messages import Restart
 
     if (directory := data or development_directory()) is None:
         raise CommandError("there is no .coterie in this directory or above; give the node's data directory with --data")

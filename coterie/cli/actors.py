@@ -29,7 +29,7 @@ from coterie.transport.escaping import as_argument
 from coterie.transport.state_json import state_as_json, state_from_json
 
 if TYPE_CHECKING:  # the commands import it themselves, since it would slow down all others
-    from coterie.actors.management.actor_calls import Call, Calls
+    from coterie.node.operations.actor_calls import Call, Calls
 
 T = TypeVar("T")
 
@@ -100,7 +100,7 @@ def show(target: Target, name: str, key: str | None, output: str | None) -> None
 
     Exit code 1: the key has no state, timers, waiting messages or outcomes.
     """
-    from coterie.actors.management import actor_calls
+    from coterie.node.operations import actor_calls
 
     answer = _run(target, name, actor_calls.show(key))
     if key is not None and answer["key"] is None and not answer.get("outcomes"):  # a node of 0.7.0 has no such field
@@ -127,7 +127,7 @@ def list_rows(
 
     ROWS is their name, which `show` lists. Exit code 1: the key has no rows with that name.
     """
-    from coterie.actors.management import actor_calls
+    from coterie.node.operations import actor_calls
 
     page = _run(target, name, actor_calls.rows(rows, key, after, before, limit, reverse))
     if page["edition"] is None:
@@ -163,7 +163,7 @@ def history(target: Target, name: str, after: str | None, limit: int, output: st
 
     A class without the option `history` records only the messages that may have repeated an effect.
     """
-    from coterie.actors.management import actor_calls
+    from coterie.node.operations import actor_calls
 
     page = _run(target, name, actor_calls.history(limit, after, **filters), "pages read")
     print_answer(page, "record_view" if filters["record"] and page["records"] else "history_view", output)
@@ -217,7 +217,7 @@ def replace_state(target: Target, name: str, file: str, key: str | None, if_revi
 
     FILE has the JSON, and - is standard input. The JSON may have 1 MiB without the spaces between its parts.
     """
-    from coterie.actors.management import actor_calls
+    from coterie.node.operations import actor_calls
 
     answer = _run(target, name, actor_calls.replace(key, *_read_state(file), if_revision))
     print_result(answer, f"{name}: state replaced", output)
@@ -259,7 +259,7 @@ def delete_actor(
     With --key, it deletes only the state, the timers and the rows of that key, while the application runs.
     A half-done message ends as with `skip`, and other waiting messages stay.
     """
-    from coterie.actors.management import actor_calls
+    from coterie.node.operations import actor_calls
 
     if key is not None or erase:
         answer = _run(choice.target(), name, actor_calls.delete(key, erase), "steps of the erasure")
@@ -300,7 +300,7 @@ def _confirm_deletion(name: str, rows: list[Document] | None) -> None:
 
 def _delete_in_files(directory: Path, buffer_path: Path | None, name: str, no_node: CommandError) -> Document:
     from coterie.actors.errors import CoterieError
-    from coterie.actors.maintenance import delete_actor
+    from coterie.node.maintenance import delete_actor
     from coterie.proto.errors import WireError
 
     try:
@@ -324,7 +324,7 @@ def _delete_in_files(directory: Path, buffer_path: Path | None, name: str, no_no
 @OUTPUT
 def letters(target: Target, name: str, key: str | None, method: str | None, limit: int, output: str | None) -> None:
     """List the open dead letters of an actor, oldest first."""
-    from coterie.actors.management import actor_calls
+    from coterie.node.operations import actor_calls
 
     answer = _run(target, name, actor_calls.letters(key, method, 0, limit), "pages read")
     print_answer(answer, "open_letters_view", output)
@@ -343,7 +343,7 @@ def requeue(target: Target, name: str, key: str | None, method: str | None, afre
 
     You can interrupt and repeat this, since no letter is requeued twice. Exit code 1: some letters stay open.
     """
-    from coterie.actors.management import actor_calls
+    from coterie.node.operations import actor_calls
 
     with _progress("letters") as update:
         answer = _run(target, name, actor_calls.requeue(key, method, afresh, update))
@@ -366,7 +366,7 @@ def dismiss(target: Target, name: str, key: str | None, method: str | None, outp
 
     They stay in `coterie dead-letters` until retention removes them. You can interrupt and repeat this.
     """
-    from coterie.actors.management import actor_calls
+    from coterie.node.operations import actor_calls
 
     with _progress("letters") as update:
         answer = _run(target, name, actor_calls.dismiss(key, method, update))
@@ -382,7 +382,7 @@ def dismiss(target: Target, name: str, key: str | None, method: str | None, outp
 @OUTPUT
 def retry(target: Target, name: str, key: str | None, output: str | None) -> None:
     """Retry failed messages now, instead of after their pauses."""
-    from coterie.actors.management import actor_calls
+    from coterie.node.operations import actor_calls
 
     answer = _run(target, name, actor_calls.retry(key), "steps of the retry")
     print_result(answer, f"{name}: {answer['retried']:,} retried", output)
@@ -401,7 +401,7 @@ def skip(target: Target, name: str, key: str | None, message: str | None, yes: b
     Its finished steps keep their effects, so prefer to correct the cause and `retry`. An ask fails its caller, and leaves no letter.
     To end a loop between two keys, pause the class, skip, and resume it. Exit code 1: nothing was skipped.
     """
-    from coterie.actors.management import actor_calls
+    from coterie.node.operations import actor_calls
 
     if not yes and sys.stdin is not None and sys.stdin.isatty():
         message = _confirm_skip(name, _get(target, "actor-key", name, key=key), message)
@@ -473,7 +473,7 @@ def cancel(target: Target, name: str, key: str | None, message_id: str | None, m
     One that has begun nothing is removed. Any other gets CallCancelled, so that its method can undo its work. A repeat is safe.
     Exit code 1: it is too late, or the message is unknown.
     """
-    from coterie.actors.management import actor_calls
+    from coterie.node.operations import actor_calls
 
     if (message_id is None) == (message is None):
         raise click.UsageError("name the message once; give either --message-id, or --message with an id from `coterie actors show`")
@@ -529,7 +529,7 @@ def _progress(what: str) -> Iterator[Callable[[int, int], None]]:
 def _run(target: Target, name: str, calls: Calls[T], steps: str = "") -> T:
     """Make the calls of a command over HTTP. With `steps`, the progress counts them."""
     from coterie.actors.errors import CoterieError, Unreachable
-    from coterie.actors.management import actor_calls
+    from coterie.node.operations import actor_calls
 
     tell = Progress()
     counter = itertools.count()

@@ -17,7 +17,7 @@ from coterie.cli.client import Target, parse_address, parse_addresses, parse_dur
 from coterie.cli.output import REFUSED, CommandError, print_note
 
 if TYPE_CHECKING:
-    from coterie.actors.process.messages import Access
+    from coterie.node.ipc.messages import Access
     from coterie.transport.tls import Tls
 
 DEFAULT_ADDRESS: Final = "127.0.0.1:17946"
@@ -164,7 +164,7 @@ def _directory_of_variable() -> Path | None:
 def ask_node(directory: Path, message: Any, source: str = "--data", timeout: float = LOCAL_TIMEOUT) -> Any:
     """Ask the node that serves a data directory on this machine. Raises CommandError."""
     from coterie.actors.errors import CoterieError, StorageError, Unreachable
-    from coterie.actors.service.link import asking
+    from coterie.sdk.link import asking
 
     try:
         return asking.ask_node(directory, message, timeout)
@@ -176,7 +176,7 @@ def ask_node(directory: Path, message: Any, source: str = "--data", timeout: flo
 
 def _access(directory: Path, timeout: float, source: str = "--data") -> Access:
     from coterie.actors.messages import GetAddresses
-    from coterie.actors.process.messages import Access, GetAccess
+    from coterie.node.ipc.messages import Access, GetAccess
 
     try:
         access: Access = ask_node(directory, GetAccess(), source, timeout)

@@ -30,7 +30,7 @@ def export_keys(target: Target, name: str, prefix: str) -> None:
     Exit code 1: a key kept changing its rows, so pause the class and export again.
     """
     from coterie.actors.errors import CoterieError
-    from coterie.actors.management.key_export import Export
+    from coterie.node.operations.key_export import Export
 
     export = Export(partial(_get, target, name))
     shows_progress = not _has_one_output()
@@ -89,7 +89,7 @@ def import_keys(target: Target, name: str, file: str, overwrite: bool, drop_rows
     FILE has the lines, and - is standard input. If a line is wrong, nothing changes. After an interruption, run the command again.
     """
     from coterie.actors.errors import CoterieError
-    from coterie.actors.management.key_import import import_lines, lines_in
+    from coterie.node.operations.key_import import import_lines, lines_in
 
     send = partial(_send, target.require_http(AVAILABLE), name)
     try:

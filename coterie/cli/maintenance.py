@@ -42,8 +42,8 @@ from coterie.cli.progress import Progress
 from coterie.transport.escaping import as_argument
 
 if TYPE_CHECKING:
-    from coterie.actors.maintenance.backup import Verified
-    from coterie.actors.maintenance.pending import ActorCounts, Pending
+    from coterie.node.maintenance.backup import Verified
+    from coterie.node.maintenance.pending import ActorCounts, Pending
     from coterie.proto.raft_messages import Configuration
 
 BACKUP_TIMEOUT: Final = 660.0  # maximum seconds until a node sends the first piece of a backup, and between two pieces
@@ -81,7 +81,7 @@ def check(path: str, repl_buffer_dir: Path | None, output: str | None) -> None:
     Checks all data: checksums, indices, terms, sequence numbers, records and the configuration. FILE may be a pipe, or - for standard input.
     Exit code: 0 sound, 1 damaged, 2 cannot be checked, for example because the node is running.
     """
-    from coterie.actors.maintenance.actor_counts import in_directory
+    from coterie.node.maintenance.actor_counts import in_directory
 
     if streams.is_stream(path) or Path(path).is_file():
         document, view = _check_backup(path), "backup_view"
@@ -106,7 +106,7 @@ def _actors_document(count: Callable[[], ActorCounts | None]) -> Document | None
 
 def _check_directory(directory: Path, buffer: Path | None) -> Document:
     from coterie.actors.errors import StorageError
-    from coterie.actors.maintenance.check import check_directory
+    from coterie.node.maintenance.check import check_directory
 
     try:
         with Progress(logs=True) as tell:
@@ -163,7 +163,7 @@ def _check_backup(file: str) -> Document:
 
 
 def _verify(content: IO[bytes]) -> Verified:
-    from coterie.actors.maintenance.backup import verify
+    from coterie.node.maintenance.backup import verify
 
     with Progress() as tell:
         tell("verifying the backup")
@@ -171,8 +171,8 @@ def _verify(content: IO[bytes]) -> Verified:
 
 
 def _backup_document(file: Path | str, content: IO[bytes], verified: Verified) -> Document:
-    from coterie.actors.maintenance.actor_counts import in_backup
-    from coterie.actors.maintenance.configuration import peers_document
+    from coterie.node.maintenance.actor_counts import in_backup
+    from coterie.node.maintenance.configuration import peers_document
 
     header = verified.header
     return {
@@ -219,7 +219,7 @@ def compact(data_dir: Path, scratch_dir: Path | None, repl_buffer_dir: Path | No
     A node reuses the space of deleted data, but its files never shrink. This command needs room for a copy of the remaining data.
     You can interrupt it at any time. With --scratch-dir, then run it again before you start the node.
     """
-    from coterie.actors.maintenance.compact import compact, finish_interrupted
+    from coterie.node.maintenance.compact import compact, finish_interrupted
 
     if scratch_dir is not None:
         if not (os.access(scratch_dir, os.W_OK | os.X_OK) and scratch_dir.is_dir()):
@@ -356,7 +356,7 @@ def _give_name(temporary: Path, file: Path, force: bool) -> None:
 
 
 def _from_directory(directory: Path, buffer: Path | None, out: IO[bytes]) -> None:
-    from coterie.actors.maintenance.backup import take
+    from coterie.node.maintenance.backup import take
 
     # A damaged LMDB file could crash this process, so check for that first. `take` itself finds other damage.
     for finding in _check_directory(directory, buffer)["findings"]:
@@ -495,8 +495,8 @@ def restore(
         raise CommandError("give --id with --raft-addr or --peers; for a replica with --hosts, give none of them")
     if (raft_addr is None) == (peers is None):
         raise CommandError("give either --raft-addr, for a quorum of only this node, or --peers, for several servers")
-    from coterie.actors.maintenance.backup import restore
-    from coterie.actors.maintenance.configuration import check_among, peers_document
+    from coterie.node.maintenance.backup import restore
+    from coterie.node.maintenance.configuration import check_among, peers_document
 
     configuration = _read_peers(peers) if peers is not None else _single_server(id, str(raft_addr))
     with _as_command_errors():
@@ -571,7 +571,7 @@ def _pending_lines(pending: Pending, skipped: bool) -> Iterator[str]:
 
 def _single_server(node: str, raft_addr: str) -> Configuration:
     from coterie.actors.errors import InvalidRequest
-    from coterie.actors.maintenance.configuration import parse_peers
+    from coterie.node.maintenance.configuration import parse_peers
 
     try:
         return parse_peers(json.dumps([{"id": node, "address": raft_addr}]))
@@ -581,7 +581,7 @@ def _single_server(node: str, raft_addr: str) -> Configuration:
 
 def _read_peers(path: str) -> Configuration:
     from coterie.actors.errors import InvalidRequest
-    from coterie.actors.maintenance.configuration import parse_peers
+    from coterie.node.maintenance.configuration import parse_peers
 
     try:
         with streams.reading(path) as file:
@@ -633,10 +633,10 @@ def recover(
     Entries that only the lost servers had are lost. Never start a lost server again.
     If the only voter of a cluster is damaged, --alone drops the damaged rows and lists what is lost.
     """
-    from coterie.actors.maintenance.configuration import peers_document
-    from coterie.actors.maintenance.own_files import LOST_FILE
-    from coterie.actors.maintenance.recover import plan, recover
-    from coterie.actors.maintenance.salvage.swap import Salvaged, preview, salvage, unreported_losses
+    from coterie.node.maintenance.configuration import peers_document
+    from coterie.node.maintenance.own_files import LOST_FILE
+    from coterie.node.maintenance.recover import plan, recover
+    from coterie.node.maintenance.salvage.swap import Salvaged, preview, salvage, unreported_losses
 
     if alone == (peers is not None):
         raise CommandError("give either --alone, for a quorum of only this node, or --peers, for several servers")
@@ -697,7 +697,7 @@ def recover(
 
 def _only_server(data_dir: Path, buffer_dir: Path | None) -> Configuration:
     """Return a quorum of only the node of this directory, at its last address."""
-    from coterie.actors.maintenance.stopped import stopped_node
+    from coterie.node.maintenance.stopped import stopped_node
 
     with stopped_node(data_dir, buffer_dir) as node:
         server = node.configuration.get(node.identity.node_id)

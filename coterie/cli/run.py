@@ -37,13 +37,13 @@ from coterie.actors.config import SETTINGS, Config, environment
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.errors import ConfigError, CoterieError
 from coterie.actors.messages import NO_LEADER, ElectionEnd, ElectionStart, Event, GetFailure, LeaderChanged, MemberEvent, Subscribe
-from coterie.actors.node.messages import GetReadiness
-from coterie.actors.process.heap import share_one_heap
-from coterie.actors.process.launch import LOCAL
 from coterie.actors.runtime.arguments import trimmed
 from coterie.cli.flags import SETTING_NAMES, TLS_NAMES, variable_of
 from coterie.cli.output import FAILED, REFUSED, CommandError
 from coterie.logs import FLUSH_TIMEOUT, LEVELS, STYLES, configure
+from coterie.node.ipc.launch import LOCAL
+from coterie.node.messages import GetReadiness
+from coterie.node.process.heap import share_one_heap
 from coterie.transport import logs
 from coterie.transport.connection_limit import raise_file_limit
 from coterie.transport.logs import Log
@@ -190,9 +190,9 @@ def _run(config: Config, manager: ServiceManager, log: Log) -> None:
 
 def _run_once(config: Config, manager: ServiceManager, log: Log, over: threading.Event, stopped_by: list[str]) -> None:
     """Run the node until a signal arrives, or it must restart to repair its files."""
-    from coterie.actors.process.server import ServiceServer, stop_node
-    from coterie.actors.process.serving import ServingSupervisor
-    from coterie.actors.service.link.local import replacing
+    from coterie.node.process.server import ServiceServer, stop_node
+    from coterie.node.process.serving import ServingSupervisor
+    from coterie.sdk.link.local import replacing
 
     try:
         with replacing(Path(config.data_dir)) if config.data_dir else contextlib.nullcontext():

@@ -253,8 +253,8 @@ def lock(name: str, command: Sequence[str], wait: str | None, ttl: str, **flags:
     no node.
     """
     from coterie.actors.errors import CoterieError, LockLost, LockTimeout
-    from coterie.actors.service.link.first_call import LEAST_WAIT
     from coterie.locks import Lock, Locks
+    from coterie.sdk.link.first_call import LEAST_WAIT
 
     seconds_to_wait = None if wait is None else parse_duration("--wait", wait, zero=True)
     ttl_seconds = parse_duration("--ttl", ttl)
@@ -284,8 +284,8 @@ def _connect(choice: Choice, timeout: float) -> Any:
     """Return the reference of a node. Raises CommandError, CoterieError."""
     from coterie.actors.config import Config
     from coterie.actors.messages import Status
-    from coterie.actors.service.link.reference import SharedRef
-    from coterie.actors.service.supervisor import ClusterSupervisor
+    from coterie.sdk.link.reference import SharedRef
+    from coterie.service.supervisor import ClusterSupervisor
 
     if local := choice.local_node():
         node = ask_node(local[0], Status(local=True, timeout=timeout), timeout=timeout).answered_by

@@ -23,14 +23,14 @@ from coterie.actors.config import environment
 from coterie.actors.errors import ConfigError, CoterieError, InvalidRequest, describe
 from coterie.actors.messages import GetFailure
 from coterie.actors.runtime import Ref, run_in_thread
-from coterie.actors.service.futures import resolved
-from coterie.actors.service.tasks import worker_settings
-from coterie.actors.service.tasks.options import DEFAULT_QUEUE
 from coterie.aio import AsyncCluster
 from coterie.cli.output import FAILED, REFUSED, CommandError
 from coterie.cli.run import CHECK_INTERVAL, FILES, ServiceManager, stop_signals
 from coterie.cluster import Cluster
 from coterie.logs import FLUSH_TIMEOUT, configure
+from coterie.sdk.futures import resolved
+from coterie.taskqueue.tasks import worker_settings
+from coterie.taskqueue.tasks.options import DEFAULT_QUEUE
 from coterie.transport import logs
 
 LOG: Final = logs.Log("coterie.worker")

@@ -18,15 +18,15 @@ from msgspec.structs import replace
 from coterie.actors.errors import PayloadTooLarge, RejectRecord, Retry, meaning
 from coterie.actors.host_process import forks
 from coterie.actors.orm.databases import FreshConnections
-from coterie.actors.service.adapter import QueueAttempt, QueueTask
-from coterie.actors.service.calls.core import TaskOptions
-from coterie.actors.service.calls.hooks import Arguments
-from coterie.actors.service.calls.run import Run, current_run
-from coterie.actors.service.tasks.invocation import HandBack
-from coterie.actors.state.tasks.commands import TaskRecord
 from coterie.cluster import Cluster
 from coterie.django import packages, reports, results
 from coterie.django.reports import Report
+from coterie.sdk.calls.core import TaskOptions
+from coterie.sdk.calls.hooks import Arguments
+from coterie.sdk.calls.run import Run, current_run
+from coterie.service.adapter import QueueAttempt, QueueTask
+from coterie.state.tasks.commands import TaskRecord
+from coterie.taskqueue.tasks.invocation import HandBack
 from coterie.transport.interruptions import raise_if_interrupted
 
 

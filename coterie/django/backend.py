@@ -21,10 +21,10 @@ from coterie.actors.errors import InvalidRequest, UnknownTask
 from coterie.actors.host_process.forks import ProcessLock
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime.durations import LONGEST
-from coterie.actors.service.tasks.options import DEFAULT_QUEUE, MAX_QUEUE, option_values
 from coterie.django import loading, packages, transactions
 from coterie.django.options import lower_keys
 from coterie.django.postponed import postpone
+from coterie.taskqueue.tasks.options import DEFAULT_QUEUE, MAX_QUEUE, option_values
 
 if TYPE_CHECKING:
     from coterie.cluster import Cluster
@@ -99,8 +99,8 @@ class TaskBackend(_BaseBackend):
 
     def _queue_in(self, name: str, cluster: Cluster) -> Queue:
         with IMPORTING:
-            from coterie.actors.service.tasks.task import options_of
             from coterie.django.attempts import Queue
+            from coterie.taskqueue.tasks.task import options_of
 
         with self._as_settings():
             options = options_of(_name_of(self.alias, name), **self._options_of(name))
@@ -143,9 +143,9 @@ class TaskBackend(_BaseBackend):
             CoterieError: See `Task.enqueue`.
         """
         with IMPORTING:
-            from coterie.actors.service import adapter
-            from coterie.actors.state.tasks.commands import TaskRecord
             from coterie.django import reports, results
+            from coterie.service import adapter
+            from coterie.state.tasks.commands import TaskRecord
 
         self.validate_task(task)
         run_after = task.run_after
@@ -177,8 +177,8 @@ class TaskBackend(_BaseBackend):
     def save_metadata(self, result_id: str, metadata: dict[str, Any]) -> None:
         """Check the metadata of django-tasks 0.11. The end of the attempt stores it."""
         with IMPORTING:
-            from coterie.actors.service.calls.run import CURRENT
             from coterie.django.attempts import stored_metadata
+            from coterie.sdk.calls.run import CURRENT
 
         run = CURRENT.get(None)
         if run is None or run.id != result_id:
@@ -192,8 +192,8 @@ class TaskBackend(_BaseBackend):
     def get_result(self, result_id: str) -> Any:
         """Return a task with its current state. Raises TaskResultDoesNotExist."""
         with IMPORTING:
-            from coterie.actors.service import adapter
             from coterie.django import reports, results
+            from coterie.service import adapter
 
         missing = self._package.DoesNotExist
         try:

@@ -22,22 +22,22 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from coterie.actors.cache.bounds import COUNTS, checked_name
 from coterie.actors.errors import ConfigError, CoterieError, InvalidRequest, PayloadTooLarge, VersionMismatch, describe
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST
 from coterie.django.cache_keys import Pattern, escaped, is_shortened, listable, stored_key
+from coterie.mesh.cache.bounds import COUNTS, checked_name
 from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
-    from coterie.actors.cache.calls import Steps
-    from coterie.actors.cache.commands import Command
-    from coterie.actors.service.shared.cache_client import CacheClient
     from coterie.django.cache_link import ProjectClient
     from coterie.django.cache_lock import CacheLock
+    from coterie.mesh.cache.calls import Steps
+    from coterie.mesh.cache.commands import Command
+    from coterie.sdk.shared.cache_client import CacheClient
 
 LOG: Final = Log("coterie.django")
 DEFAULT_NAME: Final = "django"

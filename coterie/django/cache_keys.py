@@ -7,8 +7,8 @@ import re
 from itertools import takewhile
 from typing import Final
 
-from coterie.actors.cache.bounds import MAX_KEY
 from coterie.actors.runtime.arguments import warn_once
+from coterie.mesh.cache.bounds import MAX_KEY
 
 KEPT: Final = MAX_KEY - 32  # bytes of a long key that precede its digest
 _TOKEN: Final = re.compile(rb"\[(?P<negated>\^?)(?P<members>(?:\\.|[^\]]-.|[^\]])*+)\]?|[*?]|\\?(?P<literal>.)", re.DOTALL)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from coterie.actors.cache.commands import Command
-from coterie.actors.service.shared.cache_client import CacheClient, too_large
-from coterie.actors.service.shared.timed_locks import TimedLocks
 from coterie.cluster import connector_of
 from coterie.django.project_cluster import cluster, locks_of_project
+from coterie.mesh.cache.commands import Command
+from coterie.sdk.shared.cache_client import CacheClient, too_large
+from coterie.sdk.shared.timed_locks import TimedLocks
 
 
 class ProjectClient(CacheClient):

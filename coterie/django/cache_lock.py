@@ -13,12 +13,12 @@ from urllib.parse import quote
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime.durations import LONGEST
-from coterie.actors.service.shared.cache_client import CacheClient
-from coterie.actors.service.shared.keeper import TaskLock
-from coterie.actors.service.shared.names import shortened
-from coterie.actors.service.shared.timed_locks import TimedLocks
 from coterie.django.loading import project_cluster
 from coterie.proto.record_batch import MAX_NAME
+from coterie.sdk.shared.cache_client import CacheClient
+from coterie.sdk.shared.keeper import TaskLock
+from coterie.sdk.shared.names import shortened
+from coterie.sdk.shared.timed_locks import TimedLocks
 
 __all__ = ["CacheLock", "LockError", "LockNotOwnedError"]
 

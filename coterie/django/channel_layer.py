@@ -22,18 +22,18 @@ from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
 from django.core.exceptions import ImproperlyConfigured
 
-from coterie.actors.broadcasts.messages import MAX_MESSAGE, RESERVED, DiscardKept, SendToOne
 from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded, Unreachable, describe
 from coterie.actors.host_process import forks
 from coterie.actors.runtime import LightFuture, run_in_thread
 from coterie.actors.runtime.arguments import whole
 from coterie.actors.runtime.durations import Duration, seconds
-from coterie.actors.service.calls.actor_call import warn_of_bypass
-from coterie.actors.service.futures import resolved
-from coterie.actors.service.shared.listeners import Hub, Hubs, Inbox, positive
 from coterie.cluster import broadcasts_of, connector_of
 from coterie.django.loading import project_cluster
+from coterie.mesh.broadcasts.messages import MAX_MESSAGE, RESERVED, DiscardKept, SendToOne
 from coterie.proto.packing import pack
+from coterie.sdk.calls.actor_call import warn_of_bypass
+from coterie.sdk.futures import resolved
+from coterie.sdk.shared.listeners import Hub, Hubs, Inbox, positive
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
 

@@ -14,10 +14,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from coterie.actors.errors import BatchFailed, Indeterminate, describe
 from coterie.actors.host_process.patches import patching
-from coterie.actors.service.actors.calling import held
-from coterie.actors.service.actors.calling.held import HeldTell
-from coterie.actors.service.tasks import deferred
-from coterie.actors.service.tasks.deferred import Deferred
+from coterie.durable.caller import held
+from coterie.durable.caller.held import HeldTell
+from coterie.taskqueue.tasks import deferred
+from coterie.taskqueue.tasks.deferred import Deferred
 from coterie.transport.escaping import escaped, escaping_logger
 
 # Not a `Log`, which may drop a line or write it after a short command has ended.

@@ -13,9 +13,9 @@ _PRELOADED: Final = (
     "coterie.django.cache",
     "coterie.django.cache_link",
     "coterie.django.commits",
-    "coterie.actors.service.calls.coroutines",
-    "coterie.actors.service.link.reference",
-    "coterie.actors.service.link.remote",
+    "coterie.sdk.calls.coroutines",
+    "coterie.sdk.link.reference",
+    "coterie.sdk.link.remote",
 )
 
 

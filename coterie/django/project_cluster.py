@@ -21,16 +21,16 @@ from coterie.actors.config.environment import DEVELOPMENT_DIRECTORY, DEVELOPMENT
 from coterie.actors.errors import ConfigError, CoterieError
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.orm.databases import QUERY_THREADS
-from coterie.actors.service.actors.calling import held
-from coterie.actors.service.functions import Functions
-from coterie.actors.service.tasks import deferred, eager_mode
 from coterie.cluster import Cluster
 from coterie.django import postponed, preloads, surroundings
 from coterie.django.options import EAGER, EAGER_PROPAGATES, SWITCHES, channel_layers, has_channel_layer, lower_keys, switch
+from coterie.durable.caller import held
 from coterie.locks import Lock, Locks
+from coterie.service.functions import Functions
+from coterie.taskqueue.tasks import deferred, eager_mode
 
 if TYPE_CHECKING:
-    from coterie.actors.service.tasks.eager import EagerTasks
+    from coterie.taskqueue.tasks.eager import EagerTasks
 
 # A child process finds its worker's cluster by the line that creates it. After a deploy, the two may run different versions of this file.
 _IDENTITY: Final = ("coterie.django.project", "project.py", 242, 2)  # as in 0.9.0
@@ -79,7 +79,7 @@ class ProjectCluster(Cluster):
             return None
         if self._eager is None:
             with IMPORTING:
-                from coterie.actors.service.tasks.eager import EagerTasks
+                from coterie.taskqueue.tasks.eager import EagerTasks
 
                 self._eager = self._eager or EagerTasks(self._functions.tasks)
         self._eager.propagates = switch(EAGER_PROPAGATES)

@@ -15,10 +15,10 @@ from typing import Any, Final, NamedTuple
 
 from redis.exceptions import ResponseError
 
-from coterie.actors.cache.commands import Command
-from coterie.actors.cache.messages import COUNTS
 from coterie.actors.runtime.durations import LONGEST
 from coterie.django.cache_keys import Pattern, stored_key
+from coterie.mesh.cache.commands import Command
+from coterie.mesh.cache.messages import COUNTS
 
 _UNITS: Final = {"EXPIRE": b"EX", "PEXPIRE": b"PX", "EXPIREAT": b"EXAT", "PEXPIREAT": b"PXAT"}
 

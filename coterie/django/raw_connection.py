@@ -20,13 +20,13 @@ from redis.commands.core import CoreCommands
 from redis.connection import Encoder
 from redis.exceptions import ResponseError
 
-from coterie.actors.cache.calls import Steps
-from coterie.actors.cache.commands import MAX_COMMANDS, Command, operation_of
 from coterie.actors.errors import AccessDenied, ConfigError, CoterieError, InvalidRequest, PayloadTooLarge, VersionMismatch, describe
-from coterie.actors.service.shared.cache_client import CacheClient
 from coterie.django.cache_keys import Pattern, is_shortened, listable
 from coterie.django.cache_lock import CacheLock
 from coterie.django.raw_commands import Call, Unsupported, scan_options, translate
+from coterie.mesh.cache.calls import Steps
+from coterie.mesh.cache.commands import MAX_COMMANDS, Command, operation_of
+from coterie.sdk.shared.cache_client import CacheClient
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
 T = TypeVar("T")

@@ -13,8 +13,8 @@ import msgpack
 import msgspec
 
 from coterie.actors.errors import PayloadTooLarge
-from coterie.actors.service.calls import notes
-from coterie.actors.state.tasks.commands import TaskRecord
+from coterie.sdk.calls import notes
+from coterie.state.tasks.commands import TaskRecord
 
 # Together, these limits keep a report below the 1 MiB of a result.
 MAX_CALL: Final = 512 << 10  # bytes of JSON

@@ -12,10 +12,10 @@ from django.apps import apps
 from django.conf import settings
 from django.utils import timezone
 
-from coterie.actors.state.tasks.commands import ENDED, TaskRecord
 from coterie.django import packages, reports
 from coterie.django.packages import DECLARED
 from coterie.django.reports import Report
+from coterie.state.tasks.commands import ENDED, TaskRecord
 
 
 def find(path: str) -> Any:

@@ -51,7 +51,7 @@ def watch() -> None:
     """
     if surroundings.in_server():
         with IMPORTING:
-            from coterie.actors.service.link import ending
+            from coterie.sdk.link import ending
 
         ending.prepare(loading.project_cluster().config)  # invalid settings fail the deploy here, and not each request
     request_started.connect(_on_request)
@@ -136,7 +136,7 @@ def _watch_gunicorn(worker: Any) -> None:
 
 def _watch_uvicorn(server: Any) -> None:
     with IMPORTING:
-        from coterie.actors.service.futures import resolved
+        from coterie.sdk.futures import resolved
 
     startup = server.startup
 

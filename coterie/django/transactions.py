@@ -21,8 +21,8 @@ from coterie.actors.orm.transactions import TRANSACTIONS
 from coterie.django.options import ON_COMMIT, switch
 
 if TYPE_CHECKING:
-    from coterie.actors.service.actors.calling.held import HeldTell
-    from coterie.actors.service.tasks.deferred import Deferred
+    from coterie.durable.caller.held import HeldTell
+    from coterie.taskqueue.tasks.deferred import Deferred
 
 T = TypeVar("T")
 

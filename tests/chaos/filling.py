@@ -13,9 +13,9 @@ from collections import deque
 from pathlib import Path
 
 from coterie import Cluster, CoterieError
-from coterie.actors.state.commands import Done, decode_result, encode
-from coterie.actors.state.messages import MAX_BATCH, request_encoded
-from coterie.actors.state.stores.commands import PutStored
+from coterie.state.commands import Done, decode_result, encode
+from coterie.state.messages import MAX_BATCH, request_encoded
+from coterie.state.stores.commands import PutStored
 from tests.support.waiting import eventually
 
 ROOT = Path(__file__).parents[2]

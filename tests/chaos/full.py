@@ -27,10 +27,10 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from coterie.actors.maintenance.pending import replayed
-from coterie.actors.maintenance.stopped import stopped_node
-from coterie.actors.maintenance.stores import read_entries
-from coterie.actors.state.commits import stored_state
+from coterie.node.maintenance.pending import replayed
+from coterie.node.maintenance.stopped import stopped_node
+from coterie.node.maintenance.stores import read_entries
+from coterie.state.commits import stored_state
 from tests.chaos.filling import PATIENCE, ROOT, Server, add_messages, add_results, anonymous_mebibytes, check_results, drain
 from tests.support.ports import free_address
 from tests.support.releases import checkout

@@ -13,7 +13,7 @@ from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Any
 
-from coterie.actors.service.shared.views import RESOLUTION
+from coterie.sdk.shared.views import RESOLUTION
 from tests.support.lines import complete_lines
 
 History = dict[str, list[list[Any]]]  # {kind: [[client, values…], …]}; the rows of one client are in order

@@ -20,7 +20,7 @@ import msgpack
 
 import coterie
 from coterie import Indeterminate, RunLost
-from coterie.actors.state import messages
+from coterie.state import messages
 from tests.chaos.clients import REFUSED
 from tests.support.waiting import eventually
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from coterie.actors.maintenance.stopped import stopped_node
-from coterie.actors.state.commits import stored_state
+from coterie.node.maintenance.stopped import stopped_node
+from coterie.state.commits import stored_state
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.hosts import Host
 from tests.support.processes.nodes import CommandFailed, Node

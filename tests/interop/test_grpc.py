@@ -19,8 +19,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from coterie import Cluster, Config, HandlerActor, Join, NoQuorum, Publish, TransferLeadership
 from coterie.actors.errors import HandlerFailed
-from coterie.actors.gocluster.follower import FROM
 from coterie.actors.handler import Record
+from coterie.node.gocluster.follower import FROM
 from coterie.proto.grpc_standard import HEALTH, REFLECTION
 from tests.interop.support import LinePeer, PeerEvent
 from tests.support.authority import Authority, Files

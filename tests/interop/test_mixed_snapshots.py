@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from coterie.actors.maintenance.check import inspect
+from coterie.node.maintenance.check import inspect
 from tests.interop.go_node import GoNode
 from tests.interop.mixed import make_go_lead, roster, wait_rosters
 from tests.interop.support import PeerError

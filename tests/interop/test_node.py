@@ -14,7 +14,7 @@ import pytest
 from coterie import ClusterSupervisor, Config, Join, MemberFailed, MemberJoin, MemberLeave, Publish, Status, Subscribe, TransferLeadership
 from coterie.actors.event_bus import EventStream
 from coterie.actors.messages import ClusterStatus, Event, MemberEvent, MemberStatus
-from coterie.actors.node.reference import ClusterRef
+from coterie.node.reference import ClusterRef
 from coterie.proto.gossip_messages import ALIVE, LEFT
 from tests.interop.support import LinePeer, believes, from_go
 

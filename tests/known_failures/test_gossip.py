@@ -21,9 +21,9 @@ from coterie.actors.membership.effects import (
 from coterie.actors.membership.messages import MembershipView
 from coterie.actors.membership.settings import GossipSettings
 from coterie.actors.membership.updates import HIGHEST
-from coterie.actors.node.status import combine
 from coterie.actors.raft.messages import RaftView
 from coterie.actors.replication.messages import ReplicationView
+from coterie.node.status import combine
 from coterie.proto.errors import WireError
 from coterie.proto.gossip_codec import decode_packet, encode_message
 from coterie.proto.gossip_messages import ALIVE, DEAD, LEFT, SUSPECT, VSN, Alive, Dead, IndirectPing, NodeState, Ping, Suspect

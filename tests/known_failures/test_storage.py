@@ -166,7 +166,7 @@ def test_the_buffer_file_does_not_grow_while_trimmed_records_free_space(tmp_path
 
 def test_metrics_show_the_space_that_the_files_use(tmp_path, monkeypatch):
     """The same threads: growth must be visible."""
-    monkeypatch.setattr("coterie.actors.node.metrics.REFRESH", 0.1)
+    monkeypatch.setattr("coterie.node.metrics_updater.REFRESH", 0.1)
     with Cluster(config(tmp_path, "n1", bootstrap=True)) as cluster:
         cluster.publish("t", b"x")
         address = cluster.ref.addresses()["http"]

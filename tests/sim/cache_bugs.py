@@ -8,13 +8,13 @@ from __future__ import annotations
 import math
 from types import SimpleNamespace
 
-from coterie.actors.cache import calls as cache_calls
-from coterie.actors.cache import core as cache
-from coterie.actors.cache.calls import Caller
-from coterie.actors.cache.core import Keeper
-from coterie.actors.cache.file import Moment, Position
-from coterie.actors.cache.store import Store
 from coterie.actors.errors import Indeterminate
+from coterie.mesh.cache import calls as cache_calls
+from coterie.mesh.cache import core as cache
+from coterie.mesh.cache.calls import Caller
+from coterie.mesh.cache.core import Keeper
+from coterie.mesh.cache.file import Moment, Position
+from coterie.mesh.cache.store import Store
 from tests.sim.state.bugs import Patch
 
 

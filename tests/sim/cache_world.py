@@ -20,14 +20,14 @@ from unittest import mock
 
 import attrs
 
-from coterie.actors.cache import core as cache
-from coterie.actors.cache import file as cache_file
-from coterie.actors.cache import messages as wire
-from coterie.actors.cache.calls import Caller, Steps
-from coterie.actors.cache.core import HANDOVER, CacheCore, View
-from coterie.actors.cache.file import Moment, Position
-from coterie.actors.cache.messages import CacheChange, Operation
 from coterie.actors.errors import CoterieError, DeadlineExceeded, Indeterminate, InvalidRequest, VersionMismatch
+from coterie.mesh.cache import core as cache
+from coterie.mesh.cache import file as cache_file
+from coterie.mesh.cache import messages as wire
+from coterie.mesh.cache.calls import Caller, Steps
+from coterie.mesh.cache.core import HANDOVER, CacheCore, View
+from coterie.mesh.cache.file import Moment, Position
+from coterie.mesh.cache.messages import CacheChange, Operation
 from tests.histories.cache import lies
 from tests.sim.kernel import Kernel
 

@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from coterie.actors.state.actors.commands import KeyCommit
+from coterie.state.durable.commands import KeyCommit
 from tests.sim.programs.grammar import SERVICES, Program, Service
 from tests.sim.programs.process import Process
 from tests.sim.programs.world import HORIZON, Fault, World

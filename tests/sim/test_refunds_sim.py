@@ -7,7 +7,7 @@ from functools import cache, partial
 
 import pytest
 
-from coterie.actors.service.actors.inside.call import ActorCall
+from coterie.durable.call.call import ActorCall
 from tests.sim.finding import find
 from tests.sim.state import blocking
 from tests.sim.state.refund_actors import AsyncSeller

@@ -9,12 +9,12 @@ import msgspec
 import pytest
 
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.turns.turn import Turn, TurnPhase
-from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import decode_journal_page
-from coterie.actors.state.commands import BreakLock, decode
-from coterie.actors.state.tables import pack
+from coterie.durable.turns.turn import Turn, TurnPhase
 from coterie.proto.formats import FORMAT_12
+from coterie.state.commands import BreakLock, decode
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import decode_journal_page
+from coterie.state.tables import pack
 from tests.sim.finding import find
 from tests.sim.state.step_bugs import BROKEN
 from tests.sim.state.step_hosts import StepProcess

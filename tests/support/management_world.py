@@ -6,9 +6,11 @@ It answers messages as the supervisor does.
 from __future__ import annotations
 
 import threading
+from functools import partial
 from typing import Any
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.management.http_app import http_app
 from coterie.actors.management.service import ClusterService
 from coterie.actors.messages import (
     ClusterStatus,
@@ -26,6 +28,10 @@ from coterie.actors.messages import (
     Write,
 )
 from coterie.actors.runtime import LightFuture
+from coterie.node.operations.http_paths import feature_paths
+
+# The HTTP application with all paths of a node.
+node_app = partial(http_app, more_paths=feature_paths)
 
 STATUS = ClusterStatus(
     healthy=True,

@@ -12,12 +12,12 @@ from typing import Any
 from prometheus_client.parser import text_string_to_metric_families
 
 from coterie.actors.messages import ActorStatus, JobStatus, StoreStatus, TaskQueueStatus
-from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.actors.calls import Tally
-from coterie.actors.state.actors.commands import ActorRecord
-from coterie.actors.state.tasks.reports import TaskReport
+from coterie.node.metrics.metrics import Metrics
+from coterie.state.durable.calls import Tally
+from coterie.state.durable.commands import ActorRecord
+from coterie.state.tasks.reports import TaskReport
 
 TOPIC = ("topic",)
 NODE = ("node", "topic")

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from coterie import cli
-from coterie.actors.maintenance import check
+from coterie.node.maintenance import check
 from tests.support.processes.commands import MODULE
 from tests.support.processes.scripts import start_script
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from coterie.actors.node.supervisor import FATAL
 from coterie.actors.runtime import Actor
-from coterie.actors.service.actors import turns
+from coterie.durable import turns
+from coterie.node.supervisor import FATAL
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/internals/architecture.md").read_text()

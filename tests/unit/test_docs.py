@@ -12,8 +12,8 @@ import pytest
 
 import coterie
 from coterie.actors.config import Config
-from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.raft.messages import RaftReport
+from coterie.node.metrics.metrics import Metrics
 from tests.support.metrics_contract import CONTRACT, OURS, declared
 from tools import (
     generate_api,

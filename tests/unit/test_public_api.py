@@ -76,7 +76,7 @@ def test_import_loads_no_heavy_modules() -> None:
 
 
 def test_the_client_loads_no_server_modules() -> None:
-    script = "from coterie import AsyncCluster, Cluster; import coterie.actors.service.link.reference, sys; print(*sys.modules)"
+    script = "from coterie import AsyncCluster, Cluster; import coterie.sdk.link.reference, sys; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", script], timeout=120, check=True, capture_output=True, text=True)
     assert not {"grpc", "lmdb", "uvicorn"} & set(done.stdout.split())
 
@@ -110,7 +110,7 @@ def test_a_service_loads_no_features_that_it_does_not_use(tmp_path: Path) -> Non
 
 
 def test_supervisor_loads_tls_and_go_modules_only_when_needed() -> None:
-    script = "import coterie.actors.process.serving, sys; print(*{'cryptography', 'grpclib', 'h2'} & set(sys.modules))"
+    script = "import coterie.node.process.serving, sys; print(*{'cryptography', 'grpclib', 'h2'} & set(sys.modules))"
     done = subprocess.run([sys.executable, "-c", script], timeout=120, check=True, capture_output=True, text=True)
     assert done.stdout.split() == []
 

@@ -20,13 +20,13 @@ from coterie.actors.delivery import reads
 from coterie.actors.event_bus import Emit, EventBus, GetMissed
 from coterie.actors.management import node_api
 from coterie.actors.messages import RegisterHandler
-from coterie.actors.node import requests
-from coterie.actors.process import connection, telemetry
 from coterie.actors.replication import following
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.link.requests import _memory
 from coterie.logs import BackgroundHandler
+from coterie.node import requests
+from coterie.node.ipc import connection, telemetry
+from coterie.sdk.link.requests import _memory
 from coterie.transport import background, logs
 from coterie.transport.quota import Quota
 from tests.support.cores.actors import actor_of

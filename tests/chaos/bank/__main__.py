@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
 import coterie
-from coterie.actors.service.topics.cluster_wide import TTL
+from coterie.topics.cluster_wide import TTL
 from tests.chaos.__main__ import tell
 from tests.chaos.bank.accounts import ACCOUNTS, ENTRIES, HOP, Entry, Transfer
 from tests.chaos.bank.checks import check

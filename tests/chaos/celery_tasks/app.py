@@ -16,9 +16,9 @@ from typing import Any, Final
 from celery import Celery, signals
 
 from coterie import Cluster, Config
-from coterie.actors.service.tasks.queues.receiver import Receiver
-from coterie.actors.state.tasks.commands import EndAttempt, Outcome
 from coterie.celery import process
+from coterie.state.tasks.commands import EndAttempt, Outcome
+from coterie.taskqueue.tasks.queues.receiver import Receiver
 from tests.chaos.celery_tasks.checks import NOTES, result_of
 
 SETTINGS: Final = "CHAOS_SETTINGS"  # the variable with a worker's `Config` as JSON

@@ -22,8 +22,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from coterie import Cluster, CoterieError
-from coterie.actors.maintenance.check import check_directory
 from coterie.actors.raft.lmdb_log import LAYOUT
+from coterie.node.maintenance.check import check_directory
 from tests.chaos.damage.contents import ENTRY, Answers, fill, read_all
 from tests.chaos.damage.files import Harm, choose, fingerprint
 from tests.chaos.filling import ROOT, Server

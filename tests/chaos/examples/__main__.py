@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import Final
 
 from coterie import Cluster
-from coterie.actors.service import unstarted
+from coterie.service import unstarted
 from tests.chaos.__main__ import tell
 from tests.chaos.examples.hosts import PATIENCE, Hosts, install
 from tests.chaos.examples.loads import Chat, Fleet, Load, Saga, Shop, insist

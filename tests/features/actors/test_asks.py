@@ -10,7 +10,7 @@ from uuid import uuid4
 import pytest
 
 from coterie import AsyncClusterActor, ClusterActor, DeadlineExceeded, Deadlock, HandlerFailed, InvalidRequest, Publish
-from coterie.actors.service.actors.turns import key_worker
+from coterie.durable.turns import key_worker
 from tests.support.actors import letters
 from tests.support.waiting import TIMEOUT, eventually
 

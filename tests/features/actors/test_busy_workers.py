@@ -5,12 +5,12 @@ import threading
 import pytest
 
 from coterie import AsyncClusterActor, ClusterActor
-from coterie.actors.service.actors.running import tenure
-from coterie.actors.service.actors.turns import turn
-from coterie.actors.service.holder import Holder
-from coterie.actors.state.commands import BreakLock
-from coterie.actors.state.messages import request
-from coterie.actors.state.positions import PREFIX
+from coterie.durable.running import tenure
+from coterie.durable.turns import turn
+from coterie.sdk.holder import Holder
+from coterie.state.commands import BreakLock
+from coterie.state.messages import request
+from coterie.state.positions import PREFIX
 from tests.support.waiting import TIMEOUT, eventually
 
 

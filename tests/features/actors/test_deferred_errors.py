@@ -10,8 +10,8 @@ import msgspec
 import pytest
 
 from coterie import AsyncClusterActor, CallCancelled, GaveUp, Rows
-from coterie.actors.service.actors.turns import replay_order, waits
-from coterie.actors.service.actors.turns.asks import Answers
+from coterie.durable.turns import replay_order, waits
+from coterie.durable.turns.asks import Answers
 from coterie.testing import LocalActor
 from tests.support.scenes import Account, Scene
 from tests.support.waiting import TIMEOUT

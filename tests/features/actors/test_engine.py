@@ -8,7 +8,7 @@ from contextvars import ContextVar
 import pytest
 
 from coterie import AsyncClusterActor, ClusterActor
-from coterie.actors.service.actors.turns import key_worker
+from coterie.durable.turns import key_worker
 from tests.support.actors import letters
 from tests.support.waiting import TIMEOUT, eventually
 

@@ -11,9 +11,9 @@ from urllib.parse import quote
 import pytest
 
 from coterie import AsyncCluster, Cluster, ClusterActor, InvalidRequest, NoQuorum, Rows, RowsReset, UndecodablePayload
-from coterie.actors.service.actors.following import positions
-from coterie.actors.state.actors.commands import ChangeKey
-from coterie.actors.state.messages import request as command_request
+from coterie.durable.following import positions
+from coterie.state.durable.commands import ChangeKey
+from coterie.state.messages import request as command_request
 from coterie.testing import LocalCluster, in_memory
 from tests.support.ports import free_address
 from tests.support.processes.commands import ROOT

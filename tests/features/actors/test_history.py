@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from coterie import ClusterActor, HandlerFailed, InvalidRequest, Rows
-from coterie.actors.management.actor_calls import call
+from coterie.node.operations.actor_calls import call
 from coterie.testing import LocalCluster
 from tests.support.processes.commands import clusterctl
 from tests.support.waiting import TIMEOUT, eventually

@@ -15,8 +15,8 @@ from coterie import Cluster, ClusterActor, Publish
 from coterie.actors.errors import VersionMismatch
 from coterie.actors.management.client import NodeClient
 from coterie.actors.runtime.futures import refused
-from coterie.actors.state.messages import StateRead
 from coterie.proto.packing import pack
+from coterie.state.messages import StateRead
 from tests.support.ports import free_address
 from tests.support.processes.services import flip_stored
 from tests.support.waiting import eventually

@@ -12,7 +12,7 @@ from uuid import uuid4
 import pytest
 
 from coterie import AsyncCluster, AsyncClusterActor, Cluster, ClusterActor, DeadlineExceeded, HandlerFailed, InvalidRequest
-from coterie.actors.service.actors.running import key_runner
+from coterie.durable.running import key_runner
 from tests.support.actors import letters
 from tests.support.waiting import TIMEOUT, eventually
 

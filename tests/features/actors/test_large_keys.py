@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from coterie import AsyncClusterActor
-from coterie.actors.service.actors.turns import key_memory
+from coterie.durable.turns import key_memory
 from tests.support.waiting import eventually
 
 SIZE = 10_000

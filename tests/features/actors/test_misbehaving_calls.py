@@ -5,8 +5,8 @@ import threading
 import pytest
 
 from coterie import AsyncClusterActor, ClusterActor, HandlerFailed
-from coterie.actors.state.actors.commands import ChangeKey
-from coterie.actors.state.messages import request
+from coterie.state.durable.commands import ChangeKey
+from coterie.state.messages import request
 from tests.support.actors import letters
 from tests.support.waiting import TIMEOUT
 

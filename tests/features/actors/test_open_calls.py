@@ -7,9 +7,9 @@ import pytest
 from rich.console import Console
 
 from coterie import ClusterActor, HandlerFailed, InvalidRequest
-from coterie.actors.management.actor_calls import call
-from coterie.actors.state.actors import call_queries
 from coterie.cli.tables import key_view
+from coterie.node.operations.actor_calls import call
+from coterie.state.durable import call_queries
 from coterie.testing import LocalCluster
 from tests.support.waiting import TIMEOUT, eventually
 

@@ -17,8 +17,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from coterie import AccessDenied, ActorStatus, Cluster, ClusterActor, Config, HandlerFailed, RegisterHandler
 from coterie.actors.buffer import writer
-from coterie.actors.state.messages import StateRead
 from coterie.proto.packing import pack
+from coterie.state.messages import StateRead
 from coterie.testing import LocalCluster, LocalNode
 from coterie.transport.escaping import escaped
 from coterie.transport.tokens import line_of, new_token
@@ -144,7 +144,7 @@ def test_a_state_that_is_not_valid_is_refused(cluster: LocalCluster, tmp_path: P
 
 
 def test_an_actor_without_a_process_is_deleted_with_a_large_mailbox(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.actors.state.actors.reports.STALLED_AFTER", 0)
+    monkeypatch.setattr("coterie.state.durable.reports.STALLED_AFTER", 0)
     assert "a process on 'n2' has the actor" in run(cluster["n3"], "actors", "delete", "billing", code=1)
     node = stop_its_host(cluster)
     for _ in range(5):
@@ -166,7 +166,7 @@ def test_the_status_says_why_a_function_with_the_name_gets_no_records(cluster: L
 
 
 def test_the_command_in_the_warning_frees_a_hung_actor(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.actors.service.actors.turns.named_turn.HUNG", 0.1)
+    monkeypatch.setattr("coterie.durable.turns.named_turn.HUNG", 0.1)
     free = threading.Event()
 
     class Slow(pykka.ThreadingActor):
@@ -226,7 +226,7 @@ def test_the_role_read_sees_no_state_message_or_reply(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["a\nb\x1b[2J\u202e", "two  spaces", "-x", "it's <b>$(x)</b> [red]/*?&#\\ 😀\u200d"])
 def test_any_name_is_shown_as_text_and_the_suggested_command_works(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.actors.state.actors.reports.STALLED_AFTER", 0)
+    monkeypatch.setattr("coterie.state.durable.reports.STALLED_AFTER", 0)
     with LocalCluster(1, directory=tmp_path) as cluster:
         node = cluster["n1"]
         node.register(Billing, name=name)

@@ -14,8 +14,8 @@ import pydantic
 import pytest
 
 from coterie import ActorStatus, Cluster, ClusterActor, Config, DeadlineExceeded, RejectRecord
-from coterie.actors.state.actors.commands import NO_STATE, ChangeKey
-from coterie.actors.state.messages import request
+from coterie.state.durable.commands import NO_STATE, ChangeKey
+from coterie.state.messages import request
 from coterie.testing import LocalCluster, LocalNode
 from coterie.transport.tokens import line_of, new_token
 from tests.support.http import fetch
@@ -191,7 +191,7 @@ def test_a_request_with_a_wrong_key_changes_nothing(node: LocalNode) -> None:
 
 
 def test_an_export_has_every_key_and_timer_and_digit(node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.actors.state.actors.key_queries.PAGE_BYTES", 200)  # so that keys and timers take several pages
+    monkeypatch.setattr("coterie.state.durable.key_queries.PAGE_BYTES", 200)  # so that keys and timers take several pages
     for future in [cart(node, f"k{number:04}").submit(Cart.add, number) for number in range(50)]:
         future.get()
     cart(node, ODD).ask(Cart.add, 10**30 + 1)
@@ -212,7 +212,7 @@ def test_an_export_has_every_key_and_timer_and_digit(node: LocalNode, monkeypatc
 
 def test_the_commands_in_the_warning_find_and_free_a_key_that_hangs(node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("reports", "key_queries"):
-        monkeypatch.setattr(f"coterie.actors.state.actors.{module}.HUNG", 0)
+        monkeypatch.setattr(f"coterie.state.durable.{module}.HUNG", 0)
     gate = threading.Event()
     node.register(Cart, name="slow", each="key", args=(gate,))
     try:
@@ -299,7 +299,7 @@ class Buyer(ClusterActor[None]):
 @pytest.mark.parametrize("key", [None, "ada"], ids=["named", "key"])
 def test_a_long_ask_names_its_callee_and_only_the_callee_hangs(node: LocalNode, monkeypatch: pytest.MonkeyPatch, key: str | None) -> None:
     for constant in ("reports.HUNG", "reports.STALLED_AFTER", "key_queries.HUNG"):
-        monkeypatch.setattr(f"coterie.actors.state.actors.{constant}", 0)
+        monkeypatch.setattr(f"coterie.state.durable.{constant}", 0)
     gate = threading.Event()
     node.register(Cart, name="slow", each="key", args=(gate,))
     node.register(Buyer, name="buyer", **({"each": "key"} if key else {}))

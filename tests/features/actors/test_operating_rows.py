@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from coterie import ActorOperator, ClusterActor, InvalidRequest, Overloaded, Rows
-from coterie.actors.management.actor_calls import Call
-from coterie.actors.state.actors.commands import Shelf
+from coterie.node.operations.actor_calls import Call
+from coterie.state.durable.commands import Shelf
 from coterie.testing import LocalCluster
 from coterie.transport.escaping import as_argument
 from tests.support.processes.commands import clusterctl
@@ -150,7 +150,7 @@ def test_an_interrupted_import_changes_nothing_and_can_be_repeated(ada, operator
 
 def test_a_damaged_key_exports_with_a_mark_and_runs_after_an_import_without_it(node, name, ada, operator, monkeypatch):
     with monkeypatch.context() as patch:  # as `coterie recover` marks it
-        patch.setattr("coterie.actors.state.actors.row_imports.Shelf", partial(Shelf, is_damaged=True))
+        patch.setattr("coterie.state.durable.row_imports.Shelf", partial(Shelf, is_damaged=True))
         operator.import_keys([HEAD, ROW])
     ada.tell(Ledger.book, 1)
     eventually(lambda: operator.show(key="ada")["reason"])
@@ -224,7 +224,7 @@ def test_an_operator_finds_the_key_that_fills_the_budget(node, name, ada):
 
 
 def test_a_backup_after_an_erasure_lacks_stored_and_staged_rows(node, name, ada, operator, tmp_path, monkeypatch):
-    monkeypatch.setattr("coterie.actors.management.actor_routes.SWEEP_TIME", 0.0)
+    monkeypatch.setattr("coterie.node.operations.actor_routes.SWEEP_TIME", 0.0)
     ada.ask(Ledger.note, [f"insulin {number}" for number in range(3000)], b"")
     node.actor_named(name, Ledger, key="bob").ask(Ledger.note, ["aspirin"], b"")
     with monkeypatch.context() as patch:

@@ -375,7 +375,7 @@ def test_open_letters_outlast_their_copies_a_leader_and_the_quorum() -> None:
 
 
 def test_a_restart_numbers_the_letters_that_a_crash_has_left_without(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.actors.delivery.letter_numbers.DELAY", (3600, 3600))
+    monkeypatch.setattr("coterie.node.delivery.letter_numbers.DELAY", (3600, 3600))
     with LocalCluster(1, directory=tmp_path, request_timeout=TIMEOUT) as cluster:
         Bank(cluster["n1"], "account")["ada"].tell(Account.deposit, 1)
         eventually(lambda: cluster["n1"].dead_letters().letters)

@@ -6,8 +6,8 @@ import threading
 import pytest
 
 from coterie import AsyncClusterActor, ClusterActor, InvalidRequest
-from coterie.actors.service.actors.running import key_runner, named_runner
-from coterie.actors.service.actors.turns import key_worker
+from coterie.durable.running import key_runner, named_runner
+from coterie.durable.turns import key_worker
 from tests.support.waiting import TIMEOUT, eventually
 
 

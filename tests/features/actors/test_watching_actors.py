@@ -7,8 +7,8 @@ import re
 import pytest
 
 from coterie import AsyncClusterActor, Cluster, ClusterActor, HandlerFailed
-from coterie.actors.state.actors.repairs import PauseActor
-from coterie.actors.state.messages import request
+from coterie.state.durable.repairs import PauseActor
+from coterie.state.messages import request
 from coterie.testing import LocalCluster
 from coterie.transport.tokens import new_token
 from tests.support.http import fetch

@@ -25,10 +25,10 @@ django.setup()
 from channels.testing import WebsocketCommunicator  # noqa: E402
 
 from coterie import InvalidRequest, Unreachable  # noqa: E402
-from coterie.actors.broadcasts.messages import StopListening  # noqa: E402
-from coterie.actors.service.link.receivers import Listeners  # noqa: E402
-from coterie.actors.service.shared.listeners import Inbox  # noqa: E402
 from coterie.django import ChannelLayer, channel_layer, cluster  # noqa: E402
+from coterie.mesh.broadcasts.messages import StopListening  # noqa: E402
+from coterie.sdk.link.receivers import Listeners  # noqa: E402
+from coterie.sdk.shared.listeners import Inbox  # noqa: E402
 
 END = {"type": "end"}
 channel_layer.SWEEP_EVERY = 0

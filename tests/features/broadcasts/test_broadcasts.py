@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from coterie import AsyncCluster, BroadcastStatus, Cluster, InvalidRequest, PayloadTooLarge, Unreachable
-from coterie.actors.service.shared.listeners import Inbox
+from coterie.sdk.shared.listeners import Inbox
 from coterie.testing import LocalCluster
 from coterie.transport.secret import new_secret
 from tests.support.clients import client_of

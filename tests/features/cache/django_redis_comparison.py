@@ -19,7 +19,7 @@ from django.conf import settings
 from django.core.cache import caches
 from django_redis import get_redis_connection
 
-from coterie.actors.cache import calls as cache_calls
+from coterie.mesh.cache import calls as cache_calls
 
 KEYS = ["a", "b", "ab", "a:b", "a*", "[a]", "é", "a\\b", "-", "^"]
 RAW_KEYS = ["x", b"y\xff", 7, "", "long" * 300]

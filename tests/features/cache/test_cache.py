@@ -12,9 +12,9 @@ from itertools import pairwise
 import pytest
 
 from coterie import AccessDenied, AsyncCluster, Cluster, Indeterminate, InvalidRequest, NoQuorum, PayloadTooLarge, Unreachable
-from coterie.actors.cache import calls as cache_calls
 from coterie.actors.config.hosts import parse_hosts
-from coterie.actors.node.start import Components
+from coterie.mesh.cache import calls as cache_calls
+from coterie.node.start import Components
 from coterie.testing import LocalCluster
 from coterie.transport.secret import new_secret
 from tests.support.calm_cluster import WAIT, calm
@@ -36,9 +36,9 @@ def patient(monkeypatch):
     """On a slow machine, reads would miss and handovers break off, as they may."""
     monkeypatch.setattr(cache_calls, "READ_TIMEOUT", WAIT)
     monkeypatch.setattr(cache_calls, "READ_OUTAGE", WAIT)
-    monkeypatch.setattr("coterie.actors.cache.core.SILENCE", WAIT)
-    monkeypatch.setattr("coterie.actors.cache.core.LONGEST_WAIT", WAIT)
-    monkeypatch.setattr("coterie.actors.cache.core.STALL", WAIT)
+    monkeypatch.setattr("coterie.mesh.cache.core.SILENCE", WAIT)
+    monkeypatch.setattr("coterie.mesh.cache.core.LONGEST_WAIT", WAIT)
+    monkeypatch.setattr("coterie.mesh.cache.core.STALL", WAIT)
 
 
 @pytest.fixture(scope="module")
@@ -196,7 +196,7 @@ def test_a_rolling_restart_keeps_values_and_counts_each_increment(tmp_path):
 
 
 def test_transfers_in_a_row_keep_the_cache(nodes, monkeypatch):
-    monkeypatch.setattr("coterie.actors.cache.core.STEP", 1)  # so that a handover takes longer than a transfer
+    monkeypatch.setattr("coterie.mesh.cache.core.STEP", 1)  # so that a handover takes longer than a transfer
     items = {str(number): number for number in range(500)}
     nodes.cache("moved").put_many(items)
     first = nodes.leader.name

@@ -9,10 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from coterie import Cluster, Indeterminate, NoQuorum, Unreachable
-from coterie.actors.cache.commands import Command
 from coterie.actors.runtime import outage
-from coterie.actors.service.shared.cache_client import CacheClient
+from coterie.mesh.cache.commands import Command
 from coterie.queues import continuing
+from coterie.sdk.shared.cache_client import CacheClient
 from coterie.transport.secret import new_secret
 from tests.support.ports import free_entry
 from tests.support.processes.nodes import node_of, pause_process

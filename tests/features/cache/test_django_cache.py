@@ -20,7 +20,7 @@ django.test.utils.setup_test_environment()
 
 import attrs
 from django.core.cache import cache, caches
-from coterie.actors.cache import calls as cache_calls
+from coterie.mesh.cache import calls as cache_calls
 from coterie.django import cluster
 
 cache_calls.READ_TIMEOUT = 60

@@ -150,7 +150,7 @@ for lock in timed, endless, extended, *queued:
 
 VANISHED = """
 import os, signal
-from coterie.actors.management.state_api import READ_LOCKS, locks_document
+from coterie.node.operations.state_api import READ_LOCKS, locks_document
 from coterie.django import cluster
 from tests.support.waiting import eventually
 
@@ -207,7 +207,7 @@ def test_a_silent_waiter_loses_its_turn_and_queues_again(tmp_path):
 FULL_HOST = """
 from unittest import mock
 from coterie import DiskFull
-from coterie.actors.node.start import Components
+from coterie.node.start import Components
 
 held = cache.lock("held")
 assert held.acquire()

@@ -42,7 +42,7 @@ from django.core.cache import cache, caches
 from django.core.checks import run_checks
 from django.core.exceptions import ImproperlyConfigured
 from django_redis import get_redis_connection
-from coterie.actors.cache import calls as cache_calls
+from coterie.mesh.cache import calls as cache_calls
 from coterie.django import Cache, cluster
 
 cache_calls.READ_TIMEOUT = 60

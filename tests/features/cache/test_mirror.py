@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from coterie import AsyncCluster, Cluster
-from coterie.actors.cache.mirror import READERS, MirrorReader
-from coterie.actors.process import mirror_access
 from coterie.actors.runtime import clock
-from coterie.actors.service.link import innermost
+from coterie.mesh.cache.mirror import READERS, MirrorReader
+from coterie.node.ipc import mirror_access
+from coterie.sdk.link import innermost
 from tests.support.processes.programs import output_of
 from tests.support.processes.services import ALONE
 from tests.support.waiting import TIMEOUT, eventually
@@ -104,7 +104,7 @@ def test_a_process_with_another_layout_or_clock_gets_no_mirror(cluster, data, mo
 FORKING = """
 import os, pathlib
 from coterie import Cluster
-from coterie.actors.service.link import innermost
+from coterie.sdk.link import innermost
 
 def await_hit(value):
     while innermost(cluster.ref).read_mirror("c", [b"a"]) is None:
@@ -132,7 +132,7 @@ def test_a_forked_child_asks_for_its_own_mirror(tmp_path, is_green):
 GREEN = """
 import threading
 from coterie import Cluster
-from coterie.actors.cache.mirror import MirrorReader
+from coterie.mesh.cache.mirror import MirrorReader
 
 answers = []
 get = MirrorReader.get
@@ -160,7 +160,7 @@ def test_a_greenlet_gets_hits_and_lets_others_run(tmp_path, patch):
 
 CHANGING_USER = """
 import os
-from coterie.actors.process.mirror_access import clock_offsets
+from coterie.node.ipc.mirror_access import clock_offsets
 
 before = clock_offsets()
 os.setuid(54321)

@@ -20,9 +20,9 @@ from types import SimpleNamespace
 import pytest
 
 from coterie import Config, CoterieError, Join, Status, TransferLeadership
-from coterie.actors.cache.mirror import MirrorReader
-from coterie.actors.service.link.reference import SharedRef
-from coterie.actors.service.shared.cache_client import CacheClient
+from coterie.mesh.cache.mirror import MirrorReader
+from coterie.sdk.link.reference import SharedRef
+from coterie.sdk.shared.cache_client import CacheClient
 from tests.histories.cache import lies
 from tests.support.ports import free_address
 from tests.support.processes.nodes import node_of, pause_process

@@ -16,10 +16,10 @@ from celery import Celery, signals
 from celery.beat import PersistentScheduler, Scheduler, Service
 
 from coterie import Cluster
-from coterie.actors.state.commands import BreakLock
-from coterie.actors.state.messages import StateRead, request
 from coterie.celery import beat
 from coterie.proto.packing import pack
+from coterie.state.commands import BreakLock
+from coterie.state.messages import StateRead, request
 from tests.support.ports import free_entry
 from tests.support.waiting import TIMEOUT, eventually
 

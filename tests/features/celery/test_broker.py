@@ -24,10 +24,10 @@ from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
 
 from coterie import Cluster, Indeterminate, PayloadTooLarge, adapters, queues, stores
-from coterie.actors.service.tasks.queues.receiver import Receiver
 from coterie.celery import continuing, process
 from coterie.cluster import connector_of
 from coterie.entry_points import celery_command as command
+from coterie.taskqueue.tasks.queues.receiver import Receiver
 from coterie.testing import LocalCluster
 from coterie.transport.secret import new_secret
 from tests.support.celery.world import Shop

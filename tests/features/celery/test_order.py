@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie.actors.service.holder import HolderLease
-from coterie.actors.state import watches
-from coterie.actors.state.limits import SetLimits
-from coterie.actors.state.messages import WatchOwned
-from coterie.actors.state.state import SharedState
-from coterie.actors.state.tasks.commands import Enqueue, decode_tasks
+from coterie.sdk.holder import HolderLease
+from coterie.state import watches
+from coterie.state.limits import SetLimits
+from coterie.state.messages import WatchOwned
+from coterie.state.state import SharedState
+from coterie.state.tasks.commands import Enqueue, decode_tasks
 from coterie.testing import LocalCluster, run_delayed_tasks
 from tests.support.cores.task_state import NOW, State
 from tests.support.waiting import TIMEOUT, eventually

@@ -15,9 +15,9 @@ import pytest
 from kombu import Connection
 
 from coterie import InvalidRequest
-from coterie.actors.service.tasks.queues import receiver
-from coterie.actors.state import messages
-from coterie.actors.state.tasks.commands import ChangeTasks
+from coterie.state import messages
+from coterie.state.tasks.commands import ChangeTasks
+from coterie.taskqueue.tasks.queues import receiver
 from tests.support.waiting import TIMEOUT
 
 LAG = 0.3  # seconds
@@ -131,7 +131,7 @@ def test_threads_poll_side_by_side(cluster, shared):
 CHILD = """
 import multiprocessing, time
 from coterie import Cluster
-from coterie.actors.service.tasks.queues.receiver import Receiver
+from coterie.taskqueue.tasks.queues.receiver import Receiver
 
 def take():
     settle = Receiver._settle

@@ -9,13 +9,13 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from coterie import BatchFailed, InvalidRequest
-from coterie.actors.state.commands import EndProcess
-from coterie.actors.state.limits import SetLimits
-from coterie.actors.state.tasks.base import TaskTrouble
-from coterie.actors.state.tasks.commands import AdvanceTasks, NoteAttempt, SetTaskPolicy
-from coterie.actors.state.tasks.reports import report
 from coterie.cli import commands, tables
 from coterie.cli.output import OK, for_table, status_code
+from coterie.state.commands import EndProcess
+from coterie.state.limits import SetLimits
+from coterie.state.tasks.base import TaskTrouble
+from coterie.state.tasks.commands import AdvanceTasks, NoteAttempt, SetTaskPolicy
+from coterie.state.tasks.reports import report
 from coterie.testing import LocalCluster
 from tests.support.cores.task_state import HOUR, NOW, State
 from tests.support.waiting import TIMEOUT, eventually

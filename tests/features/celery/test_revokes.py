@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from coterie.actors.service.shared import views
 from coterie.celery import revokes
+from coterie.sdk.shared import views
 from coterie.testing import LocalCluster
 
 

@@ -16,26 +16,26 @@ import pytest
 
 from coterie import Cluster, ConfigError
 from coterie.actors import messages
-from coterie.actors.broadcasts import messages as live_messages
-from coterie.actors.cache import messages as cache_messages
-from coterie.actors.cache.commands import Command
 from coterie.actors.errors import AccessDenied, CoterieError, InvalidRequest, Overloaded, PayloadTooLarge, StorageError, VersionMismatch
 from coterie.actors.handler_messages import CommandSupport, Deliver, Delivered
 from coterie.actors.management.access import HIDDEN
-from coterie.actors.process import client_guard, client_port
-from coterie.actors.process import messages as own
-from coterie.actors.process.codec import encode
-from coterie.actors.process.remote_connection import PROTOCOL, RemoteConnection
-from coterie.actors.process.telemetry import Losses
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.link.remote import search_pause
-from coterie.actors.service.shared.cache_client import CacheClient
-from coterie.actors.state import commands
-from coterie.actors.state.messages import ClientsHeard, ProcessEnded, StateBatch, StateCommand, StateRead, WatchMap, WatchOwned, request
 from coterie.actors.tracing import Traced, from_text
 from coterie.celery.live import Route, send
 from coterie.maps import Map
+from coterie.mesh.broadcasts import messages as live_messages
+from coterie.mesh.cache import messages as cache_messages
+from coterie.mesh.cache.commands import Command
+from coterie.node.ipc import messages as own
+from coterie.node.ipc.codec import encode
+from coterie.node.ipc.remote_connection import PROTOCOL, RemoteConnection
+from coterie.node.ipc.telemetry import Losses
+from coterie.node.process import client_guard, client_port
 from coterie.proto.packing import pack
+from coterie.sdk.link.remote import search_pause
+from coterie.sdk.shared.cache_client import CacheClient
+from coterie.state import commands
+from coterie.state.messages import ClientsHeard, ProcessEnded, StateBatch, StateCommand, StateRead, WatchMap, WatchOwned, request
 from coterie.testing import LocalCluster
 from coterie.transport.addresses import parse_address
 from coterie.transport.secret import new_secret
@@ -115,7 +115,7 @@ def served(tmp_path_factory: pytest.TempPathFactory):
 def port(served: Port, caplog, monkeypatch):
     """The node, which must be unharmed afterwards."""
     monkeypatch.setattr(client_port, "SILENCE", 10 * WAIT)  # a raw connection sends no heartbeats
-    monkeypatch.setattr("coterie.actors.process.client_input.SILENCE", 10 * WAIT)
+    monkeypatch.setattr("coterie.node.process.client_input.SILENCE", 10 * WAIT)
     with served.stack:
         yield served
     assert served.node.ref.failure() is None

@@ -12,9 +12,9 @@ import pytest
 
 from coterie import AsyncCluster, Cluster, CoterieError, HandlerActor, TaskResult
 from coterie.actors.errors import AccessDenied, Indeterminate, InvalidRequest, LockTimeout, Unreachable, VersionMismatch
-from coterie.actors.process import client_port
-from coterie.actors.process.messages import Restart
 from coterie.maps import Deleted, Put, Snapshot
+from coterie.node.ipc.messages import Restart
+from coterie.node.process import client_port
 from coterie.testing import LocalCluster
 from coterie.transport.addresses import parse_address
 from coterie.transport.secret import new_secret

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from coterie.actors.node.catch_up import CatchUp
 from coterie.actors.raft import follower
 from coterie.actors.raft.core import Applying
+from coterie.node.catch_up import CatchUp
 from coterie.proto.raft_messages import RpcError
 from coterie.testing import LocalCluster
 from tests.support.http import fetch

@@ -117,7 +117,7 @@ def test_a_subclass_of_cluster_keeps_its_attributes(kind: type[Cluster]) -> None
 PROGRAM = """
 import logging, multiprocessing, os, sys, threading
 from coterie import AsyncCluster, Cluster, HandlerActor
-from coterie.actors.service import unstarted
+from coterie.service import unstarted
 
 warned = threading.Event()
 handler = logging.Handler(logging.WARNING)

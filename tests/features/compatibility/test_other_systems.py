@@ -18,9 +18,9 @@ import pytest
 
 from coterie.actors.disk.flush import flush
 from coterie.actors.messages import Publish
-from coterie.actors.process import launch
-from coterie.actors.process.connection import Connection, DirectConnection
 from coterie.actors.runtime import LightFuture, run_in_thread
+from coterie.node.ipc import launch
+from coterie.node.ipc.connection import Connection, DirectConnection
 from coterie.testing import LocalCluster
 from coterie.transport.connection_limit import raise_file_limit
 from coterie.transport.stream import OutStream

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.actors.maintenance.check import inspect
+from coterie.node.maintenance.check import inspect
 from tests.support.waiting import eventually
 from tools.make_data_dir_used import COMMANDS, HERE, MESSAGE_ID, RECORDS, SESSION, Sum, make, open_node
 

@@ -1,6 +1,6 @@
 """The product works without go-cluster support.
 
-Without `actors/gocluster`, the line that imports it, and grpclib.
+Without `coterie/node/gocluster`, the line that imports it, and grpclib.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import coterie
 from coterie.testing import LocalCluster
 
 assert Path(coterie.__file__).is_relative_to(Path.cwd()), coterie.__file__
-assert importlib.util.find_spec("coterie.actors.gocluster") is None
+assert importlib.util.find_spec("coterie.node.gocluster") is None
 
 class Notes:
     def __init__(self):
@@ -55,10 +55,10 @@ def test_a_cluster_runs_without_the_gocluster_folder_and_its_import(tmp_path: Pa
         shutil.copytree(ROOT / package, product / package, ignore=shutil.ignore_patterns("gocluster", "__pycache__"))
     serving = product / "actors" / "process" / "serving.py"
     lines = serving.read_text().splitlines(keepends=True)
-    kept = [line for line in lines if not line.startswith("import coterie.actors.gocluster")]
+    kept = [line for line in lines if not line.startswith("import coterie.node.gocluster")]
     assert len(lines) - len(kept) == 1
     serving.write_text("".join(kept))
-    left = [str(path) for path in product.rglob("*.py") if "coterie.actors.gocluster" in path.read_text()]
+    left = [str(path) for path in product.rglob("*.py") if "coterie.node.gocluster" in path.read_text()]
     assert left == []
     environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
     ran = subprocess.run(

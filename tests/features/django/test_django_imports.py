@@ -37,7 +37,7 @@ def double(number):
     return 2 * number
 
 def loaded():
-    return {"coterie.cluster", "coterie.actors.messages", "coterie.actors.state", "attrs", "msgpack", "msgspec"} & sys.modules.keys()
+    return {"coterie.cluster", "coterie.actors.messages", "coterie.state", "attrs", "msgpack", "msgspec"} & sys.modules.keys()
 """
 COMMAND = """
 from unittest import mock
@@ -102,7 +102,7 @@ def test_a_fork_must_wait_for_each_late_import(tmp_path: Path) -> None:
 
 CHILD = """
 from coterie import Config
-from coterie.actors.service.link import child_role
+from coterie.sdk.link import child_role
 
 child_role.become_child(("coterie.django.project", "project.py", 242, 2), Config(node_id="worker"))
 from coterie.django import cluster

@@ -19,11 +19,11 @@ import pytest
 
 from coterie import AlreadyApplied, Apply, Cluster, HandlerActor, Indeterminate
 from coterie.actors.commands.sessions import STATE_ROWS, Sessions
-from coterie.actors.process import launch
 from coterie.actors.replication.chunks import ForwardedChunk
 from coterie.actors.replication.forwarding import Reception
-from coterie.actors.state.commands import PutKey
-from coterie.actors.state.messages import request
+from coterie.node.ipc import launch
+from coterie.state.commands import PutKey
+from coterie.state.messages import request
 from coterie.testing import FREE_PORT, LocalCluster, LocalNode
 from tests.support.lost_answers import BOTH_ENDS, LOST
 from tests.support.processes.nodes import node_of, pause_process

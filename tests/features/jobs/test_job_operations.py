@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from coterie import Cluster, JobStatus, Run, RunLost, cli
-from coterie.actors.state.commands import RegisterJob, UnregisterJob
-from coterie.actors.state.messages import request
+from coterie.state.commands import RegisterJob, UnregisterJob
+from coterie.state.messages import request
 from tests.support.ports import free_address
 from tests.support.waiting import eventually
 

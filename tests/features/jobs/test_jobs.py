@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 
 from coterie import Cluster, InvalidRequest, JobStatus, Run, RunLost
-from coterie.actors.service import runner as runner_module
-from coterie.actors.service.jobs import runs as jobs_module
-from coterie.actors.state.jobs.commands import ChangeJob
-from coterie.actors.state.messages import request
+from coterie.service import runner as runner_module
+from coterie.state.jobs.commands import ChangeJob
+from coterie.state.messages import request
+from coterie.taskqueue.jobs import runs as jobs_module
 from coterie.testing import LocalCluster, in_memory
 from tests.support.processes.commands import clusterctl
 from tests.support.waiting import eventually

@@ -17,9 +17,9 @@ import pytest
 
 from coterie import AsyncCluster, Cluster, Config, InvalidRequest, LockLost, LockTimeout
 from coterie.actors.runtime import LightFuture, run_in_thread
-from coterie.actors.state.commands import BreakLock
-from coterie.actors.state.messages import ProcessEnded, ProcessStarted, StateRead, WatchMap, WatchOwned, request
 from coterie.locks import Lock, Locks
+from coterie.state.commands import BreakLock
+from coterie.state.messages import ProcessEnded, ProcessStarted, StateRead, WatchMap, WatchOwned, request
 from coterie.testing import FREE_PORT, LocalCluster
 from tests.support.waiting import PATIENT, eventually
 
@@ -304,7 +304,7 @@ def test_a_holder_without_a_quorum_learns_of_the_loss_before_its_lease_ends() ->
 
 
 def test_a_lock_whose_release_found_no_quorum_is_free_once_there_is_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.actors.service.shared.lock_requests.RELEASE_TIMEOUT", 0.2)
+    monkeypatch.setattr("coterie.sdk.shared.lock_requests.RELEASE_TIMEOUT", 0.2)
     with LocalCluster(directory=tmp_path) as cluster:
         holder, others = cluster.followers[0], [cluster.followers[1].name, cluster.leader.name]
         with holder.lock("l", ttl=600):

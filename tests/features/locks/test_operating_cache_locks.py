@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 
 from coterie import Cluster
-from coterie.actors.state.commands import AcquireTimed
-from coterie.actors.state.messages import request
-from coterie.actors.state.ownership import TIMED_TTL
+from coterie.state.commands import AcquireTimed
+from coterie.state.messages import request
+from coterie.state.ownership import TIMED_TTL
 from tests.support.ports import free_address
 from tests.support.processes.commands import clusterctl
 

@@ -18,10 +18,10 @@ from grpclib.exceptions import GRPCError
 from grpclib.server import Server
 from prometheus_client import CollectorRegistry
 
-from coterie.actors.gocluster import json_channel as grpc_json_channel
-from coterie.actors.gocluster.json_channel import BytesCodec
-from coterie.actors.gocluster.json_client import JsonChannels
-from coterie.actors.metrics.metrics import ChannelMetrics
+from coterie.node.gocluster import json_channel as grpc_json_channel
+from coterie.node.gocluster.json_channel import BytesCodec
+from coterie.node.gocluster.json_client import JsonChannels
+from coterie.node.metrics.metrics import ChannelMetrics
 from coterie.transport.grpc_client import CallResult, ChannelPool
 from coterie.transport.grpc_server import GrpcServer, Method
 

@@ -26,13 +26,12 @@ from coterie.actors.errors import (
     PayloadTooLarge,
     UnknownMember,
 )
-from coterie.actors.management.http_app import http_app
 from coterie.actors.messages import DeleteTopics, Join, Leave, Publish, Read, Requeue, SetRetention, Status, Write
-from coterie.actors.state.commands import BreakLock, decode
-from coterie.actors.state.messages import StateCommand
+from coterie.state.commands import BreakLock, decode
+from coterie.state.messages import StateCommand
 from coterie.transport.errors import BindError
 from coterie.transport.http_server import HttpServer
-from tests.support.management_world import STATUS, FakeCluster
+from tests.support.management_world import STATUS, FakeCluster, node_app
 
 PARENT = f"00-{'a' * 32}-{'b' * 16}-01"
 
@@ -51,7 +50,7 @@ class World:
 @pytest.fixture(scope="module")
 def running() -> Iterator[World]:
     cluster = FakeCluster()
-    server = HttpServer("127.0.0.1:0", http_app(cluster.service()), "n1")
+    server = HttpServer("127.0.0.1:0", node_app(cluster.service()), "n1")
     try:
         with httpx.Client(base_url=f"http://127.0.0.1:{server.port}", timeout=20, trust_env=False) as client:
             yield World(cluster, server, client)
@@ -353,7 +352,7 @@ def test_status_is_answered_while_a_hundred_writes_are_pending(world: World) -> 
 def test_a_request_that_the_cluster_does_not_answer_fails_at_its_deadline() -> None:
     cluster = FakeCluster()
     cluster.answers[Write] = FakeCluster.PENDING
-    server = HttpServer("127.0.0.1:0", http_app(cluster.service(timeout=0.05)), "n1")
+    server = HttpServer("127.0.0.1:0", node_app(cluster.service(timeout=0.05)), "n1")
     try:
         answer = httpx.post(f"http://127.0.0.1:{server.port}/appwrite", content='{"op":"x"}', timeout=10, trust_env=False)
         assert (answer.status_code, answer.json()["kind"]) == (504, "DeadlineExceeded")
@@ -383,7 +382,7 @@ def test_http_serves_clients_despite_500_idle_connections_and_garbage(world: Wor
 
 
 def test_a_connection_that_sends_its_request_too_slowly_is_closed(caplog: pytest.LogCaptureFixture) -> None:
-    server = HttpServer("127.0.0.1:0", http_app(FakeCluster().service()), "n1", head_timeout=0.2)
+    server = HttpServer("127.0.0.1:0", node_app(FakeCluster().service()), "n1", head_timeout=0.2)
     try:
         for start, logged in ((b"", 0), (b"GET /status HTTP/1.1\r\nx", 1)):  # browsers open spare connections, which need no warning
             with socket.create_connection(("127.0.0.1", server.port)) as slow:
@@ -397,7 +396,7 @@ def test_a_connection_that_sends_its_request_too_slowly_is_closed(caplog: pytest
 
 
 def test_stopping_the_server_does_not_wait_for_open_connections() -> None:
-    server = HttpServer("127.0.0.1:0", http_app(FakeCluster().service()), "leaving")
+    server = HttpServer("127.0.0.1:0", node_app(FakeCluster().service()), "leaving")
     with socket.create_connection(("127.0.0.1", server.port)):
         assert httpx.get(f"http://127.0.0.1:{server.port}/healthz", trust_env=False).text == "ok"
         server.close()
@@ -408,4 +407,4 @@ def test_stopping_the_server_does_not_wait_for_open_connections() -> None:
 
 def test_an_http_port_in_use_raises_bind_error_with_advice(world: World) -> None:
     with pytest.raises(BindError, match=f"http_addr '127.0.0.1:{world.server.port}' cannot be bound.*choose another port"):
-        HttpServer(f"127.0.0.1:{world.server.port}", http_app(FakeCluster().service()))
+        HttpServer(f"127.0.0.1:{world.server.port}", node_app(FakeCluster().service()))

@@ -25,20 +25,19 @@ from coterie import current_run
 from coterie.actors.errors import CoterieError, RejectRecord
 from coterie.actors.event_bus import EventStream
 from coterie.actors.management.access import Access
-from coterie.actors.management.http_app import http_app
 from coterie.actors.management.status_page import status_page
 from coterie.actors.messages import ActorStatus, JobRun, JobStatus, Status, Subscribe, TaskQueueStatus
 from coterie.actors.messages.status import with_warnings
-from coterie.actors.state.messages import StateRead, request
-from coterie.actors.state.tasks.commands import Enqueue, TaskRecord
 from coterie.cli.client import Target
 from coterie.cli.ui import page_server
 from coterie.proto.warning_kinds import JOB_FAILED, MORE_OF_WORK
+from coterie.state.messages import StateRead, request
+from coterie.state.tasks.commands import Enqueue, TaskRecord
 from coterie.testing import LocalCluster
 from coterie.transport.http_server import HttpServer
 from coterie.transport.tokens import TokenFile, line_of
 from tests.support.browser import CHROMIUM, Browser
-from tests.support.management_world import STATUS, FakeCluster
+from tests.support.management_world import STATUS, FakeCluster, node_app
 from tests.support.waiting import PATIENT, eventually
 
 STATES = ("healthy", "degraded", "no-quorum")
@@ -62,7 +61,7 @@ def guarded(tmp_path: Path) -> Iterator[HttpServer]:
     (tmp_path / "auth").write_text(line_of("read", TOKEN))
     cluster = FakeCluster()
     cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
-    server = HttpServer("127.0.0.1:0", http_app(cluster.service(), access=Access(TokenFile(str(tmp_path / "auth")))), "n1")
+    server = HttpServer("127.0.0.1:0", node_app(cluster.service(), access=Access(TokenFile(str(tmp_path / "auth")))), "n1")
     yield server
     server.close()
 
@@ -154,7 +153,7 @@ def test_the_page_begins_with_failed_jobs(browser: Browser, tmp_path: Path) -> N
     jobs = (JobStatus("invoices", "every 15s", 2, 30.0, None, "failed", (failed,)), JobStatus("report", "every 1h", 0, None, 1.0, "", ()))
     cluster.answers[Status] = attrs.evolve(STATUS, jobs=jobs)
     cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
-    server = HttpServer("127.0.0.1:0", http_app(cluster.service()), "n1")
+    server = HttpServer("127.0.0.1:0", node_app(cluster.service()), "n1")
     try:
         browser.open(f"http://127.0.0.1:{server.port}/")
         browser.wait_for("The last run of invoices failed.", "#verdict")
@@ -174,7 +173,7 @@ def test_the_page_begins_with_a_stuck_actor_and_a_phone_shows_its_error(browser:
     cart = ActorStatus("cart", "keys", "", "running", 3, "", 12_345, 1 << 28, error, 1.0, problems=("stuck_keys", "letters"), **totals)
     cluster.answers[Status] = attrs.evolve(STATUS, actors=(ActorStatus("billing", "class", "n1", "running", 1, "", 0, 21), cart))
     cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
-    with contextlib.closing(HttpServer("127.0.0.1:0", http_app(cluster.service()), "n1")) as server:
+    with contextlib.closing(HttpServer("127.0.0.1:0", node_app(cluster.service()), "n1")) as server:
         browser.call("Emulation.setDeviceMetricsOverride", width=390, height=800, deviceScaleFactor=1, mobile=True)
         browser.open(f"http://127.0.0.1:{server.port}/")
         browser.wait_for("The actor cart has 2 stuck keys and has 1 dead letter.", "#verdict")
@@ -205,7 +204,7 @@ def test_the_text_of_users_does_not_reverse_its_neighbours(browser: Browser) -> 
     names = [f"job{text} 1 2" for text in ("\u202e", "\u2067", "\u200f", "\u061c", " שלום עולם", " می\u200cشود")]
     cluster.answers[Status] = attrs.evolve(STATUS, jobs=tuple(JobStatus(name, "every 1h", 1, None, 1.0, "", ()) for name in names))
     cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
-    with contextlib.closing(HttpServer("127.0.0.1:0", http_app(cluster.service()), "n1")) as server:
+    with contextlib.closing(HttpServer("127.0.0.1:0", node_app(cluster.service()), "n1")) as server:
         browser.open(f"http://127.0.0.1:{server.port}/")
         browser.wait_for(r"job\u202e 1 2", "#jobs")
         assert browser.run(IN_ORDER) == [True] * len(names)
@@ -454,7 +453,7 @@ def test_the_role_read_gets_no_errors_and_no_buttons(browser: Browser, tmp_path:
     cluster.answers[StateRead] = lambda read: msgspec.msgpack.encode(
         [record] if b"failed" in read.data else {} if read.op == "locks" else []
     )
-    server = HttpServer("127.0.0.1:0", http_app(cluster.service(), access=Access(TokenFile(str(tmp_path / "auth")))), "n1")
+    server = HttpServer("127.0.0.1:0", node_app(cluster.service(), access=Access(TokenFile(str(tmp_path / "auth")))), "n1")
     try:
         browser.open(f"http://127.0.0.1:{server.port}/#token={TOKEN}")
         browser.wait_for("Errors and actions need a token with the role operate.", "#failed")

@@ -9,9 +9,9 @@ import attrs
 import pytest
 
 from coterie import Cluster, CoterieError, InvalidRequest, Overloaded
-from coterie.actors.process import client_guard
-from coterie.actors.state import watches
 from coterie.maps import Map, Maps, Put, Snapshot
+from coterie.node.process import client_guard
+from coterie.state import watches
 from coterie.testing import LocalCluster
 from coterie.transport.addresses import parse_address
 from tests.support.processes.relays import Roaming

@@ -21,9 +21,9 @@ from coterie.actors.replication import proposer
 from coterie.actors.replication.chunks import ForwardedChunk
 from coterie.actors.replication.forwarding import Reception
 from coterie.actors.replication.publish_queue import PublishQueue
-from coterie.actors.state.messages import MAX_BATCH, StateBatch, StateCommand
 from coterie.actors.tracing import TRACING
 from coterie.maps import AsyncMap
+from coterie.state.messages import MAX_BATCH, StateBatch, StateCommand
 from coterie.testing import FREE_PORT, LocalCluster
 from tests.support.lost_answers import BOTH_ENDS, LOST
 from tests.support.processes.nodes import node_of, pause_process

@@ -21,8 +21,8 @@ import pytest
 
 from coterie import AsyncCluster, Cluster, Config, CoterieError, InvalidRequest, NoQuorum, RevisionConflict, UndecodablePayload
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.messages import MapChanges, StateRead, WatchMap
 from coterie.maps import Deleted, Expired, Map, Maps, Put, Snapshot, Watch
+from coterie.state.messages import MapChanges, StateRead, WatchMap
 from coterie.testing import FREE_PORT, LocalCluster, in_memory
 from tests.support.waiting import PATIENT, eventually
 
@@ -375,7 +375,7 @@ def test_a_key_expires_once_on_every_node(three: LocalCluster) -> None:
 
 
 def test_a_watch_that_is_read_too_slowly_gets_the_map_again(three: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.actors.service.shared.views.MAX_WAITING", 10)
+    monkeypatch.setattr("coterie.sdk.shared.views.MAX_WAITING", 10)
     numbers = three["n1"].map("slow", int)
     with numbers.watch() as changes:
         assert isinstance(next(changes), Snapshot)
@@ -541,7 +541,7 @@ def test_async_maps_and_locks_continue_when_a_failed_cluster_starts_again(tmp_pa
 
 
 def test_a_watch_ends_with_its_cluster_although_its_reader_is_too_slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.actors.service.shared.views.MAX_WAITING", 3)
+    monkeypatch.setattr("coterie.sdk.shared.views.MAX_WAITING", 3)
     cluster = Cluster(node_id="n1")
     with in_memory(cluster):
         with cluster:

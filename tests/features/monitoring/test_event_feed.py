@@ -20,12 +20,11 @@ import pytest
 from coterie import Cluster, Config
 from coterie.actors.event_bus import EventStream
 from coterie.actors.management import http_streams
-from coterie.actors.management.http_app import http_app
 from coterie.actors.management.http_streams import EventFeed, event_document
 from coterie.actors.messages import ElectionStart, LeaderChanged, MemberJoin, ReplicationGap, Subscribe
-from coterie.actors.state.messages import MapChanges, StopWatch, WatchMap
+from coterie.state.messages import MapChanges, StopWatch, WatchMap
 from coterie.transport.http_server import HttpServer
-from tests.support.management_world import FakeCluster
+from tests.support.management_world import FakeCluster, node_app
 from tests.support.processes.commands import Program
 from tests.support.waiting import eventually
 
@@ -42,7 +41,7 @@ class Server:
         self.cluster.answers[Subscribe] = self._subscribe
         self.cluster_service = service = self.cluster.service()
         self.feed = EventFeed(service, heartbeat=0.2)
-        self.server = HttpServer("127.0.0.1:0", http_app(service, self.feed), "n1")
+        self.server = HttpServer("127.0.0.1:0", node_app(service, self.feed), "n1")
         self.addr = f"127.0.0.1:{self.server.port}"
 
     def _subscribe(self, message: Subscribe) -> EventStream:

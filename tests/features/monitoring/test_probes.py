@@ -9,8 +9,8 @@ import pytest
 
 from coterie import Cluster, Config, Indeterminate, StorageError
 from coterie.actors.disk.lmdb_env import LmdbEnvironment
-from coterie.actors.node.start import Components
 from coterie.actors.raft.messages import RaftView
+from coterie.node.start import Components
 from coterie.transport.secret import new_secret
 from tests.support.manifests import compose
 from tests.support.ports import free_address

@@ -25,10 +25,10 @@ import pykka
 import pytest
 
 from coterie import Cluster, ClusterActor, HandlerActor, RegisterHandler, RejectRecord, StorageError
-from coterie.actors.state.commands import Acquire, RegisterJob, UnregisterJob
-from coterie.actors.state.limits import SetLimits
-from coterie.actors.state.messages import request
-from coterie.actors.state.tasks.commands import Enqueue
+from coterie.state.commands import Acquire, RegisterJob, UnregisterJob
+from coterie.state.limits import SetLimits
+from coterie.state.messages import request
+from coterie.state.tasks.commands import Enqueue
 from tests.support.authority import HOUR, Authority
 from tests.support.http import fetch
 from tests.support.metrics_contract import CONTRACT, OURS, PROCESS, RARE, full

@@ -16,10 +16,10 @@ import attrs
 import pytest
 
 from coterie import Cluster, HandlerActor, StorageError
-from coterie.actors.node import status as status_module
 from coterie.cli.cluster import topics_document
 from coterie.cli.output import OK, REFUSED, status_code
 from coterie.cli.tables import topics_view
+from coterie.node import status as status_module
 from coterie.testing import LocalCluster
 from tests.support.http import fetch
 from tests.support.monitoring import metric, warned
@@ -162,7 +162,7 @@ def end_billing(node: Cluster) -> None:
 @pytest.fixture
 def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(status_module, "REPEAT", 0.05)
-    monkeypatch.setattr("coterie.actors.node.metrics.REFRESH", 0.05)
+    monkeypatch.setattr("coterie.node.metrics_updater.REFRESH", 0.05)
 
 
 @pytest.mark.usefixtures("frequent_checks")

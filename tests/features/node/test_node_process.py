@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from coterie.actors.process.messages import Restart
-from coterie.actors.service.link.asking import ask_node
+from coterie.node.ipc.messages import Restart
+from coterie.sdk.link.asking import ask_node
 from tests.support.processes.nodes import node_of
 from tests.support.processes.services import Service, kill_node, running_node
 from tests.support.waiting import eventually

@@ -5,9 +5,9 @@ import ipaddress
 import pytest
 
 from coterie import Cluster, ConfigError
-from coterie.actors.cache import calls as cache_calls
-from coterie.actors.process.messages import Restart
-from coterie.actors.service.link.asking import ask_node
+from coterie.mesh.cache import calls as cache_calls
+from coterie.node.ipc.messages import Restart
+from coterie.sdk.link.asking import ask_node
 from coterie.transport.addresses import parse_address
 from coterie.transport.secret import new_secret
 from tests.support.ports import free_entry

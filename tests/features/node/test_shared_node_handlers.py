@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from coterie import Config, Read
-from coterie.actors.node.requests import Requests
-from coterie.actors.node.supervisor import Supervisor
-from coterie.actors.process.server import ServiceServer
+from coterie.node.process.server import ServiceServer
+from coterie.node.requests import Requests
+from coterie.node.supervisor import Supervisor
 from tests.support.processes.services import ALONE, Service, handled, kill_node
 from tests.support.waiting import eventually
 

@@ -17,11 +17,11 @@ from coterie import (
     Status,
     __version__,
 )
-from coterie.actors.process.connection import Connection
-from coterie.actors.process.launch import connect, node_settings
-from coterie.actors.process.messages import Detach, Hello
-from coterie.actors.process.server import ServiceServer
 from coterie.actors.runtime import LightFuture
+from coterie.node.ipc.connection import Connection
+from coterie.node.ipc.launch import connect, node_settings
+from coterie.node.ipc.messages import Detach, Hello
+from coterie.node.process.server import ServiceServer
 from tests.support.processes.nodes import node_of
 from tests.support.processes.services import ANY, Service, handled, kill_node, running_node
 from tests.support.waiting import eventually

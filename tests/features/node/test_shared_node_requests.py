@@ -21,7 +21,7 @@ from coterie import (
     RejectRecord,
     Subscribe,
 )
-from coterie.actors.process.launch import lock_directory, unlock
+from coterie.node.ipc.launch import lock_directory, unlock
 from tests.support.http import fetch
 from tests.support.processes.nodes import pause_process
 from tests.support.processes.services import ANY, Service, clusterctl, kill_node, running_node

@@ -24,8 +24,8 @@ from coterie import (
     StorageError,
     Unreachable,
 )
-from coterie.actors.process.server import ServiceServer
-from coterie.actors.service.link.asking import ask_node
+from coterie.node.process.server import ServiceServer
+from coterie.sdk.link.asking import ask_node
 from tests.support.processes.nodes import node_of
 from tests.support.processes.services import ANY, Service, clusterctl, clusterctl_run, running_node
 from tests.support.waiting import eventually

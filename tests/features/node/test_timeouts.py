@@ -13,9 +13,9 @@ import click
 import pytest
 
 from coterie import Cluster, Indeterminate, LockTimeout, NoQuorum, Unreachable, adapters
-from coterie.actors.process.launch import lock_directory, unlock
 from coterie.cli import commands
 from coterie.limits import FixedWindowStorage
+from coterie.node.ipc.launch import lock_directory, unlock
 from tests.support.processes.nodes import node_of, pause_process
 from tests.support.processes.services import ALONE
 from tests.support.waiting import TIMEOUT

@@ -20,7 +20,6 @@ from starlette.routing import Route
 from coterie import Cluster, ClusterActor, Config, ConfigError, HandlerActor, Rows
 from coterie.actors.event_bus import EventStream
 from coterie.actors.management.access import Access, guarded_services
-from coterie.actors.management.http_app import http_app
 from coterie.actors.management.http_streams import EventFeed
 from coterie.actors.management.node_api import NodePorts
 from coterie.actors.management.server import grpc_services
@@ -34,7 +33,7 @@ from coterie.transport.http_server import HttpServer
 from coterie.transport.tls import Tls
 from coterie.transport.tokens import TokenFile, line_of, new_token
 from tests.support.authority import CLIENT, Authority, Files
-from tests.support.management_world import FakeCluster
+from tests.support.management_world import FakeCluster, node_app
 from tests.support.processes import commands
 from tests.support.waiting import eventually
 
@@ -229,7 +228,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
 
 
 def test_the_access_matrix_lists_every_http_endpoint() -> None:
-    routes = [route for route in http_app(FakeCluster().service()).routes if isinstance(route, Route)]
+    routes = [route for route in node_app(FakeCluster().service()).routes if isinstance(route, Route)]
     assert {f"{method} {route.path}" for route in routes for method in (route.methods or set()) - {"HEAD"}} == HTTP.keys()
 
 
@@ -403,7 +402,7 @@ def test_only_role_operate_sees_the_reason_in_a_dead_letter_event(tmp_path: Path
 
     cluster.answers[Subscribe] = subscribe
     feed = EventFeed(cluster.service())
-    server = HttpServer("127.0.0.1:0", http_app(cluster.service(), feed, access=Access(TokenFile(str(path)))), "n1")
+    server = HttpServer("127.0.0.1:0", node_app(cluster.service(), feed, access=Access(TokenFile(str(path)))), "n1")
     reasons = {}
     try:
         for role in ("read", "operate"):

@@ -19,7 +19,6 @@ import pytest
 from coterie.actors.errors import CoterieError
 from coterie.actors.management.client import NodeClient
 from coterie.actors.management.grpc_api import management_services
-from coterie.actors.management.http_app import http_app
 from coterie.cli.client import Target, request
 from coterie.cli.output import NoAnswer
 from coterie.proto.raft_messages import Header, PreVoteResponse
@@ -31,7 +30,7 @@ from coterie.transport.raft_client import identify
 from coterie.transport.raft_server import RaftServer
 from coterie.transport.tls import Tls
 from tests.support.authority import CLIENT, HOUR, Authority, Files, now
-from tests.support.management_world import FakeCluster
+from tests.support.management_world import FakeCluster, node_app
 from tests.support.waiting import eventually
 
 TIMEOUT = 10.0
@@ -116,7 +115,7 @@ def sides(tmp_path_factory: pytest.TempPathFactory) -> Sides:
 
 
 def over_http(sides: Sides, server: str) -> Iterator[Callable[[str], str]]:
-    running = HttpServer("127.0.0.1:0", http_app(FakeCluster().service()), "n1", tls=sides.servers[server])
+    running = HttpServer("127.0.0.1:0", node_app(FakeCluster().service()), "n1", tls=sides.servers[server])
 
     def attempt(client: str) -> str:
         target = Target((("127.0.0.1", running.port),), TIMEOUT, False, sides.clients[client])
@@ -210,7 +209,7 @@ def test_a_refused_client_gets_the_reason(sides: Sides, protocol: str, client: s
 )
 def test_the_server_counts_refused_clients_by_reason(sides: Sides, client: str, reason: str) -> None:
     tls = sides.servers["mutual TLS"]
-    http = HttpServer("127.0.0.1:0", http_app(FakeCluster().service()), "n1", tls=tls)
+    http = HttpServer("127.0.0.1:0", node_app(FakeCluster().service()), "n1", tls=tls)
     raft = RaftServer("127.0.0.1:0", lambda handle, request: None, name="n1", tls=tls)
     try:
         with pytest.raises(NoAnswer):

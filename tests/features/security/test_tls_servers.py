@@ -18,7 +18,6 @@ from typing import Any
 import pytest
 
 from coterie import Cluster, Config
-from coterie.actors.management.http_app import http_app
 from coterie.cli.client import Target, connect, parse_address
 from coterie.transport.grpc_client import CallResult, ChannelPool
 from coterie.transport.grpc_server import Call, GrpcServer, Method
@@ -26,7 +25,7 @@ from coterie.transport.http_server import HttpServer
 from coterie.transport.tls import Tls
 from coterie.transport.tls_tunnel import TlsTunnel
 from tests.support.authority import HOUR, Authority, Files, now
-from tests.support.management_world import FakeCluster
+from tests.support.management_world import FakeCluster, node_app
 from tests.support.ports import free_address
 from tests.support.waiting import eventually
 
@@ -59,7 +58,7 @@ def side(tmp_path: Path, authority: Authority) -> Callable[..., Peer]:
 
 @contextlib.contextmanager
 def https(tls: Tls | None, **more: Any) -> Iterator[HttpServer]:
-    server = HttpServer("127.0.0.1:0", http_app(FakeCluster().service()), "n1", tls=tls, **more)
+    server = HttpServer("127.0.0.1:0", node_app(FakeCluster().service()), "n1", tls=tls, **more)
     try:
         yield server
     finally:

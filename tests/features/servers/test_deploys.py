@@ -11,7 +11,7 @@ from http.client import HTTPException
 
 import pytest
 
-from coterie.actors.process.launch import lock_directory, unlock
+from coterie.node.ipc.launch import lock_directory, unlock
 from tests.support.ports import free_entry, free_port
 from tests.support.processes.nodes import node_of
 from tests.support.processes.programs import PATIENCE, output_of, printed_in, running
@@ -206,9 +206,9 @@ RESTARTING = """
 import os, time
 from pathlib import Path
 from coterie import Cluster
-from coterie.actors.process.launch import lock_directory, unlock
-from coterie.actors.process.messages import Restart
-from coterie.actors.service.link.local import ask_node
+from coterie.node.ipc.launch import lock_directory, unlock
+from coterie.node.ipc.messages import Restart
+from coterie.sdk.link.local import ask_node
 
 Cluster.from_env(request_timeout=60).cache("sessions").put("ada", 1)
 ask_node(Path("data"), Restart(), 60)

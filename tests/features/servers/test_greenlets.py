@@ -187,7 +187,7 @@ FORKED_WHILE_WAKING = """
 patch()
 import os, gevent
 from coterie import Cluster
-from coterie.actors.service.calls.places import ThreadPool
+from coterie.sdk.calls.places import ThreadPool
 
 cluster, arrives, start = Cluster(SETTINGS, data_dir="data"), threading.Event(), ThreadPool.start
 parent, ran = os.getpid(), []

@@ -17,21 +17,21 @@ import msgpack
 import pytest
 
 from coterie import Config, LockTimeout, __version__
-from coterie.actors.maintenance import backup
-from coterie.actors.node import supervisor
-from coterie.actors.node.reference import ClusterRef
-from coterie.actors.process.connection import Connection
-from coterie.actors.process.launch import connect
-from coterie.actors.process.messages import Hello, Restart
-from coterie.actors.process.server import ServiceServer
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.link.asking import ask_node
-from coterie.actors.service.link.reference import SharedRef
-from coterie.actors.state.commands import Acquire
-from coterie.actors.state.messages import ProcessStarted, StateRead, request
 from coterie.locks import Lock, Locks
 from coterie.maps import Map, Maps
+from coterie.node import supervisor
+from coterie.node.ipc.connection import Connection
+from coterie.node.ipc.launch import connect
+from coterie.node.ipc.messages import Hello, Restart
+from coterie.node.maintenance import backup
+from coterie.node.process.server import ServiceServer
+from coterie.node.reference import ClusterRef
 from coterie.proto.raft_messages import VOTER, Configuration, Server
+from coterie.sdk.link.asking import ask_node
+from coterie.sdk.link.reference import SharedRef
+from coterie.state.commands import Acquire
+from coterie.state.messages import ProcessStarted, StateRead, request
 from tests.support.processes.lock_workers import SETUP, start
 from tests.support.processes.nodes import node_of, pause_process
 from tests.support.processes.services import Service, clusterctl_run, kill_node, running_node
@@ -166,8 +166,8 @@ def test_a_watch_that_is_cut_off_past_compaction_gets_the_map_again(tmp_path: Pa
 SHARED_STATE = """
 import msgpack
 from coterie.actors.runtime import Actor
-from coterie.actors.state.commands import *
-from coterie.actors.state.messages import *
+from coterie.state.commands import *
+from coterie.state.messages import *
 
 class Watcher(Actor):
     seen = []

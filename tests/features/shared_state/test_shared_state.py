@@ -17,13 +17,13 @@ import pytest
 
 from coterie import Config, InvalidRequest, Status, StorageError
 from coterie.actors.buffer.lmdb_buffer import LAYOUT, LmdbBuffer
-from coterie.actors.maintenance import backup, recover
 from coterie.actors.management import client
 from coterie.actors.replication.publisher import Publisher
-from coterie.actors.state.commands import Acquire, Command, Done, Granted, PutKey, Result, Taken, decode_result
-from coterie.actors.state.messages import StateRead, request
+from coterie.node.maintenance import backup, recover
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.raft_messages import VOTER, Configuration, Server
+from coterie.state.commands import Acquire, Command, Done, Granted, PutKey, Result, Taken, decode_result
+from coterie.state.messages import StateRead, request
 from coterie.testing import FREE_PORT, LocalCluster, LocalNode
 from tests.support.waiting import PATIENT
 

@@ -7,9 +7,10 @@ from functools import partial
 import pytest
 
 from coterie import Cluster, Config, Overloaded
-from coterie.actors.node import metrics, replication
-from coterie.actors.state.limits import SetLimits
 from coterie.cli.output import OK, REFUSED, status_code
+from coterie.node import metrics_updater as metrics
+from coterie.node import replication
+from coterie.state.limits import SetLimits
 from coterie.testing import FREE_PORT, LocalCluster
 from tests.support.monitoring import metric, warned
 from tests.support.waiting import TIMEOUT, eventually

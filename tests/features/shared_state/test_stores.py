@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from coterie import AsyncCluster, Cluster, InvalidRequest, StoreStatus, UndecodablePayload
-from coterie.actors.node import metrics
-from coterie.actors.state.stores import reports
+from coterie.node import metrics_updater as metrics
+from coterie.state.stores import reports
 from coterie.testing import FREE_PORT, LocalCluster
 from tests.support.clients import SECRET, client_of
 from tests.support.http import fetch

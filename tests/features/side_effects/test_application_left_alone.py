@@ -24,7 +24,7 @@ def test_a_node_neither_uses_nor_changes_the_loggers_of_uvicorn(caplog, monkeypa
 
 METRICS = """
 import os, prometheus_client
-from coterie.actors.metrics.metrics import Metrics
+from coterie.node.metrics.metrics import Metrics
 
 first, second = Metrics("n1"), Metrics("n2")
 first.elections.inc(3), first.term.set(7), first.fsync_seconds.observe(0.5)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from coterie import Cluster
-from coterie.actors.maintenance.stopped import stopped_node
-from coterie.actors.state.commits import stored_state
+from coterie.node.maintenance.stopped import stopped_node
+from coterie.state.commits import stored_state
 from tests.support.ports import free_address
 
 

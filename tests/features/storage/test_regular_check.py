@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from coterie import Cluster, Config
-from coterie.actors.maintenance.check import inspect
+from coterie.node.maintenance.check import inspect
 from tests.support.http import fetch
 from tests.support.processes.commands import clusterctl
 from tests.support.waiting import eventually

@@ -12,8 +12,8 @@ import pytest
 from coterie import Cluster, CoterieError, HandlerActor, Indeterminate, StorageError
 from coterie.actors.buffer.writer import BufferWriter
 from coterie.actors.disk.lmdb_env import seal
-from coterie.actors.maintenance.stores import note_damage
-from coterie.actors.state.tables import Table
+from coterie.node.maintenance.stores import note_damage
+from coterie.state.tables import Table
 from tests.support.cores.stored import change, rows
 from tests.support.ports import free_address
 from tests.support.processes.commands import CLI, ForkedNode

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from coterie import Cluster, ClusterActor, Config, HandlerActor, RegisterHandler, UndecodablePayload
-from coterie.actors.state.actors.commands import ChangeKey
-from coterie.actors.state.commands import EndProcess
-from coterie.actors.state.messages import request as state_request
-from coterie.actors.state.stores.commands import IncrStored
+from coterie.state.commands import EndProcess
+from coterie.state.durable.commands import ChangeKey
+from coterie.state.messages import request as state_request
+from coterie.state.stores.commands import IncrStored
 from tests.support.cores.keys import Carts
 from tests.support.cores.salvaging import BUDGET, NOW, History, damage
 from tests.support.ports import free_address, free_entry

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.actors.maintenance.backup import verify
+from coterie.node.maintenance.backup import verify
 from tests.support.authority import Authority, Files
 from tests.support.processes.checks import check_outcomes, check_same
 from tests.support.processes.commands import clusterctl

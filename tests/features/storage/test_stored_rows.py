@@ -7,7 +7,7 @@ import json
 import pytest
 
 from coterie import Cluster, ClusterActor, Rows, StorageError, UndecodablePayload
-from coterie.actors.state.commands import EndProcess
+from coterie.state.commands import EndProcess
 from tests.support.cores.hiding import hide
 from tests.support.cores.ledgers import Ledgers
 from tests.support.cores.salvaging import NOW, damage

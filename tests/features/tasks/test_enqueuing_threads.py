@@ -16,7 +16,7 @@ if sys.argv[1] == "gevent":
 
 import gc, threading, time
 from coterie import Cluster
-from coterie.actors.service.link import batching
+from coterie.sdk.link import batching
 
 batching.LINGER = 3600  # so that no caller gives up waiting, and sends its task itself
 batching.MOST_GATHERS = 3_600_000  # so that a late thread still counts as the first to come back

@@ -17,16 +17,16 @@ from click.testing import CliRunner
 
 from coterie import Cluster, current_run
 from coterie.actors.management.access import Access
-from coterie.actors.management.http_app import http_app
 from coterie.actors.management.service import ClusterService
-from coterie.actors.state import actor as state_actor
 from coterie.cli import commands
+from coterie.state import actor as state_actor
 from coterie.testing import LocalCluster
 from coterie.transport import local_users
 from coterie.transport.addresses import parse_address
 from coterie.transport.http_server import HttpServer
 from coterie.transport.tokens import TokenFile, line_of
 from tests.support.http import fetch
+from tests.support.management_world import node_app
 from tests.support.processes.services import ALONE
 from tests.support.waiting import PATIENT, eventually
 
@@ -91,7 +91,7 @@ def test_no_route_of_the_role_read_shows_the_data_of_a_task_or_a_key(tmp_path):
         tasks = {ending: charge.using(id=ending).enqueue("SECRET-argument", ending) for ending in ("failed", "running", "succeeded")}
         eventually(lambda: all(task.status() == ending for ending, task in tasks.items()) and tasks["running"].progress())
         ask = partial(node.ref.ask, block=False)
-        app = http_app(ClusterService(ask, ask, metrics=node.ref.metrics.text), access=Access(TokenFile(str(tmp_path / "auth"))))
+        app = node_app(ClusterService(ask, ask, metrics=node.ref.metrics.text), access=Access(TokenFile(str(tmp_path / "auth"))))
         node.cache("sessions").put("SECRET-key", "SECRET-value")
         node.store("results").put("SECRET-stored", "SECRET-value")
         with (

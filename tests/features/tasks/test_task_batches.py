@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from coterie import AsyncCluster, BatchFailed, Cluster, InvalidRequest, NoQuorum, TaskCancelled, TaskFailed, TaskTimeout, UnknownTask
-from coterie.actors.service.tasks import deferred
+from coterie.taskqueue.tasks import deferred
 from coterie.testing import FREE_PORT, LocalCluster, wait_for_tasks
 from tests.support.waiting import PATIENT
 

@@ -14,10 +14,10 @@ import pytest
 from click.testing import CliRunner
 
 from coterie import LockLost, RejectRecord, TaskCancelled, current_run
-from coterie.actors.state.commands import encode
-from coterie.actors.state.messages import request, request_encoded
-from coterie.actors.state.tasks.commands import MAX_STEP, Enqueue
 from coterie.cli import commands
+from coterie.state.commands import encode
+from coterie.state.messages import request, request_encoded
+from coterie.state.tasks.commands import MAX_STEP, Enqueue
 from coterie.testing import LocalCluster
 from tests.support.processes import child_functions
 from tests.support.waiting import PATIENT, eventually

@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from coterie import Cluster, Retry, TaskTimeout, current_run
-from coterie.actors.service import runner as actor
-from coterie.actors.service.calls import hogs, places
-from coterie.actors.service.tasks import task_results
+from coterie.sdk.calls import hogs, places
+from coterie.service import runner as actor
+from coterie.taskqueue.tasks import task_results
 from coterie.testing import FREE_PORT
 from tests.support.processes.nodes import node_of
 from tests.support.processes.services import kill_node

@@ -8,13 +8,13 @@ import threading
 import pytest
 
 from coterie import AsyncCluster, Cluster, HandlerActor, InvalidRequest, Record, RejectRecord, ReplicationGap
-from coterie.actors.service.topics import cluster_wide
-from coterie.actors.state import maps
-from coterie.actors.state.commands import BreakLock, Taken, decode_result
-from coterie.actors.state.limits import SetLimits
-from coterie.actors.state.messages import request
-from coterie.actors.state.positions import move_request
+from coterie.state import maps
+from coterie.state.commands import BreakLock, Taken, decode_result
+from coterie.state.limits import SetLimits
+from coterie.state.messages import request
+from coterie.state.positions import move_request
 from coterie.testing import FREE_PORT, LocalCluster
+from coterie.topics import cluster_wide
 from tests.support.waiting import PATIENT, eventually
 
 PORTS = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), FREE_PORT)

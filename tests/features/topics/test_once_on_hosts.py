@@ -21,7 +21,7 @@ from tests.support.waiting import eventually
 
 def work(config, directory, forks):
     """The program of a worker. A call lasts while the file `hold-<number>` has its pid."""
-    from coterie.actors.service.topics import cluster_wide
+    from coterie.topics import cluster_wide
 
     cluster_wide.TTL = 3.0
     calls, cluster = os.open(Path(directory, "calls"), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), Cluster(**config)

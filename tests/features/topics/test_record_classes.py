@@ -17,8 +17,8 @@ import pykka
 import pytest
 
 from coterie import AsyncCluster, Cluster, HandlerActor, Publish, Record, RejectRecord
-from coterie.actors.service.payloads import class_name
 from coterie.proto.record_batch import CLASS_HEADER, ORDER_HEADER
+from coterie.sdk.payloads import class_name
 from tests.support.processes.services import ANY
 from tests.support.waiting import eventually
 

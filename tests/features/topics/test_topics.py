@@ -20,8 +20,8 @@ import pydantic
 import pytest
 
 from coterie import AsyncCluster, Cluster, Config, DeadLetter, InvalidRequest, Publish, Record, RejectRecord
-from coterie.actors.process.messages import Restart
-from coterie.actors.service.link.asking import ask_node
+from coterie.node.ipc.messages import Restart
+from coterie.sdk.link.asking import ask_node
 from coterie.testing import LocalCluster, in_memory
 from tests.support.ports import free_address
 from tests.support.processes.nodes import node_of, pause_process

@@ -68,7 +68,7 @@ def test_functions_run_in_forked_workers(tmp_path: Path, parent: str) -> None:
 
 BUSY = """
 import os, signal, threading
-from coterie.actors.service.calls.loop import EventLoop
+from coterie.sdk.calls.loop import EventLoop
 
 loop = EventLoop()
 

@@ -106,7 +106,7 @@ def test_tasks_run_although_sentry_fails(tmp_path: Path) -> None:
 
 DEPLOYED = """
 from coterie import Cluster
-from coterie.actors.service.tasks.children import pool
+from coterie.taskqueue.tasks.children import pool
 
 pool.GIVE_UP_AFTER = 0.0
 cluster = Cluster(SETTINGS, processes=1, max_tasks=1)

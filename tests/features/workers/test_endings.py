@@ -29,8 +29,8 @@ from coterie import (
     current_run,
 )
 from coterie.actors.runtime import run_in_thread
-from coterie.actors.service.calls import signals
-from coterie.actors.service.tasks import attempts
+from coterie.sdk.calls import signals
+from coterie.taskqueue.tasks import attempts
 from coterie.testing import FREE_PORT
 from tests.support.processes.nodes import node_of
 from tests.support.processes.services import kill_node

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
-from coterie.actors.service.actors.turns import finishing_waits, stored_failures, turn
-from coterie.actors.service.actors.turns.finishing_waits import FinishingWaits
-from coterie.actors.service.actors.turns.stored_failures import StoredFailures, causes_of
-from coterie.actors.state.actors.commands import MarkKind
+from coterie.durable.turns import finishing_waits, stored_failures, turn
+from coterie.durable.turns.finishing_waits import FinishingWaits
+from coterie.durable.turns.stored_failures import StoredFailures, causes_of
+from coterie.state.durable.commands import MarkKind
 
 
 class Bug(NamedTuple):

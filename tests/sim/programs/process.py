@@ -12,15 +12,15 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.definition import ActorClass
-from coterie.actors.service.actors.running.activation import Activation
-from coterie.actors.service.actors.running.call_clock import CallClock
-from coterie.actors.service.actors.testing.local_node import NAME, RULES
-from coterie.actors.service.actors.turns.asks import Aborted, Answers
-from coterie.actors.service.actors.turns.key_turn import KeyTurn
-from coterie.actors.service.actors.turns.turn import Effects, Surroundings
-from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.commands import GrantedKey, KeyCommit, Message
+from coterie.durable.definition import ActorClass
+from coterie.durable.running.activation import Activation
+from coterie.durable.running.call_clock import CallClock
+from coterie.durable.testing.local_node import NAME, RULES
+from coterie.durable.turns.asks import Aborted, Answers
+from coterie.durable.turns.key_turn import KeyTurn
+from coterie.durable.turns.turn import Effects, Surroundings
+from coterie.sdk.holder import HolderPorts
+from coterie.state.durable.commands import GrantedKey, KeyCommit, Message
 from tests.sim.programs.grammar import LATENCY
 
 if TYPE_CHECKING:

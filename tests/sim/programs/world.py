@@ -15,16 +15,16 @@ from unittest import mock
 
 from coterie import AsyncClusterActor, ClusterActor, HandlerFailed
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.definition import ActorClass, CallOptions
-from coterie.actors.service.actors.encoding.outputs import mail_of
-from coterie.actors.service.actors.running.failure_log import FAILURE_LOGS
-from coterie.actors.service.actors.testing.local_node import RULES, LocalNode
-from coterie.actors.service.actors.turns import asks
-from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import BEGIN_FORMAT, KEYS, Identity, KeyCommit, KeyCommits, RegisterActor, decode_grants
-from coterie.actors.state.actors.repairs import ChangeLetters, RetryActor
-from coterie.actors.state.limits import SetLimits
+from coterie.durable.definition import ActorClass, CallOptions
+from coterie.durable.encoding.outputs import mail_of
+from coterie.durable.running.failure_log import FAILURE_LOGS
+from coterie.durable.testing.local_node import RULES, LocalNode
+from coterie.durable.turns import asks
 from coterie.proto.formats import NEWEST_FORMAT
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import BEGIN_FORMAT, KEYS, Identity, KeyCommit, KeyCommits, RegisterActor, decode_grants
+from coterie.state.durable.repairs import ChangeLetters, RetryActor
+from coterie.state.limits import SetLimits
 from tests.sim.programs.grammar import LATENCY, LIMIT, SERVICES, SLOW, Program, Service
 from tests.sim.programs.history import Attempt, Span
 from tests.sim.programs.loop import VirtualLoop

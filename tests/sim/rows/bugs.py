@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from coterie.actors.service.actors.following.positions import NextRead
-from coterie.actors.service.actors.inside.call_rows import CallRows
-from coterie.actors.service.actors.turns.key_turn import KeyTurn
-from coterie.actors.state.actors import news, row_queries
-from coterie.actors.state.actors.followed import Followed
-from coterie.actors.state.actors.key_rows import KeyRows
-from coterie.actors.state.actors.user_rows import UserRows
-from coterie.actors.state.messages import StateRead
-from coterie.actors.state.tables import pack
+from coterie.durable.call.call_rows import CallRows
+from coterie.durable.following.positions import NextRead
+from coterie.durable.turns.key_turn import KeyTurn
+from coterie.state.durable import news, row_queries
+from coterie.state.durable.followed import Followed
+from coterie.state.durable.key_tables import KeyRows
+from coterie.state.durable.user_rows import UserRows
+from coterie.state.messages import StateRead
+from coterie.state.tables import pack
 from tests.sim.state.bugs import Patch
 
 

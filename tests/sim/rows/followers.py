@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 from coterie import RowsReset
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.following.positions import FollowedRow, Position, RowPosition, StatePosition
-from coterie.actors.service.actors.following.shared_reads import SharedReads
-from coterie.actors.state.actors.asks import Party
+from coterie.durable.following.positions import FollowedRow, Position, RowPosition, StatePosition
+from coterie.durable.following.shared_reads import SharedReads
+from coterie.state.durable.asks import Party
 from tests.sim.rows.model import ACTOR, CODECS, ENTRIES
 from tests.sim.rows.nodes import Alarm, Connection
 

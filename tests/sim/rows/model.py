@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from coterie.actors.service.actors.encoding.rows import RowCodec
+from coterie.durable.encoding.rows import RowCodec
 
 ACTOR: Final = "account"
 ACCOUNTS: Final = ("ada", "bob")

@@ -15,10 +15,10 @@ from coterie import Indeterminate, NoQuorum
 from coterie.actors.buffer.storage import MemoryStorage
 from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.holder import HolderPorts
-from coterie.actors.state.actors.node import ActorReads
-from coterie.actors.state.messages import StateRead
-from coterie.actors.state.state import SharedState
+from coterie.sdk.holder import HolderPorts
+from coterie.state.durable.node import ActorReads
+from coterie.state.messages import StateRead
+from coterie.state.state import SharedState
 from tests.sim.kernel import Kernel
 
 if TYPE_CHECKING:

@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING, Any, Final
 from coterie import RejectRecord
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
-from coterie.actors.service.actors.inside.call import ActorCall, Inbox
-from coterie.actors.service.actors.inside.call_rows import CallRows
-from coterie.actors.service.actors.inside.rows import OwnRows, Reading
-from coterie.actors.service.actors.turns.asks import Abandoned
-from coterie.actors.service.actors.turns.key_turn import KeyTurn, RowRead
-from coterie.actors.service.actors.turns.key_worker import KeyWorker, Terms
-from coterie.actors.service.actors.turns.turn import Effects, Surroundings
-from coterie.actors.service.calls.actor_call import CURRENT_CALL
-from coterie.actors.state.actors.commands import KEYS
-from coterie.actors.state.actors.row_queries import RowRange
-from coterie.actors.state.commands import Acquire
-from coterie.actors.state.messages import DeliveryRules
+from coterie.durable.call.call import ActorCall, Inbox
+from coterie.durable.call.call_rows import CallRows
+from coterie.durable.call.rows import OwnRows, Reading
+from coterie.durable.turns.asks import Abandoned
+from coterie.durable.turns.key_turn import KeyTurn, RowRead
+from coterie.durable.turns.key_worker import KeyWorker, Terms
+from coterie.durable.turns.turn import Effects, Surroundings
+from coterie.sdk.calls.actor_call import CURRENT_CALL
+from coterie.state.commands import Acquire
+from coterie.state.durable.commands import KEYS
+from coterie.state.durable.row_queries import RowRange
+from coterie.state.messages import DeliveryRules
 from tests.sim.rows.model import ACTOR, CODECS, ENTRIES, Book
 from tests.sim.rows.nodes import Alarm, Connection
 

@@ -15,14 +15,14 @@ from functools import partial
 from typing import Final
 from unittest import mock
 
-from coterie.actors.state.actors import news, row_queries
-from coterie.actors.state.actors.commands import BEGIN_FORMAT, ChangeKey, FireTimers, Mail, RegisterActor, ReviewActors, SendMail
-from coterie.actors.state.actors.user_rows import SPACE_BYTES, read_id, size_of_row
-from coterie.actors.state.commands import BreakLock, Command, encode
-from coterie.actors.state.limits import SetLimits
-from coterie.actors.state.state import SharedState
 from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.record_batch import KEY_HEADER
+from coterie.state.commands import BreakLock, Command, encode
+from coterie.state.durable import news, row_queries
+from coterie.state.durable.commands import BEGIN_FORMAT, ChangeKey, FireTimers, Mail, RegisterActor, ReviewActors, SendMail
+from coterie.state.durable.user_rows import SPACE_BYTES, read_id, size_of_row
+from coterie.state.limits import SetLimits
+from coterie.state.state import SharedState
 from tests.sim.kernel import Kernel
 from tests.sim.rows.followers import Audience, Follower, Watch
 from tests.sim.rows.model import ACCOUNTS, ACTOR, CODECS, Book

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from coterie.actors.messages import Publish
-from coterie.actors.service.actors.turns.turn import Turn
-from coterie.actors.state.actors.commands import Output
-from coterie.actors.state.actors.outbox import OutboxSender
-from coterie.actors.state.actors.outputs import Outgoing, Outputs
-from coterie.actors.state.actors.table import ActorTable
+from coterie.durable.turns.turn import Turn
+from coterie.state.durable.commands import Output
+from coterie.state.durable.outbox import OutboxSender
+from coterie.state.durable.outputs import Outgoing, Outputs
+from coterie.state.durable.table import ActorTable
 from tests.sim.state.bugs import Patch
 
 

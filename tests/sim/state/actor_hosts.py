@@ -12,19 +12,19 @@ from typing import Any
 from coterie.actors.handler import Record
 from coterie.actors.messages import Publish
 from coterie.actors.runtime import LightFuture, clock
-from coterie.actors.service.actors.actor import ClusterActor
-from coterie.actors.service.actors.calling.mailer import Call, Mailer
-from coterie.actors.service.actors.encoding.outputs import mail_of, outputs_of
-from coterie.actors.service.actors.running.instance import Instance, Work
-from coterie.actors.service.actors.turns.named_turn import NamedTurn
-from coterie.actors.service.actors.turns.turn import Surroundings, TurnPhase
-from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.shared.lock_requests import LockItem
-from coterie.actors.state.actors.commands import RegisterActor, decode_actor
-from coterie.actors.state.messages import StateRead, outcomes_of
-from coterie.actors.state.positions import PREFIX
+from coterie.durable.actor import ClusterActor
+from coterie.durable.caller.mailer import Call, Mailer
+from coterie.durable.encoding.outputs import mail_of, outputs_of
+from coterie.durable.running.instance import Instance, Work
+from coterie.durable.turns.named_turn import NamedTurn
+from coterie.durable.turns.turn import Surroundings, TurnPhase
 from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13
 from coterie.proto.packing import pack
+from coterie.sdk.holder import HolderPorts
+from coterie.sdk.shared.lock_requests import LockItem
+from coterie.state.durable.commands import RegisterActor, decode_actor
+from coterie.state.messages import StateRead, outcomes_of
+from coterie.state.positions import PREFIX
 from tests.sim.state.actor_rules import RULES, Decision
 from tests.sim.state.machine import Thread
 from tests.sim.state.node import StateNode

@@ -11,14 +11,14 @@ from collections import defaultdict, deque
 from typing import Any, NamedTuple
 
 from coterie.actors.errors import AlreadyApplied, DeadlineExceeded, HandlerFailed, Indeterminate
-from coterie.actors.state.actors.commands import Checkpoint, Message
-from coterie.actors.state.commands import decode
-from coterie.actors.state.messages import DeliveryRules
-from coterie.actors.state.positions import NEXT, PREFIX, number
-from coterie.actors.state.state import SharedState
 from coterie.proto.command import STATE_TOPIC, decode_command
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import ORDER_HEADER, decode_timed
+from coterie.state.commands import decode
+from coterie.state.durable.commands import Checkpoint, Message
+from coterie.state.messages import DeliveryRules
+from coterie.state.positions import NEXT, PREFIX, number
+from coterie.state.state import SharedState
 from tests.sim.state.node import records_of
 from tests.sim.state.truth import Truth
 

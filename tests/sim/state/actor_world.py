@@ -10,7 +10,7 @@ and tell each other.
 once, and never before its commit. Nobody stores without the turn, and all replicas agree. `actor_bugs.py` has the deliberate bugs.
 
 Stand-ins replace the threads of `NamedRunner` and `ClassHost`. Half of the seeds have only one node.
-`tests/unit/actors/state/test_state_actors.py` covers the limits and the commands of operators.
+`tests/unit/state/test_state_actors.py` covers the limits and the commands of operators.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from typing import Any
 from coterie.actors.messages import Publish
 from coterie.actors.replication.messages import ProposeEntry
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.definition import ActorClass
-from coterie.actors.state.actors.commands import Message, Page
-from coterie.actors.state.messages import FetchMessages
-from coterie.actors.state.tables import pack
+from coterie.durable.definition import ActorClass
 from coterie.proto.raft_messages import LogEntry
+from coterie.state.durable.commands import Message, Page
+from coterie.state.messages import FetchMessages
+from coterie.state.tables import pack
 from tests.sim.state.actor_hosts import ActorProcess, RandomActor
 from tests.sim.state.actor_rules import ActorTruth, position
 from tests.sim.state.faults import StateFaults

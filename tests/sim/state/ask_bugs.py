@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from coterie.actors.state.actors.asks import Asks, Party
+from coterie.state.durable.asks import Asks, Party
 from tests.sim.state.bugs import Patch
 
 

@@ -14,15 +14,15 @@ from typing import Any
 from coterie.actors.errors import DeadlineExceeded, Deadlock
 from coterie.actors.messages import Publish
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.actor import AsyncClusterActor
-from coterie.actors.service.actors.definition import ActorClass
-from coterie.actors.service.actors.running.key_places import Tasks
-from coterie.actors.service.actors.running.key_runner import KeyRunner
-from coterie.actors.service.actors.running.named_runner import GrantedTurn, NamedRunner
-from coterie.actors.service.calls.coroutines import CoroutineRunner
-from coterie.actors.state.actors.commands import decode_actor
-from coterie.actors.state.messages import StateRead
+from coterie.durable.actor import AsyncClusterActor
+from coterie.durable.definition import ActorClass
+from coterie.durable.running.key_places import Tasks
+from coterie.durable.running.key_runner import KeyRunner
+from coterie.durable.running.named_runner import GrantedTurn, NamedRunner
 from coterie.proto.packing import pack
+from coterie.sdk.calls.coroutines import CoroutineRunner
+from coterie.state.durable.commands import decode_actor
+from coterie.state.messages import StateRead
 from tests.sim.state.actor_hosts import PlannedError
 from tests.sim.state.actor_rules import RULES
 from tests.sim.state.ask_rules import Question, value_in

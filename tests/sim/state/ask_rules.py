@@ -15,8 +15,12 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from coterie.actors.errors import Deadlock, HandlerFailed, InvalidRequest
-from coterie.actors.state.actors.asks import Asks, Party
-from coterie.actors.state.actors.commands import (
+from coterie.proto.command import decode_command
+from coterie.proto.formats import FORMAT_13
+from coterie.proto.raft_messages import COMMAND, LogEntry
+from coterie.state.commands import decode
+from coterie.state.durable.asks import Asks, Party
+from coterie.state.durable.commands import (
     DEADLOCK,
     DEADLOCK_AFTER_SENDING,
     Ask,
@@ -28,13 +32,9 @@ from coterie.actors.state.actors.commands import (
     Output,
     key_in,
 )
-from coterie.actors.state.actors.findings import REORDERED, UNUSED
-from coterie.actors.state.commands import decode
-from coterie.actors.state.state import SharedState
-from coterie.actors.state.tables import text_key
-from coterie.proto.command import decode_command
-from coterie.proto.formats import FORMAT_13
-from coterie.proto.raft_messages import COMMAND, LogEntry
+from coterie.state.durable.findings import REORDERED, UNUSED
+from coterie.state.state import SharedState
+from coterie.state.tables import text_key
 from tests.sim.state.key_lines import LineChecks
 from tests.sim.state.key_rules import KEYED, Place, mailbox_of
 from tests.sim.state.node import records_of

@@ -16,9 +16,9 @@ from collections.abc import Collection
 from contextlib import ExitStack
 from unittest import mock
 
-from coterie.actors.service.actors.definition import ActorClass
-from coterie.actors.service.actors.running.tenure import Tenure
-from coterie.actors.service.actors.turns import key_worker
+from coterie.durable.definition import ActorClass
+from coterie.durable.running.tenure import Tenure
+from coterie.durable.turns import key_worker
 from tests.sim.state.ask_hosts import Asker, AskProcess
 from tests.sim.state.ask_rules import AskTruth, Question
 from tests.sim.state.blocking import abort_threads

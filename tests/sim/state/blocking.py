@@ -10,8 +10,8 @@ from typing import Any
 from unittest import mock
 
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.actors.inside.call import Inbox
-from coterie.actors.service.actors.turns.asks import Aborted
+from coterie.durable.call.call import Inbox
+from coterie.durable.turns.asks import Aborted
 from tests.sim.state.machine import Thread
 
 STUCK = 60.0  # real seconds after which a thread must be waiting for something that is not simulated

@@ -13,24 +13,24 @@ from unittest import mock
 
 from coterie.actors.buffer.messages import KeepState
 from coterie.actors.commands.progress import CommandProgress
-from coterie.actors.node.fitness import Fitness
 from coterie.actors.runtime import clock
-from coterie.actors.service.holder import HolderLease
-from coterie.actors.service.shared.lock_requests import LockRequests
-from coterie.actors.service.shared.map_copy import MapCopy
-from coterie.actors.service.tasks import runs as task_runs
-from coterie.actors.service.tasks.runs import TaskRuns
-from coterie.actors.service.tasks.slots import Slots
-from coterie.actors.state.commands import NOTHING
-from coterie.actors.state.commits import Commit
-from coterie.actors.state.expiry import Elapsed
-from coterie.actors.state.leases import LeaderLeases, NodeLease
-from coterie.actors.state.processes import Processes
-from coterie.actors.state.state import SharedState
-from coterie.actors.state.tasks.attempts import RunningAttempt
-from coterie.actors.state.tasks.endings import end
-from coterie.actors.state.tasks.queue import TaskQueue
-from coterie.actors.state.watches import _History
+from coterie.node.fitness import Fitness
+from coterie.sdk.holder import HolderLease
+from coterie.sdk.shared.lock_requests import LockRequests
+from coterie.sdk.shared.map_copy import MapCopy
+from coterie.state.commands import NOTHING
+from coterie.state.commits import Commit
+from coterie.state.expiry import Elapsed
+from coterie.state.leases import LeaderLeases, NodeLease
+from coterie.state.processes import Processes
+from coterie.state.state import SharedState
+from coterie.state.tasks.attempts import RunningAttempt
+from coterie.state.tasks.endings import end
+from coterie.state.tasks.queue import TaskQueue
+from coterie.state.watches import _History
+from coterie.taskqueue.tasks import runs as task_runs
+from coterie.taskqueue.tasks.runs import TaskRuns
+from coterie.taskqueue.tasks.slots import Slots
 
 Patch = tuple[Any, str, Any]
 

@@ -15,8 +15,8 @@ import attrs
 import pykka
 
 from coterie.actors.runtime import LightFuture, clock
-from coterie.actors.state.messages import ClientsHeard, MapChanges, StateCommand, StateRead, WatchMap, WatchOwned
 from coterie.proto.packing import pack
+from coterie.state.messages import ClientsHeard, MapChanges, StateCommand, StateRead, WatchMap, WatchOwned
 from tests.sim.state.machine import MachineClock
 from tests.sim.state.node import NodeRun, StateNode
 from tests.sim.state.process import Process

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from coterie.actors.maintenance.configuration import forced_entries, forced_state
 from coterie.actors.raft.log import HardState
-from coterie.actors.state.commands import BreakLock
+from coterie.node.maintenance.configuration import forced_entries, forced_state
 from coterie.proto.raft_messages import COMMAND, LogEntry
+from coterie.state.commands import BreakLock
 from tests.sim.disk import SimDisk
 from tests.sim.faults import FaultInjector
 from tests.sim.oracle import Oracle

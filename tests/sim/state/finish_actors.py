@@ -12,9 +12,9 @@ from functools import partial
 from typing import Any
 
 from coterie.actors.errors import Deadlock, HandlerFailed, RejectRecord
-from coterie.actors.service.actors.actor import AsyncClusterActor, ClusterActor
-from coterie.actors.service.actors.running.state_room import MARGIN
-from coterie.actors.state.actors.commands import MAX_DATA
+from coterie.durable.actor import AsyncClusterActor, ClusterActor
+from coterie.durable.running.state_room import MARGIN
+from coterie.state.durable.commands import MAX_DATA
 from tests.sim.state import blocking
 from tests.sim.state.actor_hosts import PlannedError
 from tests.sim.state.finish_rules import MEANT, Fate, Job

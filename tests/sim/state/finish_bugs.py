@@ -8,11 +8,11 @@ from typing import Any
 
 from coterie.actors.errors import HandlerFailed
 from coterie.actors.messages.fields import Unfit
-from coterie.actors.service.actors.encoding import failures, outputs
-from coterie.actors.service.actors.running.instance import Instance
-from coterie.actors.service.actors.turns import finishing_waits, turn, waits
-from coterie.actors.service.actors.turns.verdicts import DEATHS, FailedAttempt, Verdict
-from coterie.actors.state.actors.journals import Journal
+from coterie.durable.encoding import failures, outputs
+from coterie.durable.running.instance import Instance
+from coterie.durable.turns import finishing_waits, turn, waits
+from coterie.durable.turns.verdicts import DEATHS, FailedAttempt, Verdict
+from coterie.state.durable.journals import Journal
 from tests.sim.state.bugs import Patch
 
 

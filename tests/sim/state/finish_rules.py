@@ -13,11 +13,11 @@ from typing import Any
 
 from coterie.actors.errors import AlreadyApplied, HandlerFailed
 from coterie.actors.handler import Record
-from coterie.actors.state.actors.commands import Checkpoint, KeyCommit, Message
-from coterie.actors.state.actors.repairs import RetryActor
-from coterie.actors.state.commands import decode
 from coterie.proto.command import decode_command
 from coterie.proto.dead_letter import PREFIX
+from coterie.state.commands import decode
+from coterie.state.durable.commands import Checkpoint, KeyCommit, Message
+from coterie.state.durable.repairs import RetryActor
 from tests.sim.state.actor_rules import RULES
 from tests.sim.state.key_rules import Place
 from tests.sim.state.step_rules import StepTruth

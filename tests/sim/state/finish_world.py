@@ -20,11 +20,11 @@ from functools import partial
 from unittest import mock
 
 from coterie.actors.handler import Record
-from coterie.actors.service.actors.definition import ActorClass, CallOptions
-from coterie.actors.service.actors.encoding.methods import read_call
-from coterie.actors.service.actors.turns import pauses
-from coterie.actors.service.actors.turns.verdicts import DEATHS
-from coterie.actors.state.actors.repairs import RetryActor
+from coterie.durable.definition import ActorClass, CallOptions
+from coterie.durable.encoding.methods import read_call
+from coterie.durable.turns import pauses
+from coterie.durable.turns.verdicts import DEATHS
+from coterie.state.durable.repairs import RetryActor
 from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS
 from tests.sim.state.ask_hosts import AskHost, AskProcess
 from tests.sim.state.ask_world import AskWorld

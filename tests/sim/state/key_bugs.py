@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from coterie.actors.service.actors.running.activation import Activation
-from coterie.actors.service.actors.turns.changed_timers import ChangedTimers
-from coterie.actors.state.actors.grants import Grants
-from coterie.actors.state.actors.timers import Due, Timers, timer_key
+from coterie.durable.running.activation import Activation
+from coterie.durable.turns.changed_timers import ChangedTimers
+from coterie.state.durable.grants import Grants
+from coterie.state.durable.timers import Due, Timers, timer_key
 from tests.sim.state.bugs import Patch
 
 

@@ -13,18 +13,18 @@ from typing import Any, TypeVar
 
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.runtime.futures import succeeded
-from coterie.actors.service.actors.actor import ClusterActor
-from coterie.actors.service.actors.calling.mailer import Call, Mailer
-from coterie.actors.service.actors.encoding.outputs import mail_of
-from coterie.actors.service.actors.running.activation import Activation
-from coterie.actors.service.actors.running.key_runner import KeyRunner
-from coterie.actors.service.actors.turns.suspects import at_once
-from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.shared.lock_requests import LockItem
-from coterie.actors.state.actors.commands import KEYS, AskLimit, RegisterActor
-from coterie.actors.state.messages import outcomes_of
-from coterie.actors.state.positions import PREFIX
+from coterie.durable.actor import ClusterActor
+from coterie.durable.caller.mailer import Call, Mailer
+from coterie.durable.encoding.outputs import mail_of
+from coterie.durable.running.activation import Activation
+from coterie.durable.running.key_runner import KeyRunner
+from coterie.durable.turns.suspects import at_once
 from coterie.proto.formats import FORMAT_12, FORMAT_13
+from coterie.sdk.holder import HolderPorts
+from coterie.sdk.shared.lock_requests import LockItem
+from coterie.state.durable.commands import KEYS, AskLimit, RegisterActor
+from coterie.state.messages import outcomes_of
+from coterie.state.positions import PREFIX
 from tests.sim.state.actor_hosts import PAUSE, Host, PlannedError
 from tests.sim.state.actor_rules import RULES
 from tests.sim.state.key_rules import KEYED, NAMED, Decision, Place, Setting

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 
-from coterie.actors.state.actors.key_rows import ASKED, AWAITED, COMMON, Head
-from coterie.actors.state.actors.keys import Keys
-from coterie.actors.state.state import SharedState
 from coterie.proto.formats import FORMAT_12
+from coterie.state.durable.key_tables import ASKED, AWAITED, COMMON, Head
+from coterie.state.durable.keys import Keys
+from coterie.state.state import SharedState
 from tests.sim.kernel import Kernel
 
 

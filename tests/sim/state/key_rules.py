@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from coterie.actors.errors import AlreadyApplied, DeadlineExceeded, HandlerFailed, Indeterminate
-from coterie.actors.service.actors.turns.key_turn import KeyTurn
-from coterie.actors.service.actors.turns.verdicts import DEATHS
-from coterie.actors.state.actors.commands import ChangeKey, Checkpoint, KeyCommits, Message, Tick
-from coterie.actors.state.commands import decode
-from coterie.actors.state.state import SharedState
+from coterie.durable.turns.key_turn import KeyTurn
+from coterie.durable.turns.verdicts import DEATHS
 from coterie.proto.command import STATE_TOPIC, decode_command
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import KEY_HEADER, decode_timed
+from coterie.state.commands import decode
+from coterie.state.durable.commands import ChangeKey, Checkpoint, KeyCommits, Message, Tick
+from coterie.state.state import SharedState
 from tests.sim.state.actor_rules import RULES
 from tests.sim.state.key_lines import LineChecks
 from tests.sim.state.node import records_of

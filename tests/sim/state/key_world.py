@@ -21,12 +21,12 @@ from contextlib import ExitStack
 from functools import partial
 from unittest import mock
 
-from coterie.actors.service.actors.definition import ActorClass
-from coterie.actors.service.actors.running import key_runner
-from coterie.actors.service.actors.turns import key_worker, named_turn
-from coterie.actors.state.actors import keys, upkeep
-from coterie.actors.state.actors.commands import ChangeKey
+from coterie.durable.definition import ActorClass
+from coterie.durable.running import key_runner
+from coterie.durable.turns import key_worker, named_turn
 from coterie.proto.formats import FORMAT_11
+from coterie.state.durable import keys, upkeep
+from coterie.state.durable.commands import ChangeKey
 from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS, ActorFaults, ActorWorld
 from tests.sim.state.key_hosts import KeyProcess, NamedActor, NewActor, OldActor
 from tests.sim.state.key_rules import KEYED, NAMED, KeyTruth, Place

@@ -16,8 +16,8 @@ from typing import Any
 from unittest import mock
 
 from coterie.actors.runtime import LATER, LightFuture, clock, presence
-from coterie.actors.service.shared import map_copy
-from coterie.actors.state import messages, watches
+from coterie.sdk.shared import map_copy
+from coterie.state import messages, watches
 from coterie.transport import logs
 from tests.sim.clocks import Clock
 from tests.sim.kernel import Kernel

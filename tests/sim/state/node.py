@@ -13,7 +13,6 @@ from coterie.actors.buffer.contract import StateHead
 from coterie.actors.buffer.storage import Storage
 from coterie.actors.errors import CoterieError, DiskFull, Indeterminate, NoQuorum, NotLeader
 from coterie.actors.messages import PublishedMany
-from coterie.actors.node.fitness import Signs, judge
 from coterie.actors.raft.log import FORCED_TERMS
 from coterie.actors.raft.messages import Leadership, ReadPoint
 from coterie.actors.raft.node import RaftRole
@@ -21,16 +20,17 @@ from coterie.actors.raft.ready import Ready
 from coterie.actors.raft.refusals import Refusal
 from coterie.actors.replication.messages import ProposeCommands, ProposeEntry, ReadFrom, Topology
 from coterie.actors.runtime import LightFuture, clock
-from coterie.actors.state.commands import skip_command
-from coterie.actors.state.commits import Commit, stored_state
-from coterie.actors.state.core import StateCore
-from coterie.actors.state.messages import ProcessEnded, ProcessStarted, RenewLease
-from coterie.actors.state.ports import Ports
+from coterie.node.fitness import Signs, judge
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC
 from coterie.proto.command_state import chunk_blocks
 from coterie.proto.formats import FORMAT_8
 from coterie.proto.raft_messages import COMMAND, LogEntry, Server
 from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry
+from coterie.state.commands import skip_command
+from coterie.state.commits import Commit, stored_state
+from coterie.state.core import StateCore
+from coterie.state.messages import ProcessEnded, ProcessStarted, RenewLease
+from coterie.state.ports import Ports
 from coterie.transport.logs import Log
 from tests.sim.application import Application
 from tests.sim.node import SimNode

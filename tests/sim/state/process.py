@@ -14,13 +14,13 @@ import attrs
 
 from coterie.actors.errors import DeadlineExceeded, Indeterminate, NoQuorum
 from coterie.actors.runtime import LightFuture, clock
-from coterie.actors.service.holder import HolderPorts, Item
-from coterie.actors.service.shared.lock_requests import LockItem, LockRequests
-from coterie.actors.service.shared.map_copy import Load, MapCopies, MapCopy
-from coterie.actors.service.shared.views import View
-from coterie.actors.state.commands import Command
-from coterie.actors.state.messages import MapChanges, ProcessEnded, ProcessStarted, StateCommand, StopWatch, WatchMap, WatchOwned, request
-from coterie.actors.state.ownership import node_of
+from coterie.sdk.holder import HolderPorts, Item
+from coterie.sdk.shared.lock_requests import LockItem, LockRequests
+from coterie.sdk.shared.map_copy import Load, MapCopies, MapCopy
+from coterie.sdk.shared.views import View
+from coterie.state.commands import Command
+from coterie.state.messages import MapChanges, ProcessEnded, ProcessStarted, StateCommand, StopWatch, WatchMap, WatchOwned, request
+from coterie.state.ownership import node_of
 from tests.sim.state.machine import Mailbox, Simulated, Thread
 from tests.sim.state.node import TIMEOUT, NodeRun, StateNode
 from tests.sim.state.workers import Worker

@@ -7,14 +7,14 @@ from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
-from coterie.actors.service.actors.turns import stored_failures
-from coterie.actors.service.actors.turns.deadlines import Deadlines
-from coterie.actors.service.actors.turns.finishing_waits import FinishingWaits
-from coterie.actors.service.actors.turns.stored_failures import Failure, StoredFailures
-from coterie.actors.service.actors.turns.turn import Turn
-from coterie.actors.state.actors import cancels, keys
-from coterie.actors.state.actors.commands import MarkKind, mark_of
-from coterie.actors.state.actors.journals import Journals
+from coterie.durable.turns import stored_failures
+from coterie.durable.turns.deadlines import Deadlines
+from coterie.durable.turns.finishing_waits import FinishingWaits
+from coterie.durable.turns.stored_failures import Failure, StoredFailures
+from coterie.durable.turns.turn import Turn
+from coterie.state.durable import cancels, keys
+from coterie.state.durable.commands import MarkKind, mark_of
+from coterie.state.durable.journals import Journals
 from tests.sim.state.bugs import Patch
 from tests.sim.state.refund_rules import Limit
 

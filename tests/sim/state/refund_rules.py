@@ -12,10 +12,10 @@ from enum import StrEnum
 from typing import Any, NamedTuple
 
 from coterie.actors.errors import CallCancelled, GaveUp
-from coterie.actors.state.actors import findings
-from coterie.actors.state.actors.commands import Checkpoint, KeyCommit
-from coterie.actors.state.actors.repairs import CancelMessage, CancelOutcome
-from coterie.actors.state.commands import Command, Result, Stepped
+from coterie.state.commands import Command, Result, Stepped
+from coterie.state.durable import findings
+from coterie.state.durable.commands import Checkpoint, KeyCommit
+from coterie.state.durable.repairs import CancelMessage, CancelOutcome
 from tests.sim.state.finish_rules import FinishTruth, Job
 from tests.sim.state.key_rules import Place
 

@@ -18,9 +18,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import partial
 
-from coterie.actors.service.actors.encoding.outputs import ticket_of
-from coterie.actors.state.actors.repairs import CancelMessage, RetryActor
+from coterie.durable.encoding.outputs import ticket_of
 from coterie.proto.formats import FORMAT_13
+from coterie.state.durable.repairs import CancelMessage, RetryActor
 from tests.sim.state.finish_world import ASYNC, FinishWorld
 from tests.sim.state.key_rules import Place
 from tests.sim.state.key_world import size_of

@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 
 from coterie.actors.errors import HandlerFailed
 from coterie.actors.messages import Publish
-from coterie.actors.service.actors.actor import AsyncClusterActor, ClusterActor
-from coterie.actors.service.actors.turns.turn import CallPhase
+from coterie.durable.actor import AsyncClusterActor, ClusterActor
+from coterie.durable.turns.turn import CallPhase
 from tests.sim.state import blocking
 from tests.sim.state.actor_hosts import PlannedError
 from tests.sim.state.step_rules import Attempt, Leg, Payment

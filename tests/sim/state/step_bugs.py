@@ -7,16 +7,16 @@ from typing import Any
 
 import msgspec
 
-from coterie.actors.service.actors.inside import node
-from coterie.actors.service.actors.running.instance import Instance
-from coterie.actors.service.actors.running.performer import Performer
-from coterie.actors.service.actors.turns import turn
-from coterie.actors.service.actors.turns.replay import Replay
-from coterie.actors.service.actors.turns.turn import Turn, TurnPhase
-from coterie.actors.state.actors import journals, requeues
-from coterie.actors.state.actors.journals import Journal, Journals
-from coterie.actors.state.actors.letters import Fate
-from coterie.actors.state.actors.timers import Timers
+from coterie.durable.call import node
+from coterie.durable.running.instance import Instance
+from coterie.durable.running.performer import Performer
+from coterie.durable.turns import turn
+from coterie.durable.turns.replay import Replay
+from coterie.durable.turns.turn import Turn, TurnPhase
+from coterie.state.durable import journals, requeues
+from coterie.state.durable.journals import Journal, Journals
+from coterie.state.durable.letters import Fate
+from coterie.state.durable.timers import Timers
 from tests.sim.state.bugs import Patch
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie.actors.service.actors.definition import ActorClass
+from coterie.durable.definition import ActorClass
 from tests.sim.state.ask_hosts import AskHost, AskProcess
 from tests.sim.state.event_loop import Loop
 

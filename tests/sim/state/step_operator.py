@@ -9,11 +9,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from coterie.actors.state.actors.commands import Message, key_in
-from coterie.actors.state.actors.letters import Fate, place_of
-from coterie.actors.state.actors.repairs import ChangeLetters, NumberLetters, PauseActor, RequeueLetter, RetryActor, SkipMessage
-from coterie.actors.state.commands import Command
 from coterie.proto.dead_letter import LETTER_ID
+from coterie.state.commands import Command
+from coterie.state.durable.commands import Message, key_in
+from coterie.state.durable.letters import Fate, place_of
+from coterie.state.durable.repairs import ChangeLetters, NumberLetters, PauseActor, RequeueLetter, RetryActor, SkipMessage
 from tests.sim.state.step_rules import Payment
 
 PAUSE = 0.3  # seconds before the operator looks again

@@ -12,17 +12,17 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from coterie.actors.service.actors.turns.turn import CallPhase, Turn, TurnPhase
-from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import SKIPPED, Checkpoint, Identity, KeyCommit, KeyCommits, Message
-from coterie.actors.state.actors.letters import Fate
-from coterie.actors.state.actors.repairs import PauseActor, SkipMessage
-from coterie.actors.state.commands import decode
-from coterie.actors.state.state import SharedState
+from coterie.durable.turns.turn import CallPhase, Turn, TurnPhase
 from coterie.proto.command import STATE_TOPIC, decode_command
 from coterie.proto.dead_letter import PREFIX
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import ORDER_HEADER, decode_timed
+from coterie.state.commands import decode
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import SKIPPED, Checkpoint, Identity, KeyCommit, KeyCommits, Message
+from coterie.state.durable.letters import Fate
+from coterie.state.durable.repairs import PauseActor, SkipMessage
+from coterie.state.state import SharedState
 from tests.sim.state.actor_rules import RULES, position
 from tests.sim.state.ask_rules import SNAPSHOT_EVERY
 from tests.sim.state.key_rules import Place, mailbox_of

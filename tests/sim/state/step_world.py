@@ -21,7 +21,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
-from coterie.actors.service.actors.definition import CallOptions, _state_codec
+from coterie.durable.definition import CallOptions, _state_codec
 from coterie.proto.formats import FORMAT_11
 from tests.sim.state.actor_rules import RULES
 from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS

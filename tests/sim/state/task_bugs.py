@@ -10,19 +10,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from coterie.actors.service.calls.core import STOPPED, Ending, Execution, Runner
-from coterie.actors.service.tasks import runs as task_runs
-from coterie.actors.service.tasks.attempts import Attempt
-from coterie.actors.service.tasks.runs import TaskRuns
-from coterie.actors.service.tasks.slots import Slots
-from coterie.actors.state.commands import Counted
-from coterie.actors.state.processes import Processes
-from coterie.actors.state.tasks import attempts, endings, times
-from coterie.actors.state.tasks import store as task_store
-from coterie.actors.state.tasks.attempts import RunningAttempt
-from coterie.actors.state.tasks.commands import Outcome
-from coterie.actors.state.tasks.scheduler import Scheduler
-from coterie.actors.state.tasks.table import TaskTable
+from coterie.sdk.calls.core import STOPPED, Ending, Execution, Runner
+from coterie.state.commands import Counted
+from coterie.state.processes import Processes
+from coterie.state.tasks import attempts, endings, times
+from coterie.state.tasks import store as task_store
+from coterie.state.tasks.attempts import RunningAttempt
+from coterie.state.tasks.commands import Outcome
+from coterie.state.tasks.scheduler import Scheduler
+from coterie.state.tasks.table import TaskTable
+from coterie.taskqueue.tasks import runs as task_runs
+from coterie.taskqueue.tasks.attempts import Attempt
+from coterie.taskqueue.tasks.runs import TaskRuns
+from coterie.taskqueue.tasks.slots import Slots
 from tests.sim.state.bugs import Patch
 
 # -- 1. Only a task's own failure uses a retry ------------------------------------------------------------------------------------

@@ -6,11 +6,11 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from coterie.actors.state import formats as task_format
-from coterie.actors.state.state import SharedState
-from coterie.actors.state.tasks.commands import Enqueue, TaskRecord
-from coterie.actors.state.tasks.queue import Worker
-from coterie.actors.state.tasks.table import TaskTable
+from coterie.state import formats as task_format
+from coterie.state.state import SharedState
+from coterie.state.tasks.commands import Enqueue, TaskRecord
+from coterie.state.tasks.queue import Worker
+from coterie.state.tasks.table import TaskTable
 
 SETTLED = 4.0  # seconds after the faults from which the leader's commands carry its current time
 COMMIT = 0.1  # seconds that such a command may take

@@ -15,10 +15,10 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from coterie.actors.state import formats as task_format
-from coterie.actors.state.commands import EndProcess
-from coterie.actors.state.state import SharedState
-from coterie.actors.state.tasks.commands import CHILDREN, THREADS, EndAttempt, TaskRecord
+from coterie.state import formats as task_format
+from coterie.state.commands import EndProcess
+from coterie.state.state import SharedState
+from coterie.state.tasks.commands import CHILDREN, THREADS, EndAttempt, TaskRecord
 from tests.sim.state.workers import Function
 
 DRIFT = 0.9  # the least time that one clock shows for a second of another one

@@ -19,12 +19,12 @@ from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from unittest import mock
 
-from coterie.actors.service.tasks import slots
-from coterie.actors.state import formats as task_format
-from coterie.actors.state import state
-from coterie.actors.state.limits import BEFORE_FORMAT_8, SetLimits
-from coterie.actors.state.tasks import base
-from coterie.actors.state.tasks.commands import SetTaskPolicy
+from coterie.state import formats as task_format
+from coterie.state import state
+from coterie.state.limits import BEFORE_FORMAT_8, SetLimits
+from coterie.state.tasks import base
+from coterie.state.tasks.commands import SetTaskPolicy
+from coterie.taskqueue.tasks import slots
 from tests.sim.state.clients import ClientWorld
 from tests.sim.state.faults import StateFaults
 from tests.sim.state.node import StateNode

@@ -18,12 +18,12 @@ from functools import lru_cache
 from typing import Any
 
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state import formats as task_format
-from coterie.actors.state.commands import NOTHING, STOPPED, SUCCEEDED, Counted, Finish
-from coterie.actors.state.state import SharedState
-from coterie.actors.state.tasks.base import TaskEnded
-from coterie.actors.state.tasks.commands import ENDED, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, TaskRecord
-from coterie.actors.state.tasks.records import TASKS
+from coterie.state import formats as task_format
+from coterie.state.commands import NOTHING, STOPPED, SUCCEEDED, Counted, Finish
+from coterie.state.state import SharedState
+from coterie.state.tasks.base import TaskEnded
+from coterie.state.tasks.commands import ENDED, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, TaskRecord
+from coterie.state.tasks.records import TASKS
 from tests.sim.state.task_order import TaskOrder
 from tests.sim.state.task_rules import DRIFT, Ended, FiveRules, hands_over
 from tests.sim.state.workers import Function

@@ -14,15 +14,15 @@ from typing import Any
 from coterie.actors.commands.sessions import StateSessions
 from coterie.actors.errors import DiskFull, StorageError
 from coterie.actors.runtime import LightFuture, clock
-from coterie.actors.service.holder import Item
-from coterie.actors.state.commands import ACQUIRING, Command, Result, decode, decode_result
-from coterie.actors.state.locks import LockGranted
-from coterie.actors.state.maps import KeyChanged
-from coterie.actors.state.messages import StateCommand
-from coterie.actors.state.ownership import Lost
-from coterie.actors.state.state import SharedState
-from coterie.actors.state.stores.table import StoreChanged
 from coterie.proto.command import decode_command
+from coterie.sdk.holder import Item
+from coterie.state.commands import ACQUIRING, Command, Result, decode, decode_result
+from coterie.state.locks import LockGranted
+from coterie.state.maps import KeyChanged
+from coterie.state.messages import StateCommand
+from coterie.state.ownership import Lost
+from coterie.state.state import SharedState
+from coterie.state.stores.table import StoreChanged
 from tests.sim.state.process import MAP, Process
 from tests.sim.state.tasks import TaskChecks
 

@@ -13,13 +13,13 @@ from typing import Any
 import attrs
 
 from coterie.actors.runtime import LightFuture, clock
-from coterie.actors.service.calls.core import Ending, Execution, Runner, RunnerPorts, TaskOptions
-from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.jobs.job import Job
-from coterie.actors.service.jobs.runs import JobRuns
-from coterie.actors.service.tasks.runs import TaskRuns
-from coterie.actors.state.messages import TaskChanges, WatchOwned
-from coterie.actors.state.tasks.commands import CHILDREN, THREADS, Outcome, Progress
+from coterie.sdk.calls.core import Ending, Execution, Runner, RunnerPorts, TaskOptions
+from coterie.sdk.holder import HolderPorts
+from coterie.state.messages import TaskChanges, WatchOwned
+from coterie.state.tasks.commands import CHILDREN, THREADS, Outcome, Progress
+from coterie.taskqueue.jobs.job import Job
+from coterie.taskqueue.jobs.runs import JobRuns
+from coterie.taskqueue.tasks.runs import TaskRuns
 from tests.sim.state.machine import Thread
 from tests.sim.state.workload import Plan
 

@@ -7,8 +7,8 @@ from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.calls.core import TaskOptions
-from coterie.actors.state.tasks.commands import ChangeTasks, Enqueue
+from coterie.sdk.calls.core import TaskOptions
+from coterie.state.tasks.commands import ChangeTasks, Enqueue
 
 HARMFUL = ("kills", "hangs", "freezes")
 FEATURES = (*HARMFUL, "versions", "queues", "priorities", "expiry", "shared", "parents", "children", "bursts", "reserves")

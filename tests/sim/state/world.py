@@ -21,13 +21,13 @@ from datetime import UTC
 import attrs
 
 from coterie.actors.raft.settings import Settings
-from coterie.actors.service.jobs.job import Job
-from coterie.actors.state.commands import Delete, PutKey
-from coterie.actors.state.limits import SetLimits
-from coterie.actors.state.state import SharedState
-from coterie.actors.state.stores.commands import AddPart, DeleteStored, PutStored
-from coterie.actors.state.tasks.commands import CHILDREN
 from coterie.proto.raft_messages import Configuration, Server
+from coterie.state.commands import Delete, PutKey
+from coterie.state.limits import SetLimits
+from coterie.state.state import SharedState
+from coterie.state.stores.commands import AddPart, DeleteStored, PutStored
+from coterie.state.tasks.commands import CHILDREN
+from coterie.taskqueue.jobs.job import Job
 from tests.sim.clocks import Clock
 from tests.sim.kernel import Kernel
 from tests.sim.network import Network

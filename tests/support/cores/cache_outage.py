@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from coterie import DeadlineExceeded
-from coterie.actors.cache import messages as wire
-from coterie.actors.cache.calls import Caller
+from coterie.mesh.cache import messages as wire
+from coterie.mesh.cache.calls import Caller
 
 NO_LEADER = wire.refusal(wire.NO_LEADER, "no leader")
 

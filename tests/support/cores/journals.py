@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
-from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.actors.commands import (
+from coterie.proto.dead_letter import letter_headers
+from coterie.proto.record_batch import CLASS_HEADER, IDENTITY_HEADER, KEY_HEADER
+from coterie.state.commands import Acquire
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import (
     MAILBOX,
     Ask,
     Checkpoint,
@@ -17,10 +20,7 @@ from coterie.actors.state.actors.commands import (
     SentOutbox,
     Step,
 )
-from coterie.actors.state.commands import Acquire
-from coterie.actors.state.tables import text_key
-from coterie.proto.dead_letter import letter_headers
-from coterie.proto.record_batch import CLASS_HEADER, IDENTITY_HEADER, KEY_HEADER
+from coterie.state.tables import text_key
 from tests.support.cores.keys import Carts
 
 ADA = Party("cart", "ada")

@@ -8,8 +8,11 @@ from typing import Any
 import msgspec
 
 from coterie.actors.buffer.storage import MemoryStorage
-from coterie.actors.state.actors import key_queries
-from coterie.actors.state.actors.commands import (
+from coterie.proto.formats import NEWEST_FORMAT
+from coterie.proto.record_batch import KEY_HEADER
+from coterie.state.commands import Acquire, BreakLock, Command, decode_result, encode
+from coterie.state.durable import key_queries
+from coterie.state.durable.commands import (
     BEGIN_FORMAT,
     KEYS,
     FireTimers,
@@ -21,13 +24,10 @@ from coterie.actors.state.actors.commands import (
     SendMail,
     TimerChange,
 )
-from coterie.actors.state.actors.key_rows import Head
-from coterie.actors.state.actors.keys import Keys
-from coterie.actors.state.commands import Acquire, BreakLock, Command, decode_result, encode
-from coterie.actors.state.limits import SetLimits
-from coterie.actors.state.state import SharedState
-from coterie.proto.formats import NEWEST_FORMAT
-from coterie.proto.record_batch import KEY_HEADER
+from coterie.state.durable.key_tables import Head
+from coterie.state.durable.keys import Keys
+from coterie.state.limits import SetLimits
+from coterie.state.state import SharedState
 
 START = 1_700_000_000_000  # milliseconds
 OF_0_7: dict[str, Any] = {"keeps_outcomes": False, "reads": 0}  # what a process of that version says

@@ -11,7 +11,6 @@ from coterie.actors.delivery.additional import OldRecords
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.errors import NotLeader
 from coterie.actors.handler import HandlerActor
-from coterie.actors.node.replication import PeerLinks, Replication, ReplicationSettings
 from coterie.actors.raft.messages import (
     Appended,
     Committed,
@@ -26,6 +25,7 @@ from coterie.actors.raft.messages import (
 from coterie.actors.replication.messages import AcksArrived, ForwardedBatch, GetDeliveryView, GetReplicationView, SessionClosed, Topology
 from coterie.actors.replication.publish_queue import Limits
 from coterie.actors.runtime import LATER, Actor, LightFuture
+from coterie.node.replication import PeerLinks, Replication, ReplicationSettings
 from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.roster import encode_command

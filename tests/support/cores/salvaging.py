@@ -14,25 +14,25 @@ from coterie.actors.buffer.contract import BufferWrite, NewState, StateHead, Sto
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.commands.sessions import StateSessions
 from coterie.actors.disk.data_dir import DataDir
-from coterie.actors.maintenance.check import inspect
-from coterie.actors.maintenance.pending import replayed
-from coterie.actors.maintenance.salvage.build import build
-from coterie.actors.maintenance.salvage.losses import Loss
-from coterie.actors.maintenance.stopped import stopped_node
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState
-from coterie.actors.state.actors.commands import Checkpoint, Mail, Output, RegisterActor, SendMail, ticket_of
-from coterie.actors.state.actors.outbox import OutboxSender
-from coterie.actors.state.commands import Acquire, Command, PutKey, Refused, decode, decode_result, encode
-from coterie.actors.state.limits import SetLimits
-from coterie.actors.state.state import SharedState
-from coterie.actors.state.stores.commands import AddPart, ExpectParts, PutStored
-from coterie.actors.state.tasks.commands import EndAttempt, Enqueue, Work
+from coterie.node.maintenance.check import inspect
+from coterie.node.maintenance.pending import replayed
+from coterie.node.maintenance.salvage.build import build
+from coterie.node.maintenance.salvage.losses import Loss
+from coterie.node.maintenance.stopped import stopped_node
 from coterie.proto.command import STATE_TOPIC, decode_command, encode_command
 from coterie.proto.command_state import chunk_blocks
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Configuration, LogEntry
 from coterie.proto.record_batch import encode_batch, encode_entry
+from coterie.state.commands import Acquire, Command, PutKey, Refused, decode, decode_result, encode
+from coterie.state.durable.commands import Checkpoint, Mail, Output, RegisterActor, SendMail, ticket_of
+from coterie.state.durable.outbox import OutboxSender
+from coterie.state.limits import SetLimits
+from coterie.state.state import SharedState
+from coterie.state.stores.commands import AddPart, ExpectParts, PutStored
+from coterie.state.tasks.commands import EndAttempt, Enqueue, Work
 from tests.support.cores.stored import SERVERS, change, rows
 
 NOW = int(time.time() * 1000)

@@ -6,15 +6,15 @@ import threading
 import time
 from functools import partial
 
-from coterie.actors.node.fitness import Signs, judge
 from coterie.actors.raft.messages import Leadership, ReadPoint
 from coterie.actors.replication.messages import ReadFrom, Topology
 from coterie.actors.runtime import LightFuture, presence
-from coterie.actors.state.commands import decode, decode_result, encode
-from coterie.actors.state.core import StateCore
-from coterie.actors.state.messages import StateRead, request
-from coterie.actors.state.ports import Ports
+from coterie.node.fitness import Signs, judge
 from coterie.proto.command import decode_command, encode_command
+from coterie.state.commands import decode, decode_result, encode
+from coterie.state.core import StateCore
+from coterie.state.messages import StateRead, request
+from coterie.state.ports import Ports
 from coterie.transport.logs import Log
 
 

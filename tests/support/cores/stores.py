@@ -2,8 +2,8 @@
 
 import msgpack
 
-from coterie.actors.state.messages import StateRead
 from coterie.proto.packing import pack
+from coterie.state.messages import StateRead
 
 KILO = bytes(1000 - 128 - 2)  # takes 1,000 bytes under a key of two characters
 

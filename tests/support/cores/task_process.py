@@ -4,12 +4,12 @@ import msgpack
 import msgspec
 
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.calls.core import Ending, Runner, RunnerPorts
-from coterie.actors.service.holder import HolderPorts
-from coterie.actors.service.tasks.runs import TaskOptions, TaskRuns
-from coterie.actors.state.commands import Done, Granted, decode, encode_result
-from coterie.actors.state.messages import AppliedBatch, StateRead, TaskChanges
-from coterie.actors.state.tasks.commands import Assignment, EndAttempt, Outcome, TaskRecord, Work
+from coterie.sdk.calls.core import Ending, Runner, RunnerPorts
+from coterie.sdk.holder import HolderPorts
+from coterie.state.commands import Done, Granted, decode, encode_result
+from coterie.state.messages import AppliedBatch, StateRead, TaskChanges
+from coterie.state.tasks.commands import Assignment, EndAttempt, Outcome, TaskRecord, Work
+from coterie.taskqueue.tasks.runs import TaskOptions, TaskRuns
 from coterie.transport.logs import Log
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from coterie.actors.state.commands import decode_result, encode
-from coterie.actors.state.state import SharedState
-from coterie.actors.state.tasks.commands import EndAttempt, Enqueue, Work
-from coterie.actors.state.tasks.reports import Listing
+from coterie.state.commands import decode_result, encode
+from coterie.state.state import SharedState
+from coterie.state.tasks.commands import EndAttempt, Enqueue, Work
+from coterie.state.tasks.reports import Listing
 
 NOW, HOUR = 1_800_000_000_000, 3_600_000
 

@@ -4,8 +4,8 @@ import math
 from types import SimpleNamespace
 
 from coterie.actors.replication.messages import Topology
-from coterie.actors.state.actors.commands import FireTimers
-from coterie.actors.state.actors.upkeep import TimerFiring
+from coterie.state.durable.commands import FireTimers
+from coterie.state.durable.upkeep import TimerFiring
 from tests.support.cores.state_cores import resolved
 
 

@@ -46,7 +46,7 @@ class Observing:
 
     def stored(self, *results):
         """Return whether the cluster has each task. Unlike a question about a task, this sends none."""
-        with mock.patch("coterie.actors.service.tasks.deferred.find", return_value=None):
+        with mock.patch("coterie.taskqueue.tasks.deferred.find", return_value=None):
             return [self.knows(result.id) for result in results]
 
     def knows(self, task_id):

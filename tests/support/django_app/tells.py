@@ -7,8 +7,8 @@ from django.db import transaction
 from django.test import TestCase, TransactionTestCase
 
 from coterie import AsyncActorAddress, AsyncClusterActor, ClusterActor, Indeterminate, InvalidRequest
-from coterie.actors.service.calls import actor_call
 from coterie.django import cluster
+from coterie.sdk.calls import actor_call
 from coterie.testing import LocalActor
 
 from .commits import Failure, fail, rolled_back

@@ -21,9 +21,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
-from coterie.actors.process.codec import encode
-from coterie.actors.process.messages import ClientHello
-from coterie.actors.process.remote_connection import PROTOCOL
+from coterie.node.ipc.codec import encode
+from coterie.node.ipc.messages import ClientHello
+from coterie.node.ipc.remote_connection import PROTOCOL
 from coterie.proto.gossip_codec import encode_packet
 from coterie.proto.gossip_messages import PushPull
 from coterie.proto.gossip_stream import encode_stream

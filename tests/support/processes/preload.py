@@ -9,17 +9,17 @@ from typing import Final
 import coterie
 
 SERVICE: Final = (
-    "coterie.actors.service.link.reference",
-    "coterie.actors.service.link.remote",
-    "coterie.actors.service.payloads",
-    "coterie.actors.service.runner",
-    "coterie.actors.service.topics.cluster_wide",
+    "coterie.sdk.link.reference",
+    "coterie.sdk.link.remote",
+    "coterie.sdk.payloads",
+    "coterie.service.runner",
+    "coterie.topics.cluster_wide",
     "coterie.cli.tables",
 )
 NODE: Final = (
     "anyio._backends._asyncio",
-    "coterie.actors.process.client_port",
-    "coterie.actors.process.node",
+    "coterie.node.process.client_port",
+    "coterie.node.process.main",
     "coterie.cli.run",
     "coterie.transport.secret_authority",
     "coterie.transport.secret_gossip",

@@ -7,10 +7,10 @@ import time
 from typing import Any
 
 from coterie import Cluster
-from coterie.actors.state.commands import EndProcess
-from coterie.actors.state.messages import StateRead, request
-from coterie.actors.state.tasks.commands import ChangeTasks, EndAttempt, Enqueue, NoteAttempt, TaskRecord, Work, decode_task
 from coterie.proto.packing import pack
+from coterie.state.commands import EndProcess
+from coterie.state.messages import StateRead, request
+from coterie.state.tasks.commands import ChangeTasks, EndAttempt, Enqueue, NoteAttempt, TaskRecord, Work, decode_task
 
 
 class Puppet:

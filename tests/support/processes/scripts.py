@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any, Final
 
-from coterie.actors.process import launch
+from coterie.node.ipc import launch
 from tests.support.processes.template import SUPPORTED, ForkedProcess, Template, fork, template
 
 ROOT: Final = Path(__file__).parents[3]
@@ -105,7 +105,7 @@ def main() -> None:
     directory, source, *arguments = sys.argv[1:]
     os.chdir(directory)
     sys.argv[:] = ["-c", *arguments]
-    if NODE_TEMPLATE in os.environ and "coterie.actors.process.node" not in sys.modules:
+    if NODE_TEMPLATE in os.environ and "coterie.node.process.main" not in sys.modules:
         launch.subprocess = _NodeLauncher(socket.socket(fileno=int(os.environ[NODE_TEMPLATE])))
     module = sys.modules["__main__"] = types.ModuleType("__main__")
     exec(source, vars(module))

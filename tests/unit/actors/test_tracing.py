@@ -21,10 +21,10 @@ from coterie import AsyncCluster, Cluster, Config, HandlerActor, HandlerFailed, 
 from coterie.actors import tracing
 from coterie.actors.handler_messages import Deliver
 from coterie.actors.management.spans import keep_trace
-from coterie.actors.node.reference import ClusterRef
 from coterie.actors.replication import spans
 from coterie.actors.replication.chunks import Chunk, ForwardedChunk, Ticket
 from coterie.actors.tracing import TRACING, TracedPublisher, context_of, from_text, headers_of, to_text
+from coterie.node.reference import ClusterRef
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import encode_batch
 from tests.support.cores.actors import actor_of

@@ -24,18 +24,17 @@ import pytest
 from coterie import AlreadyApplied, Cluster, Config
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.management.http_app import http_app
 from coterie.actors.management.messages import TakeBackup, TakenBackup
-from coterie.actors.node import backups
 from coterie.actors.raft.core import Applying
 from coterie.actors.raft.doubt import EMPTY
 from coterie.actors.raft.lmdb_log import LmdbLog
+from coterie.node import backups
 from coterie.proto import backup
 from coterie.proto.raft_messages import Configuration, Server
 from coterie.testing import LocalCluster
 from coterie.transport.http_server import HttpServer
 from tests.support.cores.stored import change, fingerprints, make, rows
-from tests.support.management_world import FakeCluster
+from tests.support.management_world import FakeCluster, node_app
 from tests.support.ports import free_entry
 from tests.support.waiting import eventually
 
@@ -534,7 +533,7 @@ def test_restored_functions_continue_where_they_were(tmp_path: Path, clusterctl:
 class Servers:
     def __init__(self) -> None:
         self.cluster, self.backups = FakeCluster(), []
-        self.server = HttpServer("127.0.0.1:0", http_app(self.cluster.service(on_backup=self.backups.append)), "n1")
+        self.server = HttpServer("127.0.0.1:0", node_app(self.cluster.service(on_backup=self.backups.append)), "n1")
         self.addr = f"127.0.0.1:{self.server.port}"
 
 

@@ -17,10 +17,9 @@ from click.testing import CliRunner
 from typer.testing import CliRunner as TyperRunner
 
 from coterie import __version__, cli
-from coterie.actors.management.http_app import http_app
 from coterie.commit import commit
 from coterie.transport.http_server import HttpServer
-from tests.support.management_world import FakeCluster
+from tests.support.management_world import FakeCluster, node_app
 
 # Modules that a request to a node must not import, because they make the start slow.
 HEAVY = {
@@ -41,7 +40,7 @@ HEAVY = {
 
 @pytest.fixture(scope="module")
 def addr() -> Iterator[str]:
-    server = HttpServer("127.0.0.1:0", http_app(FakeCluster().service()), "n1")
+    server = HttpServer("127.0.0.1:0", node_app(FakeCluster().service()), "n1")
     yield f"127.0.0.1:{server.port}"
     server.close()
 

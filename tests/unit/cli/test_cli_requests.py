@@ -28,7 +28,6 @@ from coterie.actors.errors import (
     Unreachable,
 )
 from coterie.actors.management.grpc_api import client_service, management_services
-from coterie.actors.management.http_app import http_app
 from coterie.actors.management.requests import parse_status, status_document
 from coterie.actors.messages import (
     Applied,
@@ -55,13 +54,13 @@ from coterie.cli.output import status_code
 from coterie.testing import LocalCluster
 from coterie.transport.grpc_server import GrpcServer
 from coterie.transport.http_server import HttpServer
-from tests.support.management_world import STATUS, FakeCluster
+from tests.support.management_world import STATUS, FakeCluster, node_app
 
 
 class Servers:
     def __init__(self) -> None:
         self.cluster, self.leader = FakeCluster(), FakeCluster()
-        self.servers = [HttpServer("127.0.0.1:0", http_app(c.service()), "n1") for c in (self.cluster, self.leader)]
+        self.servers = [HttpServer("127.0.0.1:0", node_app(c.service()), "n1") for c in (self.cluster, self.leader)]
         services = {**management_services(self.cluster.service()), **client_service(self.cluster.service())}
         self.grpc = GrpcServer("127.0.0.1:0", services, "n1")
         self.addr, self.leader_addr = (f"127.0.0.1:{server.port}" for server in self.servers)

@@ -11,8 +11,8 @@ import pytest
 
 from coterie import Config, ConfigError, cli
 from coterie.actors.config.environment import variable
-from coterie.actors.process.launch import node_settings
 from coterie.cli.output import CommandError
+from coterie.node.ipc.launch import node_settings
 from coterie.transport.secret import new_secret
 
 Run = Callable[..., Config]

@@ -1,7 +1,7 @@
-"""Runs `tasks/children/guard.py` for a worker of an earlier version."""
+"""Runs the guard of a child for a worker of 0.3.0 to 0.6.0, which starts this file by its path."""
 
 import runpy
 from pathlib import Path
 
 if __name__ == "__main__":
-    runpy.run_path(str(Path(__file__).parents[2] / "tasks" / "children" / "guard.py"), run_name="__main__")
+    runpy.run_path(str(Path(__file__).parents[4] / "taskqueue" / "tasks" / "children" / "guard.py"), run_name="__main__")

@@ -12,12 +12,12 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
-from coterie.actors.service.tasks.options import DEFAULT_QUEUE
-from coterie.actors.service.tasks.worker_settings import WorkerSettings
 from coterie.cli import output
 from coterie.cli.worker import apply_flags, work_until_stopped
 from coterie.django.project import cluster
 from coterie.logs import FLUSH_TIMEOUT, TextFormatter
+from coterie.taskqueue.tasks.options import DEFAULT_QUEUE
+from coterie.taskqueue.tasks.worker_settings import WorkerSettings
 from coterie.transport import logs
 
 

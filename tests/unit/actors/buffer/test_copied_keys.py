@@ -10,9 +10,9 @@ from coterie.actors.buffer.copied_keys import COPIED
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.storage import rows_between
 from coterie.actors.disk.lmdb_env import Damaged, Identity
-from coterie.actors.state.actors.key_rows import HEADS
-from coterie.actors.state.actors.user_rows import OWNERS, RETIRED, ROWS, STAGED
 from coterie.proto.command import STATE_TOPIC
+from coterie.state.durable.key_tables import HEADS
+from coterie.state.durable.user_rows import OWNERS, RETIRED, ROWS, STAGED
 from tests.support.cores.hiding import hide, revive
 
 MARKS = [(b"A%d" % form, b"") for form in range(10, 14)]

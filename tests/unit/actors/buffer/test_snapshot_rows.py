@@ -21,15 +21,15 @@ from coterie.actors.buffer.writer import BufferWriter
 from coterie.actors.disk.data_dir import DataDir, read_node
 from coterie.actors.disk.lmdb_env import COPY_FILE, DATA_FILE
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
-from coterie.actors.maintenance.check import inspect
-from coterie.actors.maintenance.compact import compact
-from coterie.actors.maintenance.repair import open_stores
-from coterie.actors.maintenance.stores import note_damage
-from coterie.actors.node.peers import StateFetch
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.actors.state_file import StateFile
+from coterie.node.maintenance.check import inspect
+from coterie.node.maintenance.compact import compact
+from coterie.node.maintenance.repair import open_stores
+from coterie.node.maintenance.stores import note_damage
+from coterie.node.peers import StateFetch
 from coterie.proto import snapshot
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.command_state import decode_block, row_blocks

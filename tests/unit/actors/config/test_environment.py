@@ -10,10 +10,10 @@ import pytest
 
 from coterie import AsyncCluster, Cluster, Config, ConfigError, cli
 from coterie.actors.config import SETTINGS, environment
-from coterie.actors.process.codec import decode, encode
-from coterie.actors.process.launch import node_settings
 from coterie.actors.runtime.arguments import warn_once
 from coterie.cli import choice
+from coterie.node.ipc.codec import decode, encode
+from coterie.node.ipc.launch import node_settings
 from coterie.transport.secret import new_secret
 
 SECRET = new_secret()

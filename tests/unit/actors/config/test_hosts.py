@@ -14,11 +14,11 @@ from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.membership.replica_seeds import FORGET, SETTLE, HostSeeds, RecentSeeds
 from coterie.actors.membership.seed_source import Found
-from coterie.actors.node import replica
 from coterie.actors.quorum.manager import QuorumPolicy
 from coterie.actors.quorum.readiness import DETECTION, REPLACE_PATIENCE, Newcomer
 from coterie.actors.quorum.replicas import ReplicaFounding
 from coterie.actors.raft.messages import RaftView, ServerView
+from coterie.node import replica
 from coterie.transport.errors import AddressError
 from coterie.transport.secret import new_secret
 

@@ -11,15 +11,15 @@ import pytest
 
 from coterie import Config, ConfigError, InvalidRequest
 from coterie.actors.config import open_tls
-from coterie.actors.maintenance.configuration import parse_peers
 from coterie.actors.membership.discovery import FileSeeds
 from coterie.actors.messages import Retention
 from coterie.actors.runtime.arguments import warn_once
-from coterie.actors.state.jobs.schedules import cron
 from coterie.cli import variables
 from coterie.cli.choice import Choice
 from coterie.cli.run import ignored_variables
 from coterie.cli.tls import make_files
+from coterie.node.maintenance.configuration import parse_peers
+from coterie.state.jobs.schedules import cron
 from coterie.transport import logs
 from coterie.transport.tokens import Role, TokenFile, line_of
 

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from coterie.actors.buffer.contract import BufferWrite, StoredBatch
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.delivery.dead_letters import PREFIX, letter_id, requeued, write_letter
-from coterie.actors.delivery.letter_service import DeadLetterService
 from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.handler import HandlerActor, ObjectHandler
 from coterie.actors.management.requests import OPERATIONS, letters_document, parse_letters
@@ -22,6 +21,7 @@ from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.replication.publish_checks import MAX_HEADERS, record_size
 from coterie.actors.replication.publish_queue import OWN_BYTES, OWN_HEADERS, Limits
 from coterie.actors.runtime import LightFuture
+from coterie.node.delivery.letter_service import DeadLetterService
 from coterie.proto.record_batch import decode_batch, encode_batch
 from tests.support.cores.actors import actor_of
 from tests.support.cores.replication import Notes, cluster

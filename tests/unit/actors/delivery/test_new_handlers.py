@@ -14,10 +14,10 @@ from coterie.actors.delivery.additional import AddHandler, OldRecords
 from coterie.actors.delivery.consumer import Consumer
 from coterie.actors.errors import Unreachable, VersionMismatch
 from coterie.actors.messages import RegisterHandler
-from coterie.actors.node.old_records import PATIENCE, OldRecordsFinder
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.actors.service.link.receivers import Handlers
+from coterie.node.old_records import PATIENCE, OldRecordsFinder
+from coterie.sdk.link.receivers import Handlers
 from tests.support.cores.actors import actor_of
 from tests.support.cores.publishing import arrive, numbers, publish
 from tests.support.cores.replication import Notes, cluster
@@ -150,7 +150,7 @@ def find(answers, later=0.0):
         assert not found
         now = time.monotonic() + later
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("coterie.actors.node.old_records.time", SimpleNamespace(monotonic=lambda: now, time=time.time))
+            patch.setattr("coterie.node.old_records.time", SimpleNamespace(monotonic=lambda: now, time=time.time))
             finder.on_wake(now)
     (old,) = found
     return time.time() - time.monotonic() - old.clock

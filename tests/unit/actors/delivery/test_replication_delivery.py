@@ -14,11 +14,11 @@ from coterie.actors.buffer.messages import Stored
 from coterie.actors.delivery.additional import OldRecords
 from coterie.actors.errors import StorageError
 from coterie.actors.messages import Publish, RegisterHandler, ReplicationGap, Retention
-from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.raft.messages import Committed
 from coterie.actors.replication.following import READ_BYTES, FollowHub
 from coterie.actors.replication.messages import StreamedBatches, Topology
 from coterie.actors.runtime import Actor
+from coterie.node.metrics.metrics import Metrics
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import encode_batch, encode_entry

@@ -18,9 +18,9 @@ from coterie.actors.disk.data_dir import read_node
 from coterie.actors.disk.lmdb_env import DATA_FILE, Damaged, Identity
 from coterie.actors.disk.os_errors import Inaccessible
 from coterie.actors.errors import StorageError
-from coterie.actors.maintenance.check import inspect
-from coterie.actors.maintenance.compact import compact, finish_interrupted
 from coterie.actors.raft.lmdb_log import LmdbLog
+from coterie.node.maintenance.check import inspect
+from coterie.node.maintenance.compact import compact, finish_interrupted
 from coterie.proto.command import STATE_TOPIC
 from tests.support.cores.stored import fingerprints, make
 
@@ -82,8 +82,8 @@ def test_compacting_may_be_interrupted_at_each_sync(tmp_path, scratch, monkeypat
         if next(syncs) == step:
             raise SystemExit
 
-    monkeypatch.setattr("coterie.actors.maintenance.compact.flush", sync)
-    monkeypatch.setattr("coterie.actors.maintenance.compact.sync_directory", sync)
+    monkeypatch.setattr("coterie.node.maintenance.compact.flush", sync)
+    monkeypatch.setattr("coterie.node.maintenance.compact.sync_directory", sync)
     with pytest.raises(SystemExit):
         compact(node, None, scratch)
     finish_interrupted(node, None, scratch)
@@ -123,7 +123,7 @@ import resource, sys
 from pathlib import Path
 from coterie.actors.disk.lmdb_env import META, Identity, Layout, LmdbEnvironment
 from coterie.actors.disk.os_errors import Inaccessible
-from coterie.actors.maintenance.check import inspect
+from coterie.node.maintenance.check import inspect
 
 def leave(mib):
     used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()

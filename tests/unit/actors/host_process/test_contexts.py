@@ -3,7 +3,7 @@
 import asyncio
 import contextvars
 
-from coterie.actors import told
+from coterie.actors import pending_publishes as told
 from coterie.actors.host_process.contexts import BlockVariable
 
 

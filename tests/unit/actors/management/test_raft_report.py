@@ -10,14 +10,13 @@ import attrs
 import pytest
 
 from coterie import Config
-from coterie.actors.management.http_app import http_app
-from coterie.actors.metrics.metrics import Metrics
 from coterie.actors.raft.messages import GetRaftReport, RaftReport, ServerReport
 from coterie.actors.raft.views import raft_report
+from coterie.node.metrics.metrics import Metrics
 from coterie.testing import FREE_PORT, LocalCluster, LocalNode
 from coterie.transport.http_server import HttpServer
 from tests.support.cores.raft_cluster import RaftCluster
-from tests.support.management_world import FakeCluster
+from tests.support.management_world import FakeCluster, node_app
 
 REPORT = RaftReport(
     node="n1",
@@ -89,7 +88,7 @@ def test_disk_times_are_reported_as_upper_bounds() -> None:
 class Servers:
     def __init__(self) -> None:
         self.node, self.leader = FakeCluster(), FakeCluster()
-        self.servers = [HttpServer("127.0.0.1:0", http_app(cluster.service()), "n1") for cluster in (self.node, self.leader)]
+        self.servers = [HttpServer("127.0.0.1:0", node_app(cluster.service()), "n1") for cluster in (self.node, self.leader)]
         self.addr, self.leader_addr = (f"127.0.0.1:{server.port}" for server in self.servers)
 
 

@@ -10,10 +10,10 @@ import pytest
 from coterie.actors.management.requests import parse_status, status_document
 from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import ClusterStatus, TopicStatus
-from coterie.actors.node.status import combine
 from coterie.actors.quorum.topology import META_CLUSTER, META_WANTS
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.replication.messages import ReplicationView
+from coterie.node.status import combine
 
 MGMT = {"n1": "n1:17946", "n2": "n2:17946", "n3": "n3:17946"}
 

@@ -11,13 +11,13 @@ import pytest
 
 from coterie.actors.config import Config
 from coterie.actors.errors import StorageError
-from coterie.actors.maintenance.configuration import forced_state
 from coterie.actors.membership.messages import Member
 from coterie.actors.quorum import identities as quorum_file
 from coterie.actors.quorum.identities import Identities, QuorumFile, QuorumState, formed_alone, may_follow, strangers, two_clusters
 from coterie.actors.quorum.topology import META_CLUSTER, META_DIRECTORY, META_RAFT, NO_CLUSTER, SOME_CLUSTER
 from coterie.actors.raft.log import HardState
 from coterie.actors.raft.messages import RaftView, ServerView
+from coterie.node.maintenance.configuration import forced_state
 from coterie.proto.raft_messages import Configuration, Server
 
 SERVERS = [ServerView(name, f"{name}:9520", "voter") for name in ("n1", "n2", "n3")]

@@ -10,8 +10,8 @@ from coterie.actors.commands.reads import CurrentReads, WaitingRead
 from coterie.actors.raft.configurations import AddNonvoter, AddVoter, RemoveServer
 from coterie.actors.replication.messages import ReadFrom, Topology
 from coterie.actors.runtime import LightFuture
-from coterie.actors.state.core import CHANNEL
 from coterie.proto.raft_messages import AppendRequest, Notes
+from coterie.state.core import CHANNEL
 from tests.support.cores.raft_cluster import Member, RaftCluster, header, server
 
 

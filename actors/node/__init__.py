@@ -1,1 +1,0 @@
-"""Combines the components of the other packages into a node."""

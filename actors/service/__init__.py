@@ -1,1 +1,0 @@
-"""Code that runs in the application's process. It imports no LMDB and no server."""

@@ -1,1 +1,0 @@
-"""The earlier entry points of `tasks.children.guard` and `child.main`."""

@@ -1,0 +1,121 @@
+"""`ClusterActor` and `AsyncClusterActor`."""
+
+from __future__ import annotations
+
+import threading
+import uuid
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Any, Never, TypeVar
+
+import pykka
+
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.handler import Record
+from coterie.actors.runtime.on_demand import OnDemand
+from coterie.durable.call.call import Inbox, open_call
+from coterie.durable.call.node import ActorNode, AsyncActorNode
+from coterie.durable.call.timers import Timers
+
+if TYPE_CHECKING:
+    from abc import ABCMeta as WithoutABC
+    from typing import Generic
+else:
+    from coterie.actors.host_process.annotations import Parameterized as Generic
+    from coterie.actors.host_process.annotations import WithoutABC
+
+S = TypeVar("S")
+
+
+class StatefulActor(Generic[S]):
+    """The common part of `ClusterActor` and `AsyncClusterActor`."""
+
+    state: S
+    token: int
+    record: Record | Any  # `Any` stands for None, so that a method may read `self.record.seq` without a check
+    key: str
+    timers: Timers
+
+    if TYPE_CHECKING:  # so that the address of a class without `on_receive` takes only calls of methods
+
+        def on_receive(self, message: Never) -> object: ...
+
+    else:  # most keys never use these attributes of pykka, which are costly to make
+        actor_urn = OnDemand(lambda _: uuid.uuid4().urn)
+        actor_stopped = OnDemand(lambda _: threading.Event())
+        _actor_ref = OnDemand(pykka.ActorRef)
+
+        def __init__(self, /, *args: object, **kwargs: object) -> None:
+            if getattr(super().__init__, "__func__", None) is pykka.Actor.__init__:
+                self.actor_inbox = self._create_actor_inbox()
+            else:  # a mixin stands between this class and pykka's
+                super().__init__(*args, **kwargs)
+
+    @staticmethod
+    def _create_actor_inbox() -> Any:
+        return Inbox()
+
+    @classmethod
+    def start(cls, *args: object, **kwargs: object) -> Never:
+        """Raise InvalidRequest, because only the cluster starts such an actor."""
+        name = cls.__name__
+        raise InvalidRequest(f"the cluster starts a ClusterActor: send RegisterHandler({name}, name=…), or test it with LocalActor({name})")
+
+    @classmethod
+    def migrate_state(cls, stored: Any) -> Any:
+        """Convert the plain JSON of a stored state that doesn't fit today's type.
+
+        Return plain JSON that fits, or a state. The default changes nothing, so the actor doesn't start.
+        """
+        return stored
+
+    def delete_key(self) -> None:
+        """Delete this key's state, rows and timers, together with the current message.
+
+        Later messages find the first state. Raises InvalidRequest in an actor without keys.
+        """
+        open_call(vars(self)["actor_inbox"], "delete_key").delete_key()
+
+
+class ClusterActor(StatefulActor[S], pykka.ThreadingActor, metaclass=WithoutABC):
+    """An actor whose state survives its host. Register the class, with a name.
+
+    A call of a public method is a message, and `on_receive` gets all others. A message's change of `state`, its reply and all that it sends
+    through `node` are stored together, or not at all. The attributes exist from `on_start` on.
+
+    Attributes:
+        state: A value of the class's type parameter, with up to 1 MiB of JSON. The first one is what that type gives without arguments,
+            unless the constructor sets another.
+        node: Sends records, messages, tasks and requests.
+        token: The fencing token of this instance. Each later instance has a higher one.
+        record: The current message's record. None in `on_start`, in `on_stop`, and for a message to `actor_ref`.
+        key: With `each="key"`, the key of this instance.
+        timers: Sets and cancels timers, which commit with the message too.
+    """
+
+    node: ActorNode
+
+
+if TYPE_CHECKING:  # no coroutine may override the hooks of pykka's class, so type checkers see this one instead
+
+    class _ActorWithCoroutines:
+        actor_urn: str
+
+        @property
+        def actor_ref(self) -> pykka.ActorRef[Any]: ...
+        def stop(self) -> None: ...
+        def on_start(self) -> Awaitable[None] | None: ...
+        def on_stop(self) -> Awaitable[None] | None: ...
+
+else:
+    _ActorWithCoroutines = pykka.ThreadingActor
+
+
+class AsyncClusterActor(StatefulActor[S], _ActorWithCoroutines, metaclass=WithoutABC):
+    """A `ClusterActor` whose methods and hooks may be coroutines.
+
+    It runs on the event loop of `async` tasks, and handles one message at a time, also across `await`. A call that has lost its turn, or
+    exceeds the class's `timeout`, is cancelled.
+    """
+
+    node: AsyncActorNode
+    _coterie_awaits = True

@@ -1,0 +1,110 @@
+"""Reports to its turn what asyncio does to an ask or a step."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+from coterie.durable.call.call import LEAD_PASSES, ActorCall, Keeper
+from coterie.durable.turns.asks import Beginning, Calm, Cancelled, Interruptible, Uncancelled
+
+if TYPE_CHECKING:
+    import asyncio
+
+
+class Awaiting:
+    """Begins a wait of the current task. Call `end` when the task leaves it.
+
+    Attributes:
+        on_proceed: Called if the wait begins late, because its stored cancellation has not come again.
+    """
+
+    def __init__(self, keeper: Keeper, call: ActorCall, wait: Beginning) -> None:
+        import asyncio
+
+        task = asyncio.current_task()
+        assert task is not None
+        self._task = task
+        self._loop = task.get_loop()
+        self._call = call
+        self._wait = wait
+        self._timer: asyncio.TimerHandle | None = None
+        self._scope: asyncio.Timeout | None = None
+        self._calming: asyncio.Task[None] | None = None  # the event loop has only a weak reference
+        self.on_proceed: Callable[[], object] | None = None
+        wait.handled = sys.exception()
+        wait.is_unwinding = isinstance(wait.handled, asyncio.CancelledError) and task.cancelling() > 0
+        wait.on_postponed = lambda seconds: self._soon(self._postpone, seconds)
+        wait.request_calm = lambda: self._soon(self._request_calm)
+        call.check_caught(wait, task)
+        self.controls = keeper.begin_wait(call, wait)
+
+    def _soon(self, function: Callable[..., object], *args: object) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(function, *args)
+
+    def _postpone(self, seconds: float) -> None:
+        # The event loop keeps this time, so the call's own timeout comes first however late the loop is.
+        if self._wait.on_postponed is not None:
+            self._timer = self._loop.call_later(seconds, self._proceed)
+            self._call.extend_timeout(self._timer.when())
+
+    def _proceed(self) -> None:
+        # A timeout that was due in the same pass needs some more to reach the tasks of a group.
+        self._call.give_lead().on_done(self._report_uncancelled)
+
+    def _report_uncancelled(self) -> None:
+        if self._wait.on_postponed is not None and not self._task.done():
+            self.controls.report(Uncancelled())
+            if self.on_proceed is not None:
+                self.on_proceed()
+
+    def _request_calm(self) -> None:
+        if self._wait.request_calm is not None:
+            self._calming = self._loop.create_task(self._report_calm())
+
+    async def _report_calm(self) -> None:
+        import asyncio
+
+        try:
+            for _ in range(2 * LEAD_PASSES):  # after an error, the next wait begins only when its lead has ended
+                await asyncio.sleep(0)
+            if self._wait.gate is not None:
+                await self._wait.gate.admit_outcome()
+                for _ in range(2 * LEAD_PASSES):
+                    await asyncio.sleep(0)
+        finally:
+            self.controls.report(Calm())
+
+    async def interruptibly(self, awaitable: Awaitable[object]) -> object:
+        """Await a step's coroutine. Raises TimeoutError if the turn interrupts it."""
+        import asyncio
+
+        if not self._wait.reports:
+            return await awaitable
+        async with asyncio.timeout(None) as self._scope:
+            try:
+                self.controls.report(Interruptible(lambda: self._soon(self._interrupt)))
+                return await awaitable
+            finally:
+                self._scope = None
+
+    def _interrupt(self) -> None:
+        if self._scope is not None and not self._scope.expired():
+            self._scope.reschedule(0)
+
+    def end(self) -> None:
+        self._wait.on_postponed = self._wait.request_calm = self._wait.handled = self.on_proceed = None
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._calming is not None and not self._loop.is_closed():
+            self._calming.cancel()
+
+    def note_error(self, error: BaseException) -> None:
+        import asyncio
+
+        # The function of a step may raise this too, although nobody has cancelled its task.
+        if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
+            self.controls.report(Cancelled(error, self._task.cancelled))

@@ -1,0 +1,398 @@
+"""One call of an actor, which collects all that it sends until it has ended.
+
+A context variable says to which call the running code belongs, so child tasks and `asyncio.to_thread` belong to it too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import queue
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from datetime import datetime
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+
+import pykka
+from pykka.messages import _ActorStop
+
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.host_process import green
+from coterie.actors.runtime import LightFuture
+from coterie.durable.call.call_rows import CallRows
+from coterie.durable.turns.asks import Beginning, StepResult, StepStart, Wait, WaitEvent
+from coterie.durable.turns.stored_failures import causes_of
+from coterie.sdk.calls.actor_call import CURRENT_CALL, warn_of_late_change, warn_once
+from coterie.state.durable.commands import Output, TimerChange
+
+if TYPE_CHECKING:
+    import asyncio
+
+LEAD_PASSES: Final = 32  # of the event loop. An error needs about three for each `gather` or task on its way out
+
+
+class Envelope(NamedTuple):
+    """Has the fields of pykka's envelopes."""
+
+    message: object
+    reply_to: pykka.Future[object] | None = None
+
+
+class _Stage(Enum):
+    OPEN = auto()
+    COMMITTING = auto()  # it has returned, and takes nothing further
+    SUCCEEDED = auto()
+    FAILED = auto()
+
+
+class TimerClock(Protocol):
+    def place(self, change: TimerChange, at: datetime | None) -> TimerChange:
+        """Convert a timer from the application's clock to the node's. Only tests differ."""
+
+
+class WaitControls(NamedTuple):
+    """Reaches the turn that has begun a wait. Any thread may call these."""
+
+    give_up: Callable[[BaseException], object]  # ends the wait with this error, unless it has ended
+    end_step: Callable[[StepResult, Output | None], object]  # see `Waits.end_step`
+    report: Callable[[WaitEvent], object]
+
+
+class UnexpectedError(NamedTuple):
+    """The error of a step, which the call has seen and no later attempt will."""
+
+    step: str
+    error: BaseException
+    task: object  # None in a plain method
+
+
+class Keeper(Protocol):
+    """The part of a `Performer` that keeps the outcomes of a call."""
+
+    @property
+    def clock(self) -> TimerClock: ...
+    def begin_wait(self, call: ActorCall, wait: Beginning) -> WaitControls: ...
+    def identify(self) -> str: ...
+    def prepare_broadcast(self, name: str, data: bytes, message: object) -> Callable[[], object]: ...
+    def time_of_call(self) -> int: ...
+    def has_format_11(self) -> bool: ...
+
+
+class InsideStep(NamedTuple):
+    """Takes the place of a call while the function of one of its steps runs."""
+
+    actor_class: type
+    inbox: Inbox
+    name: str
+    is_open: bool = False  # the function may use the cluster object, like any outside service
+
+
+class ActorCall:
+    """The effects of one call. Any thread may add some.
+
+    Attributes:
+        inbox: That of its instance, which it identifies.
+        key: That of its instance, or "".
+        has_message: False in `on_start`, and for a message to `actor_ref`.
+        on_late_read: Called when a task that has outlived the call gets the state.
+    """
+
+    def __init__(self, actor_class: type, inbox: Inbox, key: str, has_message: bool, on_late_read: Callable[[object], object]) -> None:
+        self.on_late_read = on_late_read
+        self.key = key
+        self.has_message = has_message
+        self.timers: list[TimerChange] = []
+        self.steps: list[LightFuture[None]] = []  # of a coroutine. Each is resolved when its step has failed, or has a stored result
+        self._lead: LightFuture[None] | None = None  # see `give_lead`
+        self.limit: asyncio.Timeout | None = None  # only with `finish`, and a `timeout` of the class
+        self._postponed_until = 0.0  # see `extend_timeout`
+        self.task: object = None  # only with `finish`, that of a coroutine
+        self.unexpected: UnexpectedError | None = None  # likewise, the latest one
+        self.deletes = False
+        self.rows: CallRows | None = None  # only for a key whose class declares any
+        self.actor_class = actor_class
+        self.inbox = inbox
+        self.outputs: list[Output] = []
+        self.broadcasts: list[Callable[[], object]] = []  # each sends one, and never blocks
+        self._held: list[Envelope] = []  # for its own inbox
+        self._lock = threading.RLock()  # so that nothing is added after `close`. A signal handler may send too
+        self._stage = _Stage.OPEN
+
+    @property
+    def is_open(self) -> bool:
+        return self._stage is _Stage.OPEN
+
+    def _refuse_if_failed(self, consequence: str) -> None:
+        if self._stage is _Stage.FAILED:
+            raise InvalidRequest(
+                f"the call of {self.actor_class.__name__} that started this task has failed, so {consequence}; "
+                "await a task inside its call, or start it in on_start"
+            )
+
+    def note_read(self, state: object) -> None:
+        """Raise if the running code may not use the state that it has just read."""
+        if self._stage is _Stage.SUCCEEDED:
+            self.on_late_read(state)
+        elif self._stage is _Stage.FAILED:
+            self._refuse_if_failed("its changes of the state are undone")
+        elif self.inbox.late_change is not None:  # before this call makes changes of its own
+            self.inbox.check_late_change(self.actor_class)
+
+    def set_state(self, actor: object, state: object) -> None:
+        """Replace the state, but never the one that this call's rollback has restored."""
+        with self._lock:
+            self._refuse_if_failed("its changes of the state are undone")
+            vars(actor)["state"] = state
+        if self._stage is _Stage.SUCCEEDED:
+            warn_of_late_change(self.actor_class)
+
+    def add(self, outputs: list[Output]) -> bool:
+        """Add outputs. After the call, return False, or raise if it has failed."""
+        with self._lock:
+            self._refuse_if_failed("nothing is sent")
+            if self._stage is _Stage.OPEN:
+                self.outputs += outputs
+            return self._stage is _Stage.OPEN
+
+    def add_broadcast(self, send: Callable[[], object]) -> bool:
+        """Like `add`, for a broadcast."""
+        with self._lock:
+            self._refuse_if_failed("nothing is sent")
+            if self._stage is _Stage.OPEN:
+                self.broadcasts.append(send)
+            return self._stage is _Stage.OPEN
+
+    def change_timer(self, change: TimerChange) -> None:
+        if self.key and not self.has_message:
+            raise InvalidRequest("a key can't change timers in on_start, or one mistyped key would tick for ever; do it in a method")
+        with self._lock:
+            self.check_open("self.timers")
+            self.timers.append(change)
+
+    @contextlib.contextmanager
+    def using_rows(self, what: str) -> Iterator[CallRows]:
+        if self.rows is None:
+            raise InvalidRequest(f'{what} needs a key; register {self.actor_class.__name__} with each="key", or give its LocalActor key=…')
+        with self._lock:
+            self.check_open(what)
+            yield self.rows
+
+    def changing_rows(self, what: str) -> contextlib.AbstractContextManager[CallRows]:
+        if self.key and not self.has_message:
+            raise InvalidRequest(f"a key can't change {what} in on_start, which runs again for each instance; do it in a method")
+        return self.using_rows(what)
+
+    def delete_key(self) -> None:
+        if not self.key:
+            raise InvalidRequest(f'{self.actor_class.__name__} has no key to delete; register it with each="key", or reset self.state')
+        if not self.has_message:
+            raise InvalidRequest("a key can't delete itself in on_start; do it in a method")
+        with self._lock:
+            self.check_open("delete_key")
+            self.deletes = True
+            if self.rows is not None:
+                self.rows.note_deletion()
+
+    def give_lead(self, passes: int = LEAD_PASSES, lead: LightFuture[None] | None = None) -> LightFuture[None]:
+        """Let a callee's error end this call before its tasks begin asks or steps.
+
+        Those would make the error final, although nothing has reacted to it.
+        """
+        import asyncio
+
+        if lead is None:
+            lead = self._lead = LightFuture()
+        if passes:
+            asyncio.get_running_loop().call_soon(self.give_lead, passes - 1, lead)
+        else:
+            lead.set(None)
+        return lead
+
+    def extend_timeout(self, until: float) -> None:
+        """Keep the time of a postponed wait out of the class's timeout.
+
+        Otherwise no attempt might have time for the work that follows.
+        """
+        import asyncio
+
+        if self.is_open and self.limit is not None and not self.limit.expired() and until > self._postponed_until:
+            since = max(self._postponed_until, asyncio.get_running_loop().time())
+            self._postponed_until = until
+            self.limit.reschedule((self.limit.when() or since) + until - since)
+
+    def check_caught(self, wait: Beginning, task: object = None) -> None:
+        """Warn if this wait may make up for a step that the next attempt runs again."""
+        if (failed := self.unexpected) is None:
+            return
+        if isinstance(wait, StepStart) and wait.name == failed.step:  # it tries again
+            self.unexpected = None
+        elif task in (failed.task, self.task) or any(each is failed.error for each in causes_of(sys.exception())):
+            self.unexpected = None
+            warn_once(
+                f"{self.actor_class.__qualname__} has begun other work after the unexpected error of a step. That error isn't stored, "
+                "so the next attempt runs the step again, even after a refund, and another branch can win a race; "
+                "use self.node.using(give_up_after=…).step, and catch GaveUp, or catch the error inside the step's function"
+            )
+
+    def arrival_of(self, wait: Wait) -> Callable[[], Awaitable[None]]:
+        """Like `wait.arrival`, but the reads of other tasks precede the outcome."""
+        return wait.arrival(None if self.rows is None else self.rows.order)
+
+    async def before_wait(self) -> None:
+        """Wait until a coroutine may begin an ask or a step, or cancel it."""
+        import asyncio
+
+        while self._lead is not None and not self._lead.done:
+            await self._lead
+        # The class's timeout ends the attempt, as a callee's error does. A step in `finally` would act on work that the retry continues.
+        if self.is_open and self.limit is not None and self.limit.expired():
+            raise asyncio.CancelledError
+
+    def check_open(self, what: str) -> None:
+        if not self.is_open:
+            raise _outside(what)
+
+    def hold(self, envelope: Envelope) -> bool:
+        """Keep a message to `actor_ref`. Returns False if the call has ended."""
+        with self._lock:
+            if self._stage is _Stage.OPEN:
+                self._held.append(envelope)
+            return self._stage is _Stage.OPEN
+
+    def close(self) -> None:
+        """Take nothing further. `release` follows."""
+        with self._lock:
+            self._stage = _Stage.COMMITTING
+
+    def release(self, error: BaseException | None) -> None:
+        """Pass on the held messages. After an error, only a request to stop passes."""
+        with self._lock:
+            self._stage = _Stage.SUCCEEDED if error is None else _Stage.FAILED
+            if self.rows is not None:
+                self.rows.release()
+        for envelope in self._held:
+            if error is None or isinstance(envelope.message, _ActorStop):
+                self.inbox.put(envelope)
+            elif envelope.reply_to is not None:
+                fail(envelope.reply_to, error)
+
+
+class Inbox:
+    """Keeps what a call sends to its own actor, until that call has succeeded.
+
+    Attributes:
+        arrived: Called after each message, for a receiver that can't block.
+        refuses: Whether it belongs to a key, which another process may run at any time.
+        late_change: Says whether the state has changed since a task of an earlier call has read it.
+    """
+
+    def __init__(self) -> None:
+        self._queue: queue.SimpleQueue[Envelope] = green.new_queue()  # each key has one, and a `Queue` is twenty objects
+        self.arrived: Callable[[], object] | None = None
+        self.refuses = False
+        self.late_change: Callable[[], bool] | None = None
+
+    def check_late_change(self, actor_class: type) -> None:
+        has_changed = self.late_change
+        self.late_change = None
+        if has_changed is not None and has_changed():
+            warn_of_late_change(actor_class)
+
+    def get(self) -> Envelope:
+        return self._queue.get()
+
+    def empty(self) -> bool:
+        return self._queue.empty()
+
+    def qsize(self) -> int:
+        return self._queue.qsize()
+
+    def put(self, item: Envelope) -> None:
+        if self.refuses:
+            raise InvalidRequest("a key has no inbox, so it can't use actor_ref or stop(); use self.timers, or tell its own address")
+        if (call := current_call(self)) is None or not call.hold(item):
+            self._queue.put(item)
+            if (arrived := self.arrived) is not None:
+                arrived()
+
+
+class GuardedState:
+    """`self.state`, which raises in steps, and in tasks that outlive a failed call.
+
+    `gather` and a timeout leave such tasks behind. The next message would commit their changes.
+
+    Args:
+        first: The attribute of the class that it replaces, if any.
+    """
+
+    def __init__(self, *first: object) -> None:
+        self.first = first
+
+    def __get__(self, actor: object, owner: type) -> object:
+        state = ... if actor is None else vars(actor).get("state", ...)  # before the check: a rollback marks its call, and then restores
+        if state is ... and (state := next(iter(_declared_states(owner)), ...)) is ...:
+            raise AttributeError(f"{owner.__name__} has no state yet")
+        if actor is not None and (call := current_call(vars(actor).get("actor_inbox"))) is not None:
+            call.note_read(state)
+        return state
+
+    def __set__(self, actor: object, state: object) -> None:
+        if (call := current_call(vars(actor).get("actor_inbox"))) is None:
+            vars(actor)["state"] = state
+        else:
+            call.set_state(actor, state)
+
+    def __delete__(self, actor: object) -> None:
+        self.__get__(actor, type(actor))  # for its checks
+        vars(actor).pop("state", None)
+
+
+def _declared_states(cls: type) -> list[object]:
+    """Return the application's class attributes with the name `state`, in order."""
+    found = [vars(base)["state"] for base in cls.__mro__ if "state" in vars(base)]
+    return [value for each in found for value in (each.first if isinstance(each, GuardedState) else [each])]
+
+
+def guard_state(cls: Any) -> None:
+    """Give a class its guard, unless its state is a property or a slot.
+
+    This waits for an instance, because a decorator such as `attrs.define` would take the guard for a default.
+    """
+    if hasattr(vars(cls).get("state"), "__get__"):
+        return
+    declared = _declared_states(cls)[:1]
+    if not declared or not hasattr(declared[0], "__get__"):
+        cls.state = GuardedState(*declared) if "state" in vars(cls) else GuardedState()
+    elif inspect.getattr_static(cls, "state") is not declared[0]:  # the guard of an earlier base class hides it
+        cls.state = declared[0]
+
+
+def current_call(inbox: object) -> ActorCall | None:
+    """Return the caller's call if it is one of the actor with this inbox.
+
+    Raises InvalidRequest inside one of that actor's steps.
+    """
+    call = CURRENT_CALL.get()
+    if isinstance(call, InsideStep) and call.inbox is inbox:
+        raise InvalidRequest(
+            f"the step {call.name!r} uses self.state, self.node or self.timers, or rows, but a repeat would skip it; "
+            "pass values as its arguments, and use its result outside the step"
+        )
+    return call if isinstance(call, ActorCall) and call.inbox is inbox else None
+
+
+def open_call(inbox: object, what: str) -> ActorCall:
+    """Like `current_call`, but raise InvalidRequest without one."""
+    if (call := current_call(inbox)) is None:
+        raise _outside(what)
+    return call
+
+
+def _outside(what: str) -> InvalidRequest:
+    return InvalidRequest(f"{what} works only inside a call of the actor, with which it commits; use it in a method or in on_receive")
+
+
+def fail(reply: pykka.Future[object], error: BaseException) -> None:
+    reply.set_exception((type(error), error, error.__traceback__))

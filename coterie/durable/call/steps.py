@@ -1,0 +1,250 @@
+"""Runs a step: a function whose result stays with the current message.
+
+A commit precedes it, with the effects of earlier messages. So no crash can undo the state from which the call began.
+If an earlier attempt has stored a result, the step returns that, and the function is not called. `Waits._begin` decides this.
+Otherwise the function runs again: it may have raised, or its process may have died or lost the turn before the result was stored.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Executor, Future
+from contextvars import copy_context
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+from opentelemetry.trace import SpanKind
+
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload, describe
+from coterie.actors.host_process import forks
+from coterie.actors.host_process.contexts import Assignment
+from coterie.actors.orm.databases import FreshConnections, in_atomic_block, queries_are_in_transaction
+from coterie.actors.replication.publish_checks import check_name
+from coterie.actors.runtime import LightFuture
+from coterie.actors.tracing import TRACING, current_context
+from coterie.durable.call.awaiting import Awaiting
+from coterie.durable.call.call import ActorCall, InsideStep, Keeper, UnexpectedError, WaitControls
+from coterie.durable.encoding.failures import is_deliberate, unstorable
+from coterie.durable.encoding.methods import never_awaited
+from coterie.durable.encoding.replies import results_of, warn_of_unknown_fields
+from coterie.durable.encoding.step_errors import encode_step_error
+from coterie.durable.turns.asks import RUN, StepFailed, StepResult, StepStart
+from coterie.sdk.calls.actor_call import CURRENT_CALL, warn_once
+from coterie.sdk.calls.wrappers import layers
+from coterie.state.durable.commands import Output
+
+if TYPE_CHECKING:
+    import asyncio
+
+
+class _NewThread(Executor):
+    """Starts a thread for each function.
+
+    In a pool, a step could wait until its call had timed out, and would still run.
+    """
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        def run() -> None:
+            try:
+                future.set_result(function(*args, **kwargs))
+            except StopIteration:  # asyncio's futures refuse it, and would never end
+                future.set_exception(RuntimeError("the function of a step has raised StopIteration"))
+            except BaseException as error:  # noqa: BLE001 - the call gets it
+                future.set_exception(error)
+
+        future = Future[Any]()
+        future.set_running_or_notify_cancel()
+        forks.own_thread("coterie/step", run).start()
+        return future
+
+
+class StepRun:
+    """One use of `self.node.step`. Raises InvalidRequest.
+
+    Args:
+        hint: The type of the result. `...`: as the function's annotation says.
+    """
+
+    def __init__(
+        self, keeper: Keeper, call: ActorCall, name: str, function: Callable[[], Any], hint: object, give_up_after: float | None = None
+    ) -> None:
+        self._keeper = keeper
+        self._call = call
+        self._name = check_name("the name of a step", name)
+        self._function = function
+        self._results = results_of(function, hint, name)
+        self._begun = StepStart(name)
+        self._begun.give_up_after = give_up_after
+        self._stored = StepResult(self._begun)
+        self._ended: LightFuture[None] = LightFuture()
+        self._has_reported = False  # how the function has ended
+        self._raised: tuple[Exception, TracebackType | None] | None = None  # by the function
+        self._unexpected: UnexpectedError | None = None
+        self._thread: asyncio.Future[object] | None = None  # while a coroutine waits for a plain function
+
+    def run(self) -> Any:
+        self._call.check_caught(self._begun)
+        controls = self._keeper.begin_wait(self._call, self._begun)
+        try:
+            if (outcome := self._begun.reply.get()) is not RUN:
+                return self._decode(outcome)
+            if in_atomic_block():
+                self._warn_of_transaction()
+            try:
+                with self._inside():
+                    result = self._function()
+            except Exception as error:
+                if not self._begun.reports:
+                    raise
+                self._report(controls, error, None)
+            else:
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise InvalidRequest(never_awaited(self._call.actor_class, f"the step {self._name!r}"))
+                self._store(controls, result)
+        except BaseException as error:
+            self._fail(controls, error)
+            raise
+        return self._result()
+
+    async def arun(self) -> Any:
+        import asyncio
+
+        await self._call.before_wait()
+        begun = self._call.arrival_of(self._begun)
+        stored = self._call.arrival_of(self._stored)
+        awaiting = Awaiting(self._keeper, self._call, self._begun)
+        controls = awaiting.controls
+        self._call.steps.append(self._ended)
+        try:
+            await begun()
+            if (outcome := self._begun.reply.get()) is not RUN:
+                self._ended.set(None)
+                return self._decode(outcome)
+            await self._acall(awaiting)
+            if not self._stored.reply.done or self._stored.outcome is not None:  # an unexpected error has no place in the order
+                await stored()
+            return self._result()
+        except BaseException as error:
+            awaiting.note_error(error)
+            if self._thread is not None and isinstance(error, asyncio.CancelledError):  # nothing stops a thread, so its result still counts
+                self._thread.add_done_callback(partial(self._thread_ended, controls))
+            elif not self._has_reported:
+                self._fail(controls, error)
+            if error is self._begun.error or error is self._stored.error:
+                self._call.give_lead()
+            raise
+        finally:
+            awaiting.end()
+
+    async def _acall(self, awaiting: Awaiting) -> None:
+        import asyncio
+
+        if await queries_are_in_transaction():
+            self._warn_of_transaction()
+        try:
+            with self._inside():
+                if any(map(inspect.iscoroutinefunction, layers(self._function))):
+                    result = self._function()
+                else:
+                    self._thread = asyncio.get_running_loop().run_in_executor(_NewThread(), copy_context().run, self._call_in_thread)
+                    result = await asyncio.shield(self._thread)
+                    self._thread = None
+                if isinstance(result, Awaitable):
+                    result = await awaiting.interruptibly(result)
+        except Exception as error:
+            self._thread = None
+            if not self._begun.reports:
+                raise
+            self._report(awaiting.controls, error, asyncio.current_task())
+        else:
+            self._store(awaiting.controls, result)
+
+    def _report(self, controls: WaitControls, error: Exception, task: object) -> None:
+        """Let the turn decide what the call sees of the function's error."""
+        outcome = encode_step_error(error) if is_deliberate(error) else None
+        if outcome is None:
+            self._unexpected = UnexpectedError(self._name, error, task)
+        self._raised = error, error.__traceback__
+        self._expect_ending()
+        controls.report(StepFailed(self._stored, error, describe(error), outcome))
+
+    def _expect_ending(self) -> None:
+        self._has_reported = True
+        self._stored.reply.on_done(lambda: self._ended.set(None))
+
+    def _result(self) -> object:
+        try:
+            return self._decode(self._stored.reply.get())
+        except Exception as error:
+            if self._unexpected is not None and error is self._unexpected.error:
+                self._call.unexpected = self._unexpected
+            if self._raised is not None and error is self._raised[0]:  # the future has dropped its traceback
+                raise error.with_traceback(self._raised[1])  # noqa: B904 - it keeps its own cause
+            raise
+
+    def _warn_of_transaction(self) -> None:
+        warn_once(
+            f"{self._call.actor_class.__qualname__} runs a step inside an atomic block, so a rollback can remove the step's rows, "
+            "and the retry then skips that step; move transaction.atomic into the step's function"
+        )
+
+    def _call_in_thread(self) -> object:
+        with FreshConnections(last=True):
+            try:
+                return self._function()
+            except RuntimeError as error:
+                if not str(error).startswith(("no running event loop", "There is no current event loop")):  # asyncio has no class for it
+                    raise
+                raise RuntimeError(
+                    f"the step {self._name!r} needs the event loop, but a plain function runs in a thread; give it an `async def` function"
+                ) from error
+
+    def _thread_ended(self, controls: WaitControls, thread: asyncio.Future[object]) -> None:
+        try:
+            self._store(controls, thread.result())
+        except BaseException as error:  # noqa: BLE001 - nobody waits for this step
+            self._fail(controls, error)
+
+    @contextlib.contextmanager
+    def _inside(self) -> Iterator[None]:
+        inside = InsideStep(self._call.actor_class, self._call.inbox, self._name)
+        with Assignment(CURRENT_CALL, inside), self._span() if TRACING.on else contextlib.nullcontext():
+            yield
+
+    def _span(self) -> contextlib.AbstractContextManager[object]:
+        parent = current_context()
+        return TRACING.calling(
+            TRACING.start(f"step {self._name}", SpanKind.INTERNAL, [parent] if parent else [], {"coterie.step": self._name})
+        )
+
+    def _store(self, controls: WaitControls, result: object) -> None:
+        try:
+            output = Output("reply", "", *self._results.encode_reply(result))
+        except (InvalidRequest, PayloadTooLarge) as error:
+            advice = (
+                ". Return a dict in place of another library's object, and give a mock autospec=True and a return_value. "
+                "self.node.step_as can give the type too"
+            )
+            remedy = "" if isinstance(error, PayloadTooLarge) else advice
+            raise unstorable(type(error)(f"the step {self._name!r} has run, but its result can't be stored: {error}{remedy}")) from None
+        self._expect_ending()
+        controls.end_step(self._stored, output)
+
+    def _fail(self, controls: WaitControls, error: BaseException) -> None:
+        controls.give_up(error)
+        controls.end_step(self._stored, None)
+        if not self._ended.done:
+            self._ended.set(None)
+
+    def _decode(self, outcome: Output) -> object:
+        try:
+            value = self._results.decode_reply(outcome.data, outcome.headers)
+        except UndecodablePayload as error:
+            text = f"the step {self._name!r} has run, but its stored result doesn't fit: {error}; let its type accept the earlier results"
+            raise UndecodablePayload(text) from None
+        warn_of_unknown_fields(f"the result of the step {self._name!r}", self._results, outcome, value)
+        return value

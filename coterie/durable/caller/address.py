@@ -1,0 +1,474 @@
+"""The addresses that `actor_named` returns."""
+
+from __future__ import annotations
+
+import copy
+import math
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Never, Self, cast, overload
+
+import pykka
+from opentelemetry.context import get_current
+
+from coterie.actors.errors import DeadlineExceeded, InvalidRequest, UndecodablePayload
+from coterie.actors.messages.fields import as_id, to_seconds
+from coterie.actors.orm.transactions import TRANSACTIONS
+from coterie.actors.replication.publish_checks import check_name, check_timeout
+from coterie.actors.runtime import LightFuture, clock
+from coterie.actors.runtime.durations import Duration
+from coterie.actors.runtime.futures import gather, succeeded, then
+from coterie.actors.tracing import TRACING
+from coterie.durable.actor import AsyncClusterActor
+from coterie.durable.call.rows import K, V
+from coterie.durable.caller import held
+from coterie.durable.caller.followers import AsyncFollower, Follower
+from coterie.durable.caller.mailer import Call
+from coterie.durable.caller.rows import AsyncRowReader, RowReader
+from coterie.durable.caller.sending import is_declared, submit
+from coterie.durable.definition import read_state
+from coterie.durable.encoding.methods import read_call
+from coterie.durable.encoding.mistakes import no_attribute
+from coterie.durable.encoding.names import check_actor_name, check_key
+from coterie.durable.encoding.outputs import mail_of
+from coterie.durable.encoding.replies import replies_of, reply_decoder
+from coterie.durable.following.positions import StatePosition
+from coterie.durable.hints import AddressOf, Awaited, Keeps, Key, M, M_contra, P, R_co, Receives, S, S_co, T
+from coterie.durable.rows import Rows
+from coterie.proto.packing import pack
+from coterie.sdk.calls.actor_call import warn_of_bypass, warn_once
+from coterie.sdk.link import Link, first_call
+from coterie.state.commands import Refused, Stepped, decode_result
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import (
+    ID_MARGIN,
+    ID_TIME,
+    Mail,
+    Output,
+    decode_actor,
+    label_in,
+    lost_to_damage,
+    ticket_of,
+    unknown_actor,
+)
+from coterie.state.durable.key_queries import MAX_PAGE, decode_key, decode_key_page
+from coterie.state.durable.repairs import CancelMessage, CancelOutcome
+from coterie.state.messages import StateRead, request
+from coterie.taskqueue.tasks import deferred
+
+if TYPE_CHECKING:
+    from uuid import UUID
+
+
+def _in_event_loop() -> bool:
+    asyncio = sys.modules.get("asyncio")
+    return asyncio is not None and asyncio._get_running_loop() is not None
+
+
+class _Address(Generic[M_contra, R_co, S_co]):
+    def __init__(self, link: Callable[[], Link], name: str | int | UUID, cls: type | None, timeout: float, key: Key | None = None) -> None:
+        self.name = check_actor_name(name)
+        self.key = check_key(key)
+        self._link = link
+        self._cls = cls
+        replies_of(pykka.Actor if cls is None else cls)  # so that a wrong annotation raises here
+        self._timeout = timeout
+        self._waits = True  # see `Call`
+        self._message_id: str | UUID | None = None
+        self._on_commit: bool | None = None
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}>"
+
+    if TYPE_CHECKING:
+        _first_parameter: M_contra  # see `AddressOf`
+
+    else:
+
+        def __getattr__(self, name):
+            raise no_attribute(self, name)
+
+        def __class_getitem__(cls, types):
+            """Let the types of reply and state be optional, as for type checkers."""
+            given = types if isinstance(types, tuple) else (types,)
+            missing = len(cls.__parameters__) - len(given)
+            return super().__class_getitem__(given + (Any,) * missing)
+
+    def using(self, *, timeout: Duration | None = None, message_id: str | UUID | None = None, on_commit: bool | None = None) -> Self:
+        """Return this address with options for its calls.
+
+        Args:
+            timeout: Maximum seconds to wait. The default is `Config.request_timeout`.
+            message_id: The actor handles one message with this id, until ten minutes after it has handled the first.
+            on_commit: Whether a `tell` inside a transaction of Django waits for the commit. Without a choice, a call there leaves at once,
+                and warns.
+        """
+        given: object = on_commit
+        if given is not None and not isinstance(given, bool):
+            raise InvalidRequest(f"on_commit={given!r:.80}: give True, False or None")
+        other = copy.copy(self)
+        other._timeout = check_timeout(to_seconds(timeout), self._timeout)
+        other._message_id = self._message_id if message_id is None else message_id
+        other._on_commit = self._on_commit if on_commit is None else on_commit
+        return other
+
+    def _begin(self, content: object, asks: bool, timeout: Any = None, message_id: object = None) -> LightFuture[Output]:
+        seconds = check_timeout(to_seconds(timeout), self._timeout)
+        if not TRACING.on and get_current():  # an empty context has no span to pass on
+            TRACING.refresh()
+        verb = "ask" if asks else "tell"
+        warn_of_bypass(f"the cluster's own actor_named(…).{verb}", f"self.node.actor_named(…).{verb}")
+        keep = min(math.ceil(seconds), ID_TIME - 1) + ID_MARGIN  # a second more would count as a `message_id`
+        message_id = self._message_id if message_id is None else message_id
+        mail = mail_of(self.name, content, message_id, self._cls, self.key, keep, asks)
+        if self._on_commit and not asks:
+            if held.hold(held.HeldTell(self.name, self.key, label_in(mail.headers), message_id, partial(self._submit, mail, seconds))):
+                return cast("LightFuture[Output]", succeeded())
+        elif self._on_commit is not False and (is_open := TRANSACTIONS.is_open) is not None and is_open():
+            self._report_transaction()
+        return self._submit(mail, seconds)
+
+    def _report_transaction(self) -> None:
+        if self._on_commit:
+            raise InvalidRequest(
+                f"an ask of the actor {self.name!r} can't wait for the commit, because the transaction waits for its reply; "
+                "use tell, ask after the atomic block, or choose using(on_commit=False)"
+            )
+        warn_once(
+            f"the actor {self.name!r} is called inside an atomic block, so it can't see the transaction's rows, and a rollback won't undo "
+            "the call; use using(on_commit=True).tell(…) to wait for the commit, or using(on_commit=False) to send at once"
+        )
+
+    def _submit(self, mail: Mail, seconds: float) -> LightFuture[Output]:
+        link = first_call.within(seconds, self._link)
+        call = Call(self.name, mail, clock.now() + seconds, LightFuture(), self._waits)
+        submit(link, call)
+        return call.reply
+
+    def _ticket_to_cancel(self, message_id: str | UUID | None) -> bytes:
+        message_id = self._message_id if message_id is None else message_id
+        if message_id is None:
+            raise InvalidRequest(
+                "cancel has no message_id; pass the one with which the message was sent, as in cancel(message_id='order-7')"
+            )
+        return ticket_of(self.name, check_name("message_id", as_id(message_id)), self.key)
+
+    def _cancelling(self, message_id: str | UUID | None, found: list[CancelOutcome]) -> deferred.Steps:
+        """Add the outcome to a list."""
+        command = CancelMessage(self.name, self.key, self._ticket_to_cancel(message_id))
+        if self._on_commit and (is_open := TRANSACTIONS.is_open) is not None and is_open():
+            raise InvalidRequest("cancel can't wait for the commit; call it after the atomic block, or choose using(on_commit=False)")
+        link = first_call.within(self._timeout, self._link)
+        while not found:
+            yield (applied := link.ask(request(command, self._timeout), block=False))
+            match decode_result(applied.get().result):
+                case Stepped(next=int(after)):
+                    command = command._replace(after=after)
+                case Stepped(text=outcome):
+                    found.append(CancelOutcome(outcome))
+                case refusal:
+                    assert isinstance(refusal, Refused)
+                    if not (refusal.text == unknown_actor(self.name) and is_declared(link, self.name)):
+                        raise InvalidRequest(refusal.text)
+                    found.append(CancelOutcome.UNKNOWN)
+
+    def _position(self) -> StatePosition[Any]:
+        return StatePosition(Party(self.name, self.key), partial(read_state, self._cls), self._timeout)
+
+    def _reading(self, found: list[bytes | None], block: bool) -> deferred.Steps:
+        """Add the stored state to a list. See `_read` for `block`."""
+        link = first_call.within(self._timeout, self._link)
+        if not self.key:
+            yield (read := _read(link, StateRead("actor", pack([self.name]), self._timeout), block))
+            record, stored = decode_actor(read.get())
+            if record is not None and record.lost:
+                raise UndecodablePayload(f"the actor {self.name!r} {lost_to_damage(record)}")
+            if record is None and not is_declared(link, self.name):
+                raise InvalidRequest(unknown_actor(self.name))
+            if record is None or stored is not None:
+                found.append(stored)
+                return
+        read = _read(link, StateRead("key", pack((self.name, self.key, False)), self._timeout), block)
+        yield gather([read])
+        if not self.key and isinstance(read.error, InvalidRequest):  # a node of 0.6.0, which has no keys
+            found.append(None)
+            return
+        report = decode_key(read.get())
+        if report.refusal and not (report.unknown and is_declared(link, self.name)):
+            raise InvalidRequest(report.refusal)
+        found.append(report.state)
+
+
+def _read(link: Link, message: StateRead, block: bool) -> LightFuture[bytes]:
+    """Send a read. With `block`, wait here, which saves two switches of threads."""
+    if not block:
+        return link.ask(message, block=False)
+    answer: LightFuture[bytes] = LightFuture()
+    answer.settle(lambda: link.ask(message))
+    return answer
+
+
+class ActorAddress(_Address[M_contra, R_co, S_co]):
+    """Sends messages to a named actor or to one key. Any thread may use it.
+
+    Annotate it as `ActorAddress[Cart]`, or as `ActorAddress[Message, Reply, State]`.
+    """
+
+    @overload
+    def tell(self, method: Callable[Concatenate[Any, P], object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
+    @overload
+    def tell(self, /, message: M_contra, *, timeout: Duration | None = None, message_id: str | UUID | None = None) -> None: ...
+    @overload
+    def tell(
+        self: AddressOf[Receives[M, object]], /, message: M, *, timeout: Duration | None = None, message_id: str | UUID | None = None
+    ) -> None: ...
+
+    def tell(self, /, *args: Any, **kwargs: Any) -> None:
+        """Send a message or call a method, and return when a quorum has that.
+
+        Give a value of up to 1 MiB, or a public method of the class and its arguments. A value takes `timeout` and `message_id` as keywords.
+        With `using(on_commit=True)` inside a transaction, it checks the call and returns at once.
+
+        Raises:
+            TypeError: The arguments don't fit the method.
+            InvalidRequest, PayloadTooLarge, Overloaded, NoQuorum, DiskFull, VersionMismatch: The message was not sent.
+            Indeterminate: The actor may still handle the message. Repeat it only with the same `message_id`.
+        """
+        content, options = read_call(args, kwargs, ("timeout", "message_id"))
+        self._begin(content, False, **options).get()
+
+    @overload
+    def ask(self, method: Callable[Concatenate[Any, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    def ask(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    def ask(
+        self, /, message: M_contra, *, block: Literal[True] = True, timeout: Duration | None = None, message_id: str | UUID | None = None
+    ) -> R_co: ...
+    @overload
+    def ask(
+        self, /, message: M_contra, *, block: Literal[False], timeout: Duration | None = None, message_id: str | UUID | None = None
+    ) -> LightFuture[R_co]: ...
+    @overload
+    def ask(
+        self: AddressOf[Receives[M, Awaited[T]]], /, message: M, *, timeout: Duration | None = None, message_id: str | UUID | None = None
+    ) -> T: ...
+    @overload
+    def ask(
+        self: AddressOf[Receives[M, T]], /, message: M, *, timeout: Duration | None = None, message_id: str | UUID | None = None
+    ) -> T: ...
+
+    def ask(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Send a message or call a method, and return the reply once all is stored.
+
+        It has the arguments and the errors of `tell`. A repeat with the same `message_id` gets the first outcome. For a value,
+        `block=False` returns a future. If the class has `finish=True`, the call waits through the retries of its message.
+
+        Raises:
+            DeadlineExceeded: The actor may still handle the message. A repeat with the same `message_id` waits for that message.
+            HandlerFailed: The actor raised an error, or doesn't know the message. A subclass that it raises arrives as itself.
+            AlreadyApplied: The actor has handled the message, but the cluster has no reply.
+        """
+        content, options = read_call(args, kwargs, ("block", "timeout", "message_id"))
+        blocks = options.pop("block", True)
+        decode = reply_decoder(self.name, self._cls, content)
+        if blocks:
+            return decode(self._wait(self._begin(content, True, **options)))
+        return then(self._for_futures()._begin(content, True, **options), decode)
+
+    def _for_futures(self) -> Self:
+        other = copy.copy(self)
+        other._waits = False
+        return other
+
+    def _wait(self, reply: LightFuture[Output]) -> Output:
+        try:
+            return reply.get()
+        except DeadlineExceeded as error:
+            if self._cls is not None and issubclass(self._cls, AsyncClusterActor) and _in_event_loop():
+                cause = "This call has blocked an event loop, which the actor may need; await submit(…), or use an AsyncCluster"
+                raise DeadlineExceeded(f"{error}. {cause}") from None
+            raise
+
+    @overload
+    def submit(self, method: Callable[Concatenate[Any, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> LightFuture[T]: ...
+    @overload
+    def submit(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> LightFuture[T]: ...
+
+    def submit(self, method: Callable[..., object], /, *args: object, **kwargs: object) -> LightFuture:
+        """Like `ask` for a method, but return a future at once."""
+        content, _ = read_call((method, *args), kwargs, ())
+        decode = reply_decoder(self.name, self._cls, content)
+        return then(self._for_futures()._begin(content, True), decode)
+
+    def cancel(self, *, message_id: str | UUID | None = None) -> CancelOutcome:
+        """Cancel a message of a class with `finish=True`. A repeat is safe.
+
+        A message that has begun no step or ask is removed. In any other, the first wait without an outcome raises `CallCancelled`.
+        This call waits neither for that nor for the mailbox, and needs no running instance.
+
+        Args:
+            message_id: The id with which the message was sent. The default is that of `using`.
+
+        Raises:
+            InvalidRequest: The actor is unknown, lacks `finish=True`, or runs in processes before 0.10.0.
+            NoQuorum, Overloaded, VersionMismatch: Nothing was cancelled.
+            Indeterminate: The message may be cancelled. Repeat the call.
+        """
+        found: list[CancelOutcome] = []
+        deferred.run(self._cancelling(message_id, found))
+        return found[0]
+
+    @overload
+    def state(self: AddressOf[Never]) -> S_co: ...
+    @overload
+    def state(self: AddressOf[Keeps[Never, object, S]]) -> S: ...
+    @overload
+    def state(self) -> S_co: ...
+
+    def state(self) -> Any:
+        """Return the last committed state, without waiting for a running message.
+
+        It is never stale, writes nothing, and needs no running instance. The class of this address decodes it, with `migrate_state`.
+        Without a stored state, it is the type's default. Without a class, it is plain JSON.
+
+        Raises:
+            InvalidRequest: Nobody has registered the name.
+            UndecodablePayload: The state doesn't fit the class.
+            NoQuorum, Overloaded, AccessDenied: Nothing was read. It needs the role `operate`.
+        """
+        found: list[bytes | None] = []
+        deferred.run(self._reading(found, block=True))
+        return read_state(self._cls, *found)
+
+    @overload
+    def watch(self: AddressOf[Never]) -> Follower[S_co]: ...
+    @overload
+    def watch(self: AddressOf[Keeps[Never, object, S]]) -> Follower[S]: ...
+    @overload
+    def watch(self) -> Follower[S_co]: ...
+
+    def watch(self) -> Follower[Any]:
+        """Yield the committed state now, and again after it has changed.
+
+        It may skip to the latest state, and never returns to an earlier one. The loop has the errors of `state`.
+        """
+        return Follower(self._link, self._position())
+
+    def rows(self, rows: Rows[K, V]) -> RowReader[K, V]:
+        """Return a reader for rows of this key, as in `rows(Account.entries)`."""
+        return RowReader(self._link, Party(self.name, self.key), self._cls, rows, self._timeout)
+
+
+class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
+    """An `ActorAddress` with coroutines. A cancelled call may still take effect."""
+
+    @overload
+    async def tell(self, method: Callable[Concatenate[Any, P], object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
+    @overload
+    async def tell(self, /, message: M_contra, *, timeout: Duration | None = None, message_id: str | UUID | None = None) -> None: ...
+    @overload
+    async def tell(
+        self: AddressOf[Receives[M, object]], /, message: M, *, timeout: Duration | None = None, message_id: str | UUID | None = None
+    ) -> None: ...
+
+    async def tell(self, /, *args: Any, **kwargs: Any) -> None:
+        """Send a message or call a method. See `ActorAddress.tell`."""
+        content, options = read_call(args, kwargs, ("timeout", "message_id"))
+        if self._on_commit:  # only the thread of the coroutine's connections sees their transaction
+            stored = await deferred.adefer(lambda: self._begin(content, False, **options), True)
+        else:
+            stored = self._begin(content, False, **options)
+        await stored
+
+    @overload
+    async def ask(self, method: Callable[Concatenate[Any, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    async def ask(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    async def ask(self, /, message: M_contra, *, timeout: Duration | None = None, message_id: str | UUID | None = None) -> R_co: ...
+    @overload
+    async def ask(
+        self: AddressOf[Receives[M, Awaited[T]]], /, message: M, *, timeout: Duration | None = None, message_id: str | UUID | None = None
+    ) -> T: ...
+    @overload
+    async def ask(
+        self: AddressOf[Receives[M, T]], /, message: M, *, timeout: Duration | None = None, message_id: str | UUID | None = None
+    ) -> T: ...
+
+    async def ask(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Send a message or call a method, and return the reply. See `ActorAddress.ask`."""
+        content, options = read_call(args, kwargs, ("timeout", "message_id"))
+        decode = reply_decoder(self.name, self._cls, content)
+        return decode(await self._begin(content, True, **options))
+
+    async def cancel(self, *, message_id: str | UUID | None = None) -> CancelOutcome:
+        """Cancel a message of a class with `finish=True`. See `ActorAddress.cancel`."""
+        found: list[CancelOutcome] = []
+        await deferred.arun(self._cancelling(message_id, found))
+        return found[0]
+
+    @overload
+    async def state(self: AddressOf[Never]) -> S_co: ...
+    @overload
+    async def state(self: AddressOf[Keeps[Never, object, S]]) -> S: ...
+    @overload
+    async def state(self) -> S_co: ...
+
+    async def state(self) -> Any:
+        """Return the last committed state. See `ActorAddress.state`."""
+        found: list[bytes | None] = []
+        await deferred.arun(self._reading(found, block=False))
+        return read_state(self._cls, *found)
+
+    @overload
+    def watch(self: AddressOf[Never]) -> AsyncFollower[S_co]: ...
+    @overload
+    def watch(self: AddressOf[Keeps[Never, object, S]]) -> AsyncFollower[S]: ...
+    @overload
+    def watch(self) -> AsyncFollower[S_co]: ...
+
+    def watch(self) -> AsyncFollower[Any]:
+        """Yield the state to an `async for`. See `ActorAddress.watch`."""
+        return AsyncFollower(self._link, self._position())
+
+    def rows(self, rows: Rows[K, V]) -> AsyncRowReader[K, V]:
+        """Return a reader for rows of this key, as in `rows(Account.entries)`."""
+        return AsyncRowReader(self._link, Party(self.name, self.key), self._cls, rows, self._timeout)
+
+
+class KeyPages:
+    """Reads the stored keys of a class, one page after the other."""
+
+    def __init__(self, link: Callable[[], Link], name: str | int | UUID, prefix: str, timeout: float) -> None:
+        given: object = prefix
+        if not isinstance(given, str):
+            raise InvalidRequest(f"the prefix is a {type(given).__name__}; give text")
+        self._link = link
+        self._name = check_actor_name(name)
+        self._prefix = check_key(prefix or None)
+        self._timeout = timeout
+
+    def _read(self, after: str) -> LightFuture[bytes]:
+        query = pack((self._name, self._prefix, after, MAX_PAGE, "stored", False))
+        return first_call.within(self._timeout, self._link).ask(StateRead("key_page", query, self._timeout), block=False)
+
+    def _keys_in(self, answer: bytes) -> tuple[list[str], str]:
+        page = decode_key_page(answer)
+        if page.refusal and not (page.refusal == unknown_actor(self._name) and is_declared(self._link(), self._name)):
+            raise InvalidRequest(page.refusal)
+        return [each.head.key for each in page.keys if each.head is not None], page.next
+
+    def __iter__(self) -> Iterator[str]:
+        after = None
+        while after != "":
+            keys, after = self._keys_in(self._read(after or "").get())
+            yield from keys
+
+    async def __aiter__(self) -> AsyncIterator[str]:
+        after = None
+        while after != "":
+            keys, after = self._keys_in(await self._read(after or ""))
+            for key in keys:
+                yield key

@@ -1,0 +1,473 @@
+"""Takes the messages of one process into mailboxes, and finds their replies.
+
+Pure code. Each actor, with all its keys, has one request under way, so messages keep their order, and concurrent callers share a command. Each message has a
+ticket, so it is sent again if its outcome is unknown. After a timeout, `overload` may give asks a limit.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import attrs
+
+from coterie.actors.errors import (
+    AlreadyApplied,
+    CoterieError,
+    DeadlineExceeded,
+    Indeterminate,
+    InvalidRequest,
+    NoQuorum,
+    NotLeader,
+    Overloaded,
+    SessionExpired,
+    VersionMismatch,
+    describe,
+    late_error,
+)
+from coterie.actors.messages import Consistency
+from coterie.actors.runtime import LightFuture
+from coterie.durable.caller.overload import SHARE, Overload
+from coterie.durable.encoding.failures import error_of
+from coterie.proto.packing import pack
+from coterie.proto.record_batch import ORIGIN_HEADER
+from coterie.sdk.holder import HolderPorts
+from coterie.state.commands import Declined, Refused, decode_result
+from coterie.state.durable import ask_queues
+from coterie.state.durable.commands import (
+    ID_TIME,
+    MAX_DATA,
+    MAX_MAIL,
+    UNTIL_RETRY,
+    AskLimit,
+    Mail,
+    Output,
+    RegisterActor,
+    SendMail,
+    decode_actor,
+    decode_outcomes,
+    is_of_format_10,
+    key_in,
+    lost_to_damage,
+    size_of,
+    unknown_actor,
+)
+from coterie.state.durable.key_queries import decode_key, needs_retry
+from coterie.state.messages import StateRead, outcomes_of, request
+from coterie.transport.logs import Log
+
+_log: Final = Log("coterie.actors")
+ATTEMPT: Final = 5.0  # seconds for one request
+LAST_ATTEMPT: Final = 0.5  # seconds before its deadline at which a refused call gives up, so that its caller learns the cause
+INQUIRY: Final = 0.3  # seconds before the deadline of a stored call at which the mailer looks for the cause, or half of a short timeout
+CAUSE_TIME: Final = 1.0  # seconds for which it relies on the answer, for the calls that were sent by then
+MAX_CAUSES: Final = 256  # that it looks for at a time
+RETRY_PAUSE: Final = 0.1  # seconds
+TICK: Final = 0.02  # least seconds between two searches for late calls
+MAX_CALLS: Final = 65_536  # without an answer
+MAX_BYTES: Final = 256 << 20
+MIN_GROUP: Final = 3  # callers that get their outcomes together, from which the next request waits for them
+MAX_GROUP: Final = 16  # with so many messages, a request waits for no others
+RETURN_TIME: Final = 0.0003  # seconds that it waits for each caller
+REPORT_TIME: Final = 1.0  # least seconds between two commands that only count timeouts
+QUORUM_TIME: Final = 1.0  # seconds after a stored command for which the mailer assumes a quorum
+PASSING: Final = (NoQuorum, Indeterminate, Overloaded, SessionExpired)
+_ENDS_PAUSE: Final = "after a repair, `coterie actors retry` ends the pause before its next attempt"
+_NEEDS_RETRY: Final = "waits for `coterie actors retry`"
+
+
+@attrs.define(eq=False)
+class Call:
+    """An `ask` or a `tell`. `reply` gets the `Output` of the first, or else None."""
+
+    actor: str
+    mail: Mail
+    deadline: float
+    reply: LightFuture
+    waits: bool = True  # False: its caller has a future, so resolving `reply` runs code of the application
+    size: int = 0
+    began_at: float = 0.0
+    sent_at: float = math.inf  # when the earliest attempt began that may have stored it
+    inquire_at: float = math.inf  # see `INQUIRY`
+    watch_at: float = math.inf  # when an ask counts as slow. Infinity afterwards
+    stored: bool = False
+    refusal: BaseException | None = None  # of the latest attempt
+
+    @property
+    def key(self) -> str:
+        return key_in(self.mail.headers)
+
+
+def settle(call: Call, outcome: Output | BaseException | None) -> None:
+    """Give a caller its outcome."""
+    if isinstance(outcome, BaseException):
+        call.reply.fail(outcome)
+    elif outcome is not None and outcome.kind == "error":
+        call.reply.fail(error_of(call.actor, outcome))
+    else:
+        call.reply.set(outcome)
+
+
+@attrs.define
+class _Lane:
+    """Messages that share commands. A wrong address refuses a whole command."""
+
+    actor: str
+    has_keys: bool
+    queue: deque[Call] = attrs.Factory(deque)
+    send_at: float = -math.inf  # infinity while a request is under way
+    awaited: int = 0  # answered callers that have not sent again. While there are any, the next request waits
+    awaited_until: float = -math.inf  # set once between two requests, so that further answers can't prolong the wait
+
+
+@attrs.define
+class _Cause:
+    """Why an actor doesn't answer."""
+
+    asked_at: float
+    text: str = ""
+
+    def is_stale(self, call: Call, now: float) -> bool:
+        return now >= self.asked_at + CAUSE_TIME or self.asked_at < call.sent_at  # the call's own error is later
+
+
+class Mailer:
+    """Call `flush` after other calls, after each callback, and at `wake_at`.
+
+    Attributes:
+        wake_at: As of the latest `flush`.
+        process: How histories name this sender.
+        expected: The actors that this process is still registering. Their messages wait for that.
+        declared: The actors whose class this process knows. Their first message may precede the first worker.
+        offers: By class with keys, resolved once this process has offered to run it. Messages wait for that.
+    """
+
+    def __init__(self, ports: HolderPorts, settle: Callable[[Call, Output | BaseException | None], None] = settle) -> None:
+        self._settle = settle
+        self._ports = ports
+        self.process = ""
+        self.expected: list[str] = []
+        self.declared: dict[str, RegisterActor] = {}
+        self.offers: dict[str, LightFuture[None]] = {}
+        self._causes: dict[tuple[str, str], _Cause] = {}  # by actor and key
+        self._overloads: dict[str, Overload] = {}  # by actor
+        self._confirmed_at = -math.inf  # when a quorum last applied a command of this mailer
+        self._calls: dict[Call, None] = {}
+        self._size = 0
+        self._lanes: dict[tuple[str, bool], _Lane] = {}
+        self._polls: deque[tuple[float, list[Call]]] = deque()  # to repeat at these times
+        self._expire_at = math.inf
+        self.wake_at = math.inf
+
+    def add(self, call: Call) -> None:
+        if len(self._calls) >= MAX_CALLS or self._size >= MAX_BYTES:
+            text = f"{len(self._calls):,} messages of this process wait for actors, so this one was not sent; send fewer at once"
+            call.reply.fail(Overloaded(text, reason="queue_full"))
+            return
+        self._calls[call] = None
+        call.size = size_of(call.mail)
+        self._size += call.size
+        lane = self._lane_of(call)
+        lane.queue.append(call)
+        is_urgent = call.deadline - LAST_ATTEMPT < lane.awaited_until
+        lane.awaited = 0 if is_urgent else max(0, lane.awaited - 1)
+        call.began_at = self._ports.now()
+        call.inquire_at = call.deadline - min(INQUIRY, max(0.0, call.deadline - call.began_at) / 2)
+        if call.mail.asks:
+            call.watch_at = call.began_at + (call.deadline - call.began_at) * SHARE
+        self._expire_at = min(self._expire_at, call.inquire_at, call.watch_at)
+
+    def _lane_of(self, call: Call) -> _Lane:
+        place = call.actor, bool(key_in(call.mail.headers))
+        return self._lanes.get(place) or self._lanes.setdefault(place, _Lane(*place))
+
+    def flush(self) -> None:
+        now = self._ports.now()
+        if now >= self._expire_at:
+            self._expire(now)
+        while self._polls and self._polls[0][0] <= now:
+            self._poll(self._polls.popleft()[1], "linearizable")
+        self.wake_at = min(self._expire_at, self._polls[0][0] if self._polls else math.inf)
+        for actor, overload in tuple(self._overloads.items()):
+            if overload.sample_at <= now:
+                self._sample(actor, overload, now)
+            self.wake_at = min(self.wake_at, overload.sample_at)
+        for lane in tuple(self._lanes.values()):
+            gathers = lane.awaited and len(lane.queue) < MAX_GROUP
+            due = max(lane.send_at, lane.awaited_until) if gathers else lane.send_at
+            if due > now:
+                self.wake_at = min(self.wake_at, due)
+            elif lane.queue:
+                self._send(lane, now)
+            else:
+                del self._lanes[lane.actor, lane.has_keys]
+
+    def _expire(self, now: float) -> None:
+        self._causes = {place: cause for place, cause in self._causes.items() if now < cause.asked_at + CAUSE_TIME + INQUIRY}
+        for call in [call for call in self._calls if call.watch_at <= now]:
+            call.watch_at = math.inf
+            if call.stored:
+                self._overload_of(call).watch(call.key, call.deadline - call.began_at, now)
+        for call in [call for call in self._calls if call.inquire_at <= now]:
+            cause = self._causes.get((call.actor, call.key))
+            if call.deadline <= now:
+                self._time_out(call, now, cause.text if cause is not None else "")
+            elif call.stored and (len(self._causes) < MAX_CAUSES if cause is None else cause.is_stale(call, now)):
+                cause = self._causes[call.actor, call.key] = _Cause(now, cause.text if cause is not None else "")
+                op, query, explain = ("key", [call.actor, call.key, False], _explain_key) if call.key else ("actor", [call.actor], _explain)
+                self._ports.when_done(self._ports.ask(StateRead(op, pack(query), ATTEMPT, "local")), partial(explain, cause))
+        self._expire_at = max(now + TICK, min((min(call.inquire_at, call.watch_at) for call in self._calls), default=math.inf))
+
+    def _time_out(self, call: Call, now: float, cause: str = "") -> None:
+        if call not in self._calls:
+            return
+        has_quorum = self._confirmed_at >= min(call.began_at, now - QUORUM_TIME)
+        if call.mail.asks and (call.stored or has_quorum):
+            self._overload_of(call).timed_out(call.key, call.began_at, now)
+        self._end(call, _late(call, cause, has_quorum, is_sure=self._confirmed_at >= call.began_at))
+
+    def stop(self) -> None:
+        for call in tuple(self._calls):
+            self._refuse(call, NoQuorum("the node has stopped", reason="stopping"))
+
+    def _end(self, call: Call, outcome: Output | BaseException | None) -> None:
+        if call in self._calls:
+            del self._calls[call]
+            self._size -= call.size
+            self._settle(call, outcome)
+
+    def _await_callers(self, answered: list[Call]) -> None:
+        """Let the callers of one lane who have just got outcomes join its next request.
+
+        Otherwise the first to return would take a request alone, and the others would wait for it.
+        """
+        if len(answered) < MIN_GROUP:
+            return
+        lane = self._lane_of(answered[0])
+        lane.awaited += len(answered)
+        if lane.awaited_until == -math.inf:
+            lane.awaited_until = self._ports.now() + min(len(answered), MAX_GROUP) * RETURN_TIME
+
+    def _refuse(self, call: Call, error: BaseException) -> None:
+        if call.sent_at < math.inf:
+            error = Indeterminate(f"the actor {call.actor!r} may or may not handle the message: {describe(error)}")
+        self._end(call, error)
+
+    # -- overload ---------------------------------------------------------------------------------------------------------------
+
+    def _overload_of(self, call: Call) -> Overload:
+        return self._overloads.get(call.actor) or self._overloads.setdefault(call.actor, Overload())
+
+    def _sample(self, actor: str, overload: Overload, now: float) -> None:
+        overload.sample_at = math.inf
+        if overload.is_over(now):
+            del self._overloads[actor]
+            return
+        read = StateRead(ask_queues.QUERY, pack((actor, overload.keys)), ATTEMPT, "local")
+        self._ports.when_done(self._ports.ask(read), partial(self._sampled, actor, overload))
+
+    def _sampled(self, actor: str, overload: Overload, answer: LightFuture) -> None:
+        now = self._ports.now()
+        # A node of 0.8.0 refuses the read, and a later one answers None until format 12. So neither gets a field that it can't apply.
+        queues = ask_queues.decode_queues(answer.get()) if answer.error is None else None
+        overload.sample(queues, now)
+        if queues is not None and overload.unreported and now >= overload.report_at:
+            self._ports.ask(request(SendMail(actor, [], timed_out=overload.unreported), ATTEMPT))
+            overload.unreported = 0
+            overload.report_at = now + REPORT_TIME
+
+    def _limits(self, actor: str, calls: dict[Call, float], now: float) -> dict[int, AskLimit] | None:
+        if (overload := self._overloads.get(actor)) is None:
+            return None
+        limits = {}
+        for place, (call, before) in enumerate(calls.items()):
+            is_new_ask = call.mail.asks and before == math.inf  # an earlier attempt could still arrive after a refusal
+            if is_new_ask and (limit := overload.limit_for(call.key, call.deadline - now)) is not None:
+                limits[place] = limit
+        return limits or None
+
+    def _shed(self, call: Call, in_line: bool) -> None:
+        if (overload := self._overloads.get(call.actor)) is not None:
+            overload.refused(call.key, call.deadline - call.began_at, self._ports.now())
+        self._refuse(call, _too_slow(call, in_line))
+
+    # -- into the mailbox -------------------------------------------------------------------------------------------------------
+
+    def _send(self, lane: _Lane, now: float) -> None:
+        if lane.has_keys and (offered := self.offers.get(lane.actor)) is not None and not offered.done:
+            lane.send_at = math.inf
+            self._ports.when_done(offered, lambda _: setattr(lane, "send_at", -math.inf))
+            return
+        lane.awaited = 0
+        lane.awaited_until = -math.inf
+        queue = lane.queue
+        calls: dict[Call, float] = {}  # with their earlier `sent_at`
+        size = 0
+        left = 0.0  # until the latest deadline
+        while queue and len(calls) < MAX_MAIL and size < MAX_DATA:
+            call = queue.popleft()
+            if now >= min(call.deadline, call.sent_at + ID_TIME):  # the cluster may have forgotten the ticket
+                self._time_out(call, now)
+            elif call in self._calls:
+                calls[call] = call.sent_at
+                call.sent_at = min(call.sent_at, now)
+                size += call.size
+                left = max(left, call.deadline - now)
+        if not calls:
+            return
+        lane.send_at = math.inf
+        mail = [call.mail for call in calls]
+        if self.process:
+            headers = mail[0].headers or {}
+            mail[0] = Mail(mail[0].data, headers | {ORIGIN_HEADER: self.process + headers.get(ORIGIN_HEADER, "")}, *mail[0][2:])
+        command = SendMail(lane.actor, mail, ask_limits=self._limits(lane.actor, calls, now))
+        message = request(command, min(ATTEMPT, max(left - LAST_ATTEMPT, left / 2)))
+        self._ports.when_done(self._ports.ask(message), partial(self._sent, lane, calls, lane.actor in self.expected))
+
+    def _sent(self, lane: _Lane, calls: dict[Call, float], expected: bool, answer: LightFuture) -> None:
+        actor = lane.actor
+        (outcome,) = outcomes_of(answer, 1)
+        result = decode_result(outcome) if isinstance(outcome, bytes) else outcome
+        lane.send_at = -math.inf
+        if isinstance(result, Refused) and result.text != unknown_actor(actor):
+            result = InvalidRequest(result.text)
+        if isinstance(result, Refused) and actor in self.declared and not expected:
+            self._ports.ask(request(self.declared[actor], ATTEMPT))
+            expected = True
+        if isinstance(result, Refused):
+            result = NoQuorum(f"the actor {actor!r} is not registered yet; nothing was sent") if expected else InvalidRequest(result.text)
+        if isinstance(result, NotLeader):  # a caller of an address can't choose another node
+            result = NoQuorum("no leader is known, so the latest attempt was not sent; retry when one is elected")
+        if isinstance(result, BaseException):
+            self._not_stored(lane, calls, result)
+            return
+        self._confirmed_at = self._ports.now()
+        limited = result.limited if isinstance(result, Declined) else {}
+        declined = set(result.places) if isinstance(result, Declined) else ()
+        reused = result.reused if isinstance(result, Declined) else {}
+        for place, (call, before) in enumerate(calls.items()):
+            call.stored = place not in declined
+            if place in reused and call.mail.asks:  # another method has its id, so no attempt has stored it
+                self._end(call, InvalidRequest(reused[place]))
+            elif place in reused:
+                _log.warning("%s", reused[place])
+                self._end(call, None)
+            elif limited.get(place) == "rows":
+                call.sent_at = before
+                self._refuse(call, over_budget(call.actor))
+            elif place in limited:
+                call.sent_at = before
+                self._shed(call, in_line=limited[place] == "line")
+            elif not call.stored:
+                call.sent_at = before
+                full = (
+                    f"the actor {actor!r} has reached a limit, for this key or for all"
+                    if call.key
+                    else f"the mailbox of the actor {actor!r} is full"
+                )
+                text = f"{full}, so the message was not sent; `coterie actors` shows why it is slow"
+                self._refuse(call, Overloaded(text, reason="mailbox_full"))
+            elif not call.mail.asks:
+                self._end(call, None)
+        self._await_callers([call for call in calls if not call.mail.asks])
+        self._poll(list(calls), "local")
+
+    def _not_stored(self, lane: _Lane, calls: dict[Call, float], error: BaseException) -> None:
+        now = self._ports.now()
+        if isinstance(error, NoQuorum) and not isinstance(error, Overloaded):
+            self._confirmed_at = -math.inf  # the calls further back must not blame the load
+        blames_some = isinstance(error, VersionMismatch) and any(is_of_format_10(call.mail) for call in calls)
+        for call, before in reversed(calls.items()):
+            call.refusal = error
+            if not isinstance(error, (Indeterminate, SessionExpired, AlreadyApplied)):
+                call.sent_at = before
+            if blames_some and not is_of_format_10(call.mail):
+                call.refusal = None
+                lane.queue.appendleft(call)
+            elif isinstance(error, PASSING) and (call.sent_at < math.inf or now < call.deadline - LAST_ATTEMPT):
+                lane.queue.appendleft(call)
+                lane.send_at = now + RETRY_PAUSE
+            else:
+                self._refuse(call, error)
+
+    # -- replies ----------------------------------------------------------------------------------------------------------------
+
+    def _poll(self, calls: list[Call], consistency: Consistency) -> None:
+        if calls := [call for call in calls if call in self._calls]:
+            read = StateRead("outcomes", pack(([call.mail.ticket for call in calls], ATTEMPT)), 2 * ATTEMPT, consistency)
+            self._ports.when_done(self._ports.ask(read), partial(self._polled, calls, consistency))
+
+    def _polled(self, calls: list[Call], consistency: Consistency, answer: LightFuture) -> None:
+        if answer.error is not None:
+            self._polls.append((self._ports.now() + RETRY_PAUSE, calls))
+            return
+        outcomes = decode_outcomes(answer.get())
+        for call in calls:
+            if (output := outcomes.get(call.mail.ticket)) is not None:
+                self._end(call, output)
+            elif call.mail.ticket in outcomes and consistency != "local":  # otherwise the node may just be replaying its log
+                text = "it was first sent with tell, or the reply has expired"
+                self._end(call, AlreadyApplied(f"the actor {call.actor!r} has handled the message, but there is no reply: {text}"))
+        # One thread may hold many futures, so they say nothing about further messages.
+        self._await_callers([call for call in calls if call.waits and call.mail.ticket in outcomes])
+        self._poll(calls, "linearizable" if None in outcomes.values() else "local")
+
+
+def _explain(cause: _Cause, answer: LightFuture) -> None:
+    record = decode_actor(answer.get())[0] if answer.error is None else None
+    if record is not None and record.lost:
+        cause.text = f": it {lost_to_damage(record)}"
+    elif record is not None and record.condition == "failed":
+        cause.text = f": it can't start on {record.node}: {record.error}"
+    elif record is not None and record.retry is not None and record.retry.pause >= UNTIL_RETRY:
+        cause.text = f": it {_NEEDS_RETRY}: {record.error}"
+    elif record is not None and (record.condition == "retrying" or record.retry is not None):  # a slow attempt counts as hung
+        cause.text = f": it keeps failing on this or an earlier message: {record.error}; {_ENDS_PAUSE}"
+    else:
+        cause.text = ""
+
+
+def _explain_key(cause: _Cause, answer: LightFuture) -> None:
+    report = decode_key(answer.get()) if answer.error is None else None
+    if report is not None and report.head is not None and report.head.error:
+        error = report.head.error
+        cause.text = f": this key {_NEEDS_RETRY}: {error}" if needs_retry(report.head) else f": this key is stuck: {error}; {_ENDS_PAUSE}"
+    elif report is not None and report.callees:
+        cause.text = f": this key waits for the actor {report.callees[0].actor!r}"
+    else:
+        cause.text = ""
+
+
+def _too_slow(call: Call, in_line: bool) -> Overloaded:
+    is_hot_key = call.key and not in_line
+    subject = f"this key of the actor {call.actor!r}" if is_hot_key else f"the actor {call.actor!r}"
+    remedy = "add processes or raise `concurrency`" if in_line else "make its calls faster or spread them over more keys"
+    return Overloaded(
+        f"{subject} has more asks than it can answer in time, so nothing was sent; retry later or with a longer timeout, and {remedy}",
+        reason="too_slow",
+    )
+
+
+def over_budget(actor: str) -> Overloaded:
+    return Overloaded(
+        f"the rows of the actor {actor!r} have reached their budget, so the tell was not sent; "
+        "delete rows or keys with an ask, or raise the class's `row_budget`",
+        reason="rows_full",
+    )
+
+
+def _late(call: Call, cause: str, has_quorum: bool, is_sure: bool) -> BaseException:
+    if call.stored:
+        return DeadlineExceeded(
+            f"the actor {call.actor!r} has not answered in time, and may still handle the message{cause}; see `coterie actors`"
+        )
+    if call.sent_at < math.inf:
+        cause = f" ({call.refusal})" if isinstance(call.refusal, CoterieError) else ""
+        return DeadlineExceeded(f"no quorum has confirmed the message in time, and the actor {call.actor!r} may still handle it{cause}")
+    text = f"earlier messages to the actor {call.actor!r} took until the deadline; this one was not sent"
+    return call.refusal or (
+        late_error(f"{text}, so send fewer at once", is_sure=is_sure, reason="queue_full") if has_quorum else NoQuorum(text)
+    )

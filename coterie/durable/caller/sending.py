@@ -1,0 +1,142 @@
+"""The actor that runs the `Mailer` of a link. It starts with the first message."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import os
+import socket
+import weakref
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import pykka
+
+from coterie.actors.host_process import forks
+from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
+from coterie.durable.caller.mailer import Call, Mailer, settle
+from coterie.sdk.holder import HolderPorts
+from coterie.sdk.link import Link, in_thread
+from coterie.sdk.link.reference import prompt_asker
+from coterie.state.durable.commands import Mail, Output, RegisterActor
+
+_actors: Final[weakref.WeakKeyDictionary[Link, Ref[Call]]] = weakref.WeakKeyDictionary()
+_expected: Final[weakref.WeakKeyDictionary[Link, list[str]]] = weakref.WeakKeyDictionary()
+_declared: Final[weakref.WeakKeyDictionary[Link, dict[str, RegisterActor]]] = weakref.WeakKeyDictionary()
+_offers: Final[weakref.WeakKeyDictionary[Link, dict[str, LightFuture[None]]]] = weakref.WeakKeyDictionary()
+_starting: Final = forks.ProcessLock()
+forks.reset_after_fork(_expected.clear)
+forks.reset_after_fork(_offers.clear)
+
+
+class Calls(Actor[Call | Callable[[], object]]):
+    """Takes calls, and the mailer's callbacks.
+
+    The reader of a connection lends its thread for the callbacks. It must run no code of the application, which may wait for that reader.
+    """
+
+    concern = "calls"
+
+    def __init__(self, link: Link) -> None:
+        super().__init__()
+        self._mailer = Mailer(HolderPorts(clock.now, prompt_asker(link), self._when_answered), self._settle)
+        # The threads of a node keep deadlines, so they are not borrowed.
+        self._hand_over = self.ref.send if in_thread(link) else partial(self.ref.run, may_block=False)
+        self._unsettled: deque[tuple[Call, Output | BaseException | None]] = deque()  # for this actor's own thread
+        self._timer_at = math.inf
+        self._mailer.process = f"{os.getpid()}@{socket.gethostname()}".encode(errors="replace").decode()
+        self._mailer.expected = _expected.setdefault(link, [])
+        self._mailer.declared = _declared.setdefault(link, {})
+        self._mailer.offers = _offers.setdefault(link, {})
+        self._origin = os.urandom(10)  # with a counter, so that the tickets of a process share pages on disk
+        self._numbers = itertools.count()
+
+    def _actor_registry_entry(self) -> None:
+        """Stay out of `stop_all`, since other actors send until the link ends."""
+
+    def _when_answered(self, answer: LightFuture, then: Callable[[LightFuture], object]) -> None:
+        answer.on_done(partial(self._hand_over, partial(then, answer)))
+
+    def on_receive(self, message: Call | Callable[[], object]) -> object:
+        if not isinstance(message, Call):
+            return message()
+        data, headers, ticket, keep, asks = message.mail
+        message.mail = Mail(data, headers, ticket or self._origin + next(self._numbers).to_bytes(6), keep, asks)
+        self._mailer.add(message)
+        return LATER
+
+    def _settle(self, call: Call, outcome: Output | BaseException | None) -> None:
+        builds_error = isinstance(outcome, Output) and outcome.kind == "error"  # its class may be the application's
+        if call.waits and not builds_error and not self._unsettled:  # the last keeps outcomes in order
+            settle(call, outcome)
+        else:
+            self._unsettled.append((call, outcome))
+
+    def flush(self) -> None:
+        self._mailer.flush()
+        if self._unsettled:
+            self._settle_the_rest() if self.may_block else self.finish_later()
+        if self._mailer.wake_at != self._timer_at:  # each conversion differs a little, and an earlier time wakes this actor's thread
+            self._timer_at = self._mailer.wake_at
+            self.wake_at(clock.for_timer(self._timer_at))
+
+    def _settle_the_rest(self) -> None:
+        while self._unsettled:
+            settle(*self._unsettled.popleft())
+
+    def on_wake(self, now: float) -> None:
+        self._timer_at = math.inf
+
+    def on_stop(self) -> None:
+        self._mailer.stop()
+        self._settle_the_rest()
+
+
+def submit(link: Link, call: Call) -> None:
+    """Begin a call. Raises `pykka.ActorDeadError` if the node has stopped."""
+    ref = _actors.get(link)
+    if ref is None or ref.started_before_fork or ref.actor_stopped.happened:
+        with _starting():
+            if _actors.get(link) is ref:
+                if not link.process or link.ended.done:  # reading `process` gives a forked child its own session
+                    raise pykka.ActorDeadError(f"the node {link.node} is stopped")
+                _actors[link] = Calls.start(link)
+                link.ended.on_done(partial(_actors[link].stop, block=False))
+            ref = _actors[link]
+    ref.ask_for(call, call.reply)
+
+
+def expect(link: Link, name: str) -> contextlib.ExitStack:
+    """Let this process's messages to an actor wait, until the result is closed."""
+    names = _expected.setdefault(link, [])
+    names.append(name)
+    expecting = contextlib.ExitStack()
+    expecting.callback(names.remove, name)
+    return expecting
+
+
+def hold_back(link: Link, name: str, offered: LightFuture[None]) -> None:
+    """Let this process's messages to keys wait until it has offered to run them."""
+    _offers.setdefault(link, {})[name] = offered
+
+
+def declare(link: Link, command: RegisterActor) -> None:
+    """Let this process's first message create a mailbox, if no worker has done that."""
+    _declared.setdefault(link, {})[command.actor] = command
+
+
+def declaration(link: Link, name: str) -> RegisterActor | None:
+    """Return the command that creates the mailbox of a decorated class."""
+    return _declared.get(link, {}).get(name)
+
+
+def is_declared(link: Link, name: str) -> bool:
+    return name in _declared.get(link, ())
+
+
+def is_known(link: Link, name: str) -> bool:
+    """Return whether this process has the class, which the cluster may still lack."""
+    return is_declared(link, name) or name in _offers.get(link, ()) or name in _expected.get(link, ())

@@ -1,0 +1,231 @@
+"""Encodes the messages and the replies of an actor."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from functools import cache, lru_cache, partial
+from typing import Any, Final, NamedTuple
+
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
+from coterie.proto.record_batch import CLASS_HEADER
+from coterie.sdk import payloads
+from coterie.sdk.payloads.exact import ExactCodec
+from coterie.sdk.payloads.exact.tags import lost_paths
+from coterie.sdk.payloads.reading import read_json
+from coterie.sdk.payloads.shapes import Shape, has_fields
+from coterie.sdk.payloads.unknown_fields import unknown_fields
+from coterie.sdk.payloads.writing import write
+from coterie.state.durable.commands import MAX_DATA
+
+BYTES: Final = "bytes"  # the class of bytes in a mailbox. On a topic they have none, because Go and HTTP send JSON as bytes
+_BINARY: Final = (bytes, bytearray, memoryview)
+_SCALARS: Final = (bool, int, float, str)
+EXACT_HEADER: Final = "coterie-exact"  # of a reply: its JSON with tags, or "" if its data is that
+_ONLY_EXACT: Final = "a reply of coterie 0.7.0"  # in place of a class; a caller of 0.6.0 quotes it in its error
+ANY_JSON: Final = payloads.decoder()
+
+
+class Encoded(NamedTuple):
+    data: bytes
+    headers: dict[str, str] | None
+
+
+def _name_of(value: object) -> str:
+    return BYTES if isinstance(value, _BINARY) else payloads.name_of(value)
+
+
+def limited(what: str, data: bytes) -> bytes:
+    if len(data) > MAX_DATA:
+        raise PayloadTooLarge(
+            f"the {what} has {len(data):,} bytes, and the limit is {MAX_DATA:,}; keep large data in a database, and send its id"
+        )
+    return data
+
+
+@lru_cache(maxsize=4096)
+def _encoder(cls: type) -> Callable[[object], bytes]:
+    """Return an encoder for a reader of the same class, which `publish` can't assume."""
+    return payloads.encoder(cls) if has_fields(cls) and not getattr(cls, "__parameters__", ()) else payloads.encode
+
+
+def encode_message(value: object) -> Encoded:
+    """Encode a message for a mailbox. Raises InvalidRequest or PayloadTooLarge."""
+    name = _name_of(value)
+    cls: type = type(value)
+    return Encoded(limited("message", _encoder(cls)(value)), {CLASS_HEADER: name} if name else None)
+
+
+def _names_of(cls: object) -> set[str]:
+    if not isinstance(cls, type):
+        return set()
+    former = vars(cls).get("__former_names__", ())  # a subclass doesn't inherit them
+    return {BYTES if cls is bytes else payloads.class_name(cls), *([former] if isinstance(former, str) else former)}
+
+
+class _Member:
+    """One type of a union. A type that only timers send needs no JSON form."""
+
+    def __init__(self, shape: Shape) -> None:
+        self.shape = shape
+        # Each replaces itself on first use, because a model may name classes that are defined later.
+        self.decode: Callable[[bytes], object] = self._first_decode
+        self.encode: Callable[[object], bytes] = self._first_encode
+
+    @property
+    def names(self) -> set[str]:
+        """The classes that this type takes."""
+        if self.shape.choices:
+            return {_name_of(choice) for choice in self.shape.choices}
+        return _names_of(self.shape.cls)
+
+    def holds(self, names: list[str]) -> bool:
+        """Return whether this type is a container for all these classes."""
+        inside = {name for part in self.shape.args for each in part.members for name in _names_of(each.cls)}
+        return inside.issuperset(names)
+
+    def _first_decode(self, data: bytes) -> object:
+        try:
+            self.decode = payloads.decoder(self.shape.hint or type(None))
+        except InvalidRequest as error:
+            raise UndecodablePayload(str(error)) from None
+        return self.decode(data)
+
+    def _first_encode(self, value: object) -> bytes:
+        self.encode = payloads.encoder(self.shape.hint or type(None))
+        return self.encode(value)
+
+
+class Classes:
+    """The types that an annotation lists. `Any` lists none. Raises InvalidRequest.
+
+    Args:
+        method: The name of the annotated method, for errors.
+    """
+
+    def __init__(self, hint: object, method: str = "on_receive") -> None:
+        self._method = method
+        self._exact = cache(partial(ExactCodec, hint, "reply", MAX_DATA))  # on first use. It raises InvalidRequest
+        self._shape = shape = Shape(hint)
+        self._members = [] if shape.cls is object else [_Member(each) for each in shape.members]
+        self._by_name: dict[str, list[_Member]] = {}
+        for member in self._members:
+            for name in member.names:
+                same = self._by_name.setdefault(name, [])
+                if name and same and not member.shape.choices:
+                    raise InvalidRequest(f"two types of {self} have the name {name!r}, and a message carries no more than that; rename one")
+                same.append(member)
+
+    def __str__(self) -> str:
+        return " | ".join(str(member.shape) for member in self._members) or "no classes"
+
+    def lists(self, cls: type) -> bool:
+        return any(member.shape.cls is cls for member in self._members)
+
+    def decode(self, data: bytes, headers: dict[str, str] | None, from_topic: bool = False) -> Any:
+        """Return a value as the class that was sent. Raises UndecodablePayload."""
+        name = headers.get(CLASS_HEADER, "") if headers else ""
+        if not self._members and name in ("", BYTES):
+            return data if name or from_topic else ANY_JSON(data)
+        if not name and not from_topic and "" in self._by_name:  # in a mailbox, only plain data has no class
+            try:
+                return self._only_fitting(self._by_name[""], data)
+            except UndecodablePayload:  # `suppress` takes longer than the decoding
+                pass
+        if not name:
+            return self._only_fitting([each for each in self._members if from_topic or each.shape.cls is not bytes], data)
+        if not (members := self._taking(name)):
+            raise UndecodablePayload(f"its class is {name!r:.80}, but {self._method} lists {self}; add the class to that annotation")
+        return self._only_fitting(members, data)
+
+    def unknown_fields(self, data: bytes, headers: dict[str, str] | None, value: object) -> tuple[str, ...]:
+        """Name the fields that decoding has dropped on the way to `value`."""
+        named = self._taking(name) if headers and (name := headers.get(CLASS_HEADER)) else []
+        exact = headers.get(EXACT_HEADER, "").encode() if headers else b""
+        return unknown_fields(named[0].shape if len(named) == 1 else self._shape, exact or data, value)
+
+    def _taking(self, name: str) -> list[_Member]:
+        if name.startswith("["):
+            return [member for member in self._by_name.get("", ()) if member.holds(name[1:-1].split())]
+        return self._by_name.get(name, [])
+
+    def _only_fitting(self, members: list[_Member], data: bytes) -> object:
+        if len(members) == 1:
+            return members[0].decode(data)
+        values = []
+        for member in members:
+            with contextlib.suppress(UndecodablePayload):
+                values.append(member.decode(data))
+        if sum(has_fields(member.shape.cls) for member in members) > 1:  # otherwise a class without fields would fit everything
+            values = [value for value in values if not (has_fields(type(value)) and lost_paths(data, write(value)))]
+        if len(values) > 1 and all(type(value) in _SCALARS for value in values):  # JSON tells 1 from 1.0
+            values = [value for value in values if type(value) is type(read_json(data))][:1]
+        if not values or any(value != values[0] for value in values[1:]):
+            raise UndecodablePayload(f"it has no class, and fits {len(values) or 'none'} of the types {self}; send an instance of one")
+        return values[0]
+
+    def check_replies(self) -> None:
+        """Raise InvalidRequest if one of the types has no JSON form."""
+        if any(member.shape.cls not in _BINARY for member in self._members):
+            self._exact()
+
+    def encode_reply(self, value: object) -> Encoded:
+        """Encode a reply that `decode_reply` gives back as it was.
+
+        Raises InvalidRequest or PayloadTooLarge.
+        """
+        if not self._members or value is None or type(value) in (*_SCALARS, *_BINARY):
+            return self._released_reply(value)
+        try:
+            released = self._released_reply(value)
+        except PayloadTooLarge:
+            raise
+        except InvalidRequest:
+            try:
+                data = self._exact().write(value).data
+            except InvalidRequest as error:
+                raise self._misfit(value, str(error)) from None
+            return Encoded(limited("reply", data), {CLASS_HEADER: _ONLY_EXACT, EXACT_HEADER: ""})
+        with contextlib.suppress(InvalidRequest):  # the reply is then converted, with a warning
+            data = self._exact().write(value, outlasts_code=False).data
+            if data != released.data or self._exact().uses_defaults:  # callers of 0.6.0 ignore the header
+                exact = "" if data == released.data else limited("reply", data).decode()
+                return Encoded(released.data, (released.headers or {}) | {EXACT_HEADER: exact})
+        return released
+
+    def _misfit(self, value: object, problem: str) -> InvalidRequest:
+        what = f"{self._method} returned a {type(value).__name__}"
+        if not self._members:
+            return InvalidRequest(f"{what}, but declares no type for its result; add a return annotation, or return plain JSON")
+        return InvalidRequest(f"{what}, but its result lists {self}: {problem}")
+
+    def _released_reply(self, value: object) -> Encoded:
+        """Encode a reply that a caller of 0.6.0 gets back equal."""
+        name = _name_of(value).partition("[")[0]  # its own annotation checks the items of a container
+        headers = {CLASS_HEADER: name} if name else None
+        if not self._members and name in ("", BYTES):
+            data = payloads.encode(value)
+            if name or ANY_JSON(data) == value:
+                return Encoded(limited("reply", data), headers)
+        problem = "correct the value, or the annotation of its result"
+        for member in self._by_name.get(name, ()):
+            try:
+                data = limited("reply", member.encode(value))
+                if len(self._members) > 1:  # the caller must be able to choose one
+                    self.decode(data, headers)
+                return Encoded(data, headers)
+            except (InvalidRequest, UndecodablePayload) as error:
+                problem = str(error)
+        raise self._misfit(value, problem)
+
+    def decode_reply(self, data: bytes, headers: dict[str, str] | None) -> Any:
+        """Like `decode`. A caller that knows no types gets plain JSON."""
+        if not self._members:
+            return data if headers == {CLASS_HEADER: BYTES} else ANY_JSON(data)
+        if headers and (exact := headers.get(EXACT_HEADER)) is not None:
+            try:
+                return self._exact().decode(exact.encode() or data)
+            except (InvalidRequest, UndecodablePayload) as error:
+                if headers.get(CLASS_HEADER) == _ONLY_EXACT:
+                    raise UndecodablePayload(str(error)) from None
+        return self.decode(data, headers)

@@ -1,0 +1,128 @@
+"""Turns what an actor sends into outputs, or else into dead letters."""
+
+from __future__ import annotations
+
+import reprlib
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, describe
+from coterie.actors.messages import Publish, PublishMany
+from coterie.actors.messages.fields import as_id, is_one_record
+from coterie.actors.replication.publish_checks import check_name, check_topic, enriched, too_large
+from coterie.actors.tracing import current_context, headers_of
+from coterie.durable.encoding.digests import digest_of
+from coterie.durable.encoding.methods import encode_content
+from coterie.durable.encoding.names import check_actor_name
+from coterie.proto.dead_letter import PARTIAL, letter_headers
+from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER, MAX_NAME, ORIGIN_HEADER
+from coterie.sdk import payloads
+from coterie.state import commands
+from coterie.state.durable.commands import ID_MARGIN, ID_TIME, MAILBOX, MAX_DATA, Ask, Mail, Output, ticket_of
+from coterie.state.messages import DeliveryRules
+from coterie.state.tasks.commands import Enqueue
+
+
+class Tell(NamedTuple):
+    """A message or a `MethodCall` that an actor has sent to the actor `name`."""
+
+    name: str
+    message: object
+    message_id: str | UUID | None = None
+    cls: type | None = None
+    key: str = ""
+
+
+class Enqueued(NamedTuple):
+    """A task that an actor has enqueued."""
+
+    command: Enqueue
+    task: Callable[..., object]
+    args: tuple[object, ...]
+    kwargs: dict[str, object]
+
+
+Sent = Publish | PublishMany | Tell | Enqueued
+
+
+def mail_of(
+    name: str, content: object, message_id: object, cls: type | None = None, key: str = "", keep: int = 0, asks: bool = False
+) -> Mail:
+    """Encode a message or a call. Raises InvalidRequest or PayloadTooLarge.
+
+    Args:
+        keep: See `Mail`. A `message_id` has its own time.
+    """
+    data, headers = encode_content(cls, content)
+    if key:
+        headers = (headers or {}) | {KEY_HEADER: key}
+    if message_id is None:
+        return Mail(data, _traced(headers), b"", keep, asks)
+    text = check_name("message_id", as_id(message_id))
+    return Mail(data, _traced((headers or {}) | {ORIGIN_HEADER: f"\n{text}"}), ticket_of(name, text, key), ID_TIME + ID_MARGIN, asks)
+
+
+def ask_of(sent: Tell) -> Ask:
+    """Encode an ask, whose turn gives it an id. Raises as `mail_of` does."""
+    mail = mail_of(check_actor_name(sent.name), sent.message, sent.message_id, sent.cls, sent.key)
+    return Ask(b"", "", 0, digest_of(sent.message, mail.data), sent.name, mail)
+
+
+def outputs_of(sent: Sent, rules: DeliveryRules) -> list[Output]:
+    """Encode what an actor sends. Raises InvalidRequest or PayloadTooLarge."""
+    if isinstance(sent, Tell):
+        mail = mail_of(check_actor_name(sent.name), sent.message, sent.message_id, sent.cls, sent.key)
+        return [Output("tell", sent.name, mail.data, mail.headers, None, mail.ticket, mail.keep)]
+    if isinstance(sent, Enqueued):
+        return [Output("enqueue", sent.command.task, commands.encode(sent.command)[1])]
+    if isinstance(sent, Publish):
+        return [_published(sent, rules)]
+    if is_one_record(sent.data):
+        raise InvalidRequest("PublishMany takes a list of records; use Publish for a single one")
+    return [_published(Publish(sent.topic, value), rules) for value in sent.data]
+
+
+def _published(message: Publish, rules: DeliveryRules) -> Output:
+    topic = check_topic(message.topic)
+    data = payloads.encode(message.data)
+    _, size = enriched(message, data)
+    if size > rules.max_payload:
+        raise too_large(topic, size, rules.max_payload)
+    return Output("publish", topic, data, _traced((message.headers or {}) | _class_of(message.data)), message.message_id)
+
+
+def _class_of(value: object) -> dict[str, str]:
+    return {CLASS_HEADER: name} if (name := payloads.name_of(value)) else {}
+
+
+def _traced(headers: dict[str, str] | None) -> dict[str, str] | None:
+    context = current_context()
+    return (headers or None) if context is None else headers_of(context) | (headers or {})
+
+
+def letters_of(
+    sent: Publish | PublishMany | Tell, error: InvalidRequest | PayloadTooLarge, actor: str, node: str, rules: DeliveryRules
+) -> list[Output]:
+    """Return the dead letters for what `outputs_of` has refused."""
+    topic = f"{MAILBOX}{sent.name}" if isinstance(sent, Tell) else str(sent.topic)
+    topic = topic[: len(MAILBOX) + MAX_NAME].encode(errors="replace").decode()
+    data: Any = sent.message if isinstance(sent, Tell) else sent.data
+    letters = []
+    for value in data if isinstance(sent, PublishMany) and isinstance(data, list) else [data]:
+        content, whole = _content(value, min(rules.max_payload, MAX_DATA))
+        reason = f"the actor {actor!r} could not send this: {describe(error)}{'' if whole else '. The letter has only a part of the value'}"
+        headers = letter_headers(topic, 0, 0, time.time(), node, 1, reason) | (_class_of(value) if whole else {PARTIAL: "1"})
+        headers |= {KEY_HEADER: sent.key} if isinstance(sent, Tell) and sent.key else {}
+        letters.append(Output("publish", rules.letters, content, headers))
+    return letters
+
+
+def _content(value: object, most: int) -> tuple[bytes, bool]:
+    """Return up to `most` bytes that stand for a value, and whether they have all."""
+    try:
+        data = payloads.encode(value)
+    except InvalidRequest:
+        return reprlib.repr(value).encode(errors="replace")[:most], False
+    return data[:most], len(data) <= most

@@ -1,0 +1,211 @@
+"""Encodes the state of an actor, so that a successor gets exactly the same.
+
+Other features convert a value with a warning, and leave out attributes that are no fields. An actor would notice that only after a
+takeover. So each changed state is read back, and any loss fails the message that made it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any, Protocol
+
+from coterie.actors.errors import InvalidRequest, UndecodablePayload
+from coterie.durable.encoding.codec import ANY_JSON
+from coterie.durable.encoding.defaults import is_constant
+from coterie.moved import pickled_as_in_0_10
+from coterie.proto.tagged_json import TAG_KEY, is_unmarked
+from coterie.sdk import payloads
+from coterie.sdk.payloads.exact import ExactCodec
+from coterie.sdk.payloads.exact.containers import declared
+from coterie.sdk.payloads.exact.differences import Differences, Snapshot
+from coterie.sdk.payloads.exact.tags import lost_paths
+from coterie.state.durable.commands import MAX_DATA, MAX_GROWN_STATE, NO_STATE, STATE_IS_LOST
+from coterie.transport.interruptions import ignoring_errors, raise_if_interrupted
+
+
+@pickled_as_in_0_10
+class NoFirstState(InvalidRequest):
+    """Neither the type nor the constructor gives a state, and none is stored."""
+
+
+class KnowsFormat(Protocol):
+    has_format_10: bool
+    has_format_11: bool
+
+
+class StateMemory:
+    """The codec's memory of one instance's state.
+
+    Args:
+        cluster: The engine. None: no node of an earlier version remains.
+    """
+
+    __slots__ = ("cluster", "data", "for_0_6", "snapshot")
+
+    def __init__(self, cluster: KnowsFormat | None = None) -> None:
+        self.cluster = cluster
+        # While the state matches the snapshot, `data` is its checked JSON.
+        self.snapshot: Snapshot | None = None
+        self.data = b""
+        self.for_0_6 = False
+
+    @property
+    def cap(self) -> int:
+        """The bytes of the largest state that the cluster stores."""
+        return MAX_GROWN_STATE if self.cluster is None or self.cluster.has_format_11 else MAX_DATA
+
+
+def encode_given(codec: StateCodec | None, state: object) -> bytes:
+    """Encode a state, or the plain JSON of one, for `StateCodec.load`."""
+    return payloads.encode(state) if codec is None else codec.encode_unloaded(state)
+
+
+class StateCodec:
+    """The codec for one type of state. Any thread may use it. Raises InvalidRequest.
+
+    Args:
+        noun, converter: How errors name a value, and the place of its migration.
+    """
+
+    def __init__(self, hint: object, noun: str = "state", converter: str = "migrate_state") -> None:
+        self._exact = ExactCodec(hint, noun, MAX_DATA, is_state=True)
+        self._noun = noun
+        self._converter = converter
+        self._shape = self._exact.shape
+        self._may_be_none = hint is None or any(member.cls is type(None) for member in self._shape.members)
+        self.decode = self._exact.decode
+
+    def first(self) -> Any:
+        """Return the state of a new actor. Raises NoFirstState."""
+        if self._may_be_none:
+            return None
+        if self._shape.cls is defaultdict and (container := declared(self._shape)) is not None:
+            return container.of({})
+        try:
+            return self._shape.cls()
+        except (TypeError, ValueError) as error:
+            raise NoFirstState(
+                f"{self._shape}() gives no first state: {error}; give each field a default, or set self.state in the constructor"
+            ) from None
+
+    def encode(self, state: object, memory: StateMemory | None = None, room: int = MAX_DATA) -> tuple[bytes, object]:
+        """Return the JSON, and the state with which the actor continues.
+
+        That is a copy if the state has one object in two places, since a successor has two. Raises InvalidRequest.
+        """
+        memory = memory or StateMemory()
+        for_0_6 = memory.cluster is not None and not memory.cluster.has_format_10
+        if memory.snapshot is not None and memory.for_0_6 == for_0_6 and memory.snapshot.matches(state):
+            return memory.data, state
+        memory.data, state, memory.snapshot = self._exact.write(state, for_0_6, before=memory.snapshot, room=room)
+        memory.for_0_6 = for_0_6
+        return memory.data, state
+
+    @cached_property
+    def constant_first(self) -> bytes | None:
+        """The JSON of the type's first state, if it has one without generated values."""
+        with ignoring_errors():  # a class whose constructor sets the state needs no type that works without arguments
+            if is_constant(first := self.first()):
+                return self.encode(first)[0]
+        return None
+
+    def encode_first(self, given: object, memory: StateMemory) -> bytes:
+        """Encode the constructor's state, or the type's default for `...`."""
+        try:
+            return self.encode(self.first() if given is ... else given, memory)[0]
+        except InvalidRequest as error:
+            raise (NoFirstState(str(error)) if given is ... else error) from None
+
+    def differs(self, state: object, data: bytes, memory: StateMemory) -> bool:
+        """Return whether a state has changed since it was encoded as `data`."""
+        with contextlib.suppress(InvalidRequest):
+            # A set that a rollback has restored may have another order.
+            return self.encode(state, memory, max(len(data), MAX_DATA))[0] != data and bool(Differences(state, self.decode(data), "").loss)
+        return True
+
+    def glimpse(self, state: object) -> bytes:
+        """Encode a state that a call may have half changed. It never warns or raises."""
+        with contextlib.suppress(InvalidRequest):
+            return self._exact.untagged(state) or self._exact.unchecked(state)
+        return b""
+
+    def encode_unloaded(self, state: object) -> bytes:
+        """Encode a state that may have plain JSON in place of instances."""
+        if type(state) not in (dict, list):
+            return self._exact_or_plain(state)
+        return self._exact.unchecked(state, keeps_tags=True)
+
+    def _exact_or_plain(self, state: object) -> bytes:
+        with contextlib.suppress(InvalidRequest):
+            return self._exact.write(state, room=MAX_GROWN_STATE).data
+        return payloads.encode(state)  # it may be an instance of an earlier class
+
+    def _encode_keeping_key(self, migrated: object) -> bytes:
+        """Encode the migration of a state that had the key of tags as data."""
+        plain = self._exact.untagged(migrated)
+        if plain and not is_unmarked(plain):  # the key is gone
+            return self.encode_unloaded(migrated)
+        try:
+            return self._exact_or_plain(migrated)
+        except InvalidRequest as error:
+            raise UndecodablePayload(f"{error} (it has the key {TAG_KEY}, so {self._converter} should return an instance)") from None
+
+    def load(self, data: bytes, migrate: Callable[[Any], object], only_reads: bool = False) -> Any:
+        """Read a stored state. Raises UndecodablePayload, and the errors of `migrate`.
+
+        Args:
+            only_reads: The result is never stored, so it may lack the fields of newer code.
+        """
+        if data == NO_STATE and self._noun == "state":
+            raise UndecodablePayload(STATE_IS_LOST)
+        try:
+            return self._whole(data)
+        except UndecodablePayload:
+            plain = ANY_JSON(data)
+        try:
+            return self._migrated(data, migrate(plain), only_reads)
+        except Exception as error:  # a migration for older states can fail in any way on a newer one
+            raise_if_interrupted(error)
+            with contextlib.suppress(UndecodablePayload):
+                return self._whole(data, only_reads)
+            raise
+
+    def copier(self, data: bytes) -> Callable[[], Any] | None:
+        """Return a quick way to repeat `load`, or None unless the data fit as they are."""
+        try:
+            self._whole(data)
+        except UndecodablePayload:
+            return None
+        return self._exact.copier(data)
+
+    def _migrated(self, data: bytes, migrated: object, only_reads: bool) -> object:
+        try:
+            return self._whole(self._encode_keeping_key(migrated) if is_unmarked(data) else self.encode_unloaded(migrated), only_reads)
+        except UndecodablePayload as error:
+            raise UndecodablePayload(
+                f"the stored {self._noun} doesn't fit {self._shape}: {error}; deploy the code that wrote it, or convert it in {self._converter}"
+            ) from None
+
+    def _whole(self, data: bytes, ignores_new: bool = False) -> object:
+        state = self.decode(data)
+        lost = self._exact.lost_paths(data, state)
+        # If the data also lacks a field of this type, that may have been renamed, and its default would be wrong.
+        if lost and (not ignores_new or lost_paths(self._exact.write(state, room=MAX_GROWN_STATE).data, data)):
+            raise UndecodablePayload(f"it would lose the field {lost[0].removeprefix('.')!r:.200}")
+        if self._noun == "row":  # a state stores its generated defaults, but a read of a row stores nothing
+            self._check_repeatable(data, state)
+        return state
+
+    def _check_repeatable(self, data: bytes, value: object) -> None:
+        """Raise UndecodablePayload if defaults give each read another value."""
+        latest = self.glimpse(value)
+        for _ in range(2):  # a coarse clock may tick between two reads, and no key should stop by chance
+            earlier = latest
+            if earlier == data or (latest := self.glimpse(self.decode(data))) == earlier:
+                return
+        if added := lost_paths(self._exact.unchecked(value), data):
+            fields = ", ".join(each.removeprefix(".") for each in added)
+            raise UndecodablePayload(f"it lacks {fields!r:.200}, and a generated default would give each read another value")

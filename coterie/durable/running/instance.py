@@ -1,0 +1,460 @@
+"""Calls one instance of a class, and collects the effects of each call.
+
+A call begins, and then commits or rolls back. It has no thread and needs no cluster, so runners and `LocalActor` share it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import sys
+from collections.abc import Callable
+from contextvars import Context
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import pykka
+
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, RejectRecord, StateFull, UndecodablePayload, describe
+from coterie.actors.handler import Record
+from coterie.actors.host_process.contexts import restore
+from coterie.actors.host_process.imports import IMPORTING
+from coterie.actors.runtime.futures import gather
+from coterie.durable.actor import StatefulActor
+from coterie.durable.call.call import ActorCall, Keeper, current_call, guard_state, open_call
+from coterie.durable.call.call_rows import CallRows, RowKeeper
+from coterie.durable.call.node import ActorNode, AsyncActorNode
+from coterie.durable.call.timers import Timers
+from coterie.durable.definition import ActorClass
+from coterie.durable.encoding.codec import Classes
+from coterie.durable.encoding.failures import is_unfit, overtime, unfit, unstorable
+from coterie.durable.encoding.methods import MethodCall, never_awaited
+from coterie.durable.encoding.outputs import Sent
+from coterie.durable.encoding.rows import why_unreadable
+from coterie.durable.encoding.state import StateCodec, StateMemory
+from coterie.durable.running.hooks import NO_HOOKS, ActorRun, enter
+from coterie.durable.running.state_room import WorkPhase, ceiling_for, limit_for
+from coterie.durable.turns.asks import Abandoned, AttemptEnded
+from coterie.durable.turns.turn import Effects
+from coterie.proto.record_batch import BUDGET_HEADER
+from coterie.sdk.calls.actor_call import CURRENT_CALL, warn_of_late_change, warn_of_lost_context
+from coterie.sdk.link import Link
+from coterie.state.durable.commands import MAX_DATA, MAX_GROWN_STATE, Output, TimerChange, size_of
+from coterie.transport.interruptions import ignoring_errors
+
+MAX_UNFIT: Final = 350  # characters of the cause, so that the status still shows the remedy
+MAX_SENT: Final = 12 << 20  # bytes that one call may send. With the rest of its checkpoint, they must fit into one request
+
+
+class Work(NamedTuple):
+    """The function that a call runs.
+
+    Attributes:
+        replies: The types of its reply. None: nobody waits for one.
+        unknown: The fields of its message that the classes of this process lack, such as "Item.gift".
+        method: The application's method, whose name the hooks get. None: `on_receive`.
+        reached_budget: The budget for rows that restricts the call, or "".
+    """
+
+    function: Callable[[], object]
+    record: Record | None = None
+    replies: Classes | None = None
+    unknown: tuple[str, ...] = ()
+    method: object = None
+    reached_budget: str = ""
+
+
+class UnreadableState(UndecodablePayload):
+    """This version of a class can't load the stored state or the rows of a key."""
+
+
+class Instance:
+    """Creates the actor, and gives it its state. Raises the errors of both steps.
+
+    Args:
+        stored: The stored state, if there is one.
+        link, send: For `self.node`.
+        memory: A new one, for this instance alone. None: no node of an earlier version remains.
+        key: "" for a named actor.
+        keeper: For the asks and steps of its calls. None: they make none.
+        rows: For the rows of a key.
+    """
+
+    def __init__(
+        self,
+        definition: ActorClass,
+        stored: bytes | None,
+        token: int,
+        link: Callable[[], Link],
+        send: Callable[[Sent], object],
+        memory: StateMemory | None = None,
+        key: str = "",
+        keeper: Keeper | None = None,
+        rows: RowKeeper | None = None,
+    ) -> None:
+        if rows is not None and (why := why_unreadable(rows.stored_rows.shelves, definition.rows)):
+            raise UnreadableState(why)
+        self._rows = rows if definition.rows else None
+        self._definition = definition
+        self._key = key
+        self._codec = definition.state
+        self._state = b""  # as of the last call that succeeded
+        self._stored = stored  # it may lack what loading has generated
+        self._memory = memory or StateMemory()
+        self._in_call = False
+        self._work = WorkPhase.NONE  # of the current call
+        self._was_read_late = False  # by a task that has outlived its call, and not checked since
+        self._lacks_state = False  # since a rollback could not decode it
+        name = definition.cls.__name__
+        if self._codec is None and stored is not None:
+            raise InvalidRequest(f"the actor has a stored state, but {name} is no ClusterActor; use another name, or delete the actor")
+        if self._codec is not None:
+            guard_state(definition.cls)
+        self.actor: Any = definition.create()
+        if not hasattr(self.actor, "actor_inbox"):
+            raise InvalidRequest(f"{name} has no actor_ref; call super().__init__() in its __init__")
+        if self._codec is not None:
+            self._equip(self.actor, self._codec, stored)
+            # The actor gets no reference to this object, so both are freed without the garbage collector.
+            inbox = self.actor.actor_inbox
+            self.actor.node = (AsyncActorNode if definition.is_async else ActorNode)(link, send, inbox, keeper)
+            self.actor.token = token
+            inbox.refuses = bool(key)
+            self._default("timers", Timers(definition.reader, partial(_change_timer, inbox), keeper))
+            if key:
+                self._default("key", key)
+
+    def _default(self, name: str, value: object) -> None:
+        """Set an attribute, unless an older class has one of that name for itself."""
+        if not hasattr(self._definition.cls, name):
+            vars(self.actor).setdefault(name, value)
+
+    @property
+    def start(self) -> Work:
+        return Work(self.actor.on_start, method=self._definition.cls.on_start)
+
+    def _equip(self, actor: StatefulActor[object], codec: StateCodec, stored: bytes | None) -> None:
+        if stored is None:
+            self._state = codec.encode_first(getattr(actor, "state", ...), self._memory)
+            actor.state = codec.decode(self._state)  # the constructor may give each instance the same object
+            return
+        try:
+            state = codec.load(stored, actor.migrate_state)
+        except Exception as error:
+            if self._key:
+                raise UnreadableState(describe(error)) from error
+            raise
+        self._state, actor.state = codec.encode(state, self._memory, self._memory.cap)
+        if self._state == stored:  # one copy is enough
+            self._state = stored
+
+    def _room(self) -> int:
+        """Return the bytes that the state may have after a call without begun work.
+
+        Begun work or a deploy can take a stored state over the limit. It may then keep its size.
+        """
+        return MAX_DATA if len(self._state) <= MAX_DATA or self._stored is None else min(len(self._state), self._memory.cap)
+
+    def _too_large(self, state: bytes) -> PayloadTooLarge:
+        limit = f"{MAX_DATA:,}"
+        if self._work is WorkPhase.BEGUN and (ceiling := ceiling_for(len(self._state), self._memory.cap)) > MAX_DATA:
+            limit += f" ({ceiling:,} after a step or an ask)"
+        elif self._stored is not None and len(self._state) > MAX_DATA:
+            limit += f" (a state that a deploy or begun work has enlarged may keep its size, up to {MAX_GROWN_STATE:,} with version 0.8.0 on all nodes)"
+        remedy = 'remove old items in the same call, or divide the data among more keys, with each="key", or among Rows'
+        return PayloadTooLarge(f"the state has {len(state):,} bytes, and the limit is {limit}; {remedy}")
+
+    def send(self, outputs: list[Output]) -> bool:
+        """Add outputs to the caller's call. Returns False if it is outside any."""
+        call = current_call(self.actor.actor_inbox)
+        if call is None and self._in_call and not self._key:  # a key refuses it
+            warn_of_lost_context(self._definition.cls)
+        return call is not None and call.add(outputs)
+
+    def admit_work(self, call: ActorCall, has_begun: bool) -> None:
+        """Let a call begin a step or an ask, or raise StateFull.
+
+        Args:
+            has_begun: Whether any attempt at its message has begun one.
+        """
+        if not call.has_message:  # a start must succeed, or no message could shrink the state
+            return
+        if call.rows is not None and not has_begun:  # a `put` after the step would fail, with half of the work done
+            call.rows.check_budget()
+        size = len(self._state)
+        limit = limit_for(size, self._memory.cap)
+        if self._work is WorkPhase.NONE:
+            is_full = self._stored is not None and limit < size <= self._memory.cap  # `take_generated` refuses a larger one
+            may_begin = has_begun or not is_full or call.deletes or self._has_shrunk_to(limit)
+            self._work = WorkPhase.BEGUN if may_begin else WorkPhase.REFUSED
+        if self._work is WorkPhase.REFUSED:
+            raise StateFull(
+                f"the state of {self._definition.cls.__name__} has {size:,} bytes, and over {limit:,} no message may begin a step or "
+                "an ask; remove old items before the first one or in another message, or delete the key"
+            )
+
+    def _has_shrunk_to(self, limit: int) -> bool:
+        assert self._codec is not None
+        with ignoring_errors():  # the call may be halfway through a change
+            return len(self._codec.encode(vars(self.actor)["state"], self._memory, self._room())[0]) <= limit
+        return False
+
+    def take_generated(self) -> bytes | None:
+        """Return the state before the current call, if a repeat could find another one.
+
+        The caller must store it. Raises PayloadTooLarge.
+        """
+        assert self._codec is not None
+        if self._state == self._stored:
+            return None
+        # A question leaves no key. Unlike `==` on the states, their JSON tells 0 from False and from 0.0.
+        if self._stored is None and self._state == self._codec.constant_first:
+            return None
+        if len(self._state) > self._room():
+            raise unstorable(
+                PayloadTooLarge(f"a call can make no ask or step until its state is stored, but {self._too_large(self._state)}")
+            )
+        self._stored = self._state
+        return self._state
+
+    def work_for(self, data: bytes, headers: dict[str, str] | None, from_topic: bool, record: Record, asks: bool) -> Work:
+        """Return the call that handles a message. Raises RejectRecord."""
+        try:
+            content, replies, unknown = self._definition.reader.read(data, headers, from_topic, asks)
+        except RejectRecord as error:
+            if asks or not is_unfit(error) or not self._definition.options.waits_if_unfit(from_topic):
+                raise
+            remedy = 'deploy a class that takes it, or register the class with unfit="letter" to set such messages aside'
+            raise unfit(f"{str(error)[:MAX_UNFIT]}; {remedy}") from error
+        budget = headers.get(BUDGET_HEADER, "") if asks and headers else ""
+        if isinstance(content, MethodCall):
+            function = partial(content.method, self.actor, *content.args, **content.kwargs)
+            return Work(function, record, replies, unknown, content.method, budget)
+        return Work(partial(self.actor.on_receive, content), record, replies, unknown, None, budget)
+
+    # -- calls. Each returns its result and its effects. If it raises, it has none -----------------------------------------------
+
+    def call(self, work: Work, check: Callable[[], object] = lambda: None) -> tuple[object, Effects]:
+        """Run a call.
+
+        Args:
+            check: Raises if a call that has returned must not count, since it may have swallowed the end of its attempt.
+        """
+        if self._codec is None:
+            with self._enter_hooks(work) if self._definition.hooks else NO_HOOKS:
+                result = self._plain(work.function())
+                return result, Effects(reply=_reply(work, result))
+        call = self._begin(work)
+        before = CURRENT_CALL.set(call)
+        try:
+            with self._enter_hooks(work) if self._definition.hooks else NO_HOOKS:
+                result = self._plain(work.function())
+                check()
+                encoded = self._encode(call, work, result)
+            if self._definition.hooks:
+                encoded = self._encode_after_hooks(call, work, result, encoded[0])
+            return result, self._commit(call, work, *encoded)
+        except BaseException as error:
+            self._roll_back(call, error)
+            raise
+        finally:
+            CURRENT_CALL.reset(before)
+
+    async def acall(self, work: Work, check: Callable[[], object] = lambda: None) -> tuple[object, Effects]:
+        """Like `call`, for an `AsyncClusterActor`, which may swallow a cancellation."""
+        call = self._begin(work)
+        before = CURRENT_CALL.set(call)
+        raised: type[BaseException] | None = None
+        timeout = self._definition.options.timeout
+        if self._definition.options.finish:
+            call.task = sys.modules["asyncio"].current_task()
+        try:
+            with self._enter_hooks(work) if self._definition.hooks else NO_HOOKS:
+                result = work.function() if call.rows is None else _with_rows(work, call.rows)
+                if inspect.isawaitable(result):
+                    result = await (
+                        result if timeout is None else _within(timeout, result, call if self._definition.options.finish else None)
+                    )
+                check()
+                encoded = self._encode(call, work, result)
+            if self._definition.hooks:
+                encoded = self._encode_after_hooks(call, work, result, encoded[0])
+            return result, self._commit(call, work, *encoded)
+        except BaseException as error:
+            raised = type(error)
+            self._roll_back(call, error)
+            # `gather` leaves steps running, and the retry would run them again.
+            if call.steps and isinstance(error, (Exception, Abandoned, AttemptEnded)):
+                with contextlib.suppress(TimeoutError):
+                    await _within(timeout, gather(call.steps))
+            raise
+        finally:
+            restore(before, raised)
+
+    def stop(self) -> object:
+        """Call `on_stop`. For an `AsyncClusterActor`, return a coroutine that does it."""
+        work = Work(self.actor.on_stop, method=self._definition.cls.on_stop)
+        if self._definition.is_async:
+            return self._astop(work)
+        with self._enter_hooks(work):
+            return work.function()
+
+    async def _astop(self, work: Work) -> None:
+        with self._enter_hooks(work):
+            if inspect.isawaitable(result := work.function()):
+                await result
+
+    def _enter_hooks(self, work: Work) -> contextlib.AbstractContextManager[object]:
+        if work.method in (pykka.Actor.on_start, pykka.Actor.on_stop):  # no code of the application runs
+            return NO_HOOKS
+        definition = self._definition
+        method = getattr(work.method, "__name__", "on_receive")
+        return enter(definition.hooks, ActorRun(definition.name, self._key, method, work.record, definition.is_async))
+
+    def _plain(self, result: object) -> object:
+        if result is not None and inspect.iscoroutine(result):  # a decorator has hidden the `async def`
+            result.close()
+            raise InvalidRequest(never_awaited(self._definition.cls, result.__qualname__))
+        return result
+
+    def _begin(self, work: Work) -> ActorCall:
+        if self._lacks_state:  # an attribute of the class must not take its place
+            self._restore()
+        if self._was_read_late:
+            self._check_unchanged()
+        self.actor.record = work.record
+        self._in_call = True
+        self._work = WorkPhase.NONE
+        call = ActorCall(self._definition.cls, self.actor.actor_inbox, self._key, work.record is not None, self._note_late_read)
+        if self._rows is not None:
+            call.rows = CallRows(self._rows, work.reached_budget)
+        return call
+
+    def _note_late_read(self, state: object) -> None:
+        """Check the state once the reading task has had its chance to change it."""
+        assert self._codec is not None
+        inbox = self.actor.actor_inbox
+        with contextlib.suppress(RuntimeError, KeyError):  # a thread has no loop, so the next call checks
+            if not self._in_call and not self._was_read_late:
+                self._was_read_late = True
+                sys.modules["asyncio"].get_running_loop().call_soon(self._check_unchanged, context=Context())
+            elif self._in_call and self._definition.is_async and inbox.late_change is None:
+                sys.modules["asyncio"].get_running_loop().call_soon(inbox.check_late_change, self._definition.cls)
+                glimpse = partial(self._codec.glimpse, state)
+                before = glimpse()  # with the changes that the running call has made so far
+                inbox.late_change = lambda: glimpse() != before
+
+    def _check_unchanged(self) -> None:
+        assert self._codec is not None
+        self._was_read_late = False
+        # During a call, a change may be that call's own.
+        if not self._in_call and self._codec.differs(vars(self.actor).get("state"), self._state, self._memory):
+            warn_of_late_change(self._definition.cls)
+
+    def _encode_after_hooks(self, call: ActorCall, work: Work, result: object, reply: Output | None) -> tuple[Output | None, bytes, bool]:
+        """Include what the hooks' exits have done, such as the callbacks of a commit."""
+        call.close()
+        return self._encode(call, work, result, reply)
+
+    def _encode(self, call: ActorCall, work: Work, result: object, reply: Output | None = None) -> tuple[Output | None, bytes, bool]:
+        """Return the reply, the state, and whether that fits.
+
+        It first runs inside the hooks, so that none commits a transaction for a call whose effects can't be stored.
+        It runs again after them, and can then fail on what their exits have added.
+        """
+        assert self._codec is not None
+        if not self._definition.hooks:  # their exits may still send
+            call.close()
+        if call.rows is not None and not call.deletes:
+            call.rows.check_copies()
+        room = self._room()
+        ceiling = ceiling_for(len(self._state), self._memory.cap) if self._work is WorkPhase.BEGUN else room
+        try:
+            reply = reply or _reply(work, result)
+            state, self.actor.state = self._codec.encode(self.actor.state, self._memory, room)
+            room = max(room, min(len(state), ceiling))
+            fits = len(state) <= room
+            # A start that changes nothing must succeed, or no message could shrink the state.
+            if not fits and not call.deletes and not (self._stored and state == self._state and work == self.start):
+                raise self._too_large(state)
+        except (InvalidRequest, PayloadTooLarge) as error:
+            unstorable(error)
+            raise
+        most = MAX_SENT - (room - MAX_DATA)  # an enlarged state travels in the same request
+        size = sum(map(size_of, call.outputs)) + sum(map(size_of, call.timers)) + (0 if call.rows is None else call.rows.size)
+        if size > most:
+            raise PayloadTooLarge(f"one call has sent {size:,} bytes, and the limit is {most:,}; divide the work among messages")
+        return reply, state, fits
+
+    def _commit(self, call: ActorCall, work: Work, reply: Output | None, state: bytes, fits: bool) -> Effects:
+        self.actor.record = None
+        self._in_call = False
+        call.release(None)
+        # Without an `on_start` of its own, a start shows nothing. The earlier code can then still load the state.
+        shows = getattr(work.function, "__func__", None) is not pykka.Actor.on_start
+        changed = self._stored is None or (shows and fits and state != self._stored)
+        rows = () if call.rows is None else tuple(call.rows.changes.values())
+        if self._key and self._stored is None:  # a question to an unknown key leaves nothing
+            changed = state != self._state or bool(rows) or any(each.data is not None for each in call.timers)
+        if changed or state == self._stored:  # equal states share one copy
+            self._stored = state
+        self._state = state
+        if call.deletes:
+            return Effects(None, call.outputs, reply, deletes=True, broadcasts=call.broadcasts)
+        return Effects(state if changed else None, call.outputs, reply, call.timers, broadcasts=call.broadcasts, rows=rows)
+
+    def _roll_back(self, call: ActorCall, error: BaseException) -> None:
+        self.actor.record = None
+        self._in_call = False
+        call.release(error)
+        self._restore()
+
+    def _restore(self) -> None:
+        assert self._codec is not None
+        self._lacks_state = True
+        vars(self.actor).pop("state", None)  # if it can't be decoded, later calls must fail rather than store the half-changed one
+        Context().run(setattr, self.actor, "state", self._codec.decode(self._state))  # outside the failed call, which may not
+        self._lacks_state = False
+
+
+def _change_timer(inbox: object, change: TimerChange) -> None:
+    open_call(inbox, "self.timers").change_timer(change)
+
+
+def _reply(work: Work, result: object) -> Output | None:
+    return None if work.replies is None else Output("reply", "", *work.replies.encode_reply(result))
+
+
+async def _with_rows(work: Work, rows: CallRows) -> object:
+    """Run the function of an async class, and fail if it has forgotten an `await`."""
+    try:
+        result = work.function()
+        if inspect.isawaitable(result):
+            result = await result
+    except Exception:  # it may have refused its message because a coroutine looked like a row
+        if rows.unawaited:
+            await rows.check_awaited()
+        raise
+    if rows.unawaited:
+        await rows.check_awaited()
+    return result
+
+
+async def _within(seconds: float | None, awaitable: Any, call: ActorCall | None = None) -> object:
+    """Await with a timeout, after which `call` begins no ask or step."""
+    with IMPORTING:
+        import asyncio
+
+    limit = asyncio.timeout(seconds)
+    if call is not None:
+        call.limit = limit
+    try:
+        async with limit:
+            result = await awaitable
+        if limit.expired():  # the call has swallowed its cancellation, and may have done half of its work
+            raise TimeoutError
+    except TimeoutError as error:
+        if limit.expired():
+            raise overtime(seconds) from error.__cause__
+        raise
+    return result

@@ -1,0 +1,326 @@
+"""Performs the calls of one instance, and reports each ending to its turn.
+
+Threads and coroutines share all of this but the waiting. The `Turn` is shared under a lock, which no call of the application holds. So
+earlier effects are stored while a call hangs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from time import perf_counter
+from typing import TYPE_CHECKING, Final
+
+from opentelemetry.trace import SpanKind
+
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge, RejectRecord, describe
+from coterie.actors.handler import Record
+from coterie.actors.host_process.imports import IMPORTING
+from coterie.actors.messages import DeadLetter
+from coterie.actors.pending_publishes import Outcome, TellCollector
+from coterie.actors.tracing import TRACING, attributes_of, context_of
+from coterie.durable.call.call import ActorCall, WaitControls
+from coterie.durable.encoding.failures import is_answer
+from coterie.durable.encoding.methods import MethodCall
+from coterie.durable.encoding.outputs import Enqueued, Sent, Tell, letters_of, outputs_of
+from coterie.durable.running.call_names import cut, method_of, of_key
+from coterie.durable.running.failure_log import FAILURE_LOGS, Failure, Place
+from coterie.durable.running.hooks import INTEGRATIONS, NO_HOOKS, ActorRun, django_hook
+from coterie.durable.running.instance import Instance, Work
+from coterie.durable.running.tenure import LOG, Tenure
+from coterie.durable.turns.asks import RETRY_PAUSE, Abandoned, Aborted, AttemptEnded, Beginning, StepStart
+from coterie.durable.turns.turn import Effects, Turn
+from coterie.proto.record_batch import IDENTITY_HEADER, visible
+from coterie.sdk.calls.actor_call import warn_once
+from coterie.state.durable.calls import FAILED, FAILED_AGAIN, REFUSED, SUCCEEDED
+from coterie.state.durable.commands import MAILBOX, Identity, Message, Output, label_in, seq_of
+from coterie.state.tables import text_key
+
+if TYPE_CHECKING:
+    import asyncio
+
+
+TOLD_PAUSE: Final = 0.005  # seconds between a coroutine's checks of its publishes
+MAX_FIELDS: Final = 1000  # unknown ones that a process remembers, to warn once for each
+_warned_fields: Final[set[tuple[str, str]]] = set()  # with the name of their actor
+
+
+class Performer:
+    """Subclasses create `_turn` and `_instance`."""
+
+    _turn: Turn
+
+    def __init__(self, tenure: Tenure) -> None:
+        self._tenure = tenure
+        self.clock = tenure.clock
+        self._name = tenure.offer.name
+        self._definition = tenure.definition
+        self._instance: Instance | None = None
+        self._task: asyncio.Task[object] | None = None  # in which an instance with coroutines runs
+        self._calling: asyncio.Task[object] | None = None  # the same during a call, until its cancellation is on its way
+        self._cancellable = False  # during such a call. Only the event loop uses this
+
+    # -- any thread -------------------------------------------------------------------------------------------------------------
+
+    def interrupt(self) -> None:
+        """Cancel a coroutine that has lost its turn."""
+        if self._turn.lost and (task := self._calling) is not None:
+            self._calling = None
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                task.get_loop().call_soon_threadsafe(self._cancel, task)
+
+    def _outputs(self, sent: Sent) -> list[Output]:
+        """Encode what the actor sends, or else the dead letter for it."""
+        try:
+            return outputs_of(sent, self._tenure.rules)
+        except (InvalidRequest, PayloadTooLarge) as error:
+            if isinstance(sent, Enqueued) or (isinstance(sent, Tell) and isinstance(sent.message, MethodCall)):
+                raise
+            self._warn("unsendable", f"has sent something in a call{of_key(self._turn.key)} that becomes a dead letter: {describe(error)}")
+            self._tenure.change(self._turn.note, describe(error))
+            return letters_of(sent, error, self._name, self._tenure.engine.link.node, self._tenure.rules)
+
+    def begin_wait(self, call: ActorCall, wait: Beginning) -> WaitControls:
+        """Begin an ask or a step."""
+        options = self._definition.options
+        if isinstance(wait, StepStart) and not options.finish and options.retries is None:
+            warn_once(
+                f"the actor {self._name!r} runs a step, but has chosen neither finish nor retries, so a message that fails can end half "
+                "done. For example, a timer can pay twice after the bank was down; "
+                f"register {self._definition.cls.__qualname__} with finish=True, or choose retries=…"
+            )
+        tenure = self._tenure
+        with tenure.mutex:
+            tenure.follow_loss()
+            call.check_open(wait.description)  # under the mutex, so the turn is still at this call
+            assert self._instance is not None
+            turn = self._turn  # a key's instance may have another one by the time that a step ends
+            self._instance.admit_work(call, turn.has_begun_work)
+            tenure.change(turn.ask, wait, call.has_message, self._instance.take_generated())
+        return WaitControls(
+            partial(tenure.change, turn.stop_waiting, wait),
+            partial(tenure.change, turn.end_step),
+            partial(tenure.change, turn.note_event, wait),
+        )
+
+    def prepare_broadcast(self, name: str, data: bytes, message: object) -> Callable[[], object]:
+        return self._tenure.engine.prepare_broadcast(name, data)
+
+    def identify(self) -> str:
+        """Return a text that stands for the current message in all its attempts."""
+        assert self._turn.current is not None
+        return text_key(self._name, self._turn.key, str(Identity.of(self._turn.current)._replace(is_kept=False))).hex()
+
+    def time_of_call(self) -> int:
+        """Return the time of the current message, or else the present, in milliseconds."""
+        return self.clock.time_of(self._turn.current)
+
+    def has_format_11(self) -> bool:
+        return self._tenure.engine.has_format_11
+
+    # -- calls ------------------------------------------------------------------------------------------------------------------
+
+    async def _acall(self, instance: Instance, work: Work) -> tuple[object, Effects]:
+        """Call a coroutine. Raises `Aborted` if the turn or the event loop ends."""
+        task = self._task
+        assert task is not None
+        self._cancellable = True
+        self._calling = task
+        try:
+            self._check_turn()  # after the assignment, since `interrupt` reads it in another thread
+            return await instance.acall(work, self._check_result)
+        except GeneratorExit:
+            raise
+        except BaseException:
+            self._check_turn()
+            raise
+        finally:
+            self._calling = None
+            self._cancellable = False
+            while task.uncancel():  # the task serves further calls
+                pass
+
+    def _cancel(self, task: asyncio.Task[object]) -> None:
+        if self._cancellable:
+            task.cancel()
+
+    def _check_turn(self) -> None:
+        is_cancelled = self._task is not None and self._task.cancelling()
+        if self._turn.lost or (is_cancelled and self._tenure.engine.loop.coroutines().is_closing()):
+            raise Aborted
+        if self._turn.must_drop_call:
+            raise Abandoned("its process is stopping")
+
+    def _check_result(self) -> None:
+        self._check_turn()
+        self._turn.check_attempt()
+
+    def _handle_stored(self, instance: Instance, message: Message) -> None:
+        told = TellCollector()  # what the call publishes through the supervisor itself. A quorum must have that before the message ends
+        record = self._record_of(message)
+        began = perf_counter()
+        try:
+            try:
+                with told, self._scope(record, message):
+                    _, effects = instance.call(self._work(instance, message, record), self._turn.check_attempt)
+            finally:
+                while told.has_published and self._told_waits(told, RETRY_PAUSE):
+                    pass
+        except BaseException as error:  # noqa: BLE001 - also a `SystemExit` fails only its message
+            self._failed(message, error, began)
+        else:
+            self._tenure.meter.count(message, SUCCEEDED, began)
+            self._tenure.end_call(self._turn, effects)
+
+    async def _ahandle_stored(self, instance: Instance, message: Message) -> None:
+        told = TellCollector()
+        record = self._record_of(message)
+        began = perf_counter()
+        try:
+            try:
+                with told, self._scope(record, message):
+                    _, effects = await self._acall(instance, self._work(instance, message, record))
+            except (Exception, AttemptEnded):  # not `finally`, since a coroutine that is being closed can't wait
+                await self._told_settled(told)
+                raise
+            if told.has_published:
+                await self._told_settled(told)
+        except BaseException as error:  # noqa: BLE001 - as above
+            self._failed(message, error, began)
+        else:
+            self._tenure.meter.count(message, SUCCEEDED, began)
+            self._tenure.end_call(self._turn, effects)
+
+    def _failed(self, message: Message, error: BaseException, began: float) -> None:
+        """Report the failure of a message. Raises an error that is not the application's."""
+        if self._is_interruption(error):
+            raise error
+        error = self._turn.failure or error
+        is_expected = is_answer(error) if message.asks else self._turn.is_expected(error)
+        if is_expected:
+            self._tenure.meter.count(message, REFUSED, began)
+        else:
+            self._tenure.meter.count(message, FAILED if self._turn.attempt == 1 else FAILED_AGAIN, began)
+            self._log_failure(message, error)
+        if not (message.asks or is_expected):
+            self._keep_for_test(error, message, began)
+        turn = self._turn
+        attempt = turn.attempt
+        self._tenure.change(turn.failed, error)
+        if message.asks and turn.attempt > attempt:  # it keeps its place
+            self._keep_for_test(error, message, began)
+
+    def _log_failure(self, message: Message, error: BaseException) -> None:
+        method = method_of(message)
+        topic = f"{message.topic!r} " if message.topic else ""
+        call = f"{method}(){of_key(self._turn.key)} ({topic}seq {message.seq}, attempt {self._turn.attempt})"
+        # Some tracebacks lack the method, such as that of an unstorable state. Senders can invent names, which must not fill the limiter.
+        known = method if hasattr(self._definition.cls, method) else ""
+        self._warn(("call", known), f"failed on {call}: {describe(error)}", error)
+
+    def _warn(self, kind: object, text: str, error: BaseException | None = None) -> None:
+        self._tenure.warn(kind, text, error, self._turn.key)
+
+    def _keep_for_test(self, error: BaseException, message: Message | None = None, began: float = 0.0) -> None:
+        """Let `wait_for_actors` raise an error that no caller gets."""
+        place = Place(self._name, self._turn.key)
+        if message is not None:
+            place = place._replace(topic=message.topic or MAILBOX + self._name, seq=seq_of(message))
+        FAILURE_LOGS.add(self._tenure.engine.link, place, Failure(error, began, message is not None and message.asks))
+
+    @contextlib.contextmanager
+    def _stopping(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:
+            if self._is_interruption(error) and not isinstance(error, Aborted):  # a hook may repeat the error of an earlier ask
+                raise
+            self._warn("hook", f"failed while it stopped the instance{of_key(self._turn.key)}: {describe(error)}", error)
+
+    def _is_interruption(self, error: BaseException) -> bool:
+        """Return whether we have aborted the call, or its coroutine is being closed."""
+        if isinstance(error, GeneratorExit) and self._definition.is_async:  # in its own task, it is an error like any other
+            return self._task is None or self._tenure.engine.loop.coroutines().current_task() is not self._task
+        return isinstance(error, Aborted)
+
+    def _record_of(self, message: Message) -> Record:
+        topic = message.topic or MAILBOX + self._name
+        headers = visible(message.headers)
+        if headers and IDENTITY_HEADER in headers:  # a call that passed it on would give another message these outcomes
+            headers = {name: value for name, value in headers.items() if name != IDENTITY_HEADER} or None
+        return Record(topic, seq_of(message), message.entry, message.time, self._turn.attempt, headers)
+
+    def _scope(self, record: Record | None = None, message: Message | None = None) -> contextlib.AbstractContextManager[object]:
+        """Enter the span of a message, and the hooks of Django and Sentry."""
+        has_django = "django.conf" in sys.modules
+        if not (TRACING.on or has_django or INTEGRATIONS):
+            return NO_HOOKS
+        run = ActorRun(self._name, self._turn.key, "", record, self._definition.is_async)
+        with contextlib.ExitStack() as stack:
+            if TRACING.on and record is not None and message is not None:
+                stack.enter_context(self._span(record, message))
+            if has_django:
+                stack.enter_context(django_hook(run, "" if message is None else label_in(message.headers)))
+            for hook in INTEGRATIONS:
+                stack.enter_context(hook(run))
+            return stack.pop_all()
+
+    async def _told_settled(self, told: TellCollector) -> None:
+        import asyncio
+
+        try:
+            while self._told_waits(told, 0):
+                await asyncio.sleep(TOLD_PAUSE)
+        except asyncio.CancelledError:
+            raise Aborted from None
+
+    def _told_waits(self, told: TellCollector, seconds: float) -> bool:
+        outcome = told.wait(seconds)
+        if outcome is Outcome.LOST:
+            self._tenure.change(self._turn.lose, "its node has stopped before a quorum had its publishes")
+        return outcome is Outcome.WAITING and not self._turn.lost
+
+    def _work(self, instance: Instance, message: Message, record: Record) -> Work:
+        if message.topic == self._tenure.rules.letters:
+            with IMPORTING:
+                from coterie.actors.management.shown_letters import read_letter
+            if (letter := read_letter(message.seq, message.time, [message.data, None, message.headers])) is not None:
+                takes_it = self._definition.messages.lists(DeadLetter)
+                return Work(partial(instance.actor.on_receive, letter) if takes_it else lambda: None, record)
+        try:
+            work = instance.work_for(message.data or b"", message.headers, bool(message.topic), record, message.asks)
+        except RejectRecord:
+            self._decline()
+            raise
+        for field in work.unknown:
+            self._decline()
+            self._warn_of_field(field)
+        if work.reached_budget and self._turn.has_begun_work:  # it must finish, even if a deploy has removed its deletion
+            return work._replace(reached_budget="")
+        return work
+
+    def _decline(self) -> None:
+        """Raise `Aborted` if another process may understand the message better."""
+
+    def _warn_of_field(self, field: str) -> None:
+        text = f"has got a message with the field {field!r:.200}, which its class lacks, and runs it without that field; "
+        text += "if the field matters, deploy the actor before its senders"
+        if (self._name, field) in _warned_fields:
+            return
+        if len(_warned_fields) < MAX_FIELDS:
+            _warned_fields.add((self._name, field))
+            LOG.warning("the actor %r %s", self._name, text)
+        else:
+            self._tenure.warn("fields", text)
+
+    def _span(self, record: Record, message: Message) -> contextlib.AbstractContextManager[object]:
+        parent = context_of(record.headers)
+        place = {"coterie.actor": self._name, "coterie.seq": record.seq, "coterie.index": record.index, "coterie.attempt": record.attempt}
+        place["coterie.method"] = method_of(message)
+        if self._turn.key and self._tenure.offer.traces_keys:
+            place["coterie.key"] = cut(self._turn.key)
+        attributes = attributes_of(self._tenure.engine.link.node, "receive", record.topic, "process", place)
+        span = TRACING.start(f"actor {self._name}", SpanKind.CONSUMER, [parent] if parent else [], attributes)
+        return TRACING.calling(span, lambda error: self._turn.failure or error)

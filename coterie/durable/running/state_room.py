@@ -1,0 +1,34 @@
+"""Decides how large a state may become, and when it is full. Pure code.
+
+Begun work may use a margin, so that an order is recorded after its charge. A state inside that margin lets no new work begin.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Final
+
+from coterie.state.durable.commands import MAX_DATA
+
+MARGIN: Final = 64 << 10  # bytes
+
+
+class WorkPhase(Enum):
+    """Whether the current call may make steps and asks. Its first one decides."""
+
+    NONE = auto()  # it has made none
+    BEGUN = auto()  # it may, and its state may use the margin
+    REFUSED = auto()  # each raises `StateFull`. If a later one could begin, a retry would pass the first, and take another branch
+
+
+def ceiling_for(size: int, cap: int) -> int:
+    """Return the bytes up to which begun work may enlarge a state of this size.
+
+    Only a deploy takes a state past the first margin. Its actor keeps working, up to the most that the cluster stores.
+    """
+    return min(MAX_DATA + MARGIN, cap) if size <= MAX_DATA + MARGIN else cap
+
+
+def limit_for(size: int, cap: int) -> int:
+    """Return the bytes above which a state of this size is full."""
+    return max(MAX_DATA, ceiling_for(size, cap) - MARGIN)

@@ -1,0 +1,347 @@
+"""Runs an actor's class in the caller's thread, for tests."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from contextvars import Context, ContextVar, Token, copy_context
+from functools import partial
+from typing import Any, Concatenate, Generic, NamedTuple, cast, overload
+
+import pykka
+
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.runtime.durations import Duration, seconds
+from coterie.durable.actor import S, StatefulActor
+from coterie.durable.call.rows import K, V
+from coterie.durable.caller.rows import RowReader
+from coterie.durable.definition import ActorClass, CallOptions
+from coterie.durable.encoding.methods import encode_content, read_call
+from coterie.durable.encoding.names import check_key
+from coterie.durable.encoding.outputs import mail_of
+from coterie.durable.encoding.state import encode_given
+from coterie.durable.hints import Awaited, Key, P, T
+from coterie.durable.rows import Rows
+from coterie.durable.running.contexts import in_context
+from coterie.durable.running.instance import Instance, Work
+from coterie.durable.testing.local_node import LocalNode
+from coterie.durable.testing.local_rows import GivenRows, LocalRowReader, store_given
+from coterie.durable.testing.local_runner import LocalRunner, awaited
+from coterie.sdk.calls.loop import EventLoop
+from coterie.state.durable.asks import Party
+from coterie.state.durable.cancels import mailbox_of
+from coterie.state.durable.commands import Output, cron_in
+from coterie.state.durable.repairs import CancelMessage, CancelOutcome, id_of_message
+from coterie.state.durable.timers import Timer
+
+
+class _TimerFields(NamedTuple):
+    message: object
+    due: float
+    every: float | None
+
+
+class LocalTimer(_TimerFields):
+    """A timer of a `LocalActor`.
+
+    Attributes:
+        message: A value, or (method, args, kwargs).
+        due: Seconds from the actor's start, as `advance` counts them.
+        every: Seconds between its ticks, if it has several.
+        cron, tz: Its calendar, if it has one.
+    """
+
+    # Not in the tuple, which tests compare and unpack.
+    cron: str | None = None
+    tz: str | None = None
+
+    def __repr__(self) -> str:
+        plain = super().__repr__()
+        return plain if self.cron is None else f"{plain[:-1]}, cron={self.cron!r}, tz={self.tz!r})"
+
+
+class LocalActor(Generic[S]):
+    """A `ClusterActor` or `AsyncClusterActor` without a cluster.
+
+    Messages, replies and the state pass through JSON, as in a cluster. An error undoes its call, and reaches the test unchanged. So does
+    the error of a tell that would become a dead letter. The constructor calls `on_start`, and the end of a `with` block calls `on_stop`.
+    Plain methods run in the caller's thread, and coroutines on an event loop of this object. So a test awaits nothing.
+
+    Args:
+        state: The stored state, as a value or as the plain JSON of an earlier version. None: there is none.
+        key: The key of a class that is registered with `each="key"`.
+        rows: Its stored rows, as in `{Account.entries: {1: Entry(500)}}`. A value may be plain JSON too.
+        args, kwargs, type: As in `RegisterHandler`.
+        finish: Likewise, but retries follow at once. After ten attempts, the test gets the error, and the message keeps its place.
+
+    Attributes:
+        published: (topic, value) of each record that the actor has published.
+        told: (name, message) of each message that it has sent to an actor. The call of a method is (method, args, kwargs).
+            For a key, (name, key) stands in place of the name.
+        broadcasts: (name, message) of each broadcast through `self.node`.
+        enqueued: (task, args, kwargs) of each task that it has enqueued.
+        deleted: Whether the latest call has deleted its key.
+    """
+
+    def __init__(
+        self,
+        cls: type[StatefulActor[S]],
+        state: object = None,
+        *,
+        key: Key | None = None,
+        rows: GivenRows | None = None,
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+        type: object = None,  # noqa: A002 - as in `RegisterHandler`
+        finish: bool = False,
+    ) -> None:
+        if builtins.type(finish) is not bool:
+            raise InvalidRequest(f"finish={finish!r:.80}: give True or False")
+        self.published: list[tuple[str, Any]] = []
+        self.told: list[tuple[str | tuple[str, str], Any]] = []
+        self.enqueued: list[tuple[Callable[..., object], tuple[object, ...], dict[str, object]]] = []
+        self.deleted = False
+        self._loop = EventLoop()
+        self._definition = ActorClass(cast("builtins.type[pykka.Actor]", cls), args, kwargs, type, CallOptions(finish=finish))
+        stored = None if state is None else encode_given(self._definition.state, state)
+        self._party = Party(cls.__name__, check_key(key))
+        self._node = LocalNode()
+        self._node.register(cls.__name__, bool(self._party.key), "*", finish)
+        if rows:
+            store_given(self._node, self._party, cls, rows)
+        self.broadcasts = self._node.broadcasts
+        self._runner = LocalRunner(self._node, self._party, self._definition, self._show)
+        self._unhandled = 0  # messages. Between the test's calls, a stuck one and those behind it
+        self._outer = Context()  # the test's context variables at the latest call
+        self._inherited: dict[ContextVar[Any], Token[Any]] = {}  # each token removes one of them from the actor's context
+        self._start(stored)
+
+    def _start(self, stored: bytes | None) -> None:
+        self._runner.begin_start()
+        self._instance: Instance = self._where_it_runs(partial(self._runner.create, stored))
+        self._run(lambda: self._instance.start)
+
+    def _restart(self, stored: bytes | None) -> None:
+        self._instance.actor.actor_stopped.set()
+        self._where_it_runs(self._instance.actor.on_stop)
+        self._start(stored)
+
+    @property
+    def timers(self) -> dict[str, LocalTimer]:
+        """Its timers by name. Only `advance` moves their clock."""
+        node = self._node
+        timers = sorted(node.table.timers[self._party.actor].of(self._party.key), key=lambda each: node.ranks[*self._party, each.name])
+        return {each.name: self._shown_timer(each) for each in timers}
+
+    def _shown_timer(self, timer: Timer) -> LocalTimer:
+        message = self._definition.reader.read(timer.data, timer.headers).content
+        shown = LocalTimer(message, (timer.due - self._node.clock.began) / 1000, timer.every / 1000 or None)
+        if schedule := cron_in(timer.headers):
+            shown.cron, _, shown.tz = schedule.removeprefix("cron ").rpartition(" ")
+        return shown
+
+    @property
+    def state(self) -> S:
+        """The actor's current state."""
+        state: S = self._instance.actor.state
+        return state
+
+    def rows(self, rows: Rows[K, V]) -> RowReader[K, V]:
+        """Return a reader for its committed rows, as in `rows(Account.entries)`."""
+        return LocalRowReader(self._node.read, self._party, self._definition.cls, rows)
+
+    @overload
+    def ask(self, method: Callable[Concatenate[Any, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    def ask(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    def ask(self, /, message: object) -> Any: ...
+
+    def ask(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Handle a message or call a method, and return the reply."""
+        self._post(read_call(args, kwargs, ())[0], "", asks=True)
+        return self._handle()
+
+    @overload
+    def tell(self, method: Callable[Concatenate[Any, P], object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
+    @overload
+    def tell(self, /, message: object, *, topic: str | None = None) -> None: ...
+
+    def tell(self, /, *args: Any, **kwargs: Any) -> None:
+        """Handle a message or call a method. With `topic`, a message is its record."""
+        content, options = read_call(args, kwargs, ("topic",))
+        self._post(content, str(options.get("topic") or ""), asks=False)
+        self._handle()
+
+    def advance(self, duration: Duration) -> None:
+        """Let time pass for timers and `give_up_after`, and handle what is due."""
+        end = self._node.after(seconds(duration))
+        deadline = self._try_to_catch_up()
+        while True:
+            stop = min(end, deadline or end)
+            for _ in self._node.advance_to(stop):
+                self._unhandled += 1
+                if deadline is None and (deadline := self._try_to_catch_up()) is not None:
+                    break
+            else:
+                if deadline != stop:
+                    break
+                deadline = self._try_to_catch_up()
+        if deadline is not None and self._runner.stuck is not None:
+            raise self._runner.stuck
+
+    def _try_to_catch_up(self) -> int | None:
+        """Handle all messages. Returns when the first one gives up, if it is stuck."""
+        try:
+            self._catch_up()
+        except Exception as error:
+            if error is not self._runner.stuck or self._runner.gives_up_at is None or self._runner.needs_operator:
+                raise
+            return self._runner.gives_up_at
+        return None
+
+    def cancel(self, number: int = 1) -> CancelOutcome:
+        """Cancel the stuck message, or one behind it, and handle all that can then run.
+
+        Args:
+            number: Its place among the waiting messages, from 1. The outcome is "unknown" if fewer wait.
+        """
+        if type(number) is not int or number < 1:
+            raise InvalidRequest(f"cancel has got {number!r:.80}; pass the place of a waiting message, from 1")
+        if not self._definition.options.finish:
+            raise InvalidRequest("only a class with finish=True can cancel messages; pass that option to LocalActor")
+        waiting = [each.message for _, each in mailbox_of(self._node.table, self._party) if each.message.data is not None]
+        if number > len(waiting):
+            return CancelOutcome.UNKNOWN
+        outcome, is_freed = self._runner.cancel(CancelMessage(*self._party, message=id_of_message(waiting[number - 1])))
+        if is_freed:
+            self._catch_up()
+        return outcome
+
+    def cancel_after(self, point: str | int) -> AbstractContextManager[None]:
+        """Cancel a message of the `with` block, after a step with this name or number.
+
+        See `LocalActors.cancel_after`.
+        """
+        return self._node.cancels.after(point)
+
+    def repeat_after(self, point: str | int) -> AbstractContextManager[None]:
+        """Run a message of the `with` block again, after a step with this name or number.
+
+        See `LocalActors.repeat_after`.
+        """
+        return self._node.repeats.after(point)
+
+    def run_inbox(self) -> None:
+        """Handle the messages that have been sent to `actor_ref` so far."""
+        actor = self._instance.actor
+        for _ in range(actor.actor_inbox.qsize()):
+            envelope = actor.actor_inbox.get()
+            result = self._run(partial(Work, partial(actor._handle_receive, envelope.message)))
+            if envelope.reply_to is not None:
+                envelope.reply_to.set(result)
+
+    def stop(self) -> None:
+        """Call `on_stop`. Its tells are dropped, as in a cluster."""
+        actor = self._instance.actor
+        if not actor.actor_stopped.is_set():
+            actor.actor_stopped.set()
+            try:
+                self._where_it_runs(actor.on_stop)
+            finally:
+                self._loop.end_thread()
+
+    def __enter__(self) -> LocalActor[S]:
+        return self
+
+    def __exit__(self, *details: object) -> None:
+        self.stop()
+
+    def _post(self, content: object, topic: str, asks: bool) -> None:
+        name, key = self._party
+        if not topic:
+            self._node.send(name, mail_of(name, content, None, self._definition.cls, key)._replace(asks=asks))
+        elif key:
+            raise InvalidRequest("a key gets no records of topics; leave out topic=…, or let a named actor pass them on")
+        else:
+            data, headers = (content, None) if isinstance(content, bytes) else encode_content(self._definition.cls, content)
+            self._node.clock.begin_message()
+            self._node.entry += 1
+            self._node.publish(Output("publish", topic, data, headers))
+
+    def _handle(self) -> object:
+        self._unhandled += 1
+        return self._catch_up()
+
+    def _catch_up(self) -> object:
+        """Handle all messages, and return the result of the last one."""
+        result = None
+        while self._unhandled:
+            if self._runner.needs_operator and self._runner.stuck is not None:
+                raise self._runner.stuck
+            self._unhandled -= 1
+            if (message := self._runner.take(self._node.entry)) is not None:  # otherwise it was removed, or its timer replaced
+                result = self._run(partial(self._runner.work_for, message))
+        return result
+
+    def _handle_first(self) -> object:
+        message = self._runner.take(self._node.entry)
+        assert message is not None
+        return self._run(partial(self._runner.work_for, message))
+
+    def _run(self, prepare: Callable[[], Work]) -> object:
+        """Make a call, and commit it. Returns its reply, or else its result."""
+        try:
+            work = prepare()
+            result, effects = self._where_it_runs(partial(self._runner.call, work))
+        except BaseException as error:
+            if not self._runner.must_repeat or isinstance(error, KeyboardInterrupt):
+                failure = error if isinstance(error, KeyboardInterrupt) else self._runner.failure_for(error)
+                if self._runner.fail(failure):
+                    self._unhandled += 1
+                    if self._runner.stuck is None:
+                        return None  # `_catch_up` runs it again
+                if failure is not error:  # a step with `give_up_after` has hidden it from the call
+                    raise failure from failure.__cause__
+                raise
+        if self._runner.must_repeat:
+            self._runner.hand_over()
+            self._restart(self._runner.stored)
+            return self._handle_first()
+        self._runner.commit(effects)
+        if effects.deletes:
+            self._restart(None)
+        self.deleted = effects.deletes
+        errors, self._node.errors = self._node.errors, []
+        if errors:
+            raise errors[0]
+        return result if work.replies is None else work.replies.decode_reply(effects.reply.data, effects.reply.headers)
+
+    def _where_it_runs(self, function: Callable[[], object]) -> Any:
+        if not self._definition.is_async:
+            return self._context().run(function)
+        return self._loop.coroutines().run(awaited(lambda: in_context(self._context(), awaited(function))), lambda cancel: None)
+
+    def _context(self) -> Context:
+        """Return the context for a call, with the variables that the test has changed."""
+        outer = copy_context()
+        if self._party.key:
+            return outer
+        context = self._runner.context
+        for variable in self._inherited.keys() - set(outer):
+            context.run(variable.reset, self._inherited.pop(variable))
+        for variable, value in outer.items():
+            if variable not in self._outer or self._outer[variable] is not value:
+                self._inherited.setdefault(variable, context.run(variable.set, value))
+        self._outer = outer
+        return context
+
+    def _show(self, output: Output, sent: Any) -> bool:
+        if output.kind == "tell":
+            self.told.append(((sent.name, sent.key) if sent.key else sent.name, sent.message))
+        elif output.kind == "enqueue":
+            self.enqueued.append(sent[1:])
+        else:
+            self.published.append((output.target, sent))
+        return False  # no receiver exists

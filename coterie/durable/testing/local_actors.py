@@ -1,0 +1,317 @@
+"""Runs several actors together without a cluster, for tests."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, cast, overload
+
+import pykka
+
+from coterie.actors.errors import AlreadyApplied, InvalidRequest
+from coterie.actors.messages import Publish, RegisterHandler, StartAt
+from coterie.actors.messages.fields import Unfit
+from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime.durations import Duration, seconds
+from coterie.actors.runtime.futures import refused, succeeded
+from coterie.durable.actor import StatefulActor
+from coterie.durable.call.rows import K, V
+from coterie.durable.caller.address import ActorAddress
+from coterie.durable.caller.followers import Follower
+from coterie.durable.caller.rows import RowReader
+from coterie.durable.definition import ActorClass, Offer, read_state
+from coterie.durable.encoding.failures import error_of
+from coterie.durable.encoding.names import check_actor_name
+from coterie.durable.encoding.outputs import mail_of, outputs_of
+from coterie.durable.hints import Awaited, Keeps, Key, M, M_contra, R_co, Receives, S, S_co, T
+from coterie.durable.rows import Rows
+from coterie.durable.testing.local_node import RULES
+from coterie.durable.testing.local_rows import LocalFollower, LocalRowReader
+from coterie.durable.testing.local_runner import no_node
+from coterie.durable.testing.scheduler import Scheduler, too_late
+from coterie.durable.testing.waiting import raise_all
+from coterie.sdk.calls.actor_call import CURRENT_CALL
+from coterie.sdk.calls.loop import EventLoop
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import Mail, Output, decode_outcomes
+from coterie.state.durable.repairs import CancelMessage, CancelOutcome
+from coterie.state.tables import number_key, pack
+
+if TYPE_CHECKING:
+    from uuid import UUID
+
+    from coterie.sdk.calls.hooks import Hooks
+
+
+class _Functions(Protocol):
+    actors: dict[str, RegisterHandler]
+
+    @cached_property  # for pyright, that of `Functions` matches no plain property
+    def hooks(self) -> Hooks: ...
+
+
+class AnyCluster(Protocol):
+    """An object with `@cluster.actor`, such as a `Cluster` or an `AsyncCluster`."""
+
+    @property
+    def _functions(self) -> _Functions: ...
+
+    def _expect_no_start(self) -> None: ...
+
+
+class LocalActors:
+    """Several actors that tell and ask each other, without a cluster.
+
+    Each method, and each message to an address, returns once all messages that follow from it are handled. An `ask` raises as in a
+    cluster. The error of a tell, a timer or a hook reaches the test unchanged. The end of a `with` block calls `on_stop`.
+
+    Only a class with `finish=True` retries, at once. After ten attempts, its message keeps its place, and the test gets the error.
+    An `ask` then raises `DeadlineExceeded`. The actor's next message, or `advance`, begins further attempts.
+
+    Args:
+        cluster: Registers the classes that have its `@cluster.actor`, with their options. The cluster doesn't start.
+
+    Attributes:
+        published: (topic, value) of each record that the actors have published.
+        broadcasts: (name, message) of each broadcast through `self.node`.
+        enqueued: (task, args, kwargs) of each task that they have enqueued. None of them runs.
+    """
+
+    def __init__(self, cluster: AnyCluster | None = None) -> None:
+        self._scheduler = Scheduler()
+        self._node = self._scheduler.node
+        self._loop = EventLoop()
+        self._lock = threading.Lock()
+        self._stopped = False
+        self.published = self._scheduler.published
+        self.broadcasts = self._node.broadcasts
+        self.enqueued = self._scheduler.enqueued
+        self._hooks = [] if cluster is None else cluster._functions.hooks.around_actor
+        if cluster is not None:
+            cluster._expect_no_start()
+            self._register(*cluster._functions.actors.values())
+
+    def register(
+        self,
+        cls: type[pykka.Actor | StatefulActor[Any]],
+        *,
+        name: str | int | UUID,
+        each: Literal["cluster", "key"] | None = None,
+        start_at: StartAt | None = None,
+        topics: str | None = None,
+        type: object = None,  # noqa: A002 - as in `RegisterHandler`
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+        grace: Duration | None = None,
+        concurrency: int | None = None,
+        finish: bool = False,
+        unfit: Unfit = "wait",
+        retries: float | None = None,
+        backoff: Duration | None = None,
+        max_backoff: Duration | None = None,
+        row_budget: int | str | None = None,
+        history: Duration | None = None,
+        history_budget: int | str | None = None,
+        timeout: Duration | None = None,
+    ) -> None:
+        """Register a class, and start it unless it has keys.
+
+        The arguments are those of `RegisterHandler`. `start_at`, `grace`, `concurrency`, `retries` and the backoffs are only checked.
+        """
+        self._register(
+            RegisterHandler(
+                cls,
+                name,
+                each,
+                start_at,
+                topics,
+                type=type,
+                args=args,
+                kwargs=kwargs or {},
+                grace=grace,
+                concurrency=concurrency,
+                finish=finish,
+                unfit=unfit,
+                retries=retries,
+                backoff=backoff,
+                max_backoff=max_backoff,
+                row_budget=row_budget,
+                history=history,
+                history_budget=history_budget,
+                timeout=timeout,
+            )
+        )
+
+    @overload
+    def actor_named(
+        self, name: str | int | UUID, cls: type[Keeps[M, Awaited[T], S]], *, key: Key | None = None
+    ) -> ActorAddress[M | StatefulActor[S], T, S]: ...
+    @overload
+    def actor_named(
+        self, name: str | int | UUID, cls: type[Keeps[M, T, S]], *, key: Key | None = None
+    ) -> ActorAddress[M | StatefulActor[S], T, S]: ...
+    @overload
+    def actor_named(
+        self, name: str | int | UUID, cls: type[Receives[M, T]], *, key: Key | None = None
+    ) -> ActorAddress[M | pykka.Actor, T]: ...
+    @overload
+    def actor_named(self, name: str | int | UUID, *, key: Key | None = None) -> ActorAddress[Any, Any]: ...
+
+    def actor_named(self, name: str | int | UUID, cls: type | None = None, *, key: Key | None = None) -> ActorAddress[Any, Any]:
+        """Return the address of an actor. Its `timeout` has no effect."""
+        return _LocalAddress(self, name, cls, key)
+
+    def actor_keys(self, name: str | int | UUID, prefix: str = "") -> Iterator[str]:
+        """Iterate over the stored keys of a class that begin with `prefix`."""
+
+        def stored(name: str) -> list[str]:
+            self._node.state_of(Party(name, "any"))  # it refuses a wrong address
+            return sorted(head.key for head in self._node.table.keyed[name].rows.heads if head.version and head.key.startswith(prefix))
+
+        keys: list[str] = self._do(partial(stored, check_actor_name(name)))
+        return iter(keys)
+
+    def publish(self, topic: str, value: object) -> None:
+        """Send a record to the actors whose `topics` match."""
+
+        def send() -> None:
+            self._node.clock.begin_message()
+            self._node.entry += 1
+            self._node.publish(outputs_of(Publish(topic, value), RULES)[0])
+            for name in self._node.subscribers(topic):
+                self._scheduler.expect(name)
+
+        self._do(send)
+
+    def advance(self, duration: Duration) -> None:
+        """Let time pass for timers and `give_up_after`, and handle what is due, in order."""
+        self._do(partial(self._scheduler.advance, seconds(duration)))
+
+    def repeat_after(self, point: str | int | Callable[..., object]) -> AbstractContextManager[None]:
+        """Run a message of the `with` block again, as after a takeover.
+
+        The first call that passes the point loses its turn before its next ask or step, or else before its commit. A new instance then
+        handles the message, with the stored state and outcomes.
+
+        Args:
+            point: The name of a step, a method that an actor asks, or a number. That counts the completed asks and steps of all actors
+                in the block, from 1.
+
+        Raises:
+            AssertionError: At the end of the block, if no message has reached the point, or if the repeat has left an outcome unused.
+        """
+        return self._node.repeats.after(point)
+
+    def cancel_after(self, point: str | int | Callable[..., object]) -> AbstractContextManager[None]:
+        """Cancel the first message of the `with` block that completes a step or an ask.
+
+        Its next wait raises `CallCancelled`, unless that is too late.
+
+        Args:
+            point: As in `repeat_after`, but only classes with `finish=True` count.
+
+        Raises:
+            AssertionError: At the end of the block, if no message has reached the point.
+        """
+        return self._node.cancels.after(point)
+
+    def stop(self) -> None:
+        """Call each `on_stop`, and end the threads."""
+        if not self._stopped:
+            try:
+                self._do(self._scheduler.close)
+            finally:
+                self._stopped = True
+                self._loop.end_thread()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *details: object) -> None:
+        self.stop()
+
+    def _register(self, *messages: RegisterHandler) -> None:
+        def register_all() -> None:  # before any starts, since `on_start` may ask the others
+            self._node.clock.begin_message()
+            for message in messages:
+                if not (isinstance(message.ref, type) and issubclass(message.ref, pykka.Actor)):
+                    raise InvalidRequest(f"{message.ref!r:.80} is no class of an actor; derive it from ClusterActor or AsyncClusterActor")
+                offer = Offer.of(message)
+                definition = ActorClass(message.ref, message.args, message.kwargs, message.type, offer.calls)
+                definition.use_hooks(offer.name, self._hooks)
+                if error := definition.without_first_state():
+                    raise error
+                self._scheduler.register(offer, definition)
+
+        self._do(register_all)
+
+    def _do(self, step: Callable[[], object]) -> Any:
+        """Run a step on the event loop, and then all that follows from it."""
+
+        async def settled() -> object:
+            self._scheduler.stuck.clear()
+            result = step()
+            if inspect.iscoroutine(result):
+                result = await result
+            await self._scheduler.settle()
+            return result
+
+        if (call := CURRENT_CALL.get()) is not None and call.is_open:
+            raise InvalidRequest(f"{call.actor_class.__name__} uses the test's LocalActors in a call; use self.node.actor_named")
+        with self._lock:
+            if self._stopped:
+                raise InvalidRequest("these LocalActors have stopped; use them inside their `with` block")
+            result = self._loop.coroutines().run(settled(), lambda cancel: None)
+            errors, self._node.errors = self._node.errors, []
+        raise_all(errors)
+        return result
+
+
+class _LocalAddress(ActorAddress[M_contra, R_co, S_co]):
+    def __init__(self, actors: LocalActors, name: str | int | UUID, cls: type | None, key: Key | None) -> None:
+        super().__init__(no_node, name, cls, 1.0, key)
+        self._actors = actors
+
+    def _begin(self, content: object, asks: bool, timeout: Any = None, message_id: object = None) -> LightFuture[Output]:
+        mail = mail_of(self.name, content, self._message_id if message_id is None else message_id, self._cls, self.key)
+        outcomes = self._actors._do(partial(self._post, mail._replace(asks=asks)))
+        if outcomes.error is not None:
+            return refused(outcomes.error)
+        (outcome,) = decode_outcomes(outcomes.get(timeout=0)).values()
+        if asks and outcome is None:
+            return refused(AlreadyApplied(f"the actor {self.name!r} has handled a tell with this message_id, so there is no reply"))
+        return refused(error_of(self.name, outcome)) if asks and outcome and outcome.kind == "error" else succeeded(outcome)
+
+    async def _post(self, mail: Mail) -> LightFuture[bytes]:
+        scheduler = self._actors._scheduler
+        node = scheduler.node
+        ticket = mail.ticket or number_key(next(node.numbers))
+        node.send(self.name, mail._replace(ticket=ticket))
+        scheduler.expect(self.name, self.key)
+        outcomes = node.read("outcomes", pack(([ticket], 1)))
+        await scheduler.settle()
+        if mail.asks and not outcomes.done:
+            party = Party(self.name, self.key)
+            scheduler.forget_stuck_errors()  # it may wait for several stuck callees
+            return refused(too_late(party, scheduler.stuck[party]))
+        return outcomes
+
+    def cancel(self, *, message_id: str | UUID | None = None) -> CancelOutcome:
+        command = CancelMessage(self.name, self.key, self._ticket_to_cancel(message_id))
+        outcome: CancelOutcome = self._actors._do(partial(self._actors._scheduler.cancel, command))
+        return outcome
+
+    def _read(self, op: str, data: bytes) -> LightFuture[bytes]:
+        return succeeded(self._actors._do(lambda: self._actors._node.read(op, data).get(timeout=0)))
+
+    def watch(self) -> Follower[Any]:
+        return LocalFollower(self._read, self._position())
+
+    def rows(self, rows: Rows[K, V]) -> RowReader[K, V]:
+        return LocalRowReader(self._read, Party(self.name, self.key), self._cls, rows)
+
+    def state(self) -> S_co:
+        return cast(S_co, read_state(self._cls, self._actors._do(partial(self._actors._node.state_of, Party(self.name, self.key)))))

@@ -1,0 +1,95 @@
+"""The clock of `LocalActor` and `LocalActors`, in milliseconds since the epoch.
+
+Only `advance` moves the node's time. Actors see that plus a shift, which follows a frozen clock.
+The *wall clock* is that of `datetime.now`, frozen or not. An actor may read it, although `advance` doesn't move it.
+"""
+
+from __future__ import annotations
+
+import math
+from datetime import datetime
+from typing import Final, NamedTuple
+
+from coterie.actors.host_process import frozen_time
+from coterie.durable.turns.calendar import shift_in, shifted, time_of
+from coterie.proto.record_batch import TIMER_HEADER
+from coterie.state.durable.commands import Message, TimerChange
+
+JITTER: Final = 20  # milliseconds by which two measurements of one shift may differ
+
+
+class Origin(NamedTuple):
+    """How a timer's time depends on the wall clock."""
+
+    wall: int  # it has not read that clock before this time
+    slack: int = 0  # by so much that clock had run on. Without this, `advance("1d")` would just miss `at=datetime.now() + one_day`
+    stalls: int = 0  # how many timers in a row have set one that was due at once, although it lay ahead by that clock
+
+
+class LocalClock:
+    def __init__(self) -> None:
+        self._shift = self._wall_shift = round(frozen_time.shift() * 1000)
+        self._wall_began = self._wall_seen = _wall()
+        self.began = self._wall_began - self._shift
+        self.now = self.began  # the node's time
+        self._is_read = False  # whether an actor has asked for the time
+        self._from_wall: set[int] = set()  # the values of `at` since the latest message of the test that may stem from the wall clock
+        self._ringing: Origin | None = None  # of the timer whose effects are being handled
+        self._ringing_due = 0
+        self._step_began = self._wall_began
+
+    def begin_message(self) -> None:
+        """Follow the wall clock if the test has frozen or moved it."""
+        wall = _wall()
+        wall_shift = round(frozen_time.shift() * 1000)
+        # A frozen clock keeps its time, and a running one keeps its shift.
+        if wall != self._wall_seen and abs(wall_shift - self._wall_shift) > JITTER:
+            has_caught_up = self._wall_seen < wall <= self.now + self._shift  # a test that moves both clocks means the same time
+            self._shift = self._shift if has_caught_up else wall - self.now
+            self._wall_began = wall
+        self._wall_seen = wall
+        self._wall_shift = wall_shift
+        self._step_began = self._wall_began  # the message may bring a time that the test has read earlier
+        self._from_wall.clear()
+        self._ringing = None
+
+    def begin_ring(self, origin: Origin, due: int) -> None:
+        self._step_began = _wall()
+        self._ringing = origin
+        self._ringing_due = max(due, self.now)
+
+    def time_of(self, message: Message | None) -> int:
+        self._is_read = True
+        if message is None:
+            return self.now + self._shift
+        is_tick = TIMER_HEADER in (message.headers or ())
+        return time_of(message) + (max(self._shift, shift_in(message.headers)) if is_tick else self._shift)
+
+    def place(self, change: TimerChange, at: datetime | None) -> TimerChange:
+        change = shifted(change, self._shift) if self._shift else change
+        if at is not None and (at.microsecond % 1000 or not self._is_read):  # `self.node.now()` has whole milliseconds
+            self._from_wall.add(change.at)
+        return change
+
+    def origin_of(self, change: TimerChange) -> Origin:
+        """Describe a timer that the current call commits."""
+        if change.period or change.data is None:
+            return Origin(self._step_began)
+        wall = _wall()
+        is_from_wall = change.at in self._from_wall
+        slack = max(0, wall - self._wall_began) if is_from_wall else 0
+        if (cause := self._ringing) is None:
+            return Origin(self._step_began, slack)
+        if not change.at:  # it counts from the node's time, which is late only if its cause has not rung early
+            return Origin(self._step_began, max(0, cause.slack - (self._ringing_due - self.now)), 0 if change.after else cause.stalls)
+        if change.at + self._shift <= wall:  # a cluster would fire it at once too
+            return Origin(self._step_began)
+        progress = change.at - self._ringing_due
+        # A short step from `self.node.now()` is progress, however slow the machine is.
+        drift = max(0, wall - cause.wall) if is_from_wall or cause.slack else 0
+        stalls = cause.stalls + 1 if progress <= drift else 0
+        return Origin(self._step_began, max(slack, cause.slack), stalls)
+
+
+def _wall() -> int:
+    return math.ceil(round(frozen_time.now() * 1e6) / 1000)

@@ -1,0 +1,276 @@
+"""Runs the rules of a node in memory, with a clock that only a test moves."""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections import Counter, deque
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from types import SimpleNamespace
+from typing import Any, Final, TypeVar
+
+from coterie.actors.commands.progress import CommandProgress
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.runtime import LightFuture
+from coterie.durable.caller.mailer import over_budget
+from coterie.durable.running.tenure import LOG
+from coterie.durable.testing.local_clock import LocalClock, Origin
+from coterie.durable.testing.repeats import Points
+from coterie.proto import dead_letter
+from coterie.proto.formats import NEWEST_FORMAT
+from coterie.state import commands
+from coterie.state.durable import commands as actors
+from coterie.state.durable import row_queries
+from coterie.state.durable.asks import Party
+from coterie.state.durable.key_queries import decode_key
+from coterie.state.durable.node import ActorReads
+from coterie.state.durable.receipts import MAX_STEP
+from coterie.state.durable.repairs import CancelMessage, CancelOutcome, RingTimers
+from coterie.state.durable.schedule import Schedule
+from coterie.state.durable.timers import Due, due_key, timer_key
+from coterie.state.limits import SetLimits
+from coterie.state.messages import DeliveryRules
+from coterie.state.positions import PREFIX
+from coterie.state.state import SharedState
+from coterie.state.tables import pack, time_key
+
+NAME: Final = "local"  # of the node, and of its one process
+RULES: Final = DeliveryRules(letters="coterie.local/refused")  # no application publishes there
+UNLIMITED: Final = 1 << 20  # actors, and slots for keys
+MAX_STALLS: Final = 1000  # see `Origin.stalls`
+FIRE_TIMERS: Final = commands.encode(actors.FireTimers())
+Item = TypeVar("Item", actors.Mail, actors.Output)
+
+
+class _ChosenTimer(Schedule):
+    """Lets `FireTimers` fire one given timer.
+
+    The calls of a test take no time. So timers are due together that would follow each other in a cluster.
+    """
+
+    chosen: tuple[str, Due]
+
+    def take_due(self, most: int) -> Iterator[tuple[str, Due]]:
+        name, due = self.chosen
+        self._timers[name].unfile(due)
+        yield name, due
+
+
+class LocalNode:
+    """Each command takes effect at once. Only one thread at a time may use it."""
+
+    def __init__(self) -> None:
+        self._state = SharedState()
+        self.table = self._state.actors
+        self._schedule = self.table.schedule = _ChosenTimer(self.table.timers, self.table.clock)
+        self.clock = LocalClock()
+        ports: Any = SimpleNamespace(now=lambda: 0.0, wall=self._wall, log=LOG)  # no read ever times out
+        self._reads = ActorReads(NAME, self._state, ports, CommandProgress(0.0), lambda *_: LightFuture())
+        self.entry = 0  # of the log. Each sender begins a new one, so that it orders the messages of all actors
+        self.broadcasts: list[tuple[str, Any]] = []
+        self.errors: list[BaseException] = []  # that no caller gets
+        self.repeats = Points("repeat_after", "none ran again")
+        self.cancels = Points("cancel_after", "none was cancelled (only classes with finish=True count, and no records of topics)")
+        self.table.receipts.follow(self.clock.now / 1000)
+        self.passed = 0  # nanoseconds, by `advance`
+        self.origins: dict[tuple[str, str, str], Origin] = {}  # of the timers, by actor, key and name
+        self.ranks: dict[tuple[str, str, str], int] = {}  # by actor, key and name. They order the timers that are due together
+        self.numbers = itertools.count(1)
+        self.tokens: dict[str, int] = {}  # of each actor's lock
+        self._finishes: dict[str, bool] = {}  # the option of each class
+        self._row_budgets: dict[str, int] = {}  # likewise
+        self._topics: dict[str, str] = {}  # the pattern of each actor that has one
+        self._seqs: Counter[str] = Counter()  # by topic
+        self.records: dict[str, deque[actors.Message]] = {}  # that each actor has yet to handle
+        self._granted: Counter[str] = Counter()  # the number of each class's latest grant
+        self._grants: dict[Party, actors.GrantedKey] = {}  # whose turns have not begun
+
+    def _wall(self) -> float:
+        return (self.clock.now + 0.5) / 1000  # after the time of commands, so that no rounding delays a `give_up_after`
+
+    def apply(self, op: str, data: bytes) -> bytes:
+        """Apply an encoded command, answer the reads that wait, and empty the outbox."""
+        self.table.clock.entry = self.entry
+        self.table.clock.time = (self.clock.now + 0.25) / 1000  # so that no rounding changes the millisecond
+        result = self._state.apply(self._state.index + 1, op, data)
+        self._reads.applied(self._state.changes)
+        self._state.changes.clear()
+        self._reads.check(0.0)
+        if self.table.outbox:
+            for order, (output, *_) in enumerate(self.table.outbox):
+                if output.target == RULES.letters:
+                    self.errors.append(InvalidRequest((output.headers or {})[dead_letter.PREFIX + "reason"]))
+                elif output.kind == "publish":
+                    self.publish(output, order)
+            self.do(actors.SentOutbox(self.table.sent + len(self.table.outbox), 0, 0))
+        if self.table.needs_review:
+            self.do(actors.ReviewActors())
+        return result
+
+    def do(self, command: commands.Command) -> commands.Result:
+        result = commands.decode_result(self.apply(*commands.encode(command)))
+        if isinstance(result, commands.Refused):
+            raise InvalidRequest(result.text)
+        return result
+
+    def read(self, op: str, data: bytes) -> LightFuture[bytes]:
+        reply: LightFuture[bytes] = LightFuture()
+        self._reads.read(op, data, reply)
+        return reply
+
+    def query(self, op: str, *values: object) -> bytes:
+        return self.read(op, pack(values)).get(timeout=0)
+
+    def state_of(self, party: Party) -> bytes | None:
+        report = decode_key(self.query("key", *party, False))
+        if report.refusal:
+            raise InvalidRequest(report.refusal)
+        return report.state if party.key else self.table.state_of(party.actor)
+
+    def read_rows(self, party: Party, wanted: row_queries.RowRange) -> row_queries.RowPage:
+        page = row_queries.answer(self.table, row_queries.RowQuery(*party, wanted))
+        if page.refusal:
+            raise InvalidRequest(page.refusal)
+        return page
+
+    # -- turns ------------------------------------------------------------------------------------------------------------------
+
+    def register(self, name: str, keyed: bool, topics: str, finish: bool, row_budget: int = 0) -> None:
+        self._finishes[name] = finish
+        self._row_budgets[name] = row_budget
+        self.lock(name, actors.KEYS if keyed else PREFIX)
+        self.do(SetLimits())  # after the lock, so that the first token is 1
+        self.do(actors.BEGIN_FORMAT[NEWEST_FORMAT]())
+        self.do(actors.RegisterActor(name, most=UNLIMITED, keyed=keyed))
+        self.records[name] = deque()
+        if keyed:
+            self.store_keys(name)
+        elif topics:
+            self._topics[name] = topics
+
+    def lock(self, name: str, prefix: str = PREFIX) -> None:
+        """Give an actor a new token."""
+        if name in self.tokens:
+            self.do(commands.BreakLock(prefix + name))
+        self.do(commands.Acquire(prefix + name, NAME, NAME, 1, 10))
+        self.tokens[name] = self._state.revision
+
+    def store_keys(self, name: str, *steps: actors.KeyCommit) -> None:
+        command = actors.KeyCommits(name, actors.KEYS + name, self.tokens[name], UNLIMITED, list(steps), RULES.letters)
+        self.do(command._replace(keeps_outcomes=True, reads=NEWEST_FORMAT, finish=self._finishes[name], row_budget=self._row_budgets[name]))
+
+    def take_grant(self, party: Party) -> actors.GrantedKey | None:
+        name = party.actor
+        while party not in self._grants:
+            page = actors.decode_grants(self.query("grants", name, actors.KEYS + name, self._granted[name], 0))
+            if not page.grants:
+                return None
+            self._granted[name] = page.grants[-1].grant
+            self._grants |= {Party(name, each.key): each for each in page.grants}
+        return self._grants.pop(party)
+
+    # -- messages ---------------------------------------------------------------------------------------------------------------
+
+    def send(self, name: str, mail: actors.Mail) -> None:
+        """Add a message of the test. Raises InvalidRequest or Overloaded."""
+        self.clock.begin_message()
+        self.entry += 1
+        if isinstance(result := self.do(actors.SendMail(name, [without_margin(mail)])), commands.Declined):
+            if result.limited:
+                raise over_budget(name)
+            if mail.asks:
+                raise InvalidRequest(result.reused[0])
+            LOG.warning("a tell was dropped: %s", result.reused[0])
+
+    def cancel(self, command: CancelMessage) -> CancelOutcome:
+        """Raises InvalidRequest."""
+        while True:
+            step = self.do(command)
+            assert isinstance(step, commands.Stepped)
+            if step.next is None:
+                break
+            command = command._replace(after=int(step.next))
+        name = command.actor
+        if (granted := self._grants.get(party := Party(name, command.key))) is not None:  # it may have the removed message
+            self._grants[party] = next(self.table.keyed[name].granted_keys(actors.KEYS + name, granted.grant - 1))
+        return CancelOutcome(step.text)
+
+    def subscribers(self, topic: str) -> list[str]:
+        return [name for name, pattern in self._topics.items() if fnmatchcase(topic, pattern)]
+
+    def publish(self, record: actors.Output, order: int = 0) -> None:
+        topic = record.target
+        self._seqs[topic] += 1
+        for name in self.subscribers(topic):
+            self.records[name].append(
+                actors.Message(self.entry, order, topic, self._seqs[topic], self.clock.now / 1000, record.data, record.headers)
+            )
+
+    def fetch(self, name: str) -> bytes:
+        """Return the next `Page` of a named actor, from its mailbox and its topics."""
+        mail, more = self.table.mail(name, self.table[name].handled)
+        return pack(actors.Page(sorted([*mail, *self.records[name]])[: len(mail) if more else None]))
+
+    # -- time -------------------------------------------------------------------------------------------------------------------
+
+    def after(self, seconds: float) -> int:
+        """Return the value that `passed` will have so much later."""
+        return self.passed + round(seconds * 1e9)
+
+    def advance_to(self, end: int) -> Iterator[tuple[Party, str]]:
+        """Fire each due timer, and yield its actor and its name. Handle its message then."""
+        yield from self._fire_until(end)
+        while missed := sorted(filter(None, (self._just_missed(*each) for each, origin in self.origins.items() if origin.slack))):
+            for due, rank, party, name in missed:
+                if self._just_missed(*party, name) == (due, rank, party, name):  # an earlier one may have cancelled or replaced it
+                    self._begin_ring(party, name)
+                    self.do(RingTimers(party.actor, [(party.key, name)]))
+                    yield party, name
+                    yield from self._fire_until(end)
+
+    def _just_missed(self, actor: str, key: str, name: str) -> tuple[int, int, Party, str] | None:
+        """Return a timer's place in line, if only the test's real time delays it."""
+        timer = self.table.timers[actor].rows.get(timer_key(key, name))
+        if timer is None or timer.seq or timer.due - self.origins[actor, key, name].slack > self.clock.now:
+            return None
+        return timer.due, self.ranks[actor, key, name], Party(actor, key), name
+
+    def _begin_ring(self, party: Party, name: str) -> None:
+        origin = self.origins[*party, name]
+        if origin.stalls >= MAX_STALLS:
+            raise InvalidRequest(
+                f"the timer {name!r} of the actor {party} keeps being set to a time that the test has reached, since `advance` doesn't "
+                "move datetime.now(); compute a later at=… from self.node.now(), or use after=… or cron=…"
+            )
+        self.entry += 1
+        self.clock.begin_ring(origin, self.table.timers[party.actor].rows[timer_key(party.key, name)].due)
+
+    def _fire_until(self, end: int) -> Iterator[tuple[Party, str]]:
+        while (moment := self._schedule.find_next()) <= self._moment(end):
+            self._move_to(max(self.passed, (moment - self.clock.began) * 1_000_000))
+            filed = [(name, due) for name, timers in self.table.timers.items() for _, due in timers.due.items(high=time_key(moment + 1))]
+            for name, due in sorted(filed, key=lambda each: self.ranks[each[0], each[1].key, each[1].name]):
+                if self.table.timers[name].due.get(due_key(due)):  # an earlier one may have cancelled it
+                    self._begin_ring(Party(name, due.key), due.name)
+                    self._schedule.chosen = name, due
+                    self.apply(*FIRE_TIMERS)
+                    if self.table.timers[name].rows[timer_key(due.key, due.name)].seq:  # otherwise it was postponed
+                        yield Party(name, due.key), due.name
+        self._move_to(end)
+
+    def _moment(self, passed: int) -> int:
+        return self.clock.began + (passed + 1000) // 1_000_000  # three thirds of a second fall just short
+
+    def _move_to(self, passed: int) -> None:
+        self.passed = passed
+        end = self._moment(passed)
+        while self.clock.now < end:  # the receipts take a longer step for a wrong clock
+            self.clock.now = min(self.clock.now + MAX_STEP, end) if self.table.receipts.expiring else end
+            self.table.receipts.follow(self.clock.now / 1000)
+            self.table.receipts.expire(sys.maxsize)
+
+
+def without_margin(item: Item) -> Item:
+    """Let a `message_id` count no longer than a cluster promises."""
+    return item._replace(keep=actors.ID_TIME + 1) if item.keep else item

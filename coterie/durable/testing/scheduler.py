@@ -1,0 +1,365 @@
+"""Decides which of the `LocalActors` runs next, and in which thread.
+
+All of it belongs to one event loop. Other threads enter only through `_soon`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+from functools import partial
+from typing import Any
+
+from pykka.messages import _ActorStop
+
+from coterie.actors.errors import DeadlineExceeded, InvalidRequest, describe
+from coterie.actors.runtime import LightFuture
+from coterie.durable.call.call import ActorCall, Envelope, fail
+from coterie.durable.definition import ActorClass, Offer
+from coterie.durable.running.contexts import in_context
+from coterie.durable.running.instance import Instance, Work
+from coterie.durable.testing.local_node import LocalNode, without_margin
+from coterie.durable.testing.local_runner import LocalRunner, awaited
+from coterie.durable.testing.waiting import note_actor
+from coterie.durable.turns.asks import Asked, Beginning
+from coterie.durable.turns.named_turn import NamedTurn
+from coterie.durable.turns.turn import CallPhase, Effects, Turn
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import Output, key_in
+from coterie.state.durable.repairs import CancelMessage, CancelOutcome
+
+Job = Callable[[], Coroutine[Any, Any, None]]
+
+
+def too_late(party: Party, cause: BaseException) -> DeadlineExceeded:
+    """Return the error of an ask that would wait for ever."""
+    error = DeadlineExceeded(f"the actor {party} has not answered, since a message with finish=True keeps failing: {describe(cause)}")
+    error.__cause__ = cause
+    return error
+
+
+class Scheduler:
+    """Runs one tell at a time, together with the asks that it causes."""
+
+    def __init__(self) -> None:
+        self.node = LocalNode()
+        self.published: list[tuple[str, Any]] = []
+        self.enqueued: list[tuple[Callable[..., object], tuple[object, ...], dict[str, object]]] = []
+        self._classes: dict[str, ActorClass] = {}
+        self._runners: dict[Party, _ScheduledRunner] = {}
+        self._record_ids: set[tuple[str, str | None]] = set()
+        self.stuck: dict[Party, BaseException] = {}  # with the cause. They run nothing further until the test's next call
+        self.jobs: deque[Job] = deque()  # in the order of the commits that have caused them
+        self._tasks: set[asyncio.Task[None]] = set()  # they end before the next job begins
+        self.key_threads = ThreadPoolExecutor(sys.maxsize, "coterie/local-keys")  # each link of a chain of asks needs one
+        self.slot = asyncio.Lock()  # plain calls share one, so that the order of their effects is always the same
+
+    def register(self, offer: Offer, definition: ActorClass) -> None:
+        if offer.name in self._classes:
+            raise InvalidRequest(f"an actor with the name {offer.name!r} is registered already; pass another name=…")
+        self._classes[offer.name] = definition
+        self.node.register(offer.name, bool(offer.concurrency), offer.topics, definition.options.finish, definition.options.row_budget)
+        if not offer.concurrency:
+            self.runner(Party(offer.name, "")).post(None)
+
+    def runner(self, party: Party) -> _ScheduledRunner:
+        if party not in self._runners:
+            self._runners[party] = _ScheduledRunner(self, party, self._classes[party.actor])
+        return self._runners[party]
+
+    def expect(self, name: str, key: str = "") -> None:
+        """Plan a call for the message that the current entry may give an actor."""
+        self.runner(Party(name, key)).post(self.node.entry)
+
+    def route(self, output: Output, value: Any) -> bool:
+        if output.kind == "enqueue":
+            self.enqueued.append(value[1:])
+            return False
+        if output.kind == "publish":
+            if output.message_id is not None and (output.target, output.message_id) in self._record_ids:
+                return False
+            self._record_ids.add((output.target, output.message_id))
+            self.published.append((output.target, value))
+            for name in self.node.subscribers(output.target):
+                self.expect(name)
+        elif not self.node.table.refusal_for(output.target, output.headers):
+            self.expect(output.target, key_in(output.headers))
+        return True
+
+    def spawn(self, job: Job) -> None:
+        self._tasks.add(asyncio.create_task(job(), context=Context()))
+
+    async def settle(self) -> None:
+        """Handle all messages, also those that follow."""
+        while self._tasks or self.jobs:
+            await (self._tasks.pop() if self._tasks else self.jobs.popleft()())
+
+    async def advance(self, seconds: float) -> None:
+        """Fire the due timers. After an error, the clock stays at the time of its timer."""
+        end = self.node.after(seconds)
+        await self._try_again()
+        while await self._fire_timers(end):
+            await self._try_again()
+
+    async def _try_again(self) -> None:
+        """Give the stuck actors further attempts. The test gets only their new errors."""
+        self.forget_stuck_errors()
+        self.stuck.clear()
+        self.jobs.extend(runner.catch_up for runner in self._runners.values() if runner.is_behind)
+        await self.settle()
+
+    def forget_stuck_errors(self) -> None:
+        causes = set(map(id, self.stuck.values()))
+        self.node.errors = [error for error in self.node.errors if id(error) not in causes]
+
+    def _next_give_up(self, end: int) -> int | None:
+        moments = (self._runners[party].gives_up_at for party in self.stuck)
+        return min((each for each in moments if each is not None and self.node.passed < each <= end), default=None)
+
+    async def _fire_timers(self, end: int) -> bool:
+        """Move the clock. Returns True if it has stopped for a `give_up_after`."""
+        known = len(self.node.errors)  # an actor that is still stuck doesn't stop the clock
+        stop = self._next_give_up(end)
+        for party, name in self.node.advance_to(stop or end):
+            self.node.ranks[*party, name] = next(self.node.numbers)  # its next tick follows the timers that are set by now
+            self.expect(*party)
+            await self.settle()
+            passing = {id(error) for each, error in self.stuck.items() if self._runners[each].gives_up_at is not None}
+            if not passing.issuperset(map(id, self.node.errors[known:])):
+                return False
+            if self._next_give_up(end) != stop:
+                return True
+        return stop is not None
+
+    def cancel(self, command: CancelMessage) -> CancelOutcome:
+        party = Party(command.actor, command.key)
+        if party not in self._runners:  # it has never had a message
+            return self.node.cancel(command)
+        callers = [ask.caller for ask in self.node.table.asks.waiting_for(command.ticket)]
+        outcome, is_freed = self._runners[party].cancel(command)
+        if is_freed:
+            self.jobs.append(self._runners[party].catch_up)
+        if outcome is CancelOutcome.REMOVED:
+            self.jobs.extend(self._runners[caller].catch_up for caller in callers)
+        return outcome
+
+    async def close(self) -> None:
+        for runner in list(self._runners.values()):
+            await runner.stop()
+        for threads in {runner.threads for runner in self._runners.values()}:
+            threads.shutdown(wait=False)
+
+
+class _ScheduledRunner(LocalRunner):
+    def __init__(self, scheduler: Scheduler, party: Party, definition: ActorClass) -> None:
+        super().__init__(scheduler.node, party, definition, scheduler.route)
+        self._scheduler = scheduler
+        self._loop = asyncio.get_running_loop()
+        self.threads = scheduler.key_threads if party.key else ThreadPoolExecutor(1, "coterie/local-actor")
+        self._planned: deque[int | None] = deque()  # see `post`. The current call is the first
+        self._callers: list[_ScheduledRunner] = []  # that have lost their turn while this one was stuck
+        self._done = 0  # the calls that have left `_planned`
+        self._busy = asyncio.Lock()
+        self._has_slot = False
+        self._unsent: list[Asked] = []  # the asks whose callee has no call planned yet
+
+    def _soon(self, function: Callable[..., object], *args: object) -> None:
+        self._loop.call_soon_threadsafe(function, *args, context=Context())
+
+    # -- calls ------------------------------------------------------------------------------------------------------------------
+
+    def post(self, entry: int | None) -> int:
+        """Plan a call for a message of an entry, and return its number.
+
+        Args:
+            entry: None for the start or `actor_ref`.
+        """
+        self._planned.append(entry)
+        number = self._done + len(self._planned)
+        self._scheduler.jobs.append(partial(self._handle_up_to, number))
+        return number
+
+    @property
+    def is_behind(self) -> bool:
+        return bool(self._planned)
+
+    async def catch_up(self) -> None:
+        await self._handle_up_to(self._done + len(self._planned))
+
+    async def _handle_up_to(self, number: int) -> None:
+        async with self._busy:
+            while self._done < number and self.party not in self._scheduler.stuck:
+                keeps_place = self.needs_operator or await asyncio.create_task(self._handle(self._planned[0]))  # it may cancel its own task
+                if self.must_repeat:
+                    self.hand_over()
+                    await self.stop()
+                elif not keeps_place:
+                    self._done += 1
+                    self._planned.popleft()
+                    self._scheduler.jobs.extend(caller.catch_up for caller in self._callers)
+                    self._callers.clear()
+                elif self.stuck is not None:
+                    self._scheduler.stuck[self.party] = self.stuck
+                    self._node.errors.append(self.stuck)
+
+    async def _handle(self, entry: int | None) -> bool:
+        """Make one attempt. Returns whether its message must run again."""
+        message = None if entry is None else self.take(entry)
+        if entry is not None and message is None:  # the node has recognized a repeat
+            return False
+        try:
+            instance = self.instance or await self._start(entry)
+            if message is not None:
+                await self._perform(self.work_for(message))
+            elif not instance.actor.actor_inbox.empty():
+                await self._handle_envelope(instance.actor, instance.actor.actor_inbox.get())
+        except BaseException as raised:  # noqa: BLE001 - also the `pytest.fail` of an actor must reach the test
+            if self.must_repeat:
+                return False
+            if self.fail(error := self.failure_for(raised)):
+                return True
+            if not (message is not None and message.asks and isinstance(error, Exception)):
+                self._note(error)
+        return False
+
+    def _note(self, error: BaseException) -> None:
+        note_actor(error, self.party)
+        self._node.errors.append(error)
+
+    async def _start(self, entry: int | None) -> Instance:
+        self.begin_start()
+        effects = Effects()
+        try:
+            instance: Instance = await self._run(partial(self.create, self._node.state_of(self.party)))
+            if self.definition.state is not None:
+                instance.actor.actor_inbox.arrived = partial(self._soon, self.post, None)
+            _, effects = await self._run(partial(self.call, instance.start))
+        except BaseException:
+            self.instance = None
+            raise
+        finally:
+            self.commit(effects, starts=True)
+            if entry is not None:  # a named actor has a new turn now
+                self.take(entry)
+        return instance
+
+    async def _handle_envelope(self, actor: Any, envelope: Envelope) -> None:
+        assert self.turn is not None
+        result = None
+        try:
+            if isinstance(envelope.message, _ActorStop):
+                await self.stop()
+            else:
+                self.turn.begin()
+                result = await self._perform(Work(partial(actor._handle_receive, envelope.message)))
+        except Exception as error:
+            if envelope.reply_to is None:
+                raise
+            self.fail(error)
+            fail(envelope.reply_to, error)
+        else:
+            if envelope.reply_to is not None:
+                envelope.reply_to.set(result)
+
+    async def _perform(self, work: Work) -> object:
+        result, effects = await self._run(partial(self.call, work))
+        if self.must_repeat:
+            return None
+        self.commit(effects)
+        if effects.deletes:
+            await self.stop()
+        return result
+
+    async def stop(self) -> None:
+        instance, self.instance = self.instance, None
+        if instance is not None:
+            instance.actor.actor_stopped.set()
+            try:
+                await self._run(instance.stop)
+            except BaseException as error:  # noqa: BLE001 - the others must stop too
+                self._note(error)
+
+    async def _run(self, function: Callable[[], object]) -> Any:
+        if self.definition.is_async:
+            return await in_context(self.context, awaited(function))
+        await self._take_slot()
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self.threads, self.context.run, function)
+        finally:
+            self._free_slot()
+
+    async def _take_slot(self) -> None:
+        await self._scheduler.slot.acquire()
+        self._has_slot = True
+
+    def _free_slot(self) -> None:
+        if self._has_slot:
+            self._has_slot = False
+            self._scheduler.slot.release()
+
+    def _send_alone(self, sent: Iterable[tuple[Output, object]]) -> None:
+        async def send() -> None:
+            async with self._busy:  # as in a cluster, it doesn't overtake the current call
+                assert isinstance(self.turn, NamedTurn)
+                self.turn.send_alone(self._routed(sent))
+                self.flush()
+
+        self._soon(self._scheduler.spawn, send)
+
+    # -- asks -------------------------------------------------------------------------------------------------------------------
+
+    def _prepare_ask(self, asked: Asked) -> None:
+        asked.ask = asked.ask._replace(mail=without_margin(asked.ask.mail))
+
+    def _begin_wait(self, turn: Turn, call: ActorCall, wait: Beginning) -> None:
+        super()._begin_wait(turn, call, wait)
+        if isinstance(wait, Asked) and not wait.reply.done:
+            wait.reply.on_done(partial(self._completed, call, wait))
+            self._unsent.append(wait)
+
+    def flush(self) -> None:
+        super().flush()
+        waiting = [asked for asked in self._unsent if not asked.reply.done]
+        self._unsent = [asked for asked in waiting if not asked.ask.id]  # a repeat holds back an ask that matches no stored one
+        for asked in waiting:
+            ask = asked.ask
+            if ask.id and not self._node.table.refusal_for(ask.actor, ask.mail.headers):
+                self._free_slot()
+                callee = self._scheduler.runner(Party(ask.actor, key_in(ask.mail.headers)))
+                self._scheduler.spawn(partial(self._run_callee, asked, callee, callee.post(self._node.entry)))
+
+    async def _run_callee(self, asked: Asked, callee: _ScheduledRunner, number: int) -> None:
+        """Let a callee handle an ask. If it is stuck, the caller must not wait for ever."""
+        await callee._handle_up_to(number)
+        if callee._done >= number or asked.outcome is not None or self.turn is None:
+            return
+        cause = self._scheduler.stuck[callee.party]
+        if not asked.ask.seq:  # nothing could repeat a call without a stored message
+            self._change(self.turn.stop_waiting, asked, too_late(callee.party, cause))
+            return
+        self._scheduler.stuck[self.party] = cause
+        callee._callers.append(self)
+        self.must_repeat = True
+        self._change(self._lose, self.turn)
+
+    @property
+    def _is_waiting(self) -> bool:
+        return self.turn is not None and self.turn.call is CallPhase.WAITING
+
+    def _when_done(self, answer: LightFuture, callback: Callable[[LightFuture], object]) -> None:
+        super()._when_done(answer, callback)
+        if answer is not self._fetch and not answer.done:
+            answer.on_done(partial(self._scheduler.spawn, self._resume))
+
+    async def _resume(self) -> None:
+        """Give a call the answer to an ask. A plain one continues only with the slot."""
+        if not self.definition.is_async:
+            await self._take_slot()
+        has_waited = self._is_waiting
+        self.flush()
+        if self._is_waiting or not has_waited:  # another of its threads has asked too, or it has given up meanwhile
+            self._free_slot()

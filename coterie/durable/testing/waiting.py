@@ -1,0 +1,176 @@
+"""Lets a test wait for the actors of a real node, and fire their timers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Final, Protocol
+
+from coterie.actors.errors import HandlerFailed, InvalidRequest, describe
+from coterie.actors.messages import Status
+from coterie.durable.running.failure_log import Failure, FailureLog, Place
+from coterie.proto.dead_letter import PREFIX
+from coterie.proto.packing import pack
+from coterie.sdk.link import Link
+from coterie.state.commands import Counted, decode_result
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import unknown_actor
+from coterie.state.durable.letter_queries import decode_letters
+from coterie.state.durable.letters import Letter
+from coterie.state.durable.pending import MAX_TIMERS, PendingTimer, PendingWork, decode_timers, decode_work
+from coterie.state.durable.repairs import MAX_STEP, RetryActor, RingTimers
+from coterie.state.messages import StateRead, request
+from coterie.transport.interruptions import ignoring_errors
+
+POLL_INTERVAL: Final = 0.005  # seconds
+LONGEST_POLL_INTERVAL: Final = 0.1
+SQLITE_IN_MEMORY: Final = (
+    "threads can't wait for each other in a SQLite database in memory; in Django's DATABASES, give it "
+    '"TEST": {"NAME": "test.sqlite3"} and "OPTIONS": {"transaction_mode": "IMMEDIATE"}'
+)
+
+
+class Receivers(Protocol):
+    def starting_classes(self) -> set[str]: ...
+
+
+class ActorWaiter:
+    """Serves one call of `wait_for_actors` or `fire_timers`.
+
+    Args:
+        receivers: Those of the running nodes. The cluster can't tell whether an `on_start` has ended.
+        logs: Those of all nodes. The first one remembers what the test has seen.
+    """
+
+    def __init__(self, link: Link, receivers: Sequence[Receivers], logs: Sequence[FailureLog], timeout: float) -> None:
+        self._link = link
+        self._receivers = receivers
+        self._logs = logs
+        self._seen = logs[0]
+        self._timeout = timeout
+        self._began = time.perf_counter()
+        self._errors: dict[Place, Failure] = {}
+
+    def wait(self) -> None:
+        """Wait until all work has ended or is held up, and raise its errors."""
+        until = time.monotonic() + self._timeout
+        pause = POLL_INTERVAL
+        self._retry_raised()
+        while True:
+            work, left = self._find_work()
+            self._take_failures()  # after the read, since a call reports its error before its commit
+            self._take_letters(work)
+            # An ask that has ended has given its caller an outcome.
+            self._errors = {place: each for place, each in self._errors.items() if not each.is_ask or place.actor in left}
+            # A failed message may be retried for ever, so the test waits only for the others.
+            is_held_up = bool(self._errors) and all(name in work.actors and work.actors[name].is_held_up for name in left)
+            if not left or is_held_up or time.monotonic() >= until:
+                break
+            time.sleep(pause)
+            pause = min(1.5 * pause, LONGEST_POLL_INTERVAL)  # the nodes need the interpreter too
+        self._raise_errors()
+        if left:
+            raise TimeoutError(f"not within {self._timeout:g} s: the end of all messages of actors; left: {', '.join(left.values())}")
+
+    def fire(self, actor: str, key: str, name: str) -> int:
+        """Fire each matching timer once, and wait for its effects. "" matches all."""
+        self.wait()
+        if actor and actor not in decode_work(self._read("pending_work")).actors:
+            raise InvalidRequest(unknown_actor(actor))
+        timers = self._timers(actor, key, name)
+        if len(timers) > MAX_TIMERS:
+            raise InvalidRequest(f"more than {MAX_TIMERS:,} timers match; choose fewer with an actor, key=… or name=…")
+        count = 0
+        for timer in timers:
+            if not any(each.generation == timer.generation for each in self._timers(timer.actor, timer.key, timer.name)):
+                continue  # an earlier timer has cancelled or replaced it
+            result = decode_result(self._link.ask(request(RingTimers(timer.actor, [(timer.key, timer.name)]))).result)
+            count += result.count if isinstance(result, Counted) else 0
+            self.wait()
+        return count
+
+    def _read(self, op: str, *values: object) -> bytes:
+        return self._link.ask(StateRead(op, pack(values)))
+
+    def _timers(self, actor: str, key: str, name: str) -> list[PendingTimer]:
+        return decode_timers(self._read("pending_timers", actor, key, name))
+
+    def _find_work(self) -> tuple[PendingWork, dict[str, str]]:
+        """Return the facts, and a text for each actor that has work. "" is the outbox."""
+        starting = self._starting()
+        before = work = decode_work(self._read("pending_work"))
+        counts: dict[str, int] | None = {}
+        if any(actor.has_topics for actor in work.actors.values()):
+            rows = self._link.ask(Status(local=True)).actors  # only the status compares positions with the ends of topics
+            counts = None if rows is None else {row.name: row.waiting or 0 for row in rows}
+            work = decode_work(self._read("pending_work"))
+        left = {name: f"the start of {name!r}" for name in starting | self._starting()}
+        if counts is None or work.unsent or work != before:  # work may have moved between a topic and a mailbox meanwhile
+            left[""] = "messages between actors"
+        for name, actor in work.actors.items():
+            if count := max(actor.messages, (counts or {}).get(name, 0)):
+                left[name] = f"{count} of {name!r}" + (" (it is paused; resume it)" if actor.is_paused else "")
+            elif actor.is_starting:
+                left[name] = f"the start of {name!r}"
+        return work, left
+
+    def _starting(self) -> set[str]:
+        return {name for each in self._receivers for name in each.starting_classes()}
+
+    def _retry_raised(self) -> None:
+        """End the pauses after the errors that the test has seen, and may have mended."""
+        parties, self._seen.to_retry = self._seen.to_retry, set()
+        for actor, key in parties:
+            self._link.ask(request(RetryActor(actor, key)))
+
+    def _take_failures(self) -> None:
+        for log in self._logs:
+            for place in list(log.failures):
+                failure = log.failures.pop(place)
+                is_outdated = place in self._seen.raised and failure.began < self._began  # a retry between two waits
+                if not is_outdated:
+                    self._errors.setdefault(place, failure)
+
+    def _take_letters(self, work: PendingWork) -> None:
+        if work.last_letter <= self._seen.last_letter:
+            return
+        for name in work.actors:
+            after: int | None = self._seen.last_letter
+            while after is not None:
+                page = decode_letters(self._read("open_letters", name, "", "", after, MAX_STEP))
+                after = page.next
+                for letter in page.letters:
+                    if letter.id <= work.last_letter:  # the exception of a later one may not be taken yet
+                        self._take_letter(letter)
+        self._seen.last_letter = work.last_letter
+
+    def _take_letter(self, letter: Letter) -> None:
+        """Note a failure that has raised nothing here, such as a tell to a wrong name."""
+        seq = int(letter.headers.get(PREFIX + "seq", 0))  # 0: it has never reached a mailbox
+        place = Place(letter.actor, letter.key if seq else "", letter.topic, seq or -letter.id)
+        if place not in self._seen.raised:
+            error = HandlerFailed(f"a message has become a dead letter: {letter.headers.get(PREFIX + 'reason')}")
+            self._errors.setdefault(place, Failure(error, self._began))
+
+    def _raise_errors(self) -> None:
+        for place, failure in self._errors.items():
+            if place.topic:
+                self._seen.raised.add(place)
+            self._seen.to_retry.add((place.actor, place.key))
+            note_actor(failure.error, Party(place.actor, place.key))
+        raise_all([each.error for each in self._errors.values()])
+
+
+def note_actor(error: BaseException, party: Party) -> None:
+    with ignoring_errors():  # its class may be frozen
+        error.add_note(f"in the actor {party}, where no caller gets this error")
+        if "database table is locked" in str(error):
+            error.add_note(SQLITE_IN_MEMORY)
+
+
+def raise_all(errors: Sequence[BaseException]) -> None:
+    """Raise one error unchanged, and several as a group."""
+    if len(errors) > 1:
+        raise BaseExceptionGroup(f"several calls have failed, first with {describe(errors[0])}", errors)
+    if errors:
+        raise errors[0]

@@ -1,0 +1,394 @@
+"""The asks and steps for which a call waits, and the reads of their outcomes.
+
+Pure code.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable
+from enum import Enum, auto
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from coterie.actors.errors import AlreadyApplied, Deadlock, InvalidRequest
+from coterie.actors.runtime import LightFuture
+from coterie.durable.encoding.failures import error_of
+from coterie.moved import pickled_as_in_0_10
+from coterie.proto.packing import pack
+from coterie.sdk.holder import HolderPorts
+from coterie.state.durable.commands import (
+    CHANGED,
+    DEADLOCK,
+    DEADLOCK_AFTER_SENDING,
+    MAX_MAIL,
+    NO_OUTCOME,
+    REFUSED,
+    Ask,
+    Identity,
+    Mail,
+    Output,
+    Step,
+    decode_outcomes,
+    label_in,
+    size_of,
+)
+from coterie.state.messages import StateRead
+
+if TYPE_CHECKING:
+    import asyncio
+
+READ_WAIT: Final = 5.0  # seconds that a read waits in the node
+RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster could not answer
+RUN: Final = Output("ask", "", b"")  # the outcome of a step's beginning, if the step has no result yet
+_STEP_BYTES: Final = size_of(Mail(b""))  # towards limits, a step counts like an empty message
+
+
+@pickled_as_in_0_10
+class Aborted(BaseException):
+    """Ends a call that neither succeeds nor fails. The next turn repeats its message."""
+
+
+class Abandoned(Aborted):
+    """Ends a call that waits, because its turn is over or its process is stopping."""
+
+
+@pickled_as_in_0_10
+class AttemptEnded(BaseException):
+    """Ends a call with `finish`, in place of a callee's unexpected error.
+
+    The attempt fails with that error, however the call ends.
+    """
+
+
+class WaitPhase(Enum):
+    """Where a wait stands. It may skip phases, and never reopens once it is HELD."""
+
+    NEW = auto()  # no turn has accepted it. One that a turn refuses gets an error, and stays NEW
+    UNMATCHED = auto()  # an ask without an id, so nothing is sent. Other tasks may yet use the stored asks of its method
+    POSTPONED = auto()  # an earlier attempt has cancelled it. It does nothing until that happens again, or fails to
+    PENDING = auto()  # it has an id, and lacks its outcome
+    EARLY = auto()  # it has its outcome, but the call must first get other ones. Only coroutines have this phase
+    HELD = auto()  # its outcome is due, but the call may need a slot or an admission to continue. No timeout replaces that outcome
+    ENDED = auto()  # the call has its outcome, or an error
+
+
+_OPEN: Final = (WaitPhase.UNMATCHED, WaitPhase.POSTPONED, WaitPhase.PENDING, WaitPhase.EARLY)
+
+
+class WaitOwner(Protocol):
+    """The part of `Waits` to which its waits report."""
+
+    def answered(self, wait: Wait, outcome: Output) -> None: ...
+    def has_woken(self, wait: Wait) -> None: ...
+
+
+class OutcomeGate(Protocol):
+    """Delays the outcomes of a coroutine while it reads rows."""
+
+    @property
+    def is_busy(self) -> bool: ...
+    @property
+    def busy_time(self) -> float: ...
+    async def admit_outcome(self) -> None: ...
+
+
+class Wait:
+    """One wait of a call: an `Asked`, a `StepStart` or a `StepResult`.
+
+    Attributes:
+        outcome: It has one from the phase EARLY on.
+        blocks: False if the call is a coroutine.
+        reply: Gives the call the `Output`, or the error to raise.
+        woken: A coroutine awaits this in place of `reply`.
+        task: The name of the task that waits, if the call is a coroutine.
+        mark_id, error: Those of the stored failure with which it ends, if any.
+        gate: That of its call, if that is a coroutine with rows.
+    """
+
+    gate: OutcomeGate | None = None
+    _read_time = 0.0  # the gate's `busy_time` at the latest `take_read_time`
+    deferred_time = 0.0  # see `DeferredErrors.take_time`
+    mark_id = b""
+    error: BaseException | None = None
+
+    def __init__(self) -> None:
+        self.phase = WaitPhase.NEW
+        self.outcome: Output | BaseException | None = None
+        self.blocks = True
+        self.reply: LightFuture[Output] = LightFuture()
+        self.woken: asyncio.Future[None] | None = None
+        self.task = ""
+        self._owner: WaitOwner | None = None
+
+    @property
+    def id(self) -> bytes:
+        """The id of the outcome for which it waits."""
+        return self.mark_id or self.entry_id
+
+    @property
+    def entry_id(self) -> bytes:
+        """The same in each attempt at its message. Empty until `Replay` identifies it."""
+        raise NotImplementedError
+
+    @property
+    def size(self) -> int:
+        """The bytes that it counts towards limits while it is open."""
+        return _STEP_BYTES
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it is UNMATCHED, POSTPONED, PENDING or EARLY."""
+        return self.phase in _OPEN
+
+    def belongs_to(self, owner: WaitOwner) -> bool:
+        return self._owner is owner
+
+    def join(self, owner: WaitOwner) -> None:
+        self._owner = owner
+
+    def answer(self, outcome: Output) -> None:
+        """Take the cluster's answer, unless the call no longer needs one."""
+        if self._owner is not None and self.is_open:
+            self._owner.answered(self, outcome)
+
+    def arrival(self, gate: OutcomeGate | None = None) -> Callable[[], Awaitable[None]]:
+        """Return how a coroutine waits. Call it first, so that tasks wake in order."""
+        import asyncio
+
+        from coterie.actors.runtime.wakeups import waker
+
+        self.blocks = False
+        self.gate = gate
+        self.take_read_time()
+        self.task = task.get_name() if (task := asyncio.current_task()) else ""
+        self.woken, wake = waker()
+        self.reply.on_done(wake)
+        return partial(self._wait, self.woken)
+
+    def take_read_time(self) -> float:
+        """Return for how many seconds its call has read rows since the last such query."""
+        before = self._read_time
+        if self.gate is not None:
+            self._read_time = self.gate.busy_time
+        return self._read_time - before
+
+    async def _wait(self, woken: Awaitable[None]) -> None:
+        await woken
+        if self.gate is not None and self.outcome is not RUN:
+            await self.gate.admit_outcome()
+        if self._owner is not None:
+            self._owner.has_woken(self)
+
+    def resolve(self, outcome: Output | BaseException) -> None:
+        """Let the call continue with an outcome, or raise an error in it."""
+        if self.error is not None and isinstance(outcome, Output):
+            outcome = self.error
+        self.reply.fail(outcome) if isinstance(outcome, BaseException) else self.reply.set(outcome)
+
+
+class _Beginning(Wait):
+    """A wait that adds an entry to a journal. Its attributes serve `finish`.
+
+    Attributes:
+        give_up_after: In seconds.
+        handled: The error that its task was handling when it began.
+        is_unwinding: Whether that is the cancellation of the task, which has yet to reach its cause.
+        on_postponed: A coroutine must report `Uncancelled` after so many seconds.
+        request_calm: Makes a coroutine report `Calm`. None once its task has left this wait.
+        reports: Whether its turn wants each `WaitEvent`.
+        is_cancelled: Whether the turn has got `Cancelled`.
+    """
+
+    give_up_after: float | None = None
+    handled: BaseException | None = None
+    is_unwinding = False
+    on_postponed: Callable[[float], object] | None = None
+    request_calm: Callable[[], object] | None = None
+    reports = False
+    is_cancelled = False
+
+
+class Asked(_Beginning):
+    """The wait for the reply of another actor.
+
+    Args:
+        meaning: Recognizes the arguments of the ask after a deploy.
+    """
+
+    description: Final = "an actor's ask"
+    timeout: float | None = None  # the call keeps this time itself
+
+    def __init__(self, ask: Ask, meaning: bytes = b"") -> None:
+        super().__init__()
+        self.ask = ask
+        self.meaning = meaning
+
+    @property
+    def entry_id(self) -> bytes:
+        return self.ask.id
+
+    @property
+    def name(self) -> str:
+        return label_in(self.ask.mail.headers)
+
+    @property
+    def size(self) -> int:
+        return size_of(self.ask.mail)
+
+    def belong_to(self, message: Identity) -> None:
+        self.ask = self.ask._replace(topic=message.topic, seq=message.seq)
+
+    def resolve(self, outcome: Output | BaseException) -> None:
+        if isinstance(outcome, Output) and outcome.kind == "error" and not self.mark_id:
+            outcome = error_for(self.ask, outcome)
+        super().resolve(outcome)
+
+
+class StepStart(_Beginning):
+    """The first wait of a step. Its outcome is `RUN`, or an earlier attempt's result."""
+
+    description: Final = "a step"
+
+    def __init__(self, name: str) -> None:
+        super().__init__()
+        self.name = name
+        self.step = Step(b"", "", 0, name)  # its turn fills in the id and the message
+
+    @property
+    def entry_id(self) -> bytes:
+        return self.step.id
+
+    def belong_to(self, message: Identity) -> None:
+        self.step = self.step._replace(topic=message.topic, seq=message.seq)
+
+
+class Guard(StepStart):
+    """The wait of `refuse_cancel`. It always ends with a mark."""
+
+    def __init__(self) -> None:
+        super().__init__("self.node.refuse_cancel()")
+
+
+class StepResult(Wait):
+    """The second wait of a step that has run. It lasts until the result is stored."""
+
+    def __init__(self, start: StepStart) -> None:
+        super().__init__()
+        self.start = start
+
+    @property
+    def entry_id(self) -> bytes:
+        return self.start.entry_id
+
+
+Beginning = Asked | StepStart
+
+
+def beginning_of(wait: Wait) -> Beginning:
+    start = wait.start if isinstance(wait, StepResult) else wait
+    assert isinstance(start, Asked | StepStart)
+    return start
+
+
+class StepFailed(NamedTuple):
+    """The function of a step has raised. `wait` gets the error for the call."""
+
+    wait: StepResult
+    error: BaseException
+    text: str
+    outcome: Output | None  # None: the error is unexpected
+
+
+class Cancelled(NamedTuple):
+    """The call has cancelled the task that waits."""
+
+    error: BaseException
+    has_ended_task: Callable[[], bool]  # False if that task has caught it, or has turned it into a timeout
+
+
+class Uncancelled(NamedTuple):
+    """The time of a POSTPONED wait has passed."""
+
+
+class Calm(NamedTuple):
+    """The call's tasks have had time to react to the outcomes before the request."""
+
+
+class Interruptible(NamedTuple):
+    """A step awaits its coroutine. Any thread may interrupt that."""
+
+    interrupt: Callable[[], object]
+
+
+WaitEvent = StepFailed | Cancelled | Uncancelled | Calm | Interruptible
+
+
+class Answers:
+    """Reads the outcomes of one actor's stored asks and steps.
+
+    Call `flush` at `wake_at`.
+    """
+
+    def __init__(self, actor: str, ports: HolderPorts) -> None:
+        self._actor = actor
+        self._ports = ports
+        self._new: list[tuple[str, Beginning]] = []  # with the key of the caller
+        self._failed: deque[tuple[float, list[tuple[str, Beginning]]]] = deque()  # to repeat at these times
+
+    @property
+    def wake_at(self) -> float:
+        return -math.inf if self._new else self._failed[0][0] if self._failed else math.inf
+
+    def expect(self, key: str, wait: Beginning) -> None:
+        self._new.append((key, wait))
+
+    def flush(self) -> None:
+        while self._failed and self._failed[0][0] <= self._ports.now():
+            self._new += self._failed.popleft()[1]
+        if not self._new:
+            return
+        new = [(key, wait) for key, wait in self._new if wait.is_open]
+        self._new = []
+        for start in range(0, len(new), MAX_MAIL):
+            part = new[start : start + MAX_MAIL]
+            wanted = [(key, wait.id, wait.ask.digest if isinstance(wait, Asked) and not wait.mark_id else b"") for key, wait in part]
+            query = pack((self._actor, wanted, READ_WAIT))
+            self._ports.when_done(self._ports.ask(StateRead("answers", query, 2 * READ_WAIT, "local")), partial(self._read, part))
+
+    def _read(self, part: list[tuple[str, Beginning]], read: LightFuture) -> None:
+        if read.error is not None:
+            self._failed.append((self._ports.now() + RETRY_PAUSE, part))
+            return
+        answers = decode_outcomes(read.get())
+        for key, wait in part:
+            if (answer := answers.get(wait.id)) is None:
+                self.expect(key, wait)
+            else:
+                wait.answer(answer)
+
+
+def error_for(ask: Ask, answer: Output) -> BaseException:
+    """Return the error that an ask raises for an answer of the kind "error"."""
+    text = answer.data.decode(errors="replace")
+    if answer.target == DEADLOCK:
+        return Deadlock(f"{text}. This deadlock is avoided, and nothing was sent; let one of them use tell")
+    if answer.target == DEADLOCK_AFTER_SENDING:
+        return Deadlock(
+            f"{text}. This deadlock is avoided, but the message was sent earlier, and will be handled; let one use tell", sent=True
+        )
+    if answer.target == REFUSED:
+        return InvalidRequest(text)
+    if answer.target == CHANGED:
+        return InvalidRequest(
+            f"this message runs again, and asks the actor {ask.actor!r} for {label_in(ask.mail.headers) or 'a value'} with other arguments than before, "
+            "so nothing was sent; make the earlier asks first, with their arguments: loop over sorted(…) in place of a set, "
+            "and take ids from self.node.uuid and other changing values from a step"
+        )
+    if answer.target == NO_OUTCOME:
+        return AlreadyApplied(
+            f"the actor {ask.actor!r} has handled a message with this message_id, but there is no reply: "
+            "it was first sent with tell, or the reply has expired"
+        )
+    return error_of(ask.actor, answer)

@@ -1,0 +1,147 @@
+"""Collects effects in batches, and sends the commands that store them. Pure code.
+
+Named actors and keys share this, so both treat errors and full disks alike.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from coterie.actors.errors import DiskFull, describe
+from coterie.actors.runtime import LightFuture
+from coterie.durable.turns.asks import RETRY_PAUSE, Asked, Beginning, StepStart
+from coterie.durable.turns.changed_timers import Revision
+from coterie.sdk.holder import HolderPorts
+from coterie.state.commands import Result, decode_result
+from coterie.state.durable.commands import (
+    OVERHEAD,
+    Ask,
+    Checkpoint,
+    KeyCommits,
+    Mark,
+    Notes,
+    Output,
+    RowChanges,
+    TimerChange,
+    size_of,
+)
+from coterie.state.messages import outcomes_of, request
+
+BATCH_TIME: Final = 0.05  # seconds for which effects wait for those of further messages
+BATCH_BYTES: Final = 1 << 20  # of outputs and replies. With so many unsent, the actor pauses
+BATCH_ROWS: Final = 1000  # outputs, timers and rows, likewise. A node answers nothing about leases while it stores them
+TIMEOUT: Final = 10.0  # seconds for one request
+OVERDRAFT: Final = 64 << 10  # bytes that commands may add to a full disk beyond those that they free, so that an actor can begin
+
+
+class Batch(msgspec.Struct, eq=False):
+    """The effects of one turn that the cluster stores together, or not at all."""
+
+    since: float
+    state: bytes | None = None  # None: unchanged
+    handled: int = 0  # messages of the mailbox
+    timers: dict[str, TimerChange] = {}
+    rows: dict[str, RowChanges] = {}
+    row_count: int = 0  # of changes
+    revision: Revision = msgspec.field(default_factory=Revision)
+    positions: dict[str, int] = {}  # {topic: next record}
+    replies: dict[int, Output] = {}  # by the number of their message
+    outputs: list[Output] = []
+    withdrawn: list[bytes] = []  # the ids of asks for which nobody waits any longer
+    begun: list[Beginning] = []  # the asks and steps that it begins
+    noted: Notes | None = None
+    can_wait: bool = False  # it has only the beginning of a step that already runs, so the result may still join it
+    size: int = 0  # bytes of all but the state
+    growth: int = 0  # bytes by which the state grows, less those of the messages that leave a mailbox and of deleted rows
+    error: str = ""
+    missed: int = 0  # records that retention has removed
+    gap: str = ""  # describes them
+    waiters: list[Callable[[bool], object]] = []  # each gets True after the commit, or False if that is unknown
+
+    @property
+    def is_full(self) -> bool:
+        return self.size >= BATCH_BYTES or len(self.outputs) + len(self.timers) + self.row_count >= BATCH_ROWS
+
+    def notes(self) -> Notes:
+        if self.noted is None:
+            self.noted = Notes()
+        return self.noted
+
+    def add_mark(self, mark: Mark) -> None:
+        self.notes().marks.append(mark)
+        self.size += len(mark.label) + (OVERHEAD if mark.outcome is None else size_of(mark.outcome))
+
+    def seal(self) -> tuple[Ask, ...]:
+        """Complete the notes, and return the asks. Call it once, when the batch leaves."""
+        if not self.begun:
+            return ()
+        # A call can time out on an ask and end while the ask still waits in this batch. The end of a message frees its journal,
+        # by which the cluster recognizes the asks of earlier attempts. An ask that is stored after that would be sent a second
+        # time. So only the waits that are still open leave.
+        self.begun = [wait for wait in self.begun if wait.is_open and not wait.mark_id]
+        asks = [wait for wait in self.begun if isinstance(wait, Asked)]
+        self.notes().steps = [wait.step for wait in self.begun if isinstance(wait, StepStart)]
+        self.notes().meanings = {asked.id: asked.meaning for asked in asks}
+        return tuple(asked.ask for asked in asks)
+
+
+class Committer:
+    """Sends one command at a time, and says when the next one may follow.
+
+    If the disks refuse a command, the next one may use their reserve, as long as it frees about as much as it adds.
+
+    Attributes:
+        ready_at: When the next command may leave. None while one is under way.
+        is_full: Whether the disks have just refused a command.
+        overdraft: The bytes that commands have added since the disks began to do that.
+        obstacle: Why effects can't be stored, or "".
+    """
+
+    def __init__(self, ports: HolderPorts) -> None:
+        self._ports = ports
+        self._refusal = ""
+        self.ready_at: float | None = -math.inf
+        self.is_full = False
+        self.overdraft = 0
+        self.obstacle = ""
+
+    @property
+    def room(self) -> float:
+        """The bytes that the next command may add to the disks."""
+        return OVERDRAFT - self.overdraft if self.is_full else math.inf
+
+    def send(self, command: Checkpoint | KeyCommits, growth: int, then: Callable[[Result | None], object]) -> None:
+        """Send a command that adds `growth` bytes to the disks.
+
+        If `then` gets None, the command may or may not have taken effect. Send its effects again, since the cluster recognizes a repeat.
+        """
+        message = request(command._replace(lacks_space=True) if self.is_full and command.reads else command, TIMEOUT)
+        message.continues = True  # it is accepted work, which may use half of the reserve
+        message.frees = self.is_full and growth <= self.room
+        self.ready_at = None
+        overdraft = self.overdraft + growth if message.frees else 0
+        self._ports.when_done(self._ports.ask(message), partial(self._sent, overdraft, then))
+
+    def back_off(self) -> None:
+        """Report the latest refusal, and pause before the next command."""
+        self.obstacle = self._refusal
+        self.ready_at = self._ports.now() + RETRY_PAUSE
+
+    def _sent(self, overdraft: int, then: Callable[[Result | None], object], answer: LightFuture) -> None:
+        (outcome,) = outcomes_of(answer, 1)
+        self.ready_at = -math.inf
+        self.is_full = isinstance(outcome, DiskFull) and not self.is_full  # every other attempt checks whether the disks have room again
+        if isinstance(outcome, bytes):
+            self.overdraft = overdraft
+            self.obstacle = ""
+            then(decode_result(outcome))
+            return
+        self._refusal = describe(outcome)
+        if not self.is_full:
+            self.back_off()
+        then(None)

@@ -1,0 +1,219 @@
+"""Finds the stored failures of a call, and decides which stay. Pure code.
+
+A call may have undone its work after a failure, so each later attempt must meet that failure again.
+`StoredFailures.forget` has the exceptions, on which programs of earlier versions rely.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import msgspec
+
+from coterie.actors.errors import AlreadyApplied, CallCancelled, DeadlineExceeded, GaveUp
+from coterie.durable.encoding.failures import is_deliberate, is_overtime, is_unstorable
+from coterie.durable.encoding.step_errors import decode_step_error
+from coterie.durable.turns.asks import Asked, Beginning, Cancelled, Wait, error_for
+from coterie.durable.turns.replay import Replay, describe_wait
+from coterie.state.durable.commands import Identity, Mark, MarkedAsk, MarkKind, Output, Recorded, key_in, mark_of
+from coterie.state.tables import text_key
+
+FINAL: Final = (MarkKind.GAVE_UP, MarkKind.CANCELLED)  # no ending of an attempt forgets these
+_OLDER: Final = (MarkKind.RAISED, MarkKind.TIMED_OUT, MarkKind.INTERRUPTED)
+
+
+class Failure(msgspec.Struct, eq=False):
+    """One failure of a wait in the current attempt."""
+
+    id: bytes  # of its mark
+    wait: Beginning
+    kind: MarkKind
+    is_binding: bool  # an ask or a step may have followed it
+    error: BaseException | None = None  # the object that the call has got
+    stand_in: BaseException | None = None  # the error that the cancellation of a parent task has become
+    has_ended_task: bool = False  # it is a cancellation, perhaps by a task group after the failure of another wait
+    was_delayed: bool = False  # it is a cancellation that came while `ReplayOrder` kept an outcome back
+
+
+class StoredFailures:
+    """The failures of one attempt at a message with `finish`.
+
+    Attributes:
+        has_only_replayed: False once the attempt has begun an ask or a step, or one has failed anew.
+    """
+
+    def __init__(self, message: Identity, replay: Replay) -> None:
+        self._message = message
+        self._replay = replay
+        self._counts: Counter[bytes] = Counter()  # by the id of the ask or step, since a loop may use that again
+        self._met: dict[Beginning, Failure] = {}
+        self._recent: dict[Failure, Mark | None] = {}  # no work has followed them. A mark here has yet to be stored
+        self._cancelled: dict[Failure, Cancelled] = {}  # since the call last went on
+        self._claimed: dict[int, Failure] = {}  # those with a `stand_in`, by the identity of their own error
+        self._beside_lasting: set[Wait] = set()
+        self.has_only_replayed = True
+
+    def of(self, wait: Beginning) -> Failure | None:
+        return self._met.get(wait)
+
+    def has_failed_before(self, wait: Beginning) -> bool:
+        return self._counts[wait.entry_id] > 0
+
+    def _next_id(self, wait: Beginning) -> bytes:
+        return text_key(wait.entry_id.hex(), "failure", str(self._counts[wait.entry_id]))
+
+    def find(self, wait: Beginning) -> Recorded | None:
+        """Return the failure that an earlier attempt has had at this place."""
+        return self._replay.stored.get(self._next_id(wait)) if self._replay.has_marks else None
+
+    def add(self, wait: Beginning, kind: MarkKind, error: BaseException | None = None, is_replayed: bool = False) -> Failure:
+        """Note a failure. It replaces one of the same wait that the call has not seen."""
+        if (failure := self._met.get(wait)) is None:
+            failure = self._met[wait] = Failure(self._next_id(wait), wait, kind, is_replayed)
+            self._counts[wait.entry_id] += 1
+        failure.kind = kind
+        failure.error = error
+        if not failure.is_binding:
+            self._recent[failure] = None
+        return failure
+
+    def remove(self, wait: Beginning) -> Failure:
+        """Drop a stored cancellation that has not come again."""
+        self._counts[wait.entry_id] -= 1
+        return self._met.pop(wait)
+
+    # -- storing ----------------------------------------------------------------------------------------------------------------
+
+    def mark_for(self, failure: Failure, outcome: Output | None, seconds: float = 0.0) -> Mark:
+        """Return the mark of a failure. Without an outcome, it removes the stored one."""
+        wait = failure.wait
+        mark = Mark(failure.id, self._message.topic, self._message.seq, None, wait.entry_id)
+        if outcome is None:
+            return mark
+        ask = MarkedAsk(wait.ask.actor, key_in(wait.ask.mail.headers), wait.ask.digest, wait.meaning) if isinstance(wait, Asked) else None
+        return mark._replace(kind=failure.kind, label=wait.name, outcome=outcome, seconds=seconds, ask=ask)
+
+    def store_later(self, failure: Failure, text: str, seconds: float) -> None:
+        """Let a failure commit with the next ask or step, if one follows."""
+        self._recent[failure] = self.mark_for(failure, Output("error", "", text.encode()), seconds)
+
+    def bind(self) -> list[Mark]:
+        """Note that new work begins. Returns the marks that must commit before it."""
+        self.has_only_replayed = False
+        for failure in self._recent:
+            failure.is_binding = True
+        marks = [mark for mark in self._recent.values() if mark is not None]
+        self._recent.clear()
+        return marks
+
+    # -- cancelled tasks --------------------------------------------------------------------------------------------------------
+
+    def note_cancelled(self, failure: Failure, event: Cancelled) -> None:
+        self._cancelled[failure] = event
+
+    def note_lasting(self, open_waits: Iterable[Wait]) -> None:
+        """Note the waits beside a failure that the next attempt will meet too."""
+        self._beside_lasting.update(open_waits)
+
+    def note_going_on(self, handled: BaseException | None) -> None:
+        """Let the error that the call is handling stand for the tasks that it cancelled.
+
+        The `__cause__` of `asyncio.timeout` reaches only one wait of a `gather`, and none of a task group.
+        """
+        if not (self._cancelled or self._claimed):
+            return
+        causes = list(causes_of(handled))
+        for cause in causes:  # a wait with its own timeout doesn't belong to that of another task
+            if (claimed := self._claimed.pop(id(cause), None)) is not None:
+                claimed.stand_in = None
+        for failure, event in self._cancelled.items():
+            if event.has_ended_task():
+                failure.has_ended_task = True
+                failure.stand_in = next((each for each in causes if type(each) is type(event.error)), None)
+                self._claimed[id(failure.error)] = failure
+        self._cancelled.clear()
+
+    # -- the end of the attempt -------------------------------------------------------------------------------------------------
+
+    def is_own_cancel(self, error: BaseException) -> bool:
+        """Return whether an error is this message's own `CallCancelled`."""
+        while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+            error = error.exceptions[0]
+        return any(each.kind is MarkKind.CANCELLED and each.error is error for each in list(self._met.values()))
+
+    def unbound(self) -> list[Failure]:
+        """Return the failures that no work has followed. The call has not acted on them."""
+        return [each for each in self._recent if not each.is_binding and each.kind in _OLDER]
+
+    def forget(self, error: BaseException) -> tuple[list[Failure], bool]:
+        """Return the failures to try again after an error, and whether that is a guess.
+
+        An attempt that ends by a crash, a stop or a lost turn never gets here, so all its failures stay.
+        """
+        self.note_going_on(error)
+        older = [each for each in self._met.values() if each.kind in _OLDER and each.error is not None]
+        causes = set(map(id, causes_of(error)))
+        if passed_on := [each for each in older if id(each.error) in causes or id(each.stand_in) in causes]:
+            # The class's timeout may cancel a wait that expects its stored cancellation. The call has not passed that one on.
+            return [each for each in passed_on if not (each.is_binding and is_overtime(error))], False
+        # Each further attempt would end in the same way. The call may have put its own error in the place of a failure, or it may have
+        # a bug after its refund. No program of an earlier version has a final failure.
+        has_final = any(mark_of(each) in FINAL for each in self._replay.stored.values())
+        if self.has_only_replayed and not (has_final or is_deliberate(error) or is_unstorable(error)):
+            return self._worth_another_try(older), True
+        return [], False
+
+    def _worth_another_try(self, older: list[Failure]) -> list[Failure]:
+        """Leave out the lasting failures, and the cancellations that those have caused.
+
+        A task group would only begin such waits after their undo, and cancel them again. So no attempt would only replay.
+        """
+        lasting = {each for each in older if self.is_lasting(each.wait)}
+        errors = {id(each.error) for each in lasting}
+        for each in older:
+            has_other_cause = each.stand_in is not None and id(each.stand_in) not in errors
+            if each.has_ended_task and each.wait in self._beside_lasting and not has_other_cause:
+                lasting.add(each)
+        return [each for each in older if each.is_binding and each not in lasting]
+
+    def is_lasting(self, wait: Beginning) -> bool:
+        """Return True for a failed ask whose callee has failed too, or has yet to answer."""
+        if not isinstance(wait, Asked) or wait not in self._met or wait.entry_id not in self._replay.late:
+            return False
+        outcome = self._replay.late[wait.entry_id]
+        return outcome is None or not is_seen_by_caller(error_for(wait.ask, outcome))
+
+
+def is_seen_by_caller(error: BaseException) -> bool:
+    """Return whether a call with `finish` gets this error of its ask."""
+    return is_deliberate(error) or isinstance(error, AlreadyApplied)  # the latter says that the callee has handled the message
+
+
+def causes_of(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error, and all that it passes on.
+
+    `__context__` is no evidence: a refund that fails inside `except` has the timeout there.
+    """
+    seen: set[int] = set()
+    line = [error]
+    while line:
+        if (each := line.pop()) is not None and id(each) not in seen:
+            seen.add(id(each))
+            yield each
+            line += [each.__cause__, *(each.exceptions if isinstance(each, BaseExceptionGroup) else ())]
+
+
+def error_of_mark(wait: Beginning, outcome: Output) -> BaseException:
+    """Return the error that a wait raises for its stored failure."""
+    text = outcome.data.decode(errors="replace")
+    match outcome.target:
+        case MarkKind.RAISED:
+            return decode_step_error(wait.name, outcome)
+        case MarkKind.GAVE_UP:
+            ending = f"; its last error: {text}" if text else ""
+            return GaveUp(f"{describe_wait(wait)} has not succeeded within its give_up_after, and may have had an effect{ending}")
+        case MarkKind.CANCELLED:
+            return CallCancelled(f"the message was cancelled at {describe_wait(wait)}")
+    return DeadlineExceeded(text)

@@ -1,0 +1,194 @@
+"""Keeps apart the messages that may have killed a process, to blame only one.
+
+Pure code. All actors of a process die together, so each message that was under way is a suspect. The more often one was, the fewer other
+suspects run beside it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from coterie.actors.runtime import LightFuture
+from coterie.durable.turns.waits import Waits
+from coterie.sdk.holder import HolderPorts
+from coterie.state.durable.commands import SUSPICIOUS, Attempt, Message
+
+AT_ONCE: Final = (4096, 64, 8, 1)  # suspects that may run together, by the deaths that have counted against them
+LONGEST_RUN: Final = 600.0  # seconds after which a suspect that hangs no longer holds up the others
+UNCOUNTED: Final = 0  # the number of an attempt whose coroutine waits for another actor. Its other tasks may still run
+LONGEST_PAUSE: Final = 30.0  # seconds before a message runs again whose process has died in such a wait
+RUN_TIME: Final = 2.0  # seconds for which a suspect runs with some of its outcomes, before it makes way for another
+
+
+class Admission:
+    """A suspect's request to run.
+
+    Attributes:
+        granted: Resolved when it may run.
+        leave: Ends the request. Any thread may call it, also twice.
+        others_wait: Returns whether any request waits. Any thread may call it.
+    """
+
+    def __init__(self, deaths: int) -> None:
+        self.weight = AT_ONCE[0] // AT_ONCE[min(deaths, len(AT_ONCE) - 1)]
+        self.granted: LightFuture[None] = LightFuture()
+        self.leave: Callable[[], object] = lambda: None
+        self.others_wait: Callable[[], bool] = lambda: False
+
+
+def at_once(deaths: int) -> Admission:
+    """Admit a suspect that has its process to itself."""
+    admission = Admission(deaths)
+    admission.granted.set(None)
+    return admission
+
+
+class Suspicion:
+    """Stores the attempts of one turn in advance, so that they count after a death.
+
+    Args:
+        fruitless, earlier: As the previous turns have left them.
+        store: Causes a checkpoint. Its argument gets True after the commit, or False if that is unknown.
+        allowed: Called when `may_run` may have become true.
+
+    Attributes:
+        may_run: Whether the attempt at the first message is admitted and stored.
+        announced: The attempt for the next checkpoint.
+        deaths: Those that have counted against the first message.
+    """
+
+    def __init__(
+        self,
+        fruitless: int,
+        earlier: Attempt | None,
+        ports: HolderPorts,
+        admit: Callable[[int], Admission],
+        store: Callable[[Callable[[bool], object]], object],
+        allowed: Callable[[], object],
+    ) -> None:
+        self._fruitless = fruitless
+        self._ports = ports
+        self._admit = admit
+        self._store = store
+        self._allowed = allowed
+        self.may_run = False
+        self.announced = earlier
+        self.deaths = 0
+        self._not_before = -math.inf  # it asks for no admission before this time
+        self._admission: Admission | None = None  # for the next attempt, or the current one
+
+    @property
+    def has_applied(self) -> bool:
+        """Whether it has an admission, or waits for one."""
+        return self._admission is not None
+
+    def inherit(self, message: Message) -> bool:
+        """Return whether the previous turn has ended at this message, and count that."""
+        earlier = self.announced
+        if earlier is None or self.has_applied or (earlier.topic, earlier.seq) != (message.topic, message.seq):
+            return False
+        self.deaths = earlier.number
+        if earlier.number == UNCOUNTED:  # the callee may as well be the cause, so it gets time to run without its caller
+            doublings = min(self._fruitless - SUSPICIOUS, 64)
+            self._not_before = self._ports.now() + min(2.0**doublings, LONGEST_PAUSE)
+        return True
+
+    def wake_at(self, waits: Waits | None) -> float:
+        """Return when to call `flush`, given the asks of the current call."""
+        if waits is None or not waits.open:
+            return math.inf if self.has_applied else self._not_before
+        if self.has_applied:  # it has continued with some outcomes, or is about to
+            return math.inf if waits.held else waits.released_at + RUN_TIME
+        # A suspect that waits can't be blamed, so it gets its outcomes only with a new attempt.
+        # It applies with the first one, since a wait for the others could let a timeout of the call expire.
+        return -math.inf if waits.held else math.inf
+
+    def flush(self, waits: Waits | None, message: Message) -> None:
+        """Ask to run the first message, or make way for another suspect."""
+        if self._ports.now() < self.wake_at(waits):
+            return
+        if self._admission is None:
+            admission = self._admission = self._admit(self.deaths)
+            attempt = Attempt(message.topic, message.seq, self.deaths + 1)
+            self._ports.when_done(admission.granted, partial(self._admitted, admission, attempt))
+        elif waits is not None:
+            waits.released_at = self._ports.now()  # so that it looks again later
+            if self._admission.others_wait():  # otherwise a death should count, since the call may need no further answer
+                self.make_way(waits, message)
+
+    def make_way(self, waits: Waits, message: Message | None) -> None:
+        """Let the callee of a waiting call run, which may need an admission itself."""
+        if self.has_applied:
+            self.retract(None if waits.blocks else message)
+
+    def _admitted(self, admission: Admission, attempt: Attempt, _: LightFuture) -> None:
+        if admission is self._admission:
+            self.announced = attempt
+            self._store(partial(self._allow, admission))
+
+    def _allow(self, admission: Admission, stored: bool) -> None:
+        self.may_run |= stored and admission is self._admission
+        self._allowed()
+
+    def retract(self, waiting: Message | None = None) -> None:
+        """End the announced attempt. Until that is stored, another death would blame it.
+
+        Args:
+            waiting: Its message, if parts of its call may continue.
+        """
+        admission = self._admission
+        self._admission = None
+        self.may_run = False
+        if admission is not None or self.announced is not None:
+            self.announced = None if waiting is None else Attempt(waiting.topic, waiting.seq, UNCOUNTED)
+            self._store(lambda stored: admission and admission.leave())
+
+    def clear(self) -> None:
+        """Move past the first message."""
+        self.retract()
+        self.deaths = 0
+        self._not_before = -math.inf
+
+
+class Suspects:
+    """Admits them in the order of their requests. Call `advance` at `wake_at`."""
+
+    def __init__(self) -> None:
+        self._waiting: deque[Admission] = deque()
+        self._left: set[Admission] = set()  # those of `_waiting` that no longer wait
+        self._running: dict[Admission, float] = {}  # with the end of their `LONGEST_RUN`, in that order
+        self._weight = 0
+
+    @property
+    def wake_at(self) -> float:
+        return next(iter(self._running.values()), math.inf) if self._waiting else math.inf
+
+    def add(self, admission: Admission, now: float) -> None:
+        admission.others_wait = lambda: bool(self._waiting)
+        self._waiting.append(admission)
+        self.advance(now)
+
+    def remove(self, admission: Admission, now: float) -> None:
+        if self._running.pop(admission, None) is not None:
+            self._weight -= admission.weight
+        elif not admission.granted.done:
+            self._left.add(admission)
+        self.advance(now)
+
+    def advance(self, now: float) -> None:
+        while self.wake_at <= now:
+            hanging = next(iter(self._running))
+            del self._running[hanging]
+            self._weight -= hanging.weight
+        while self._waiting and (self._waiting[0] in self._left or self._weight + self._waiting[0].weight <= AT_ONCE[0]):
+            admission = self._waiting.popleft()
+            if admission in self._left:
+                self._left.remove(admission)
+            else:
+                self._running[admission] = now + LONGEST_RUN
+                self._weight += admission.weight
+            admission.granted.set(None)

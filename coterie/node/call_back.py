@@ -1,0 +1,132 @@
+"""Asks the other voters to connect to this node, and acts on their reports.
+
+Both the question and the answer use this node's own connection, which a firewall for incoming connections lets pass.
+`reachability` judges the reports, and `fitness` decides whether this node may lead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from coterie.actors.errors import UnknownMember
+from coterie.actors.messages import ClusterStatus, TransferLeadership
+from coterie.actors.quorum.topology import META_CUT_OFF, META_GRPC, META_RAFT, Observed
+from coterie.actors.raft.messages import TakeOver
+from coterie.actors.runtime import LightFuture, WhenDone, run_in_thread
+from coterie.actors.runtime.futures import then
+from coterie.node.reachability import Reachability, Report, Verdict, replaces_leader
+from coterie.node.start import Components
+from coterie.proto.formats import FORMAT_9
+from coterie.transport.addresses import NodeAddress
+from coterie.transport.port_check import closed_ports
+
+PAUSE: Final = 5.0  # seconds between two questions to a voter
+RECHECK: Final = 1.0  # the same, after it has reported a failure
+PATIENCE: Final = 8.0  # seconds for an answer; each of two ports may have two IP addresses
+CHANGE_PAUSE: Final = 4.0  # seconds between two attempts to change the leader, since each delays writes
+
+
+class CallBacks:
+    """Runs in the supervisor's thread, except for `answer`.
+
+    Args:
+        requested(member, by): Notes for the log who has asked for a transfer.
+    """
+
+    def __init__(self, components: Components, observed: Observed, when_done: WhenDone, requested: Callable[[str, str], object]) -> None:
+        self.verdict = Verdict()
+        self._components = components
+        self._observed = observed
+        self._when_done = when_done
+        self._requested = requested
+        self._reachability = Reachability(observed.me)
+        self._ask_at: dict[str, float] = {}
+        self._ask_now = False
+        self._asking: set[str] = set()
+        self._change_at = 0.0
+        self._attempts = 0
+
+    def answer(self, node_id: str, raft_addr: str, grpc_addr: str) -> Report:
+        """Connect to the member that asks for it. Blocks.
+
+        Raises:
+            UnknownMember: Gossip has other addresses, or none. So a caller can't direct this node to any address.
+        """
+        meta = next((member.meta for member in self._observed.membership.members if member.id == node_id), {})
+        if (meta.get(META_RAFT), meta.get(META_GRPC)) != (raft_addr, grpc_addr):
+            raise UnknownMember(f"{self._observed.me} knows no member {node_id!r} with these addresses; ask again later")
+        closed = closed_ports(node_id, raft_addr, grpc_addr, self._components.tls)
+        if closed:  # this host may have the same firewall, and the caller must learn that before it hands over
+            self._ask_now = True
+        return Report(closed, self.verdict.suspect)
+
+    def check(self, now: float) -> None:
+        """Ask the voters that are due, and update `verdict`."""
+        observed = self._observed
+        voters = {voter.id for voter in observed.topology.voters}
+        if observed.me not in voters:
+            voters = set()
+        # Behind a firewall, gossip may take every other member for failed. Nodes of go-cluster have no such address.
+        others = {
+            member.id: NodeAddress(member.meta[META_GRPC], member.id)
+            for member in observed.membership.members
+            if member.id in voters and member.id != observed.me and META_GRPC in member.meta
+        }
+        self._ask_at = {name: now if self._ask_now else self._ask_at.get(name, now + PAUSE) for name in others}
+        self._ask_now = False
+        for name, address in others.items():
+            if now >= self._ask_at[name] and name not in self._asking and (asked := self._ask(name, address)) is not None:
+                self._asking.add(name)
+                self._when_done(asked, partial(self._answered, name, now))
+        self.verdict = self._reachability.verdict(voters, now)
+
+    def _ask(self, voter: str, address: str) -> LightFuture | None:
+        """Return the future of a Report, or None if this voter can't give one."""
+        client = self._components.client
+        own = self._components.addresses
+        topology = self._observed.topology
+        if voter not in topology.lacking(FORMAT_9):
+            return then(client.call_back(address, own["raft"], own["grpc"], PATIENCE), Report._make)
+
+        def report(status: ClusterStatus) -> Report:
+            cut_off = any(row.id == voter and row.meta.get(META_CUT_OFF) == str(topology.term) for row in status.members)
+            return Report((own["grpc"],) if cut_off else ())
+
+        # Before 0.6.0, a node checks only its leader. Its gossip may not arrive here, but its status has the result too.
+        return then(client.status(address, PATIENCE), report) if topology.leads else None
+
+    def _answered(self, voter: str, asked_at: float, answer: LightFuture) -> None:
+        self._asking.discard(voter)
+        self._ask_at[voter] = asked_at + PAUSE
+        if answer.error is None:
+            report: Report = answer.get()
+            self._reachability.take(voter, report, asked_at)  # a pause of this process must not make a report look new
+            if report.closed:
+                self._ask_at[voter] = asked_at + RECHECK
+
+    def change_leader(self, may_lead: bool, now: float) -> None:
+        """Replace a leader that a majority can't call, or whose disk is slow."""
+        observed = self._observed
+        topology = observed.topology
+        if now < self._change_at:
+            return
+        if topology.leads and not may_lead and (heirs := self.verdict.heirs or observed.faster_voters):
+            self._change_at = now + CHANGE_PAUSE
+            heir = heirs[self._attempts % len(heirs)]  # one of them may refuse, for example with a full disk
+            self._attempts += 1
+            why = "to which a majority can't connect" if self.verdict.heirs else "whose disk is slow"
+            self._requested("", f"{observed.me}, {why}")
+            self._components.raft.ask(TransferLeadership(heir), block=False)
+        elif may_lead and not self.verdict.suspect and replaces_leader(observed.me, topology, observed.membership.members):
+            self._change_at = now + CHANGE_PAUSE
+            leader = topology.leader_id
+            addresses = topology.raft_addr.get(leader, ""), topology.grpc_addr.get(leader, "")
+            # Calls also fail if the leader is only overloaded.
+            checked = run_in_thread(f"{observed.me}/port-check", partial(closed_ports, leader, *addresses, self._components.tls))
+            self._when_done(checked, partial(self._take_over, leader))
+
+    def _take_over(self, leader: str, checked: LightFuture) -> None:
+        if checked.error is None and checked.get():
+            self._components.raft.send(TakeOver(leader, "accepted no connections from a majority"))

@@ -1,0 +1,1 @@
+"""Delivers records to all handlers of a node, including those that the shared state assigns."""

@@ -1,0 +1,102 @@
+"""Refuses a salvage if a lost row has decided what an operator's command did.
+
+Such a command sends or ends messages, and later commands name those only by their numbers.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any, Final
+
+from coterie.node.maintenance.salvage.letters import OldLetters
+from coterie.node.maintenance.salvage.losses import Unsalvageable
+from coterie.node.maintenance.salvage.part import Remains
+from coterie.state.commands import Command
+from coterie.state.durable.commands import NO_STATE, Checkpoint, KeyCommits
+from coterie.state.durable.journals import ENTRIES, JOURNALS
+from coterie.state.durable.key_tables import HEADS, MAIL
+from coterie.state.durable.letters import place_of
+from coterie.state.durable.mailbox import NAMED_MAIL
+from coterie.state.durable.outputs import OUTBOX
+from coterie.state.durable.receipts import PLAIN, REPLIES
+from coterie.state.durable.repairs import (
+    CancelMessage,
+    ChangeLetters,
+    CorrectState,
+    EraseTraces,
+    ImportKeys,
+    RequeueLetter,
+    RetryActor,
+    SkipMessage,
+    StageRows,
+)
+from coterie.state.durable.table import ActorTable
+from coterie.state.durable.timers import FAILED, TIMERS
+from coterie.state.durable.user_rows import OWNERS, RETIRED, ROWS, STAGED
+from coterie.state.table_kinds import Kind
+from coterie.state.tables import text_key
+
+_OF_REQUEUE: Final = (FAILED, JOURNALS)  # the tables that say whether a letter is outdated, and whether it still has its outcomes
+
+
+class LaterRepairs:
+    def __init__(self, old: Remains, actors: ActorTable, letters: OldLetters) -> None:
+        self._actors = actors
+        self._letters = letters
+        self._missing = cache(old.missing)  # it reads the whole table
+
+    def screen(self, command: Command) -> None:
+        if self._is_doubtful(command):
+            raise Unsalvageable("a letter, a message or a key of an actor is damaged, and a later command of an operator may depend on it")
+
+    def _is_doubtful(self, command: Command) -> bool:
+        match command:
+            case ChangeLetters():
+                sends = command.action in ("requeue", "afresh")
+                return command.actor in self._letters.lost or (sends and self._has_lost(command.actor, *_OF_REQUEUE))
+            case RequeueLetter():
+                return self._is_doubtful_requeue(command)
+            case SkipMessage():
+                return self._has_lost(command.actor, FAILED, HEADS, MAIL, NAMED_MAIL, TIMERS, JOURNALS) or self._missing(OUTBOX.letter) > 0
+            case CancelMessage():  # a removal also decides which later commits count
+                return self._has_lost(command.actor, HEADS, MAIL, NAMED_MAIL, TIMERS, JOURNALS, ENTRIES) or self._missing(OUTBOX.letter) > 0
+            case Checkpoint() | KeyCommits():  # a lost tombstone may have refused it
+                return self._follows_cancel(command) and self._has_lost(command.actor, HEADS, MAIL, NAMED_MAIL, JOURNALS, ENTRIES)
+            case EraseTraces():  # these rows decide which of its steps adds a record to the outbox
+                return self._missing(REPLIES.letter) + self._missing(PLAIN.letter) > 0 or self._has_lost(command.actor, JOURNALS)
+            case RetryActor():
+                return self._has_lost(command.actor, HEADS)
+            case StageRows() | ImportKeys(shelves=dict()):  # `EraseRows` needs no case, since it removes only rows that no key has
+                return self._has_lost(command.actor, HEADS, TIMERS, ROWS, OWNERS, RETIRED, STAGED)
+            case ImportKeys():
+                keys = self._actors.keyed.get(command.actor)
+                has_rows = (keys is not None and bool(keys.rows.user.owners)) or self._has_lost(command.actor, OWNERS)
+                return (has_rows or not command.overwrites) and self._has_lost(command.actor, HEADS, TIMERS)
+            case CorrectState():
+                return self._has_lost(command.actor, HEADS) or self._state_of(command.actor, command.key) == NO_STATE
+        return False
+
+    def _follows_cancel(self, command: Checkpoint | KeyCommits) -> bool:
+        if isinstance(command, Checkpoint):
+            actor = self._actors.get(command.actor)
+            return actor is not None and actor.last_cancelled > actor.handled
+        keys = self._actors.keyed.get(command.actor)
+        return keys is not None and any(keys.grants[each.key].cancelled_at for each in command.commits if each.key in keys.grants)
+
+    def _is_doubtful_requeue(self, command: RequeueLetter) -> bool:
+        if command.headers is None:
+            letter = self._actors.open_letters.numbered(command.number)
+            return bool(self._letters.lost) if letter is None else self._has_lost(letter.actor, *_OF_REQUEUE)
+        if (place := place_of(command.number, command.headers)) is None:
+            return False
+        name, letter_id = place
+        return self._letters.lacks_fate(letter_id) or self._has_lost(name, *_OF_REQUEUE)
+
+    def _has_lost(self, name: str, *kinds: Kind[Any]) -> bool:
+        return any(self._missing(kind.letter + text_key(name)) for kind in kinds)
+
+    def _state_of(self, name: str, key: str) -> bytes | None:
+        if (keys := self._actors.keyed.get(name)) is None:
+            return self._actors.state_of(name) if name in self._actors else None
+        head = keys.rows.find(key)
+        return None if head is None else keys.rows.state_of(head)

@@ -1,0 +1,1 @@
+"""Operators' requests for the features: their HTTP paths, documents and audit lines."""

@@ -1,0 +1,55 @@
+"""Logs what operators do to the shared state, and who they are."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgpack
+
+from coterie.actors.messages import Requeue
+from coterie.state.commands import decode
+from coterie.state.declarations import ops_in
+from coterie.state.durable import repairs
+from coterie.state.messages import StateBatch, StateCommand
+from coterie.transport.logs import Log
+
+_DATA: Final = frozenset({"put", "delete"})  # these write the application's data, which is no act of an operator
+_LEFT_OUT: Final = frozenset({"time", "action", "step_bytes"})  # these add nothing to the log record and the route
+# A key of an actor is often personal data, which must not outlast its deletion.
+_WITH_KEYS: Final = frozenset({"change_key", *ops_in(repairs)})
+
+
+def log_act(node: str, route: str, message: Any, caller: str, answer: Mapping[str, Any]) -> None:
+    """Log a request that changes the shared state, with its answer or refusal."""
+    if not isinstance(message, StateCommand) or message.op in _DATA:
+        return
+    encoded = msgpack.unpackb(message.data) if isinstance(message, StateBatch) else [(message.op, message.data)]
+    fields = [(name, value) for op, data in encoded for name, value in decode(op, data)._asdict().items()]
+    if any(op in _WITH_KEYS for op, _ in encoded):
+        fields = [(name, _masked(name, value)) for name, value in dict(fields).items() if name not in ("most", "keyed", "shelves", "stamp")]
+        fields += [("afresh", ("action", "afresh") in fields)]
+        answer = {name: _masked(name, value) for name, value in answer.items() if name not in ("next", "through", "notice")}
+    target = " ".join(f"{name}={_shown(value)}" for name, value in fields if value and name not in _LEFT_OUT)
+    _log(node, route, target, caller, answer)
+
+
+def log_requeue(node: str, request: Requeue, answer: Mapping[str, object]) -> None:
+    _log(node, "requeue", f"letter={request.letter}", request.by, answer)
+
+
+def _masked(name: str, value: object) -> object:
+    if isinstance(value, list) and name not in ("finishedSteps", "unfinishedSteps"):
+        return len(value)
+    return value.encode() if name in ("key", "after") and isinstance(value, str) else value
+
+
+def _log(node: str, route: str, target: str, caller: str, answer: Mapping[str, object]) -> None:
+    caller = caller or "a process of this node"
+    outcome = " ".join(f"{name}={value!r}" for name, value in answer.items())
+    # A warning, because a service that has not configured logging keeps no lower level.
+    Log(f"coterie.{node}.audit", node).warning("%s %s, asked by %s: %s", route, target or "(all)", caller, outcome)
+
+
+def _shown(value: object) -> str:
+    return f"({len(value)} bytes)" if isinstance(value, bytes) else repr(value)  # a state stays out of the log

@@ -1,0 +1,327 @@
+"""Writes and reads one line of `coterie actors export`.
+
+Values pass as text, since decoding could round their numbers. A timer has `call` or `digest` only if its other fields don't determine them.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import re
+import unicodedata
+from collections.abc import Iterable
+from hashlib import blake2b
+from typing import Annotated, Any, Final, Literal, NamedTuple
+
+import msgspec
+from msgspec import Meta, Raw
+
+from coterie.actors.errors import InvalidRequest
+from coterie.node.operations.actor_calls import Document
+from coterie.proto.packing import pack
+from coterie.proto.record_batch import CLASS_HEADER, CRON_HEADER, MAX_NAME, UNPLANNED_HEADER
+from coterie.proto.shown_arguments import arguments_document
+from coterie.state.durable.commands import (
+    MAX_DATA,
+    MAX_GROWN_STATE,
+    MAX_KEY,
+    MAX_ROW_ID,
+    MAX_SHELVES,
+    METHOD,
+    NO_STATE,
+    TimerChange,
+    calendar_digest,
+)
+from coterie.state.durable.repairs import ImportedKey, ImportedShelf
+from coterie.state.durable.user_rows import TEXT, number_id
+from coterie.state.jobs import schedules
+from coterie.transport.escaping import escaped_json
+from coterie.transport.json_text import compact_json
+from coterie.transport.state_json import as_stored, state_as_json, state_from_compact, state_from_json
+
+MAX_LINE: Final = 12 << 20  # bytes. Its command must fit into one request
+MAX_TIMERS: Final = 100_000  # of one key, as in `KeyCommits`
+LATEST: Final = 253_402_400_000  # Unix seconds, after the year 9999. So a time in milliseconds is refused
+_SCHEDULE: Final = ("name", "due", "every", "cron", "tz", "planned")  # the fields that a line takes from the route unchanged
+_OF_MANY: Final = re.compile(r"(\w*)\[([0-9]+)\]")  # a value of `*args`
+
+
+class _Argument(msgspec.Struct, forbid_unknown_fields=True):
+    name: str
+    value: Raw = Raw()
+    data: bytes | None = None
+
+
+# An unknown field may come from a later version, and change when the timer fires.
+class _Timer(msgspec.Struct, forbid_unknown_fields=True, rename={"cls": "class"}):
+    name: str
+    due: Annotated[float, Meta(ge=0.001, le=LATEST)]
+    every: Annotated[float, Meta(ge=0.01, le=LATEST)] | None = None
+    cron: str | None = None
+    tz: str = "UTC"
+    planned: bool = True  # False: `due` is no tick, and a process must plan the next one
+    method: Annotated[str, Meta(min_length=1)] | None = None
+    arguments: list[_Argument] = []
+    call: bytes | None = None
+    cls: str | None = None
+    message: Raw = Raw()
+    digest: Annotated[str, Meta(pattern=r"^[0-9a-f]{0,32}\Z")] = ""
+
+
+class _Shelf(msgspec.Struct, forbid_unknown_fields=True):
+    ids: Literal["int", "str"]
+    count: Annotated[int, Meta(ge=0, le=1 << 62)]
+    last: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] | None = None
+    lost: bool = False
+
+
+class _Row(msgspec.Struct, forbid_unknown_fields=True):
+    key: str | int
+    of: str
+    id: str | Annotated[int, Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
+    value: Raw
+
+
+class _AnyLine(msgspec.Struct):
+    of: Raw = Raw()  # only a row has it
+
+
+class _Line(msgspec.Struct, forbid_unknown_fields=True):
+    key: str | int
+    state: Raw = Raw()  # empty if it is missing, whereas null is a state
+    lost: bool = False
+    timers: Annotated[list[_Timer], Meta(max_length=MAX_TIMERS)] = []
+    rows: dict[str, _Shelf] | None = None
+    inconsistent: bool = False
+
+
+class KeyLine(NamedTuple):
+    imported: ImportedKey
+    shelves: dict[str, ImportedShelf] | None  # None: the line knows nothing of rows
+
+
+class RowLine(NamedTuple):
+    key: str
+    name: str
+    row: bytes
+    data: bytes
+
+    @property
+    def is_text(self) -> bool:
+        return self.row.startswith(TEXT)
+
+
+class Marked(ValueError):
+    """The export has marked a line, so a person must decide. The text says how."""
+
+
+_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
+_LINE: Final = msgspec.json.Decoder(_Line)
+_ROW: Final = msgspec.json.Decoder(_Row)
+_ANY_LINE: Final = msgspec.json.Decoder(_AnyLine)
+_ARGUMENTS: Final = msgspec.json.Decoder(list[_Argument])
+
+
+# -- writing ----------------------------------------------------------------------------------------------------------------------
+
+
+def write_line(key: Document, timers: Iterable[Document], is_consistent: bool = True) -> bytes:
+    """Return the line for a key and its timers, as GET /actor-key has them."""
+    state = b"" if key["data"] is None else b',"state":' + state_as_json(base64.b64decode(key["data"]))
+    state += b',"lost":true' if "lost" in key else b""
+    state += b"" if is_consistent else b',"inconsistent":true'
+    if "rows" in key:
+        state += b',"rows":' + _compact({shelf["name"]: _written_shelf(shelf) for shelf in key["rows"]})
+    return b'{"key":%b%b,"timers":[%b]}\n' % (_compact(key["key"]), state, b",".join(map(_written_timer, timers)))
+
+
+def _written_shelf(shelf: Document) -> Document:
+    fields = {field: shelf[field] for field in ("ids", "count", "last") if shelf[field] is not None}
+    return fields | {"lost": True} if shelf["lost"] else fields
+
+
+def write_rows(key: str, name: str, items: Iterable[Document]) -> list[bytes]:
+    """Return a line for each item of GET /actor-rows."""
+    start = b'{"key":%b,"of":%b' % (_compact(key), _compact(name))
+    return [b'%b,"id":%b,"value":%b}\n' % (start, _compact(each["id"]), state_as_json(base64.b64decode(each["data"]))) for each in items]
+
+
+def _written_timer(timer: Document) -> bytes:
+    data = base64.b64decode(timer["data"])
+    fields: dict[str, object] = {field: timer[field] for field in _SCHEDULE if field in timer}
+    digest = timer.get("digest")  # a node of 0.7.0 has no such field
+    if digest and timer["every"] and digest != _usual_digest(_milliseconds(timer["every"]), data, timer["method"], timer["class"]):
+        fields["digest"] = digest
+    if not timer["method"]:
+        return b'%b,"message":%b}' % (_compact(fields | {"class": timer["class"]})[:-1], state_as_json(data))
+    fields |= {"method": timer["method"], "arguments": timer["arguments"]}
+    with contextlib.suppress(ValueError, msgspec.DecodeError):
+        if _packed(_ARGUMENTS.decode(_compact(timer["arguments"]))) == data:
+            return _compact(fields)
+    return _compact(fields | {"call": timer["data"]})
+
+
+def _compact(value: object) -> bytes:
+    return escaped_json(_ENCODER.encode(value)).encode()
+
+
+# -- reading ----------------------------------------------------------------------------------------------------------------------
+
+
+def read_line(text: bytes) -> KeyLine | RowLine:
+    """Check and convert a line in UTF-8. Raises ValueError."""
+    _check_size("it", text, MAX_LINE)
+    try:
+        compact = compact_json(text)
+        line = _ROW.decode(compact) if _ANY_LINE.decode(compact).of else _LINE.decode(compact)
+    except json.JSONDecodeError as error:
+        raise ValueError(f"it is no complete JSON object ({error.msg}: column {error.colno})") from None
+    except msgspec.DecodeError as error:
+        raise ValueError(str(error)) from None
+    key = str(line.key)
+    _check_size("its key", key.encode(), MAX_KEY, least=1)
+    if isinstance(line, _Row):
+        return _read_row(key, line)
+    if line.lost and line.state:
+        raise ValueError('it has both "state" and "lost"')
+    if not (line.lost or line.state or line.timers):  # overwriting would delete the key
+        raise ValueError('it has neither "state" nor "timers"')
+    if len({timer.name for timer in line.timers}) < len(line.timers):
+        raise ValueError("two of its timers have the same name")
+    state = state_from_compact(bytes(line.state))[1] if line.state else None
+    _check_size("its state", state or b"", MAX_GROWN_STATE)
+    return KeyLine(ImportedKey(key, NO_STATE if line.lost else state, tuple(map(_read_timer, line.timers))), _read_shelves(line))
+
+
+def _read_row(key: str, line: _Row) -> RowLine:
+    _check_size("the name of its rows", line.of.encode(), MAX_NAME, least=1)
+    row = TEXT + line.id.encode() if isinstance(line.id, str) else number_id(line.id)
+    _check_size("its id", row[1:], MAX_ROW_ID)
+    data = state_from_compact(bytes(line.value))[1]
+    _check_size("its value", data, MAX_DATA)
+    return RowLine(key, line.of, row, data)
+
+
+def _read_shelves(line: _Line) -> dict[str, ImportedShelf] | None:
+    if line.inconsistent:
+        remedy = 'pause the class and export again, or check the key and remove "inconsistent":true'
+        raise Marked(f"the key changed during its export, so its state and its rows may disagree; {remedy}")
+    if line.rows is None:
+        return None
+    if line.rows and not (line.state or line.lost):
+        raise ValueError('it has "rows", but no "state"')
+    for name, shelf in line.rows.items():
+        if shelf.lost:
+            remedy = 'add the missing rows or correct the state, and remove "lost":true from its "rows"'
+            raise Marked(f"damage on a disk has destroyed some of the rows {name!r:.80}; {remedy}")
+        _check_size("the name of its rows", name.encode(), MAX_NAME, least=1)
+    if sum(shelf.count > 0 for shelf in line.rows.values()) > MAX_SHELVES:
+        raise ValueError(f"it has rows with more than {MAX_SHELVES} names")
+    return {name: ImportedShelf(shelf.ids == "str", shelf.count, shelf.last or 0) for name, shelf in line.rows.items()}
+
+
+def _check_size(what: str, data: bytes, most: int, least: int = 0) -> None:
+    if not least <= len(data) <= most:
+        raise ValueError(f"{what} has more than {most:,} bytes" if data else f"{what} is empty")
+
+
+def _read_timer(timer: _Timer) -> TimerChange:
+    _check_size("the name of a timer", timer.name.encode(), MAX_NAME, least=1)
+    if timer.method and not (timer.method.isidentifier() and unicodedata.is_normalized("NFKC", timer.method)):  # as Python stores names
+        raise ValueError(f"{timer.method!r:.80} can't be the name of a method")
+    if timer.method and not (timer.message or timer.cls):
+        data = _call_of(timer)
+    elif timer.message and not (timer.method or timer.arguments or timer.call):
+        data = state_from_json(bytes(timer.message))[1]
+    else:
+        raise ValueError(f'its timer {timer.name!r} needs either "method" with "arguments", or "class" with "message"')
+    _check_size(f"the message of its timer {timer.name!r}", data, MAX_DATA)
+    if timer.cron is not None:
+        return _with_calendar(timer, timer.cron, data)
+    every = _milliseconds(timer.every)
+    digest = (timer.digest or _usual_digest(every, data, timer.method, timer.cls)) if every else ""
+    return TimerChange(timer.name, data, _headers(timer.method, timer.cls), at=_milliseconds(timer.due), every=every, digest=digest)
+
+
+def _with_calendar(timer: _Timer, cron: str, data: bytes) -> TimerChange:
+    if timer.every:
+        raise ValueError(f'its timer {timer.name!r} has both "every" and "cron"')
+    try:
+        schedule = schedules.cron(cron, timer.tz)
+    except InvalidRequest as error:
+        raise ValueError(f"its timer {timer.name!r} has {error}") from None
+    headers = (
+        (_headers(timer.method, timer.cls) or {})
+        | {CRON_HEADER: schedule}
+        | ({} if timer.planned else {UNPLANNED_HEADER: str(_milliseconds(timer.due))})
+    )
+    return TimerChange(timer.name, data, headers, at=_milliseconds(timer.due), digest=calendar_digest(schedule))
+
+
+def _milliseconds(seconds: float | None) -> int:
+    return round((seconds or 0) * 1000)
+
+
+def _headers(method: str | None, cls: str | None) -> dict[str, str] | None:
+    label = method + METHOD if method else cls
+    return {CLASS_HEADER: label} if label else None
+
+
+def _call_of(timer: _Timer) -> bytes:
+    if timer.call is None:
+        return _packed(timer.arguments)
+    stored = _ARGUMENTS.decode(_compact(arguments_document(timer.call)))
+    if _comparable(stored) != _comparable(timer.arguments):  # the edit would be ignored
+        raise ValueError(f'the "arguments" of its timer {timer.name!r} differ from its "call", which you must remove to change them')
+    return timer.call
+
+
+def _comparable(arguments: list[_Argument]) -> list[object]:
+    return [(each.name, each.data, json.loads(bytes(each.value) or b"null")) for each in arguments]
+
+
+def _packed(arguments: list[_Argument]) -> bytes:
+    """Return the named form of a call. See `task_codec`."""
+    named: dict[str, Any] = {}
+    for argument in arguments:
+        if bool(argument.value) == (argument.data is not None):
+            raise ValueError(f'the argument {argument.name!r:.80} needs either "value" or "data"')
+        data = as_stored(bytes(argument.value)) if argument.data is None else argument.data
+        of_many = _OF_MANY.fullmatch(argument.name)
+        name = of_many[1] if of_many else argument.name
+        if not name.isidentifier():  # without its annotation, the value could arrive as another type
+            raise ValueError(f'the argument {argument.name!r:.80} names no parameter, so it needs the "call" that version 0.8.0 exports')
+        if not of_many and name not in named:
+            named[name] = data
+        elif of_many and isinstance(values := named.setdefault(name, []), list) and len(values) == int(of_many[2]):
+            values.append(data)
+        else:
+            raise ValueError(f"the argument {argument.name!r:.80} is repeated or out of order")
+    return pack(named)
+
+
+def _usual_digest(every: int, data: bytes, method: str | None, cls: str | None) -> str:
+    """Return the digest that `self.timers.set` gives plain, positional values.
+
+    With another digest, a method that sets the same timer again would drop its waiting tick.
+    """
+    try:  # `data` is encoded anew, because a tool may have saved the same values with other escapes
+        if method:
+            values = {name: json.loads(each) for name, each in msgspec.msgpack.decode(data, type=dict[str, bytes]).items()}
+            in_order = _in_order([list(values.values()), {}])
+            data = pack({name: msgspec.json.encode(value) for name, value in values.items()})
+        else:
+            message = json.loads(data)
+            in_order = _in_order(message)
+            data = msgspec.json.encode(message)
+    except (ValueError, RecursionError, msgspec.DecodeError):
+        in_order = b""
+    of_content = blake2b(in_order + bytes(sorted(data)), digest_size=16).digest()
+    return blake2b(pack((every, of_content, _headers(method, cls))), digest_size=8).hexdigest()
+
+
+def _in_order(value: object) -> bytes:
+    if isinstance(value, dict):
+        return pack(sorted((_in_order(key), _in_order(each)) for key, each in value.items()))
+    return pack(list(map(_in_order, value))) if isinstance(value, list) else msgspec.json.encode(value)

@@ -1,0 +1,253 @@
+"""Runs the coroutines of `async` jobs, tasks and topic functions.
+
+A service without such functions never imports this module, or asyncio.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import inspect
+import os
+import threading
+import time
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from concurrent.futures import CancelledError, Future, InvalidStateError
+from functools import partial
+from typing import Any, Final, TypeVar, cast
+
+from coterie.actors.errors import describe
+from coterie.actors.host_process import forks
+from coterie.sdk.calls.green_loops import private_loop
+from coterie.sdk.calls.interruptions import Began, LoopEnded
+
+LOOP_CHECK: Final = 1.0  # seconds between checks that a call's event loop still runs; a loop that is stopped this long has ended
+LOOP_POLL: Final = 0.02  # seconds between checks of a stopped event loop
+
+
+T = TypeVar("T")
+
+_OURS: Final = contextvars.ContextVar("coterie_function", default=False)  # inherited by the asyncio tasks that a function creates
+_WITNESS: Final = contextvars.ContextVar["asyncio.Task[None] | None"]("coterie_witness", default=None)  # see `Running`
+
+
+class _Contained(Coroutine[object, object, object]):
+    """The coroutine of an asyncio task that a function has created.
+
+    asyncio raises a SystemExit or KeyboardInterrupt of a task out of the loop, which ends the server. So they become ordinary errors.
+    """
+
+    def __init__(self, inner: Coroutine[object, object, object]) -> None:
+        self._inner = inner
+
+    def __getattr__(self, name: str) -> object:  # debuggers and anyio read `cr_frame` and the like
+        return getattr(self._inner, name)
+
+    def __await__(self) -> Generator[object, object, object]:
+        return self._inner.__await__()
+
+    def send(self, value: object) -> object:
+        return self._step(self._inner.send, value)
+
+    def throw(self, *error: object) -> object:
+        return self._step(self._inner.throw, *error)
+
+    def close(self) -> None:
+        self._inner.close()
+
+    def _step(self, step: Callable[..., object], *args: object) -> object:
+        try:
+            return step(*args)
+        except (SystemExit, KeyboardInterrupt) as error:
+            raise RuntimeError(f"an asyncio task raised {describe(error)}") from error
+
+
+class _TaskFactory:
+    """Contains the tasks of our functions, and leaves those of the application alone."""
+
+    def __init__(self, earlier: Callable[..., object] | None) -> None:
+        self._earlier = earlier
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
+        if _OURS.get() and inspect.iscoroutine(coroutine):
+            coroutine = _Contained(coroutine)
+        return asyncio.Task(coroutine, loop=loop, **options) if self._earlier is None else self._earlier(loop, coroutine, **options)
+
+    @classmethod
+    def install(cls, loop: asyncio.AbstractEventLoop) -> None:
+        earlier = loop.get_task_factory()
+        # anyio must recognize asyncio's eager factory.
+        if not isinstance(earlier, cls) and getattr(earlier, "__module__", "") != "asyncio.tasks":
+            loop.set_task_factory(cls(earlier))
+
+
+class Running:
+    """An awaitable on an event loop.
+
+    An application that ends cancels all tasks of its loop. The call then ends with LoopEnded, however its function reacts.
+    An idle task is the witness of that, since nobody else has a reason to cancel it.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, borrowed: bool, awaitable: Awaitable[object], began: Began) -> None:
+        self.loop = loop
+        self.ended = Future[object]()  # it stays open if the loop ends first, until somebody calls `abandon`
+        self._borrowed = borrowed  # the loop belongs to the application, which may end it
+        self._task: asyncio.Task[None] | None = None
+        self._witness: asyncio.Task[None] | None = None
+        self._beginning = loop.call_soon_threadsafe(self._begin, awaitable, began)
+
+    def _begin(self, awaitable: Awaitable[object], began: Began) -> None:
+        _TaskFactory.install(self.loop)
+        task = self._task = self.loop.create_task(self._await(awaitable))
+        task.add_done_callback(partial(self._cancelled, awaitable))
+        if self._borrowed:
+            self._witness = asyncio.Task(_outlast(task), loop=self.loop)  # past the factory, which may trace each task
+            self._witness._log_destroy_pending = False  # type: ignore[attr-defined]
+        began(partial(self.loop.call_soon_threadsafe, task.cancel))
+
+    async def _await(self, awaitable: Awaitable[object]) -> None:
+        _OURS.set(True)
+        _WITNESS.set(self._witness)
+        with contextlib.suppress(InvalidStateError):  # it was abandoned
+            try:
+                result = await awaitable
+            except (asyncio.CancelledError, GeneratorExit):
+                raise
+            except BaseException as error:  # noqa: BLE001 - asyncio would raise a SystemExit out of the loop, and end the server
+                self.ended.set_exception(LoopEnded() if _all_cancelled(self._task, self._witness) else error)
+            else:
+                if _all_cancelled(self._task, self._witness):
+                    self.ended.set_exception(LoopEnded())
+                else:
+                    self.ended.set_result(result)
+
+    def _cancelled(self, awaitable: Awaitable[object], task: asyncio.Future[None]) -> None:
+        if asyncio.iscoroutine(awaitable):  # otherwise Python warns about one that was cancelled before its first step
+            awaitable.close()
+        with contextlib.suppress(InvalidStateError):  # it has ended by itself
+            if _all_cancelled(self._task, self._witness):
+                self.ended.set_exception(LoopEnded())
+            elif task.cancelled():
+                self.ended.cancel()
+            elif (error := task.exception()) is not None:
+                self.ended.set_exception(error)
+
+    def abandon(self) -> None:
+        """Fail the call, because its event loop has ended."""
+        self._beginning.cancel()  # the application may run the loop again, after the next call has begun
+        if self._task is not None:
+            self._task._log_destroy_pending = False  # type: ignore[attr-defined]  # the call is repeated, so this is no error
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self.loop.call_soon_threadsafe(self._task.cancel)
+        with contextlib.suppress(InvalidStateError):
+            self.ended.set_exception(LoopEnded())
+
+
+async def _outlast(task: asyncio.Task[None]) -> None:
+    if not task.done():
+        await asyncio.wait((task,))
+
+
+def _all_cancelled(task: asyncio.Task[object] | None, witness: asyncio.Task[None] | None) -> bool:
+    return task is not None and witness is not None and task.cancelling() > 0 and witness.cancelling() > 0
+
+
+class CoroutineRunner:
+    """Runs coroutines on the application's event loop, or else on one in a thread."""
+
+    def __init__(self) -> None:
+        self._given: asyncio.AbstractEventLoop | None = None  # the application's loop
+        self._own: asyncio.AbstractEventLoop | None = None
+        self._process = 0
+        self._end_own: Callable[[], object] = lambda: None
+
+    def end_thread(self) -> None:
+        """End our own event loop. The next call starts another one."""
+        self._end_own()
+        self._own = None
+
+    def use_running(self) -> None:
+        """Use the event loop of the caller from now on, if there is one."""
+        try:
+            self._given, self._own, self._process = asyncio.get_running_loop(), None, os.getpid()
+        except RuntimeError:
+            return
+
+    def start(self, awaitable: Awaitable[object], began: Began) -> Running:
+        """Run `awaitable` in the caller's context. The caller must watch the result.
+
+        See `loop.EventLoop.call` for `began`.
+        """
+        loop = self._current()
+        return Running(loop, loop is self._given, awaitable, began)
+
+    @staticmethod
+    def current_task() -> object:
+        """Return the asyncio task that runs in this thread, or None."""
+        with contextlib.suppress(RuntimeError):
+            return asyncio.current_task()
+        return None
+
+    @staticmethod
+    def is_closing() -> bool:
+        """Return whether the application has cancelled this call with all other tasks.
+
+        `asyncio.run` does that at its end.
+        """
+        return _all_cancelled(asyncio.current_task(), _WITNESS.get())
+
+    def run(self, awaitable: Awaitable[T], began: Began) -> T:
+        """Wait until `awaitable` has finished, and return its result."""
+        running = self.start(awaitable, began)
+        while not running.ended.done():
+            with contextlib.suppress(TimeoutError, CancelledError):
+                running.ended.exception(LOOP_CHECK)
+            if not running.ended.done() and has_ended(running.loop):
+                running.abandon()
+        if (error := running.ended.exception()) is not None:  # `result` overlooks an exception that counts as false
+            raise error
+        return cast(T, running.ended.result())
+
+    def _current(self) -> asyncio.AbstractEventLoop:
+        with _starting():
+            if self._process != os.getpid():  # the threads of the event loops don't survive a fork
+                self._given, self._own, self._process = None, None, os.getpid()
+            if self._given is not None and (self._given.is_running() or (self._own is None and not has_ended(self._given))):
+                return self._given
+            if self._own is None or self._own.is_closed():
+                self._own, running, unused = asyncio.new_event_loop(), threading.Event(), threading.Event()
+                self._own.call_soon(running.set)
+                forks.own_thread("coterie/async-functions", partial(_run, self._own, unused)).start()
+                self._end_own = end = weakref.finalize(self, _end, self._own, unused)
+                end.atexit = False
+                running.wait()
+            return self._own
+
+
+def has_ended(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether an event loop is closed or stays stopped.
+
+    Between two calls of `run_until_complete`, it is stopped only for a moment.
+    """
+    until = time.monotonic() + LOOP_CHECK
+    while not loop.is_running() and not loop.is_closed() and time.monotonic() < until:
+        time.sleep(LOOP_POLL)
+    return not loop.is_running()
+
+
+def _run(loop: asyncio.AbstractEventLoop, unused: threading.Event) -> None:
+    with contextlib.closing(loop), private_loop():
+        while not unused.is_set():  # if a function stops the loop, or its callback exits, the other functions go on
+            with contextlib.suppress(SystemExit, KeyboardInterrupt):
+                loop.run_forever()
+
+
+def _end(loop: asyncio.AbstractEventLoop, unused: threading.Event) -> None:
+    unused.set()
+    with contextlib.suppress(RuntimeError):  # it is closed
+        loop.call_soon_threadsafe(loop.stop)
+
+
+_starting: Final = forks.ProcessLock()

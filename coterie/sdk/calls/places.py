@@ -1,0 +1,225 @@
+"""The places in which a function can run: a thread, or an event loop."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import queue
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol
+
+from coterie.actors.host_process import forks, green
+from coterie.actors.orm.databases import close_old_connections
+from coterie.sdk.calls.core import UNSTARTED, Call, Ending, Execution
+from coterie.sdk.calls.hogs import HogWatch
+from coterie.sdk.calls.loop import EventLoop
+from coterie.sdk.calls.run import Run
+
+if TYPE_CHECKING:
+    from coterie.sdk.calls.coroutines import Running
+
+IDLE_TIME: Final = 5.0  # seconds after which a thread without work ends, and so closes its database connections
+LONG_WAIT: Final = 0.02  # seconds for which a call waits before idle threads wake together, and not one after the other
+
+Ended = Callable[[Ending], object]  # any thread may call it
+
+
+class Performer(Protocol):
+    """One call of a function, as a place sees it. See `tasks.invocation`."""
+
+    call: Call
+    run: Run
+
+    def perform(self, loop: EventLoop) -> Ending: ...
+
+    async def perform_async(self, loop: EventLoop) -> Ending: ...
+
+    def not_started(self, error: Exception) -> Ending: ...
+
+    def failed(self, error: BaseException) -> Ending: ...
+
+
+class OwnThreads:
+    """Runs each call in a new thread, for functions that run rarely or long."""
+
+    def __init__(self, prefix: str, loop: EventLoop) -> None:
+        self._prefix, self._loop = prefix, loop
+
+    def start(self, execution: Execution, invocation: Performer, ended: Ended) -> None:
+        forks.own_thread(self._prefix + invocation.call.name, lambda: ended(invocation.perform(self._loop))).start()
+
+    def close(self) -> None:
+        """Do nothing, because no thread is idle."""
+
+
+_Bell = queue.SimpleQueue[None]  # an idle thread waits on its own
+
+
+class ThreadPool:
+    """Runs each call in an idle thread, or in a new one.
+
+    A thread takes the next call without sleeping, so short calls share few wake-ups. Before it begins a call, it wakes another thread for
+    those that still wait. So no call waits for the end of another.
+    The thread that became idle last wakes first, so that the others end when there is little work.
+    """
+
+    def __init__(self, name: str, loop: EventLoop, watch: HogWatch | None = None) -> None:
+        self._name, self._loop, self._watch = name, loop, watch
+        self._lock = threading.Lock()
+        self._calls: deque[tuple[Performer, Ended, float]] = deque()  # with the time of its arrival
+        self._coming: set[_Bell] = set()  # the threads that are about to look at `_calls`. While a call waits, there is one
+        self._idle: list[_Bell] = []
+        self._closed = False
+        self._forks = forks.count
+
+    def start(self, execution: Execution, invocation: Performer, ended: Ended) -> None:
+        self._calls.append((invocation, ended, time.monotonic()))
+        self._wake_one()
+
+    def _wake_one(self) -> None:
+        """Make sure that a thread comes for the waiting calls, or end them."""
+        while self._calls:
+            with self._lock:
+                if self._coming or not self._calls:
+                    return
+                if self._idle:
+                    self._wake_idle()
+                    return
+                self._coming.add(bell := green.new_queue())
+            try:
+                forks.own_thread(self._name, partial(self._serve, bell)).start()
+            except Exception as error:  # noqa: BLE001 - the system refused to create a thread
+                with self._lock:
+                    self._coming.remove(bell)
+                    refused = self._calls.popleft() if self._calls and not self._coming else None
+                if refused is not None:
+                    invocation, ended, _ = refused
+                    ended(invocation.not_started(error))
+
+    def _wake_idle(self) -> None:
+        """Wake the thread that became idle last. The caller holds the lock."""
+        self._coming.add(bell := self._idle.pop())
+        bell.put(None)
+
+    def _serve(self, bell: _Bell) -> None:
+        try:
+            while self._perform_next(bell) or self._sleep(bell):
+                pass
+        finally:  # an earlier call may end this thread too, for example with a `gevent.Timeout` that it has not cancelled
+            if self._forks == forks.count:
+                self._leave(bell)
+
+    def _leave(self, bell: _Bell) -> None:
+        """Forget a thread that ends. If calls have counted on it, another one comes."""
+        with self._lock:
+            self._coming.discard(bell)
+            if bell in self._idle:
+                self._idle.remove(bell)
+        self._wake_one()
+        close_old_connections(everything=True)
+
+    def _perform_next(self, bell: _Bell) -> bool:
+        """Perform a call. If none waits, become idle and return False."""
+        with self._lock:
+            self._coming.remove(bell)
+            if not self._calls:
+                self._idle.append(bell)
+                return False
+            invocation, ended, since = self._calls.popleft()
+            if time.monotonic() > since + LONG_WAIT:  # beside a thread that computes, each wake-up waits 5 ms for the interpreter
+                while self._idle and len(self._coming) < len(self._calls):
+                    self._wake_idle()
+        try:
+            self._wake_one()
+        except BaseException:  # this thread is ended while it starts another (see `_serve`), so it hands the call back
+            self._calls.appendleft((invocation, ended, since))
+            raise
+        forks.end_if_inherited()
+        with self._watch.running(invocation.run.name) if self._watch is not None else contextlib.nullcontext():
+            ending = invocation.perform(self._loop)
+        # First, so that the task that follows this ending needs no new thread. Without the lock, since the function may have forked.
+        self._coming.add(bell)
+        ended(ending)  # raises in a forked child, which so takes none of its parent's calls
+        return True
+
+    def _sleep(self, bell: _Bell) -> bool:
+        """Wait until a call needs this thread. Returns False if the thread should end."""
+        try:
+            green.take(bell, 0 if self._closed else IDLE_TIME)
+        except queue.Empty:
+            return False
+        return not self._closed
+
+    def close(self) -> None:
+        with self._lock:
+            self._closed = True
+            for bell in self._idle:
+                bell.put(None)
+
+
+class OnEventLoop:
+    """Runs `async` functions on an event loop.
+
+    One thread starts them all, since finding the loop may wait. It also fails the calls of a loop that has ended.
+    """
+
+    def __init__(self, name: str, loop: EventLoop) -> None:
+        self._name, self._loop = name, loop
+        self._calls: queue.SimpleQueue[tuple[Execution, Performer, Ended] | None] = green.new_queue()
+        self._running: set[Running] = set()
+        self._started = False
+
+    def start(self, execution: Execution, invocation: Performer, ended: Ended) -> None:
+        if not self._started:
+            forks.own_thread(self._name, self._serve).start()
+            self._started = True
+        self._calls.put((execution, invocation, ended))
+
+    def _serve(self) -> None:
+        self._loop.coroutines()  # imports the module
+        from coterie.sdk.calls.coroutines import LOOP_CHECK, has_ended
+
+        check_at = 0.0
+        while True:
+            try:
+                if (call := green.take(self._calls, LOOP_CHECK if self._running else None)) is None:
+                    return
+                contextvars.Context().run(self._begin, *call)  # no call sees the variables of an earlier one
+            except queue.Empty:
+                pass
+            if time.monotonic() >= check_at:
+                running = tuple(self._running)
+                dead = set(filter(has_ended, {each.loop for each in running}))
+                for each in running:
+                    if each.loop in dead:
+                        each.abandon()
+                check_at = time.monotonic() + LOOP_CHECK / 2
+
+    async def _perform(self, execution: Execution, invocation: Performer) -> Ending:
+        return await invocation.perform_async(self._loop) if execution.enter() else UNSTARTED
+
+    def _begin(self, execution: Execution, invocation: Performer, ended: Ended) -> None:
+        try:
+            self._loop.wait_until_open()
+            running = self._loop.coroutines().start(self._perform(execution, invocation), invocation.run._began_async)
+        except Exception as error:  # noqa: BLE001 - the loop has just closed, or the system refused a thread for a new one
+            ended(invocation.not_started(error))
+        else:
+            self._running.add(running)
+            running.ended.add_done_callback(partial(self._ended, running, invocation, ended))
+
+    def _ended(self, running: Running, invocation: Performer, ended: Ended, future: Future[Ending]) -> None:
+        self._running.discard(running)
+        try:
+            ending = future.result()
+        except BaseException as error:  # noqa: BLE001 - it was cancelled before its first step, or its loop has ended
+            ending = invocation.failed(error)
+        ended(ending)
+
+    def close(self) -> None:
+        self._calls.put(None)

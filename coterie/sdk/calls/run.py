@@ -1,0 +1,180 @@
+"""The run of a job or the attempt of a task, as its function sees it."""
+
+from __future__ import annotations
+
+import contextlib
+import numbers
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
+from datetime import datetime
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Final
+
+from coterie.actors.errors import InvalidRequest, RunLost
+from coterie.actors.runtime import clock
+from coterie.sdk.calls import signals
+from coterie.sdk.holder import Flag, Item, LostFlag
+from coterie.state import standing
+from coterie.state.tasks.commands import MAX_SHORT, Progress
+
+if TYPE_CHECKING:
+    from coterie.sdk.calls.core import Call, Ending
+
+TIMEOUT_MARGIN: Final = 0.1  # seconds before its timeout at which a failure stops waiting for a signal
+MAX_WANTED: Final = 100  # tasks to which a function offers its slot while it waits
+
+
+class _Stopping(Flag):
+    """A flag that remembers whether somebody has found it set."""
+
+    seen = False
+
+    def is_set(self) -> bool:
+        self.seen |= (found := super().is_set())
+        return found
+
+    def wait(self, timeout: float | None = None) -> bool:
+        self.seen |= (found := super().wait(timeout))
+        return found
+
+
+class Run:
+    """One run of a job, or one attempt of a task.
+
+    A job's function can take it as its argument. `coterie.current_run()` returns it in jobs and in tasks.
+
+    Attributes:
+        id: The id of the task, or the name of the job's run, such as `report@2026-05-04T01:00:00Z`.
+            It stays the same when the run is repeated, so use it to make effects idempotent.
+        due: When the run was due. For a job, it is in the job's time zone.
+        attempt: 1, or more if the run is repeated.
+        token: A fencing token, which rises with each run and attempt. A resource that refuses lower tokens is safe from a paused process
+            that doesn't know that another process repeats its run.
+        lost: True once another process may repeat the run, for example because this host has lost contact with the cluster.
+            An `async` function is then cancelled.
+        stopping: True once the run should end soon: the run is lost or cancelled, or the process of a job is stopping.
+            `run.stopping.wait(10)` sleeps until then, for at most ten seconds.
+        name: The name of the task or the job. For `django.tasks`, the path of the function.
+        headers: The headers with which the task was enqueued. A job has none.
+    """
+
+    def __init__(self, name: str, due: datetime, attempt: int, token: int, item: Item, confirm: Callable[[Item], bool]) -> None:
+        self.id, self.due, self.attempt, self.token = name, due, attempt, token
+        self._lost, self._stopping = LostFlag(item, confirm), _Stopping()
+        self.lost: Flag = self._lost
+        self.stopping: Flag = self._stopping
+        self.name = ""
+        self.headers: Mapping[str, str] = MappingProxyType({})
+        self._item = item
+        self._call: Call | None = None  # None in a plain call of a task
+        self._on_progress: Callable[[Progress], object] = lambda progress: None
+        self._on_wait: Callable[[str], object] | None = None  # gets the name of a task when a wait for it begins, and "" when it ends
+        self._wanted: deque[str] = deque(maxlen=MAX_WANTED)  # the ids of the latest tasks that it has enqueued or waited for
+        self._polled: dict[str, bool] = {}  # {id of an unfinished task that it has looked at: whether that counts as a wait}
+        self._judge: Callable[[bool, bool], Ending | None] | None = None  # see `_conclude`
+        self._asked: set[bool] = set()  # the values of `raised` that it has judged
+        self._overruled: Ending | None = None  # its answer
+        self._usage: object = None  # see `signals.subprocess_usage`. None: a failure waits for no signal
+        self._cancelled = False
+        self._cancel_function: Callable[[], object] | None = None  # of an `async` function
+
+    def __repr__(self) -> str:
+        return f"<run {self.id}, attempt {self.attempt}>"
+
+    def check(self) -> None:
+        """Raise RunLost if another process may repeat this run.
+
+        Call this before each step that must not happen twice.
+        """
+        if self._lost.verify():
+            why = self._item.why or "its lease has ended"
+            raise RunLost(f"{self.id} is lost: {why}. Another process may repeat the run, so return from the function now")
+
+    def report(self, done: float = 0, total: float | None = None, text: str = "") -> None:
+        """Say how far this task is, for `TaskResult.progress` and the status page.
+
+        It returns at once, so a tight loop may call it. The cluster gets only the latest of frequent reports.
+        In a job, and in a plain call of a task, it has no effect.
+
+        Args:
+            done: How much of the work is done, in any unit.
+            total: How much there is in all. None: unknown.
+            text: The task's current step. The cluster keeps the first 255 characters.
+
+        Raises:
+            InvalidRequest: `done` or `total` is not a finite number of at least 0, or `text` is not a string.
+        """
+        if not isinstance(text, str):
+            raise InvalidRequest(f"report(text=…) got a {type(text).__name__}; give a string")
+        short = text[:MAX_SHORT].encode(errors="replace").decode()
+        self._on_progress(Progress(_amount("done", done), None if total is None else _amount("total", total), short))
+
+    @property
+    def _warned(self) -> bool:
+        """Whether the function has learnt that it should stop. See `Ending.warned`."""
+        return self._lost.seen or self._stopping.seen or (self._cancelled and self._cancel_function is not None)
+
+    def _conclude(self, raised: bool) -> bool:
+        """Return whether the outcome of the function, which has ended, is the ending.
+
+        Call this in its thread before telling anybody of the outcome. It asks `Execution.judge`, whose answer stays.
+        """
+        if (judge := self._judge) is not None and self._overruled is None and not self._asked & {raised, True}:
+            warned = self._warned
+            if raised and (pause := self._take_pause()):
+                time.sleep(pause)
+            if self._item.owned.kind == "task" and clock.now() < self._item.limit:
+                self._lost.verify()  # after a pause of the process, the runner may not know yet that the lease has ended
+            self._overruled = judge(raised, warned)
+            self._asked.add(raised)
+        return self._overruled is None
+
+    def _take_pause(self) -> float:
+        """Return the seconds for which a failure waits, since a stop may have caused it."""
+        usage, self._usage = self._usage, None
+        if usage is None or Flag.is_set(self._stopping) or not signals.subprocess_has_ended(usage):  # this look is no warning
+            return 0.0
+        return max(0.0, min(signals.SIGNAL_PATIENCE, self._item.limit - clock.now() - TIMEOUT_MARGIN))
+
+    def _began_async(self, cancel: Callable[[], object]) -> None:
+        self._cancel_function = cancel
+        if self._cancelled:
+            cancel()
+
+    def _cancel(self) -> None:
+        self.stopping.set()
+        self._cancelled = True
+        if self._cancel_function is not None:
+            with contextlib.suppress(RuntimeError):  # the application has closed its event loop
+                self._cancel_function()
+
+
+def _amount(name: str, value: object) -> float:
+    if isinstance(value, numbers.Real) and value < 2**53 and not value < 0:
+        return int(value) if isinstance(value, numbers.Integral) else float(value)
+    raise InvalidRequest(f"report({name}={value!r:.80}): give a finite number that is at least 0")
+
+
+CURRENT: Final[ContextVar[Run]] = ContextVar("coterie_run")
+
+
+def _in_task() -> bool:
+    run = CURRENT.get(None)
+    return run is not None and run._call is not None and run._call.task is not None
+
+
+standing.IN_TASK.append(_in_task)
+
+
+def current_run() -> Run:
+    """Return the `Run` of the task or job that calls this.
+
+    Raises:
+        RuntimeError: The caller is neither a task nor a job.
+    """
+    run = CURRENT.get(None)
+    if run is None:
+        raise RuntimeError("current_run() works only inside a task or a job; pass the Run to other threads yourself")
+    return run

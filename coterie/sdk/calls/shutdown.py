@@ -1,0 +1,233 @@
+"""Gives functions their grace period when the process ends by itself.
+
+`atexit` is too late for that: Python first closes `concurrent.futures`, on which boto3 and `asyncio.to_thread` rely.
+The only earlier point is `threading._shutdown`, which the interpreter and `multiprocessing` call by name. So this module wraps it.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import importlib
+import inspect
+import signal
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, Protocol
+
+from coterie.actors.host_process import forks, late_threads
+from coterie.actors.host_process.patches import patching
+from coterie.actors.runtime import run_in_thread
+from coterie.sdk.link import ending, masters
+
+JOIN_PATIENCE: Final = 5.0  # seconds that the hand-over waits for the threads that Python joins, which may work for a function
+THREAD_CHECK: Final = 0.1  # seconds between checks whether the application's threads have ended
+POOL_MODULES: Final = ("concurrent.futures.thread", "concurrent.futures.process")
+
+_threading: Final[Any] = threading  # for its private names
+
+
+class Stoppable(Protocol):
+    """The functions of one cluster object. See `Functions`."""
+
+    @property
+    def busy(self) -> bool: ...
+
+    def leave(self) -> None: ...
+
+    def drain(self) -> None: ...
+
+    def end(self) -> None: ...
+
+    def stop_node(self) -> None: ...
+
+    def release(self) -> None: ...
+
+
+_watched: Final[weakref.WeakSet[Stoppable]] = weakref.WeakSet()
+
+
+def prepare() -> None:
+    """Let a cluster that starts now create threads, even if the main thread ends."""
+    if late_threads.REFUSES_THREADS:
+        watch_main_thread()
+        late_threads.allow()
+
+
+def watch(functions: Stoppable) -> None:
+    """Stop these functions gracefully at the end of the process."""
+    _watched.add(functions)
+    _install()
+    watch_server()
+
+
+def has_ended() -> bool:
+    """Return whether the caller is an exit handler, which no grace period follows."""
+    return bool(getattr(threading, "_SHUTTING_DOWN", False)) and threading.current_thread() is threading.main_thread()
+
+
+@functools.cache
+def watch_main_thread() -> None:
+    """Begin the grace periods when the main thread ends."""
+    with patching("threading._shutdown", "functions can't use thread pools in their grace period"):
+        _threading._shutdown = partial(_shut_down, _threading._shutdown)
+
+
+@functools.cache
+def _install() -> None:
+    atexit.register(_at_exit)
+
+
+@functools.cache
+@patching("threading._register_atexit", "a program must stop its cluster before it ends")
+def stop_nodes_at_exit() -> None:
+    """Stop the nodes in threads before Python waits for their threads of gRPC."""
+    with contextlib.suppress(RuntimeError):  # Python is past that point
+        _threading._register_atexit(_stop_nodes)
+
+
+def _stop_nodes() -> None:
+    forks.notice()
+    for functions in tuple(_watched):
+        functions.stop_node()
+
+
+def _at_exit() -> None:
+    _end(_drain())  # those that started after the main thread had ended
+    for functions in tuple(_watched):
+        functions.release()
+
+
+def _drain() -> list[Stoppable]:
+    """Let all grace periods pass together. Returns the functions that had one."""
+    forks.notice()
+    busy = [functions for functions in tuple(_watched) if functions.busy]
+    for functions in busy:
+        functions.leave()
+    for functions in busy:
+        functions.drain()
+    return busy
+
+
+def _end(drained: list[Stoppable]) -> None:
+    for functions in drained:
+        functions.end()
+
+
+# -- the end of the main thread -------------------------------------------------------------------------------------------------------
+
+
+def _shut_down(original: Callable[[], object]) -> None:
+    """Replace `threading._shutdown`, which closes the pools and joins all threads."""
+    late_threads.allow()
+    forks.notice()
+    if not any(functions.busy for functions in tuple(_watched)):
+        original()
+    elif not _application_threads():
+        _drain_before(original)
+    else:  # the program goes on in these threads, and so do its functions
+        try:
+            forks.own_thread("coterie/exit", partial(_outlast_threads, _postpone_pools()), daemon=False).start()
+        finally:
+            original()
+
+
+def _drain_before(close: Callable[[], object]) -> None:
+    """Let the grace periods pass, call `close`, and hand over what still runs.
+
+    `close` waits for pools, and meanwhile a function that was cut off would overlap with its repeat.
+    But if it takes long, the server kills this process, and that would cost the function a retry.
+    """
+    closed = threading.Event()
+    try:
+        drained = _drain()
+        ended = run_in_thread("coterie/hand-over", partial(_end_after, closed, drained))
+    finally:  # also after Ctrl+C
+        close()
+        closed.set()
+    ended.get()
+
+
+def _end_after(closed: threading.Event, drained: list[Stoppable]) -> None:
+    closed.wait(JOIN_PATIENCE)
+    _end(drained)
+
+
+def _application_threads() -> list[threading.Thread]:
+    """Return the threads that keep the program running. Those of pools end with it."""
+    threads, processes = (sys.modules.get(name) for name in POOL_MODULES)
+    alive = threading.enumerate()
+    while True:
+        with contextlib.suppress(RuntimeError):  # a pool has started a thread meanwhile
+            others = {*getattr(threads, "_threads_queues", ()), *getattr(processes, "_threads_wakeups", ())}
+            break
+    others |= {threading.main_thread(), threading.current_thread()}
+    return [thread for thread in alive if not thread.daemon and thread not in others]
+
+
+def _postpone_pools() -> Callable[[], None]:
+    """Keep Python from closing the pools. Returns a function that closes them."""
+    for name in POOL_MODULES:  # a later import would fail
+        importlib.import_module(name)
+    postponed: list[Callable[[], object]] = []
+    with patching("threading._threading_atexits", "functions can't use thread pools after the main thread has ended"):
+        postponed = [call for call in _threading._threading_atexits if _module_of(call) in POOL_MODULES]
+        for call in postponed:
+            _threading._threading_atexits.remove(call)
+
+    def close() -> None:
+        for call in reversed(postponed):
+            call()
+
+    return close
+
+
+def _module_of(call: object) -> str:
+    """Return the module of a function that `threading._register_atexit` has wrapped."""
+    function = inspect.getclosurevars(call).nonlocals.get("func") if inspect.isfunction(call) else getattr(call, "func", None)
+    return str(getattr(function, "__module__", ""))
+
+
+def _outlast_threads(close: Callable[[], None]) -> None:
+    while threads := _application_threads():
+        with contextlib.suppress(RuntimeError):  # it is just starting
+            threads[0].join(THREAD_CHECK)
+    _drain_before(close)
+
+
+# -- servers that end without Python's shutdown -------------------------------------------------------------------------------------
+
+
+def watch_server() -> None:
+    """Let this process's server wait for the functions. Cheap to call again."""
+    if (server := getattr(sys.modules.get("uvicorn.server"), "Server", None)) is not None:
+        _watch_uvicorn(server)
+
+
+@functools.cache
+@patching("uvicorn.Server.shutdown", "functions get no grace period when uvicorn stops")
+def _watch_uvicorn(server: Any) -> None:
+    """Stop the functions while uvicorn's event loop runs.
+
+    Afterwards uvicorn raises the signal again, which kills the process.
+    """
+    shutdown = server.shutdown
+
+    @functools.wraps(shutdown)
+    async def stop(self: Any, *args: object, **kwargs: Any) -> None:
+        from coterie.sdk.futures import resolved
+
+        await shutdown(self, *args, **kwargs)
+        # A program may also stop a server of its own and go on, and a node in a thread has one.
+        ends = getattr(self, "_captured_signals", None) or self.config.limit_max_requests is not None
+        if ends and threading.current_thread() is threading.main_thread():
+            masters.uvicorn_has_stopped(self)
+            await resolved(run_in_thread("coterie/exit", lambda: _end(_drain())))
+            if signal.SIGTERM in getattr(self, "_captured_signals", ()):  # no exit handler will run
+                await resolved(run_in_thread("coterie/exit", ending.tell_nodes))
+
+    server.shutdown = stop

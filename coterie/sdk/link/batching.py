@@ -1,0 +1,266 @@
+"""Sends several commands as one request, because requests are expensive.
+
+`Batch` is the core, and gives each command its own outcome. The other classes only decide when to send one: for threads (`Combiner`), for
+an event loop (`Batcher`), and for an actor (`Outbox`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+import pykka
+
+from coterie.actors.errors import Indeterminate, SessionExpired, VersionMismatch
+from coterie.actors.host_process import forks, green
+from coterie.actors.runtime import LightFuture
+from coterie.sdk.link import Link
+from coterie.state.commands import Command, encode
+from coterie.state.messages import MAX_BATCH, MAX_BATCH_BYTES, StateCommand, outcomes_of, request_encoded
+from coterie.transport.interruptions import is_interruption
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from coterie.sdk.holder import HolderPorts
+
+LINGER: Final = 0.5  # seconds for which commands of tasks wait for an earlier request, to share the next one
+GATHER: Final = 0.001  # seconds without a new task after which a request stops waiting for the threads of the previous one
+MOST_GATHERS: Final = 8  # how often it waits that long
+
+Encoded = tuple[str, bytes]  # the result of `commands.encode`
+Outcome = bytes | BaseException  # the encoded result of a command, or its error
+Then = Callable[[Outcome], object]
+Waiter = TypeVar("Waiter")
+
+
+class Batch(Generic[Waiter]):
+    """The commands of one request, each with what waits for its outcome.
+
+    Args:
+        timeout: Seconds for the request. None: `Config.request_timeout`.
+    """
+
+    def __init__(self, timeout: float | None = None) -> None:
+        self.timeout, self.full, self._size = timeout, False, 0
+        self.commands: list[Encoded] = []
+        self.sent: StateCommand | None = None
+        self._waiters: list[Waiter] = []
+
+    def add(self, command: Encoded, waiter: Waiter) -> None:
+        self.commands.append(command)
+        self._waiters.append(waiter)
+        self._size += len(command[1])
+        self.full = len(self.commands) == MAX_BATCH or self._size > MAX_BATCH_BYTES
+
+    def send(self, node: Callable[[], Link], answered: Callable[[LightFuture], object], *, continues: bool = False) -> None:
+        """Send the request. `answered` gets its future once, even if sending fails."""
+        answer = LightFuture()
+        answer.on_done(partial(answered, answer))
+        try:
+            message = self.sent = request_encoded(self.commands, self.timeout)
+            message.continues = continues
+            node().ask(message, block=False).pass_to(answer)
+        except BaseException as error:
+            if not is_interruption(error):
+                answer.fail(error)
+                return
+            if not answer.done:  # the interruption is meant for this thread alone
+                answer.fail(interrupted())
+            raise
+
+    def outcomes(self, answer: LightFuture) -> Iterator[tuple[Waiter, Outcome]]:
+        return zip(self._waiters, outcomes_of(answer, len(self._waiters)), strict=True)
+
+
+def interrupted() -> Indeterminate:
+    return Indeterminate("the thread that sent the task was interrupted: the task may or may not run")
+
+
+class Combiner:
+    """Collects the tasks of threads while a request is under way, for up to `LINGER`.
+
+    It uses no lock, so a signal handler may enqueue too. A race only costs an additional request.
+    """
+
+    def __init__(self, node: Callable[[], Link]) -> None:
+        self._node = node
+        self._reset()
+
+    def _reset(self) -> None:
+        self._waiting: deque[tuple[Encoded, LightFuture[Outcome]]] = deque()
+        self._busy, self._forks = False, forks.count
+        self._expected = 0, -math.inf  # threads that may come back, and until when the first one waits for the others
+        self._wake_at_count: tuple[int, green.Bell] | None = None  # for `_send_soon`, once that many commands wait
+
+    def apply(self, command: Command) -> Outcome:
+        """Return a command's encoded result. Errors are returned or raised."""
+        encoded = encode(command)
+        forks.notice()
+        if self._forks != forks.count:  # the parent sends what its threads have left here
+            self._reset()
+        is_first = not self._busy
+        expected, expected_until = self._expected
+        if is_first and time.monotonic() >= expected_until:
+            try:
+                self._busy = True
+                return self._node().ask(request_encoded([encoded], None)).result
+            finally:
+                self._send_waiting()
+        reply: LightFuture[Outcome] = LightFuture()
+        self._waiting.append((encoded, reply))
+        if is_first:
+            self._send_soon(expected)
+        elif (wake := self._wake_at_count) is not None and len(self._waiting) >= wake[0]:
+            wake[1].ring()
+        if self._busy:  # otherwise that request has ended before it could see this command
+            with contextlib.suppress(pykka.Timeout):
+                reply.get(timeout=LINGER)
+        if not reply.done:
+            self._send_waiting()
+        return reply.get()
+
+    def _send_waiting(self) -> None:
+        self._busy = False
+        while self._waiting:
+            batch: Batch[LightFuture[Outcome]] = Batch()
+            with contextlib.suppress(IndexError):  # none is left
+                while not batch.full:
+                    batch.add(*self._waiting.popleft())
+            if batch.commands:
+                self._busy = True
+                batch.send(self._node, partial(self._answered, batch))
+
+    def _answered(self, batch: Batch[LightFuture[Outcome]], answer: LightFuture) -> None:
+        expected = min(len(self._waiting) + len(batch.commands), MAX_BATCH)
+        gathers = len(batch.commands) > 1 and answer.error is None
+        if gathers:
+            self._expected = expected, time.monotonic() + MOST_GATHERS * GATHER
+            self._busy = False  # before the look at `_waiting`, so that a later command sees it
+        has_waiting = bool(self._waiting)
+        if has_waiting:
+            self._busy = True
+        for reply, outcome in batch.outcomes(answer):
+            reply.set(outcome)
+        if gathers and not has_waiting:  # the first thread that comes back calls `_send_soon`
+            return
+        if gathers:
+            with contextlib.suppress(RuntimeError):  # the system refused to create a thread
+                forks.own_thread("coterie/enqueue", partial(self._send_soon, expected)).start()
+                return
+        self._send_waiting()
+
+    def _send_soon(self, expected: int) -> None:
+        """Let the threads that have just got their answers join the next request.
+
+        Otherwise threads that enqueue in a loop would form two groups, which take turns.
+        The request leaves when the last one is back, or when tasks stop arriving, since a thread may never come back.
+        """
+        try:
+            self._busy = True
+            self._expected = 0, -math.inf
+            all_back = green.Bell()
+            self._wake_at_count = expected, all_back
+            before = -1
+            for _ in range(MOST_GATHERS):
+                count = len(self._waiting)
+                if count >= expected or count == before:
+                    break
+                before = count
+                all_back.wait(GATHER)
+        finally:  # a signal may interrupt a caller's thread
+            self._wake_at_count = None
+            self._send_waiting()
+
+
+class Batcher:
+    """Collects commands until the next iteration of their event loop."""
+
+    def __init__(self, node: Callable[[], Link]) -> None:
+        self._node = node
+        self._open: dict[asyncio.AbstractEventLoop, Batch[asyncio.Future[bytes]]] = {}
+
+    def apply(self, command: Command, timeout: float | None) -> asyncio.Future[bytes]:
+        """Return the future of a command's encoded result.
+
+        It gets the errors of `StateCommand`. If the caller is cancelled, the command may still take effect.
+        """
+        import asyncio  # a service without coroutines never imports it
+
+        encoded, loop = encode(command), asyncio.get_running_loop()
+        batch, result = self._open.get(loop), loop.create_future()
+        if batch is None or batch.full or batch.timeout != timeout:
+            batch = self._open[loop] = Batch(timeout)
+            loop.call_soon(self._send, loop, batch, time.monotonic())
+        batch.add(encoded, result)
+        return result
+
+    def _send(self, loop: asyncio.AbstractEventLoop, batch: Batch[asyncio.Future[bytes]], began: float) -> None:
+        def wake_loop(answer: LightFuture) -> None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(self._answered, loop, batch, began, answer)
+
+        if self._open.get(loop) is batch:
+            del self._open[loop]
+        batch.send(self._node, wake_loop)
+
+    def _answered(self, loop: asyncio.AbstractEventLoop, batch: Batch[asyncio.Future[bytes]], began: float, answer: LightFuture) -> None:
+        for command, (result, outcome) in zip(batch.commands, batch.outcomes(answer), strict=True):
+            if result.done():  # its caller was cancelled
+                continue
+            if not isinstance(outcome, BaseException):
+                result.set_result(outcome)
+            elif isinstance(outcome, (SessionExpired, VersionMismatch)) and len(batch.commands) > 1:  # not applied; see `StateBatch`
+                now = time.monotonic()
+                alone: Batch[asyncio.Future[bytes]] = Batch(None if batch.timeout is None else max(0.001, began + batch.timeout - now))
+                alone.add(command, result)
+                self._send(loop, alone, now)
+            else:
+                result.set_exception(outcome)
+
+
+class Outbox:
+    """Collects the commands of an actor until `flush`. See `Batch` for `timeout`.
+
+    Args:
+        frees: See `StateCommand.frees`.
+    """
+
+    def __init__(self, ports: HolderPorts, timeout: float | None = None, *, frees: bool = False) -> None:
+        self._ports = ports
+        self._frees = frees
+        self._batch: Batch[Then] = Batch(timeout)
+        self._unanswered, self._sent_at = 0, 0.0
+
+    def add(self, command: Command, then: Then) -> None:
+        self._batch.add(encode(command), then)
+        if self._batch.full:
+            self.flush()
+
+    def flush(self) -> None:
+        if self._batch.commands:
+            batch, self._batch = self._batch, Batch(self._batch.timeout)
+            self._unanswered, self._sent_at = self._unanswered + 1, self._ports.now()
+            message = request_encoded(batch.commands, batch.timeout)
+            message.frees = self._frees
+            self._ports.when_done(self._ports.ask(message), partial(self._answered, batch))
+
+    def flush_when_idle(self) -> float:
+        """Like `flush`, unless a recent request is unanswered.
+
+        Returns when to call it again at the latest.
+        """
+        if self._batch.commands and self._unanswered and self._ports.now() < self._sent_at + LINGER:
+            return self._sent_at + LINGER
+        self.flush()
+        return math.inf
+
+    def _answered(self, batch: Batch[Then], answer: LightFuture) -> None:
+        self._unanswered -= 1
+        for then, outcome in batch.outcomes(answer):
+            then(outcome)

@@ -1,0 +1,116 @@
+"""Stops the node of a data directory before its last process exits.
+
+A platform kills all other processes of a container when the first one has ended. A node that is killed neither hands over nor saves its
+cache. So each process tells its nodes when it ends, and waits if one of them stops.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import os
+import threading
+import time
+from pathlib import Path
+from typing import Final
+
+from coterie.actors.config import Config, development
+from coterie.actors.errors import CoterieError
+from coterie.actors.host_process import forks
+from coterie.actors.host_process.imports import IMPORTING
+from coterie.sdk.link import masters
+
+ANSWER_TIMEOUT: Final = 10.0  # seconds for a node to say whether it stops
+STALLED_TIMEOUT: Final = 2.0  # the same, if it already keeps this process waiting
+START_TIMEOUT: Final = 30.0  # seconds for a node that is starting to get that far
+AFTERMATH: Final = 2.0  # seconds in which the process normally exits, and so starts no node
+POLL: Final = 0.05  # seconds
+
+_configs: Final[dict[Path, Config]] = {}  # by data directory
+_exits_at = 0.0  # the monotonic time before which this process starts no node
+
+
+def prepare(config: Config) -> None:
+    """Watch a server's node before this process uses it.
+
+    An earlier worker may have started the node, and left it to this one.
+    """
+    if masters.in_server() and not config.runs_in_thread:
+        watch(development.apart_from_tests(config))
+
+
+def watch(config: Config) -> None:
+    """Tell the node of `config` when this process ends."""
+    masters.notice()
+    _configs[Path(config.data_dir).absolute()] = config
+    _install()
+
+
+def hold_back() -> None:
+    """Block while this process exits, so that it doesn't start the node again."""
+    while time.monotonic() < _exits_at:
+        time.sleep(POLL)
+
+
+def tell_nodes() -> None:
+    """Tell the nodes that this process ends, and wait for those that stop."""
+    global _exits_at  # noqa: PLW0603 - a fact about the process
+    forks.notice()
+    _exits_at = float("inf")
+    try:
+        for directory, config in tuple(_configs.items()):
+            # No node runs, it has an earlier version, or Python refuses a thread. It then ends after `linger`.
+            with contextlib.suppress(CoterieError, OSError, RuntimeError):
+                _tell(directory, config)
+    finally:
+        _exits_at = time.monotonic() + AFTERMATH
+
+
+def _tell(directory: Path, config: Config) -> None:
+    master = masters.master()
+    ends_container = masters.ends_container(master or os.getpid())
+    if not master and not ends_container and masters.may_return(config.is_explicit("linger")):
+        return
+    with IMPORTING:
+        from coterie.node.ipc.attendance import own_unit
+        from coterie.node.ipc.launch import lock_directory, unlock
+        from coterie.node.ipc.messages import Ending
+        from coterie.sdk.link.asking import ask_node
+        from coterie.sdk.link.session import is_stalled
+
+    unlock(lock_directory(directory, START_TIMEOUT))  # a node that starts has the cache only in its memory
+    stops = bool(master) and masters.master_stops(master)
+    ending = Ending(os.getpid(), own_unit(), master, stops, ends_container)
+    # Judged only after the first wait: an idle process has sent its last requests just now.
+    ask_node(directory, ending, STALLED_TIMEOUT, lambda: 0.0 if is_stalled(directory) else ANSWER_TIMEOUT - STALLED_TIMEOUT)
+
+
+class _LastExitHandler:
+    """Calls `tell_nodes` after all exit handlers, which may use the cluster.
+
+    `atexit` calls the earliest handlers last. But it releases them all afterwards, while the interpreter and its threads still work.
+    """
+
+    exits = False  # multiprocessing also releases the handlers, in a new child
+
+    def note_exit(self) -> None:
+        self.exits = True
+
+    def __del__(self) -> None:
+        if self.exits or getattr(threading, "_SHUTTING_DOWN", False):  # `atexit` doesn't call a handler that another one has added
+            with contextlib.suppress(KeyboardInterrupt):
+                tell_nodes()
+
+
+@functools.cache
+def _install() -> None:
+    atexit.register(_LastExitHandler().note_exit)
+
+
+def _after_fork() -> None:
+    global _exits_at  # noqa: PLW0603 - a fact about the process
+    _exits_at = 0.0
+
+
+forks.reset_after_fork(_after_fork)

@@ -1,0 +1,70 @@
+"""Lets the Unix users of one host share the node that one of them runs.
+
+Without a secret, the node's ports are open to all of them anyway. So the others use the port for clients, and never touch the directory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from pathlib import Path
+from typing import Final
+
+from coterie.actors.config import Config
+from coterie.actors.config.hosts import is_one_host
+from coterie.actors.disk import owners
+from coterie.actors.disk.os_errors import storage_errors
+from coterie.actors.errors import StorageError
+from coterie.actors.host_process import frames
+from coterie.actors.host_process.imports import IMPORTING
+
+# A process that one of these has called is the service itself, and no command beside it.
+_SERVICES: Final = (
+    *("gunicorn", "uvicorn", "daphne", "hypercorn", "granian", "waitress", "django.core.management.commands.runserver"),
+    *("celery.bin.worker", "celery.bin.beat", "coterie.cli.worker", "coterie.django.management.commands.coterie_worker"),
+)
+
+
+def is_other_user(config: Config) -> bool:
+    """Return whether this process must be a client, although it has a `data_dir`."""
+    if not config.data_dir or not is_one_host(config.hosts) or config.has_secret or config.tls_enable:
+        return False
+    with contextlib.suppress(OSError):  # the start of the node reports it
+        return _belongs_to_another(Path(config.data_dir).absolute())
+    return False
+
+
+def _belongs_to_another(directory: Path) -> bool:
+    visible = owners.nearest_visible(directory)
+    owner = visible.stat().st_uid
+    if not _may(os.X_OK, visible):
+        return owner != os.geteuid()
+    is_foreign = owner not in (os.geteuid(), owners.ROOT)
+    if visible != directory:
+        return is_foreign and not _may(os.W_OK, visible)  # the owner's service has yet to start
+    if is_foreign and not directory.is_mount():
+        return True
+    # Any user may run a node on a volume or in a directory of root, so only the content tells.
+    with IMPORTING:
+        from coterie.node.ipc.launch import connect
+    try:
+        (directory / "node.json").read_bytes()
+        with connect(directory) or contextlib.nullcontext():
+            return False
+    except (PermissionError, StorageError):
+        return True
+
+
+def _may(mode: int, path: Path) -> bool:
+    return os.access(path, mode, effective_ids=os.access in os.supports_effective_ids)
+
+
+def protect_service(config: Config) -> None:
+    """Raise StorageError if a command of root would lock the service out."""
+    has_service = config.hosts or (config.development and not config.worker)  # in development, a program is its own service
+    if not config.data_dir or not has_service:
+        return
+    if "uwsgi" not in sys.modules and not any(frames.frames_of(*_SERVICES)) and not frames.in_test_runner():
+        with storage_errors(Path(config.data_dir)):
+            owners.refuse_creation_by_root(Path(config.data_dir))

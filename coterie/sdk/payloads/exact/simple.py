@@ -1,0 +1,175 @@
+"""Writes a value without reading it back, if its classes show that it is safe.
+
+Generated expressions visit each part once. As in `shortcuts`, they may leave out any value, but must never accept too much.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+from collections.abc import Callable, Collection
+from types import MemberDescriptorType
+from typing import Any, Final, Union
+from zoneinfo import ZoneInfo
+
+import msgspec
+
+from coterie.proto.tagged_json import marked
+from coterie.sdk.payloads.exact import tags
+from coterie.sdk.payloads.exact.containers import has_defaults
+from coterie.sdk.payloads.exact.defaults import omits_defaults
+from coterie.sdk.payloads.exact.differences import Snapshot, Written, fields_of, is_fixed_offset
+from coterie.sdk.payloads.exact.tag_writer import zone_of
+from coterie.sdk.payloads.exact.untagged import untagged_writer
+from coterie.sdk.payloads.shapes import Shape, is_pydantic, is_struct
+from coterie.sdk.payloads.shortcuts import _SHALLOW, JSON_LEAVES, _NoShortcut, _Source
+from coterie.sdk.payloads.writing import may_have_long_number, write
+
+_WORTH_A_SNAPSHOT: Final = 512  # bytes. Writing a smaller state again costs about as much as taking and checking a snapshot
+
+Containers = list[Collection[object]]
+Times = dict[int, object]  # the tagged JSON of each time that needs one, by its `id`
+
+
+class SimpleWriter:
+    """The writer of one type. Any thread may use it."""
+
+    def __init__(self, shape: Shape, is_state: bool) -> None:
+        self._is_state = is_state
+        self._untagged = untagged_writer(shape)
+        self._omits_defaults = is_state and any(omits_defaults(each.cls) for each in shape.walk())
+        self._hides_parts = any(fields.hides_parts for each in shape.walk() if (fields := fields_of(each.cls)))
+        source = _ExactSource(for_pydantic=any(is_pydantic(each.cls) for each in shape.walk()))
+        source.names["is_json"] = _is_json
+        test = "False" if has_defaults(shape) else source.test(shape, "value")
+        self._test: Callable[..., bool] = eval(f"lambda value, instances, slotted, lists, dicts, moments: {test}", source.names)
+        self._spell: Callable[[object, Times], object] = eval(f"lambda value, times: {source.spelled(shape, 'value')}", source.names)
+
+    def write(self, value: object, for_0_6: bool, before: Snapshot | None) -> Written | None:
+        """Return None, or raise any error, if the value needs the full comparison."""
+        instances: list[object] = []  # each has its `__dict__` in `dicts`, which identifies it
+        slotted: list[object] = []
+        lists: Containers = []  # and sets
+        dicts: Containers = []
+        moments: list[dt.datetime] = []
+        if not self._test(value, instances, slotted, lists, dicts, moments):
+            return None
+        holders = [*slotted, *lists, *dicts]
+        if len(set(map(id, holders))) < len(holders):  # one object stands in two places
+            return None
+        times = _tagged_times(moments, before.times if before else {}) if moments else {}
+        if not times and not self._omits_defaults:
+            data = self._untagged(value)
+            has_foreign_tags = tags.is_tagged(data)
+        elif self._is_state and not for_0_6:
+            data = marked(write(self._spell(value, times)))
+            has_foreign_tags = tags.count(data) != sum(map(times.__contains__, map(id, moments)))
+        else:
+            return None
+        if has_foreign_tags or may_have_long_number(data):
+            return None
+        if not self._is_state or self._hides_parts or len(data) < _WORTH_A_SNAPSHOT:
+            return Written(data, value, None)
+        return Written(data, value, Snapshot(value, instances + slotted, lists + dicts, dicts, times))
+
+
+def _tagged_times(moments: list[dt.datetime], known: Times) -> Times:
+    """Write the times that need a tag. Known tags hold, as times are immutable."""
+    times: Times = {}
+    for moment in moments:
+        if (tag := known.get(identity := id(moment)) or _tag_of(moment)) is not None:
+            times[identity] = tag
+    return times
+
+
+def _tag_of(moment: dt.datetime) -> msgspec.Raw | None:
+    zone = moment.tzinfo
+    has_key = type(zone) is ZoneInfo and zone is ZoneInfo(zone.key)  # one from a file may claim any key
+    if not has_key and not (is_fixed_offset(zone) and not (moment.utcoffset() or dt.timedelta()).microseconds):
+        raise _NoShortcut
+    if (extras := zone_of(moment)) is None:
+        return None
+    return msgspec.Raw(write({tags.CLASS: "datetime", tags.VALUE: moment.isoformat(), **extras}))
+
+
+def _is_json(value: Any, lists: Containers, dicts: Containers, depth: int = _SHALLOW) -> bool:
+    """Like `is_plain`, but also collect the containers."""
+    cls = type(value)
+    if cls is dict and {str}.issuperset(map(type, value)):
+        dicts.append(value)
+        value = value.values()
+    elif cls is list:
+        lists.append(value)
+    else:
+        return cls in JSON_LEAVES or (cls is float and value - value == 0)
+    for part in value:  # noqa: SIM110 - a generator is slower
+        if type(part) not in JSON_LEAVES and not (depth and _is_json(part, lists, dicts, depth - 1)):
+            return False
+    return True
+
+
+class _ExactSource(_Source):
+    """Accepts no conversion and no attribute that is no field.
+
+    Its test collects the parts that can change, and the times that may need a tag. `append` returns None, so `not` makes it true.
+    """
+
+    def _test(self, shape: Shape, value: str) -> str:
+        if shape.cls is float:
+            return f"type({value}) is float and {value} - {value} == 0"
+        if shape.cls is dt.datetime:
+            needs_no_tag = f"({value}.tzinfo is None or {value}.tzinfo is UTC) and not {value}.fold"
+            return f"type({value}) is {self._name(dt.datetime)} and ({needs_no_tag} or not moments.append({value}))"
+        return super()._test(shape, value)
+
+    def _plain(self, value: str) -> str:
+        return f"is_json({value}, lists, dicts)"
+
+    def _parts(self, shape: Shape, value: str) -> str:
+        if shape.cls is set and shape.arg(0).hint in (str, int):
+            test = f"{self._name(frozenset({shape.arg(0).cls}).issuperset)}(map(type, {value}))"
+        else:
+            test = super()._parts(shape, value)
+        if issubclass(shape.cls, tuple) or test == self._plain(value):  # `is_json` collects it
+            return test
+        found = {list: "lists", set: "lists", dict: "dicts"}.get(shape.cls, "instances" if shape.cls.__dictoffset__ else "slotted")
+        return f"{test} and not {found}.append({value})"
+
+    def _fields(self, shape: Shape, value: str) -> list[str]:
+        cls = shape.cls
+        if not cls.__dictoffset__:
+            return super()._fields(shape, value)
+        if (fields := fields_of(cls)) is None or issubclass(cls, tuple):
+            raise _NoShortcut
+        own = self._name()
+        in_dict = [name for name in shape.fields if not isinstance(getattr(cls, name, None), MemberDescriptorType)]
+        tests = [f"(len({own} := {value}.__dict__) == {len(in_dict)} or {own}.keys() <= {self._name(fields.known)})"]
+        for name, field in shape.fields.items():
+            # A default that only the class has raises KeyError here. It would not be written.
+            tests.append(self.test(field.shape, f"{own}[{name!r}]" if name in in_dict else f"{value}.{name}"))
+        return [*tests, f"not dicts.append({own})"]
+
+    def spelled(self, shape: Shape, value: str) -> str:
+        """Return an expression that adds the tags and defaults to an accepted value."""
+        cls = shape.cls
+        if shape not in self.accepted or cls in self._entered:
+            return value
+        if not any(each.cls is dt.datetime or omits_defaults(each.cls) for each in shape.walk()):
+            return value
+        if cls is dt.datetime:
+            return f"times.get(id({value}), {value})"
+        if cls is Union:
+            present = next(each for each in shape.args if each.cls is not type(None))
+            return f"(None if {value} is None else {self.spelled(present, value)})"
+        item = self._name()
+        if cls in (list, tuple):
+            return f"[{self.spelled(shape.arg(0), item)} for {item} in {value}]"
+        if cls is dict:
+            return f"{{key: {self.spelled(shape.arg(1), item)} for key, {item} in {value}.items()}}"
+        self._entered.append(cls)
+        parts = {field.key: self.spelled(field.shape, f"{value}.{name}") for name, field in shape.fields.items()}
+        self._entered.pop()
+        if issubclass(cls, tuple):
+            return f"[{', '.join(parts.values())}]"
+        if is_struct(cls) and (config := cls.__struct_config__).tag is not None:
+            parts = {config.tag_field: self._name(config.tag), **parts}
+        return "{" + ", ".join(f"{key!r}: {part}" for key, part in parts.items()) + "}"

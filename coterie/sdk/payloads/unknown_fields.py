@@ -1,0 +1,187 @@
+"""Names the fields that JSON has and its reader's classes lack.
+
+It needs nothing from the writer, so it also serves the data of earlier releases and of other languages.
+The names reach the log. So they are few, and have neither the keys of dicts nor the places in lists.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import json
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import lru_cache
+from itertools import repeat
+from typing import Any, Final
+
+import msgspec
+
+from coterie.sdk.payloads.exact import tags
+from coterie.sdk.payloads.exact.tag_reader import TagReader
+from coterie.sdk.payloads.shapes import ANY, Shape, has_fields, is_model, is_struct, is_typed_dict
+from coterie.sdk.payloads.writing import write
+from coterie.transport.interruptions import ignoring_errors, raise_if_interrupted
+
+MAX_NAMES: Final = 64  # for one class, in the life of a process
+OTHER: Final = "<other>"  # stands for all further fields, and for keys that look like data
+_FIELD_NAME: Final = re.compile(r"[$@]?[^\W\d][\w-]{0,63}")
+
+_Unknown = tuple[type, str]  # a class, and a field that it lacks
+
+
+def unknown_fields(shape: Shape, data: bytes, value: object) -> tuple[str, ...]:
+    """Return names such as "Item.gift" for all that `value` has lost of `data`.
+
+    Args:
+        shape: The type as which `data` was decoded to `value`.
+    """
+    if type(value) is bytes or not _has_records(shape):
+        return ()
+    try:
+        again = write(value)
+    except Exception as error:  # noqa: BLE001 - the application's serializers can raise anything
+        raise_if_interrupted(error)
+        again = b"null"
+    if again == data:
+        return ()
+    with contextlib.suppress(msgspec.DecodeError, ValueError, RecursionError):
+        if msgspec.json.decode(again) == msgspec.json.decode(data):  # as after 0 has become 0.0
+            return ()
+    try:
+        found = set(_search(shape, json.loads(data)))  # unlike msgspec, it takes a byte order mark and NaN, as some readers do
+        if found and not tags.is_tagged(data):  # `again` has no tags, so its subclasses would pass for their bases
+            found.difference_update(_search(shape, json.loads(again)))  # a serializer may write other keys than the fields
+    except (ValueError, RecursionError):  # a reader doesn't check the parts that it skips
+        found = {(type(value), OTHER)}
+    return tuple(sorted({_name(cls, field) for cls, field in found}))
+
+
+def _name(cls: type, field: str) -> str:
+    named = _named_fields(cls)
+    if len(named) < MAX_NAMES:
+        named.add(field)
+    return f"{tags.name_of(cls)}.{field if field in named else OTHER}"
+
+
+@lru_cache(maxsize=4096)
+def _named_fields(cls: type) -> set[str]:
+    return set()
+
+
+def _is_record(shape: Shape) -> bool:
+    return bool(shape.fields) or has_fields(shape.cls) or is_typed_dict(shape.cls)
+
+
+def _is_recursion(shape: Shape) -> bool:
+    """Return whether this may be an alias inside itself, which `Shape` leaves open."""
+    return shape.cls is object and type(shape.hint).__name__ == "TypeAliasType"
+
+
+@lru_cache(maxsize=4096)
+def _has_records(shape: Shape) -> bool:
+    """Return whether a value of this type can contain anything with fields."""
+    return any(_is_record(each) or _is_recursion(each) or _is_base(each.cls) for each in shape.walk())
+
+
+def _is_base(cls: object) -> bool:
+    return isinstance(cls, type) and (inspect.isabstract(cls) or any(tags.subclasses(cls)))
+
+
+def _search(shape: Shape, part: object) -> Collection[_Unknown]:
+    if not isinstance(part, (dict, list)) or not _has_records(shape):
+        return ()
+    if _is_recursion(shape):
+        shape = tags.shape_of(shape.hint)
+    members = tags.classes_of(shape)
+    if isinstance(part, dict) and isinstance(name := part.get(tags.CLASS), str):
+        with contextlib.suppress(ValueError):  # the tag of a container may name another class than its annotation
+            members = tags.named(shape, name)
+        part = part.get(tags.VALUE, part)
+    if len(members) > 1:
+        members = _readers(shape, members, write(part))
+    return min((set(_in_member(each, part)) for each in members), key=len, default=())
+
+
+def _readers(union: Shape, members: list[Shape], data: bytes) -> list[Shape]:
+    """Return the members of a union as which a part may have been read."""
+    chosen = _class_read(union, data)
+    if has_fields(chosen) and (same := [each for each in members if each.cls is chosen]):
+        return same
+    fitting = [each for each in members if _class_read(each, data) is not None]
+    return fitting or [each for each in members if _has_records(each)]
+
+
+def _class_read(shape: Shape, data: bytes) -> type | None:
+    with ignoring_errors():  # the application's type can raise anything
+        return type(TagReader().read(shape, None, data))
+    return None
+
+
+def _in_member(shape: Shape, part: object) -> Iterable[_Unknown]:
+    if getattr(shape.cls, "__pydantic_root_model__", False):
+        return _search(shape.fields["root"].shape, part)
+    if isinstance(part, dict):
+        return _in_object(shape, part) if _is_record(shape) else _in_items(repeat(shape.arg(1)), part.values())
+    if not isinstance(part, list):
+        return ()
+    if _is_record(shape):
+        return _in_row(shape, part)
+    if issubclass(shape.cls, Mapping):  # keys without a form as text travel in pairs
+        return [each for pair in part if isinstance(pair, list) for each in _in_items(shape.args, pair)]
+    return _in_items(shape.args if shape.is_row else repeat(shape.arg(0)), part)
+
+
+def _in_items(shapes: Iterable[Shape], parts: Iterable[object]) -> Iterator[_Unknown]:
+    for shape, part in zip(shapes, parts, strict=False):
+        yield from _search(shape, part)
+
+
+def _in_row(shape: Shape, row: list[object]) -> Iterator[_Unknown]:
+    """Search an instance that travels as an array, whose fields have only numbers."""
+    if is_struct(shape.cls) and shape.cls.__struct_config__.tag is not None:
+        row = row[1:]
+    if len(row) > len(shape.fields):
+        yield shape.cls, f"<field {len(shape.fields) + 1}>"
+    yield from _in_items((field.shape for field in shape.fields.values()), row)
+
+
+def _in_object(shape: Shape, given: dict[str, object]) -> Iterator[_Unknown]:
+    known = _known_keys(shape)
+    for key, part in given.items():
+        if key in known:
+            yield from _search(known[key], part)
+        elif not (is_model(shape.cls) and _model_has(shape, given, key)):
+            yield shape.cls, key if _FIELD_NAME.fullmatch(key) else OTHER
+
+
+def _model_has(shape: Shape, given: dict[str, object], key: str) -> bool:
+    """Return whether a model keeps a key that is no field, or computes its value."""
+    for name, info in getattr(shape.cls, "model_computed_fields", {}).items():
+        if key in (name, info.alias):
+            with ignoring_errors():  # the application's property can raise anything
+                model: Any = TagReader().read(shape, None, write(given))
+                return bool(model.model_dump(mode="json", include={name}, by_alias=False)[name] == given[key])
+            return False
+    return bool(shape.cls.model_config.get("extra") == "allow")
+
+
+@lru_cache(maxsize=4096)
+def _known_keys(shape: Shape) -> dict[str, Shape]:
+    """Return the type for each key that a class reads."""
+    cls = shape.cls
+    known = {tags.CLASS: ANY}
+    if is_struct(cls) and cls.__struct_config__.tag_field is not None:
+        known[cls.__struct_config__.tag_field] = ANY
+    for name, info in (cls.model_fields if is_model(cls) else getattr(cls, "__pydantic_fields__", {})).items():
+        inner = shape.fields[name].shape if name in shape.fields else ANY
+        known[name] = known[info.serialization_alias or name] = inner
+        known.update(_aliases(info.validation_alias or name, inner))
+    return known | {field.key: field.shape for field in shape.fields.values()}
+
+
+def _aliases(alias: Any, inner: Shape) -> Iterator[tuple[str, Shape]]:
+    """Yield the keys of pydantic's `AliasChoices`, `AliasPath` or plain alias."""
+    for choice in getattr(alias, "choices", [alias]):
+        key, *deeper = getattr(choice, "path", [choice])
+        yield key, ANY if deeper else inner

@@ -1,0 +1,75 @@
+"""Encodes the values that the application publishes.
+
+That happens in the sender's thread, so a node of any version gets only bytes, and the name of their class.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import attrs
+
+from coterie.actors.errors import InvalidRequest
+from coterie.actors.host_process.imports import IMPORTING
+from coterie.actors.messages import Publish, PublishMany
+from coterie.actors.messages.fields import is_one_record
+from coterie.service.functions import Functions
+
+
+def encode_value(value: Any, topic: str, functions: Functions) -> tuple[bytes, str]:
+    """Return the content of a record, and the name of its class or "".
+
+    Bytes stay unchanged, and everything else becomes JSON. Raises InvalidRequest.
+    """
+    cls: object = type(value)
+    if cls is bytes:
+        return value, ""
+    encode, name = _for_class(cls)
+    if not isinstance(name, str):
+        name = name(value)
+    try:
+        return encode(value), name
+    except InvalidRequest:
+        if not (readers := functions.receivers.types_for(str(topic))):
+            raise
+    from coterie.sdk.payloads import encode_for
+
+    return encode_for(value, readers), name
+
+
+def encode_publish(message: Publish, functions: Functions) -> Publish:
+    """Return a copy with bytes as its data. Raises InvalidRequest."""
+    data, name = encode_value(message.data, message.topic, functions)
+    return Publish(message.topic, data, message.acks, message.message_id, message.headers, message.timeout, name or message.class_name)
+
+
+def encode_many(message: PublishMany, functions: Functions) -> PublishMany:
+    """Return a copy with bytes as its records.
+
+    Raises:
+        InvalidRequest: A value can't be encoded, or the data is a single value, whose parts would otherwise become records.
+    """
+    values = message.data
+    if is_one_record(values):
+        raise InvalidRequest(f"data={values!r:.80}: give a list of records, or use publish for a single one")
+    classes: set[object] = set(map(type, values))
+    if classes <= {bytes}:  # then msgspec is never imported
+        return attrs.evolve(message)
+    if len(classes) == 1:
+        encode, name = _for_class(classes.pop())
+        with contextlib.suppress(InvalidRequest):  # the readers of the topic may still take the value
+            names = (name,) if isinstance(name, str) else tuple(map(name, values))
+            return attrs.evolve(message, data=list(map(encode, values)), class_names=names)
+    data, names = zip(*[encode_value(value, message.topic, functions) for value in values], strict=True)
+    return attrs.evolve(message, data=data, class_names=names)
+
+
+@functools.lru_cache(maxsize=4096)
+def _for_class(cls: type) -> tuple[Callable[[object], bytes], str | Callable[[object], str]]:
+    """Return the encoder, and the name or a function that finds it in a value."""
+    with IMPORTING:
+        from coterie.sdk.payloads import COLLECTIONS, class_name, encoder_of_class, name_of
+    return encoder_of_class(cls), name_of if cls in COLLECTIONS else class_name(cls)

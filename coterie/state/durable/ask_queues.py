@@ -1,0 +1,50 @@
+"""Reads how many asks wait for an actor, and how many have passed.
+
+A sender whose asks time out repeats this read, and derives its limits from the differences. It reads no state and no message.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+
+from coterie.proto.formats import FORMAT_12
+from coterie.state.durable.key_tables import Head
+from coterie.state.durable.table import ActorTable
+
+QUERY: Final = "ask_queues"
+MAX_KEYS: Final = 512  # in one read
+
+
+class Queue(NamedTuple):
+    """The asks in one mailbox, or in all mailboxes of a class."""
+
+    waiting: int = 0
+    passed: int = 0  # asks that have left. For one key, it counts all messages, and may begin again once none waits
+    works: bool = False  # False: it is paused, stuck, or without a process
+
+
+class Queues(NamedTuple):
+    whole: Queue  # a class with keys has a queue only while keys with asks wait for a worker
+    keys: dict[str, Queue]
+    line: int = 0  # the number of those keys
+
+
+_REQUEST: Final = msgspec.msgpack.Decoder(tuple[str, Annotated[list[str], msgspec.Meta(max_length=MAX_KEYS)]])
+decode_queues: Final = msgspec.msgpack.Decoder(Queues | None).decode
+
+
+def answer(table: ActorTable, data: bytes) -> Queues | None:
+    """Return None for an unknown actor, or before format 12. Raises DecodeError."""
+    name, wanted = _REQUEST.decode(data)
+    if table.format < FORMAT_12 or (actor := table.get(name)) is None:
+        return None
+    if (keys := table.keyed.get(name)) is None:
+        works = table.runs(actor) and not actor.paused_at and actor.retry is None
+        return Queues(Queue(actor.asks_waiting, actor.asks_answered, works), {})
+    works = bool(keys.grants.active) and not actor.paused_at
+    heads = [keys.rows.find(key) or Head(key) for key in wanted if key]
+    mailboxes = {head.key: Queue(head.asks, head.handled, works and not head.error) for head in heads}
+    line = max(map(keys.rows.asks_in_line, {"", *(each.label for each in keys.rows.counters.side_lines.values())}))
+    return Queues(Queue(actor.asks_waiting if line else 0, actor.asks_answered, works), mailboxes, line)

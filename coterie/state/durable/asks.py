@@ -1,0 +1,336 @@
+"""The rules for asks between actors. Pure code.
+
+An ask is *open* until its reply exists, and then its answer is a row. Both stay for as long as `journals` says, so a message that runs
+again sends nothing twice. The open asks are the edges among which we look for circles.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple, Protocol
+
+import msgspec
+
+from coterie.proto.formats import FORMAT_11
+from coterie.state.durable.commands import (
+    CHANGED,
+    DEADLOCK,
+    DEADLOCK_AFTER_SENDING,
+    NO_OUTCOME,
+    REFUSED,
+    Ask,
+    Output,
+    fields_in,
+    id_is_used,
+    key_in,
+    label_in,
+    method_in,
+)
+from coterie.state.durable.grants import Clock
+from coterie.state.durable.receipts import Receipts, Settled
+from coterie.state.table_kinds import REBUILT, Kind, Scope
+from coterie.state.tables import Table, Tables, number_key, pack, text_key
+
+NAMED_IN_CIRCLE: Final = 16  # actors that the text of a deadlock names
+KEY_IN_CIRCLE: Final = 80  # characters of each key
+
+
+class Party(NamedTuple):
+    """A named actor, whose key is "", or one key."""
+
+    actor: str
+    key: str
+
+    def __str__(self) -> str:
+        return f"{self.actor!r} with the key {self.key[:KEY_IN_CIRCLE]!r}" if self.key else repr(self.actor)
+
+
+class Origin(NamedTuple):
+    """The call that has asked. Without a stored message, `seq` is 0."""
+
+    topic: str
+    seq: int
+    token: int  # of its turn
+
+
+class OpenAsk(msgspec.Struct, array_like=True, eq=False):
+    caller: Party
+    id: bytes
+    origin: Origin
+    digest: bytes
+    callee: Party
+    method: str  # "": a message for `on_receive`
+    ticket: bytes
+    since: float
+    handled: bool = False  # its reply is still in the outbox
+    waits: bool = False  # it is an edge. That outlasts the caller's turn, because the message will wait again
+    starts: bool = False  # as in `Ask`
+    label: str | None = None  # of its message. None before format 11
+
+
+class Answer(NamedTuple):
+    origin: Origin
+    digest: bytes
+    reply: Output
+
+
+# By key and id
+ANSWERS: Final = Kind[Answer](b"Q", pack, msgspec.msgpack.Decoder(Answer).decode, scope=Scope.ACTOR, salvage=REBUILT)
+# Likewise. From format 11 on, the outcomes of stored messages are here instead
+KEPT: Final = Kind[Answer](b"Z", pack, ANSWERS.decode, scope=Scope.ACTOR, salvage=REBUILT)
+_decode_open: Final = msgspec.msgpack.Decoder(list[OpenAsk]).decode
+
+
+class Waiters:
+    """An index of the edges that leave one actor, for the status. No rule reads it."""
+
+    def __init__(self) -> None:
+        self.keys: Counter[str] = Counter()  # the edges of each key that has some
+        self.by_callee: dict[str, dict[OpenAsk, None]] = {}  # by its name, oldest first. No inner dictionary is empty
+
+    def add(self, ask: OpenAsk) -> None:
+        self.keys[ask.caller.key] += 1
+        self.by_callee.setdefault(ask.callee.actor, {})[ask] = None
+
+    def remove(self, ask: OpenAsk) -> None:
+        self.keys[ask.caller.key] -= 1
+        if not self.keys[ask.caller.key]:
+            del self.keys[ask.caller.key]
+        del self.by_callee[ask.callee.actor][ask]
+        if not self.by_callee[ask.callee.actor]:
+            del self.by_callee[ask.callee.actor]
+
+
+class Directory(Protocol):
+    """The part of the `ActorTable` in which asks look up their callers and callees."""
+
+    clock: Clock
+    receipts: Receipts
+
+    def refusal_for(self, name: str, headers: dict[str, str] | None) -> str: ...
+    def token_of(self, party: Party) -> int: ...
+    def reply_is_queued(self, name: str, ticket: bytes) -> bool: ...
+    def hurry(self, party: Party) -> None: ...
+
+
+class Asks:
+    """The asks of all actors.
+
+    Attributes:
+        open: {caller: {id: ask}}, oldest first. No inner dictionary is empty.
+        answers, kept, waiters: By the name of the caller.
+        on_answer: Called for each answer that goes into `kept`.
+    """
+
+    def __init__(self, tables: Tables, directory: Directory, changed: Callable[[Settled], object]) -> None:
+        self._tables = tables
+        self._directory = directory
+        self._changed = changed
+        self.open: dict[Party, dict[bytes, OpenAsk]] = {}
+        self.answers: dict[str, Table[Answer]] = {}
+        self.kept: dict[str, Table[Answer]] = {}
+        self.on_answer: Callable[[OpenAsk, Output], object] = lambda ask, reply: None
+        self.waiters: dict[str, Waiters] = {}
+        self._by_ticket: dict[bytes, list[OpenAsk]] = {}  # callers share a ticket if they give the same `message_id`
+        self._awaited: Counter[Party] = Counter()  # the edges that lead to each callee
+
+    def add_actor(self, name: str) -> None:
+        self.answers[name] = self._tables.open(ANSWERS, text_key(name))
+        self.kept[name] = self._tables.open(KEPT, text_key(name))
+        self.waiters[name] = Waiters()
+
+    # -- reads ------------------------------------------------------------------------------------------------------------------
+
+    def has_any(self, name: str) -> bool:
+        """Return False only if an actor has neither open asks nor answers."""
+        return bool(self.open or self.answers[name])
+
+    def is_awaited(self, party: Party) -> bool:
+        return party in self._awaited
+
+    def edges(self, caller: Party) -> Iterator[OpenAsk]:
+        """Yield the asks for which a caller waits, oldest first."""
+        for ask in self.open.get(caller, {}).values():
+            if ask.waits and (ask.origin.seq or ask.origin.token == self._directory.token_of(caller)):
+                yield ask
+
+    def outcome(self, caller: Party, ask_id: bytes, digest: bytes) -> Output | None:
+        """Return the answer to an ask, or None if it has none yet."""
+        known: OpenAsk | Answer | None = self.open.get(caller, {}).get(ask_id) or self._stored(caller, ask_id)
+        if known is not None and known.digest != digest:
+            return Output("error", CHANGED, b"")
+        return known.reply if isinstance(known, Answer) else None
+
+    def _stored(self, caller: Party, ask_id: bytes) -> Answer | None:
+        for answers in (self.kept.get(caller.actor), self.answers.get(caller.actor)):
+            if answers and (answer := answers.get(text_key(caller.key) + ask_id)) is not None:
+                return answer
+        return None
+
+    def waiting_for(self, ticket: bytes) -> list[OpenAsk]:
+        return self._by_ticket.get(ticket, [])
+
+    def _path(self, start: Party, goal: Party) -> list[Party]:
+        """Return a shortest chain of waiting actors from one to the other, or []."""
+        before: dict[Party, Party | None] = {start: None}
+        line = deque([start] if self.is_awaited(goal) else [])
+        while line and goal not in before:
+            party = line.popleft()
+            for ask in self.edges(party):
+                if ask.callee not in before:
+                    before[ask.callee] = party
+                    line.append(ask.callee)
+        path = [goal] if goal in before else []
+        while path and (earlier := before[path[-1]]) is not None:
+            path.append(earlier)
+        return path[::-1]
+
+    # -- callers ----------------------------------------------------------------------------------------------------------------
+
+    def ask(self, caller: Party, token: int, ask: Ask) -> Output | None:
+        """Begin to wait. Returns the message to send, if this is the first time."""
+        self._changed(Settled(ask.id))  # the reader may have an answer, also if nothing changes
+        if (known := self.open.get(caller, {}).get(ask.id)) is not None:
+            self._wait(known, is_sent=True) if known.digest == ask.digest else self._stop_waiting(known)
+            return None
+        if self._stored(caller, ask.id) is not None:
+            return None
+        directory = self._directory
+        mail = ask.mail
+        ticket = mail.ticket or number_key(directory.clock.revision) + ask.id[:8]
+        callee = Party(ask.actor, key_in(mail.headers))
+        origin = Origin(ask.topic, ask.seq, token)
+        new = OpenAsk(caller, ask.id, origin, ask.digest, callee, method_in(mail.headers), ticket, directory.clock.time)
+        new.starts = ask.starts
+        label = label_in(mail.headers)
+        new.label = label if directory.clock.format >= FORMAT_11 else None
+        self._add(new)
+        if refusal := directory.refusal_for(ask.actor, mail.headers):
+            self._answer(new, Output("error", REFUSED, refusal.encode()))
+        elif mail.ticket and (earlier := directory.receipts.other_label(ticket, label)) is not None:
+            self._answer(new, Output("error", REFUSED, id_is_used(ask.actor, earlier, label).encode()))
+        elif directory.receipts.waits(ticket):
+            new.handled = directory.reply_is_queued(ask.actor, ticket)
+            self._wait(new, is_sent=True)
+        elif directory.receipts.knows(ticket):
+            self._answer(new, directory.receipts.reply(ticket))
+        elif self._wait(new, is_sent=False):
+            return Output("ask", ask.actor, mail.data, mail.headers, None, ticket, mail.keep)
+        return None
+
+    def _wait(self, ask: OpenAsk, is_sent: bool) -> bool:
+        """Make an ask an edge, unless it would close a circle."""
+        if ask.waits or ask.handled:
+            return True
+        while circle := self._path(ask.callee, ask.caller):
+            # A failed start would close the same circle in each new turn, while the others wait for ever.
+            if not (ask.starts and self._break_elsewhere(circle)):
+                self._answer(ask, Output("error", DEADLOCK_AFTER_SENDING if is_sent else DEADLOCK, describe_circle(circle).encode()))
+                return False
+        ask.waits = True
+        self._awaited[ask.callee] += 1
+        self.waiters[ask.caller.actor].add(ask)
+        self._directory.hurry(ask.callee)
+        return True
+
+    def _break_elsewhere(self, circle: list[Party]) -> bool:
+        """End the last wait in a circle that belongs to no start, if there is one."""
+        for place in range(len(circle) - 1, 0, -1):
+            asks = [ask for ask in self.edges(circle[place - 1]) if ask.callee == circle[place]]
+            if not any(ask.starts for ask in asks):
+                for ask in asks:
+                    self._answer(ask, Output("error", DEADLOCK_AFTER_SENDING, describe_circle(circle[place:] + circle[:place]).encode()))
+                return True
+        return False
+
+    def _stop_waiting(self, ask: OpenAsk) -> None:
+        if ask.waits:
+            ask.waits = False
+            self.waiters[ask.caller.actor].remove(ask)
+            self._awaited[ask.callee] -= 1
+            if not self._awaited[ask.callee]:
+                del self._awaited[ask.callee]
+
+    def withdraw(self, caller: Party, ask_id: bytes) -> None:
+        """Stop waiting. A call without a stored message never needs its answer again."""
+        if (ask := self.open.get(caller, {}).get(ask_id)) is not None:
+            self._stop_waiting(ask) if ask.origin.seq else self._remove(ask)
+        elif (answer := self._stored(caller, ask_id)) is not None and not answer.origin.seq:
+            self.answers[caller.actor].remove(text_key(caller.key) + ask_id)
+
+    def drop(self, caller: Party, ask_id: bytes) -> None:
+        """Forget an ask if it is open. Its callee still handles the message."""
+        if (ask := self.open.get(caller, {}).get(ask_id)) is not None:
+            self._remove(ask)
+
+    def forget(self, caller: Party, has_ended: Callable[[Origin], bool]) -> None:
+        """Drop the asks and the answers of calls that never run again."""
+        for ask in [ask for ask in self.open.get(caller, {}).values() if has_ended(ask.origin)]:
+            self._remove(ask)
+        if answers := self.answers[caller.actor]:
+            prefix = text_key(caller.key)
+            for row in [row for row, answer in answers.items(prefix, prefix + b"\xff" * 17) if has_ended(answer.origin)]:
+                answers.remove(row)
+
+    # -- callees ----------------------------------------------------------------------------------------------------------------
+
+    def arrived(self, ticket: bytes, label: str) -> None:
+        """Refuse other methods with this ticket, whose messages still wait in the outbox."""
+        for ask in tuple(self._by_ticket.get(ticket, ())):
+            if ask.label is not None and ask.label != label:
+                self._answer(ask, Output("error", REFUSED, id_is_used(ask.callee.actor, label, ask.label).encode()))
+
+    def handled(self, ticket: bytes) -> None:
+        """Note that a callee has gone on, although its reply may wait in the outbox."""
+        for ask in self._by_ticket.get(ticket, ()):
+            ask.handled = True
+            self._stop_waiting(ask)
+
+    def settle(self, ticket: bytes, reply: Output | None) -> None:
+        for ask in tuple(self._by_ticket.get(ticket, ())):
+            self._answer(ask, reply)
+
+    def _answer(self, ask: OpenAsk, reply: Output | None) -> None:
+        self._remove(ask)
+        answer = Answer(ask.origin, ask.digest, reply or Output("error", NO_OUTCOME, b""))
+        is_kept = ask.origin.seq and self._directory.clock.format >= FORMAT_11
+        (self.kept if is_kept else self.answers)[ask.caller.actor].add(text_key(ask.caller.key) + ask.id, answer)
+        if is_kept:
+            self.on_answer(ask, answer.reply)
+        self._changed(Settled(ask.id))
+
+    # -- the open asks ----------------------------------------------------------------------------------------------------------
+
+    def _add(self, ask: OpenAsk) -> None:
+        self.open.setdefault(ask.caller, {})[ask.id] = ask
+        self._by_ticket.setdefault(ask.ticket, []).append(ask)
+        if ask.waits:
+            self._awaited[ask.callee] += 1
+
+    def _remove(self, ask: OpenAsk) -> None:
+        self._stop_waiting(ask)
+        del self.open[ask.caller][ask.id]
+        if not self.open[ask.caller]:
+            del self.open[ask.caller]
+        self._by_ticket[ask.ticket].remove(ask)
+        if not self._by_ticket[ask.ticket]:
+            del self._by_ticket[ask.ticket]
+
+    def row(self) -> bytes:
+        """Return all that is not in tables."""
+        return pack([fields_in(self._directory.clock.format, ask, "label") for asks in self.open.values() for ask in asks.values()])
+
+    def load(self, row: bytes) -> None:
+        asks = _decode_open(row)
+        for ask in asks:
+            self._add(ask)
+        for ask in sorted((ask for ask in asks if ask.waits), key=lambda ask: ask.since):
+            self.waiters[ask.caller.actor].add(ask)
+
+
+def describe_circle(circle: list[Party]) -> str:
+    """Describe a circle, whose last actor is the caller."""
+    chain = ", which waits for ".join(map(str, circle[:NAMED_IN_CIRCLE]))
+    rest = f", and so on, in a circle of {len(circle):,} actors" if len(circle) > NAMED_IN_CIRCLE else ""
+    return f"the actor {circle[-1]} would wait for {chain}{rest}"

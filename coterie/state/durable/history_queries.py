@@ -1,0 +1,149 @@
+"""Reads a page of a history. Its records are often personal data."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator
+from itertools import groupby
+from typing import Annotated, Final
+
+import msgspec
+
+from coterie.proto.shown_arguments import kept_arguments_text
+from coterie.state.durable.commands import HISTORY_BUDGET, METHOD, Cut, unknown_actor, wrong_address
+from coterie.state.durable.findings import raises_warning
+from coterie.state.durable.history_tables import HistoryRows, Record
+from coterie.state.durable.table import ActorTable
+from coterie.state.tables import Table, pack, text_key
+
+QUERY: Final = "history"
+PAGE_RECORDS: Final = 1000  # that one read looks at, since the node does nothing else meanwhile
+PAGE_BYTES: Final = 1 << 20  # likewise
+
+_Place = Annotated[bytes, msgspec.Meta(max_length=17)]
+
+
+class HistoryQuery(msgspec.Struct, array_like=True):
+    """Selects the records with `low <= place < high`. An empty text matches all."""
+
+    actor: str
+    low: _Place = b""
+    high: _Place = b"\xff"
+    most: Annotated[int, msgspec.Meta(ge=1)] = 100
+    oldest_first: bool = False
+    key: str = ""
+    message_id: str = ""
+    method: str = ""
+    outcome: str = ""
+    call: str = ""
+    sent_by: str = ""
+    only_suspects: bool = False
+    min_seconds: float = 0.0  # of all attempts together
+    only_errors: bool = False
+    only_changes: bool = False
+    contains: str = ""
+    only_warned: bool = False
+
+    def matches(self, record: Record) -> bool:
+        return (
+            self.message_id in ("", record.message_id)
+            and self.method in ("", record.label, record.label.removesuffix(METHOD), _counted_as(record))
+            and self.outcome in ("", record.outcome)
+            and self.call in ("", record.call)
+            and self.sent_by in ("", record.sender and record.sender.step)
+            and (bool(record.findings) or not self.only_suspects)
+            and (not self.only_warned or any(map(raises_warning, record.findings)))
+            and (not self.min_seconds or sum(each.seconds or 0 for each in record.attempts) >= self.min_seconds)
+            and (not self.only_errors or _had_error(record))
+            and (not self.only_changes or _may_have_changed(record))
+            and (not self.contains or _contains(record, self.contains))
+        )
+
+
+def _counted_as(record: Record) -> str:
+    """Return the name under which the totals count a message without a method."""
+    return "" if record.label.endswith(METHOD) or record.kind == "operator" else "on_receive"
+
+
+def _may_have_changed(record: Record) -> bool:
+    hides_state = not record.has_values and record.outcome == "succeeded"
+    return hides_state or record.state is not None or record.rows != 0 or record.deletes
+
+
+def _had_error(record: Record) -> bool:
+    return (
+        bool(record.error)
+        or any(each.ending not in ("succeeded", "stopped") for each in record.attempts)
+        or any(each.error or each.outcome not in ("succeeded", "sent", "unknown") for each in record.steps)
+    )
+
+
+def arguments_contain(label: str, arguments: Cut, text: str) -> bool:
+    """Search the stored bytes, and the shown form such as `cents=500`."""
+    if text.encode() in arguments.data:
+        return True
+    return "=" in text and label.endswith(METHOD) and text in kept_arguments_text(arguments.data, arguments.size)
+
+
+def _contains(record: Record, text: str) -> bool:
+    if record.arguments is not None and arguments_contain(record.label, record.arguments, text):
+        return True
+    texts = [record.key, record.message_id, record.trace, record.error, *(each.error for each in record.attempts)]
+    texts += (part for each in record.steps for part in (each.name, each.error))
+    texts += (*record.findings, *(name for name, _ in record.timers))
+    values = record.reply, record.state, *(each.result for each in record.steps)
+    return any(text in each for each in texts) or any(text.encode() in each.data for each in values if each is not None)
+
+
+class HistoryPage(msgspec.Struct, array_like=True):
+    records: list[Record] = []
+    next: tuple[int, int] | None = None  # `at` and `number` of the last record that it has looked at, if more follow
+    age: int = 0  # this and the next two are as in `ActorRecord`
+    size: int = 0
+    budget: int = 0
+    refusal: str = ""
+
+
+decode_history_query: Final = msgspec.msgpack.Decoder(HistoryQuery).decode
+decode_history_page: Final = msgspec.msgpack.Decoder(HistoryPage).decode
+
+
+def answer(table: ActorTable, query: HistoryQuery, wall: float) -> HistoryPage:
+    if (actor := table.get(query.actor)) is None:
+        return HistoryPage(refusal=unknown_actor(query.actor))
+    if query.key and (refusal := wrong_address(actor.name, actor.name in table.keyed, query.key)):
+        return HistoryPage(refusal=refusal)
+    rows = table.histories[actor.name]
+    page = HistoryPage(age=actor.history, size=actor.history_bytes, budget=actor.history_budget or HISTORY_BUDGET)
+    last = None
+    size = 0
+    for seen, (place, group) in enumerate(groupby(_candidates(rows, query), key=lambda each: (each[1].at, each[1].number))):
+        if seen == PAGE_RECORDS or size >= PAGE_BYTES or len(page.records) == query.most:
+            page.next = last
+            break
+        last = place
+        copies = list(group)
+        size += sum(len(pack(record)) for _, record in copies)
+        live = [record for source, record in copies if not rows.has_expired(source, record, wall * 1000)]
+        if live and query.matches(best := max(live, key=lambda record: record.has_values)):
+            page.records.append(best)
+    return page
+
+
+def _candidates(rows: HistoryRows, query: HistoryQuery) -> Iterator[tuple[Table[Record], Record]]:
+    """Yield the records in order. A suspect one is next to its copy."""
+    reverse = not query.oldest_first
+
+    def scan(table: Table[Record]) -> Iterator[tuple[Table[Record], Record]]:
+        return ((table, record) for _, record in table.items(query.low, query.high, reverse))
+
+    if query.key:
+        digest = text_key(query.key)
+        yield from (rows.indexed(row) for row, _ in rows.index.items(digest + query.low, digest + query.high, reverse))
+    elif query.only_suspects or query.only_warned:
+        for table, copy in scan(rows.suspects):
+            yield table, copy
+            if (whole := rows.records.get(copy.place)) is not None:
+                yield rows.records, whole
+    else:
+        yield from heapq.merge(scan(rows.records), scan(rows.suspects), key=lambda each: each[1].place, reverse=reverse)

@@ -1,0 +1,278 @@
+"""Stores the history of one actor or class, from format 13 on. Pure code.
+
+Records sort by the time of their commit. A suspect record has a copy without values in a second table, which is emptied last.
+`history` decides what a record says, and `history_queries` reads them.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from itertools import islice
+from typing import Final, NamedTuple
+
+import msgspec
+
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import HISTORY_BUDGET, ActorRecord, Cut
+from coterie.state.table_kinds import DIGEST_BYTES, REBUILT, Copied, Kind, Scope
+from coterie.state.tables import END, Table, Tables, pack, text_key
+
+# These limits are part of the protocol.
+SUSPECT_TIME: Final = 30 * 86_400_000  # milliseconds for which a suspect record stays at least
+SUSPECT_ROOM: Final = 256 << 10  # bytes up to which suspect records grow even on a full disk
+ROW_BYTES: Final = 80  # that each row counts besides its value
+ERASED: Final = "(erased)"
+_SET_ASIDE: Final = ("letter", "skipped", "cancelled")  # the outcomes that can leave a dead letter
+_place: Final = struct.Struct(">QQ").pack
+
+
+class Sender(NamedTuple):
+    kind: str  # "process", "actor", "timer", "topic", "requeue" or "operator"
+    name: str = ""
+    key: str | None = ""  # of an actor. None: it is erased
+    call: str = ""  # the `call_id` of that actor's message, if it is known
+    step: str = ""  # the id of its ask or tell
+    time: float = 0.0  # when that was stored
+
+
+class PastAttempt(NamedTuple):
+    number: int
+    ending: str  # a `RunEvent`, or "lost"
+    time: float = 0.0  # when its end was stored. This and the next two are unknown for a lost one
+    seconds: float | None = None
+    node: str = ""
+    error: str = ""
+
+
+class PastStep(NamedTuple):
+    kind: str  # "step", "ask" or "tell"
+    id: str
+    name: str
+    actor: str
+    key: str | None  # None: it is erased
+    time: float  # when it last began
+    outcome: str
+    seconds: float | None = None
+    result: Cut | None = None
+    error: str = ""
+    starts: int = 1
+    is_earlier: bool = False  # its outcome was stored before the last attempt began
+
+
+class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A finished message, or a change by an operator. Times are Unix seconds."""
+
+    at: int  # of its commit, in milliseconds
+    number: int
+    key: str
+    kind: str  # "ask", "tell", "record" or "operator"
+    outcome: str
+    label: str = ""
+    call: str = ""
+    arrived: float = 0.0
+    first_arrived: float = 0.0  # before any requeue
+    sender: Sender | None = None
+    message_id: str = ""
+    trace: str = ""
+    arguments: Cut | None = None
+    reply: Cut | None = None
+    error: str = ""
+    state: Cut | None = None  # None: unchanged, or unknown
+    rows: int | None = None  # that it has changed. None: its effects are unknown
+    deletes: bool = False
+    attempts: tuple[PastAttempt, ...] = ()
+    unlisted_attempts: int = 0
+    steps: tuple[PastStep, ...] = ()
+    unlisted_steps: int = 0
+    findings: tuple[str, ...] = ()  # a record with any is *suspect*
+    has_values: bool = True
+    traceback: str = ""  # the latest `Run.traceback`
+    timers: tuple[tuple[str, bool], ...] = ()  # as in `Run`
+
+    @property
+    def place(self) -> bytes:
+        return _place(self.at, self.number)
+
+
+class Draft(NamedTuple):
+    """The earlier attempts at a message that has not ended. Steps are named by id."""
+
+    topic: str = ""  # this and `seq` are the place of a topic's record
+    seq: int = 0
+    attempts: tuple[PastAttempt, ...] = ()
+    unlisted: int = 0
+    findings: tuple[str, ...] = ()
+    restarts: tuple[tuple[bytes, int], ...] = ()  # one less than its starts, so -1 if its function has never run
+    errors: tuple[tuple[bytes, str], ...] = ()
+    resumed_at: int = 0  # the `Journal.count` when the latest attempt began
+    is_open: bool = True  # the end of the latest attempt with a journal is not stored
+    doubts_next_step: bool = False  # a lost attempt may have begun it without a commit
+    traceback: str = ""  # the latest `Run.traceback`
+    lacks_restarts: bool = False  # `restarts` had no room for a step that began again
+
+
+_decode: Final = msgspec.msgpack.Decoder(Record).decode
+# Both by `Record.place`
+RECORDS: Final = Kind[Record](b"yr", pack, _decode, scope=Scope.ACTOR, salvage=Copied("history"))
+SUSPECTS: Final = Kind[Record](b"ys", pack, _decode, scope=Scope.ACTOR, salvage=Copied("suspect records of the history"))
+# {a digest, the place, and 1 for `SUSPECTS` or else 0: 0}. The digest is that of the record's key, of a `Party` that it names,
+# or of its message if that came from a key and can be requeued
+INDEX: Final = Kind[int](b"yi", scope=Scope.ACTOR, salvage=REBUILT)
+# By `journal_key`
+DRAFTS: Final = Kind[Draft](b"yd", pack, msgspec.msgpack.Decoder(Draft).decode, scope=Scope.ACTOR, salvage=Copied("earlier attempts"))
+
+
+class HistoryRows:
+    """The tables of one actor. Their counters are in its `ActorRecord`."""
+
+    def __init__(self, tables: Tables, actor: ActorRecord) -> None:
+        name = text_key(actor.name)
+        self.actor = actor
+        self.records = tables.open(RECORDS, name)
+        self.suspects = tables.open(SUSPECTS, name)
+        self.index = tables.open(INDEX, name)
+        self.drafts = tables.open(DRAFTS, name)
+
+    def add(self, record: Record) -> None:
+        if self.actor.history:
+            self._add(self.records, record)
+        if record.findings:
+            self._add(self.suspects, without_values(record))
+
+    def _add(self, table: Table[Record], record: Record) -> None:
+        table.add(record.place, record)
+        self.count(table, record)
+
+    def count(self, table: Table[Record], record: Record) -> None:
+        """Add a stored record to the index and to the size."""
+        rows, size = self._footprint(table, record)
+        for row in rows:
+            self.index.add(row, 0)
+        self.actor.history_bytes += size
+
+    def _remove(self, table: Table[Record], record: Record) -> None:
+        table.remove(record.place)
+        rows, size = self._footprint(table, record)
+        for row in rows:
+            self.index.remove(row)
+        self.actor.history_bytes -= size
+
+    def _footprint(self, table: Table[Record], record: Record) -> tuple[set[bytes], int]:
+        """Return a record's rows in the index, and the bytes that it counts."""
+        end = record.place + (b"\1" if table is self.suspects else b"\0")
+        rows = {text_key(step.actor, step.key) + end for step in record.steps if step.key} if record.steps else set()
+        if record.key:
+            rows.add(text_key(record.key) + end)
+        if record.sender is not None and record.sender.key:
+            rows.add(text_key(record.sender.name, record.sender.key) + end)
+        if record.outcome in _SET_ASIDE and record.sender is not None and record.sender.key != "":
+            rows.add(self._digest_of_message(record) + end)
+        return rows, len(pack(record)) + ROW_BYTES * (1 + len(rows))
+
+    def _digest_of_message(self, record: Record) -> bytes:
+        return text_key(self.actor.name, record.key, record.call)
+
+    def with_first_sender(self, requeued: Record) -> Record:
+        """Add the key that has sent a requeued message, so that its erasure applies."""
+        for row in self._rows_of(self._digest_of_message(requeued), 1):
+            if (sender := self.indexed(row)[1].sender) is not None:
+                record = msgspec.structs.replace(requeued, sender=sender._replace(kind="requeue"))
+                if sender.key is None:  # it is erased, so nothing tells which names quote it
+                    return _without_key(without_values(record), Party(sender.name, ""), lambda text: True)
+                return record
+        return requeued
+
+    def indexed(self, row: bytes) -> tuple[Table[Record], Record]:
+        table = self.suspects if row[-1] else self.records
+        return table, table[row[DIGEST_BYTES:-1]]
+
+    # -- removal ----------------------------------------------------------------------------------------------------------------
+
+    def has_expired(self, table: Table[Record], record: Record, now: float) -> bool:
+        """Return whether a record is too old at a time in milliseconds."""
+        age = max(self.actor.history, SUSPECT_TIME) if table is self.suspects else self.actor.history
+        return not age or record.at + age <= now
+
+    def next_to_go(self, now: float) -> tuple[Table[Record], Record] | None:
+        is_over_budget = self.actor.history_bytes > (self.actor.history_budget or HISTORY_BUDGET)
+        for table in (self.records, self.suspects):
+            if (first := table.first()) is not None and (is_over_budget or self.has_expired(table, first, now)):
+                return table, first
+        return None
+
+    def trim(self, now: int, most: int) -> int:
+        """Remove records by age and by the budget. Returns the rest of `most`."""
+        while most > 0 and (found := self.next_to_go(now)) is not None:
+            self._remove(*found)
+            most -= 1
+        return most
+
+    def shrink_to(self, size: int) -> None:
+        """Remove the oldest records down to a size, and the copies of suspects last."""
+        while self.actor.history_bytes > size and (first := self.records.first()) is not None:
+            self._remove(self.records, first)
+        while self.actor.history_bytes > max(size, SUSPECT_ROOM) and (first := self.suspects.first()) is not None:
+            self._remove(self.suspects, first)
+
+    def drop_some(self, most: int) -> int:
+        """Remove some records of a deleted actor. Returns how many are left."""
+        for table in (self.records, self.suspects):
+            for record in list(islice(table, most)):
+                self._remove(table, record)
+        return len(self.records) + len(self.suspects)
+
+    def erase(self, party: Party, quotes: Callable[[str], bool], most: int) -> int:
+        """Remove a key's records and traces. Returns the rest of `most`."""
+        if party.actor == self.actor.name:
+            own = text_key(party.key)
+            for row in [row for row, _ in self.drafts.items(own, own + END)]:
+                self.drafts.remove(row)
+            for row in self._rows_of(own, most):
+                self._remove(*self.indexed(row))
+                most -= 1
+        for row in self._rows_of(text_key(*party), most):
+            table, record = self.indexed(row)
+            self._remove(table, record)
+            self._add(table, _without_key(without_values(record), party, quotes))
+            most -= 1
+        return most
+
+    def _rows_of(self, digest: bytes, most: int) -> list[bytes]:
+        return [row for row, _ in islice(self.index.items(digest, digest + END), most)]
+
+
+def class_of(error: str) -> str:
+    """Return the class in the description of an error, whose text may quote values."""
+    name = error.partition(":")[0]
+    return name if name.isascii() and name.isidentifier() else ""
+
+
+def without_values(record: Record) -> Record:
+    return msgspec.structs.replace(
+        record,
+        message_id="",
+        arguments=None,
+        reply=None,
+        state=None,
+        timers=(),
+        error=class_of(record.error),
+        attempts=tuple(each._replace(error=class_of(each.error)) for each in record.attempts),
+        steps=tuple(each._replace(result=None, error=class_of(each.error)) for each in record.steps),
+        has_values=False,
+    )
+
+
+def _without_key(record: Record, party: Party, quotes: Callable[[str], bool]) -> Record:
+    sender = record.sender
+    if sender is not None and (sender.name, sender.key) == party:
+        sender = Sender(sender.kind, sender.name, None)
+    elif sender is not None and sender.kind == "timer" and quotes(sender.name):
+        sender = Sender(sender.kind, ERASED)
+    steps = [each._replace(key=None, id="") if (each.actor, each.key) == party else each for each in record.steps]
+    return msgspec.structs.replace(
+        record,
+        sender=sender,
+        steps=tuple(each._replace(name=ERASED, id="") if each.kind == "step" and quotes(each.name) else each for each in steps),
+        findings=tuple(ERASED if quotes(each) else each for each in record.findings),
+    )

@@ -1,0 +1,606 @@
+"""Keeps the outcomes of a message for as long as it can run again. Pure code.
+
+A message gets a *journal* with its first ask or step, from format 11 on. The journal has an entry for each, and `asks` has their outcomes.
+These rules only record. The process that runs the message again reads the journal, and decides which entry an ask means.
+They check no token: `checkpoint` and `commit_keys` in `table` first refuse a process that has lost its turn, such as after a pause.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from coterie.actors.handler_messages import FOR_HANDLER
+from coterie.proto.dead_letter import PREFIX
+from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13
+from coterie.proto.record_batch import IDENTITY_HEADER
+from coterie.state.durable.asks import Answer, Asks, OpenAsk, Origin, Party
+from coterie.state.durable.commands import (
+    DEADLOCK,
+    MAILBOX,
+    REFUSED,
+    ActorRecord,
+    Ask,
+    Checkpoint,
+    Identity,
+    JournalPage,
+    KeyCommit,
+    Mark,
+    MarkKind,
+    Message,
+    Notes,
+    Output,
+    Recorded,
+    Step,
+    Waiting,
+    is_of_format_11,
+    key_in,
+    label_in,
+    mark_of,
+    size_of,
+)
+from coterie.state.durable.grants import Clock
+from coterie.state.table_kinds import REBUILT, Kind, Scope
+from coterie.state.tables import Table, Tables, number_key, pack, text_key
+
+SWEEP_STEP: Final = 256  # rows after which a command frees no further journal that has lost its owner
+DISMISSED_TIME: Final = 30 * 86_400_000  # milliseconds for which a dismissed letter keeps its outcomes
+REQUEST_ID: Final = text_key("cancel")  # of the mark of the kind REQUEST
+MAX_LATE_BYTES: Final = 8 << 20  # of `JournalPage.late`
+_LAST: Final = b"\xff" * 41  # follows all rows with a prefix
+
+
+class Failure(NamedTuple):
+    """The message of an ask has had no effect of its own, so it could run again."""
+
+    ticket: bytes = b""  # of its latest run. Empty: it was never sent
+    identity: Identity | None = None  # None: it would be a new message
+
+
+class Entry(msgspec.Struct, array_like=True):
+    """An ask, a step, or from format 13 on a mark.
+
+    A mark has its `MarkKind` as `meaning`, and the id of its ask or step as `digest`. Otherwise it is stored like a step.
+    `begun`, `arrived` and `got` are values of `Journal.count`, or else 0.
+    """
+
+    id: bytes
+    digest: bytes = b""
+    meaning: bytes = b""  # empty if a process of 0.7.0 has asked
+    callee: Party | None = None  # None: a step, or an answer of format 10
+    label: str = ""  # of the ask's message, or the name of the step
+    begun: int = 0
+    arrived: int = 0  # when its outcome was stored
+    got: int = 0  # when the call got that. A crash may lose this, but only if nothing has followed
+    size: int = 0  # of the outcome. 0: it has none
+    round: int = 0  # that of the journal when the call last asked
+    is_final: bool = False  # the call has begun another ask or step after its error or its timeout
+    failure: Failure | None = None
+    since: float = 0.0  # when it last began, in Unix seconds
+    took: float = 0.0  # seconds from then until its outcome
+
+
+class Journal(msgspec.Struct, array_like=True):
+    """Its owner is its waiting message, its dead letter, or its `holders`."""
+
+    topic: str
+    seq: int
+    count: int = 0
+    round: int = 0  # how often the message has failed for good, or with endless retries
+    waits: bool = True  # its message is in a mailbox or a topic
+    letter_at: int = 0  # when its dead letter was dismissed, in milliseconds. 0: it has no such letter
+    holders: list[bytes] = []  # stand for the entries that have its error, and could run it again
+    is_new: bool = False  # a process of 0.8.0 or later has written to it
+    has_steps: bool = False
+    key: str | None = None  # None: it has only answers of format 10, and no open ask
+
+    def may_retry(self, entry: Entry) -> bool:
+        """Return whether an error no longer counts, since the message was requeued."""
+        # A requeue should give a failed ask another attempt, but only if the call has not acted on the error. Suppose that a payment
+        # fails, the call catches the error and releases the goods in a further step, and then it fails too. If the requeue ran the
+        # payment again, the customer would pay for goods that are gone. So an error is final once another ask or step has followed it.
+        return entry.failure is not None and entry.size > 0 and not entry.is_final and entry.round < self.round
+
+
+# By `journal_key`
+JOURNALS: Final = Kind[Journal](b"U", pack, msgspec.msgpack.Decoder(Journal).decode, scope=Scope.ACTOR, salvage=REBUILT)
+# By that and their id
+ENTRIES: Final = Kind[Entry](b"V", pack, msgspec.msgpack.Decoder(Entry).decode, scope=Scope.ACTOR, salvage=REBUILT)
+# {`letter_at` and `journal_key`: the latter}
+LETTERS: Final = Kind[bytes](b"W", scope=Scope.ACTOR, salvage=REBUILT)
+# {actor and `journal_key`: both}, of the journals that have lost their last holder
+ORPHANS: Final = Kind[tuple[str, bytes]](b"Y", scope=Scope.ALL_ACTORS, salvage=REBUILT)
+
+
+class JournalRows(NamedTuple):
+    """The tables of one actor."""
+
+    journals: Table[Journal]
+    entries: Table[Entry]
+    letters: Table[bytes]
+
+
+def journal_key(key: str, topic: str, seq: int) -> bytes:
+    return text_key(key) + text_key(topic) + number_key(seq)
+
+
+class Journals(dict[str, JournalRows]):
+    """The journals of all actors.
+
+    For each commit, call `take_notes` and `end_messages` first.
+
+    Args:
+        error_of: Returns the error with which an actor keeps failing, or "".
+    """
+
+    def __init__(
+        self, tables: Tables, actors: Mapping[str, ActorRecord], asks: Asks, clock: Clock, error_of: Callable[[Party], str]
+    ) -> None:
+        super().__init__()
+        self._error_of = error_of
+        self._tables = tables
+        self._actors = actors
+        self._asks = asks
+        self._clock = clock
+        self.orphans = tables.open(ORPHANS)
+        asks.on_answer = self._answered
+
+    def add_actor(self, name: str) -> None:
+        table = text_key(name)
+        self[name] = JournalRows(self._tables.open(JOURNALS, table), self._tables.open(ENTRIES, table), self._tables.open(LETTERS, table))
+
+    def all_tables(self) -> list[Table[Any]]:
+        return [self.orphans, *(table for rows in self.values() for table in rows)]
+
+    # -- reads ------------------------------------------------------------------------------------------------------------------
+
+    def find(self, party: Party, topic: str, seq: int) -> Journal | None:
+        journals = self[party.actor].journals
+        return journals.get(journal_key(party.key, topic, seq)) if journals else None
+
+    def entries(self, name: str, row: bytes) -> Iterator[Entry]:
+        return (entry for _, entry in self[name].entries.items(row, row + _LAST))
+
+    def needs_format_11(self, party: Party, message: Message) -> bool:
+        """Return whether a process of 0.7.0 would miss some outcomes of a message."""
+        journal = self.find(party, message.topic, message.seq)
+        return is_of_format_11(message) or (journal is not None and journal.has_steps)
+
+    def read(self, party: Party, topic: str, seq: int) -> list[Recorded] | None:
+        """Return a message's asks and steps, oldest first, if it has any."""
+        if party.actor not in self or (journal := self.find(party, topic, seq)) is None:
+            return None
+        entries = sorted(self.entries(party.actor, journal_key(party.key, topic, seq)), key=lambda entry: entry.begun)
+        return [_recorded(journal, entry) for entry in entries]
+
+    # -- asks and steps ---------------------------------------------------------------------------------------------------------
+
+    def begin_steps(self, party: Party, steps: Sequence[Step]) -> None:
+        for step in steps:
+            row, journal = self._open(party, step.topic, step.seq)
+            journal.is_new = journal.has_steps = True
+            rows = self[party.actor]
+            if (entry := rows.entries.get(row + step.id)) is None:
+                rows.entries.add(row + step.id, Entry(step.id, label=step.name, begun=journal.count, since=self._clock.time))
+            else:
+                rows.entries.replace(row + step.id, msgspec.structs.replace(entry, since=self._clock.time))
+            rows.journals.replace(row, journal)
+
+    def begin_ask(self, party: Party, ask: Ask, meaning: bytes) -> Ask:
+        """Record an ask. Returns it as `Asks` must see it."""
+        rows = self[party.actor]
+        row, journal = self._open(party, ask.topic, ask.seq)
+        journal.is_new |= bool(meaning)
+        rows.journals.replace(row, journal)
+        if (entry := rows.entries.get(row + ask.id)) is None:
+            callee = Party(ask.actor, key_in(ask.mail.headers))
+            entry = Entry(ask.id, ask.digest, meaning, callee, label_in(ask.mail.headers), journal.count, round=journal.round)
+            entry.since = self._clock.time
+            rows.entries.add(row + ask.id, entry)
+            return ask
+        if entry.failure is not None and journal.may_retry(entry):
+            self._asks.kept[party.actor].remove(row[:16] + ask.id)
+            entry.size = entry.arrived = entry.got = 0
+            ask = _again(ask, entry.failure)
+        entry.since = self._clock.time
+        entry.round = journal.round  # so that the retries of this round get the same outcome
+        rows.entries.replace(row + ask.id, entry)
+        return ask
+
+    def _open(self, party: Party, topic: str, seq: int) -> tuple[bytes, Journal]:
+        """Return the journal of a running message with its next `count`, to be saved."""
+        row = journal_key(party.key, topic, seq)
+        journal = self._created(party.actor, row, topic, seq)
+        self._take_up(party.actor, row, journal)
+        journal.key = party.key
+        journal.count += 1
+        return row, journal
+
+    def _created(self, name: str, row: bytes, topic: str, seq: int) -> Journal:
+        if (journal := self[name].journals.get(row)) is None:
+            journal = Journal(topic, seq)
+            self[name].journals.add(row, journal)
+            if row.startswith(text_key("")):
+                self._actors[name].begun += ((topic, seq),)
+        return journal
+
+    def _answered(self, ask: OpenAsk, reply: Output) -> None:
+        name = ask.caller.actor
+        row = journal_key(ask.caller.key, ask.origin.topic, ask.origin.seq)
+        entry = self[name].entries[row + ask.id]
+        if reply.kind == "error" and reply.target in (REFUSED, DEADLOCK):
+            entry.failure = entry.failure or Failure()
+        elif reply.kind != "error" or reply.target:  # the callee has succeeded, or still may
+            self._let_go(name, row, entry)
+        self._note_outcome(name, row, entry, reply)
+
+    def _note_outcome(self, name: str, row: bytes, entry: Entry, outcome: Output) -> None:
+        entry.arrived = self._next_count(name, row)
+        entry.size = size_of(outcome)
+        entry.took = self._clock.time - entry.since
+        self[name].entries.replace(row + entry.id, entry)
+
+    def _next_count(self, name: str, row: bytes) -> int:
+        journal = self[name].journals[row]
+        journal.count += 1
+        self[name].journals.replace(row, journal)
+        return journal.count
+
+    def _is_used(self, party: Party, entry_id: bytes) -> bool:
+        # All journals of a key share `kept`, so an id that another one uses must not get a second outcome.
+        return entry_id in self._asks.open.get(party, ()) or self._asks.outcome(party, entry_id, b"") is not None
+
+    def take_notes(self, party: Party, notes: Notes) -> None:
+        """Store the results of steps, and the order in which calls have got outcomes."""
+        name = party.actor
+        entries = self[name].entries
+        if self._clock.format >= FORMAT_12:  # the same commit may have their results, and may end their message
+            self.begin_steps(party, notes.started)
+        for step, result in notes.results:
+            row = journal_key(party.key, step.topic, step.seq)
+            is_used = self._is_used(party, step.id)
+            if (entry := entries.get(row + step.id)) is not None and entry.callee is None and step.seq and not is_used:
+                self._asks.kept[name].add(row[:16] + step.id, Answer(Origin(step.topic, step.seq, 0), b"", result))
+                self._note_outcome(name, row, entry, result)
+        for mark in notes.marks if self._clock.format >= FORMAT_13 else ():
+            self._take_mark(party, mark)
+        for got in notes.got:
+            row = journal_key(party.key, got.topic, got.seq)
+            for entry in filter(None, (entries.get(row + each) for each in got.ids)):
+                if not got.is_final:
+                    entry.got = entry.got or self._next_count(name, row)
+                entry.is_final |= got.is_final
+                entries.replace(row + entry.id, entry)
+        for got in notes.given_up if self._clock.format >= FORMAT_12 else ():
+            row = journal_key(party.key, got.topic, got.seq)
+            for entry in filter(None, (entries.get(row + each) for each in got.ids)):
+                entry.is_final = False
+                if entry.size:  # the next attempt gets it without delay
+                    entry.got = entry.got or self._next_count(name, row)
+                    entry.took = 0.0
+                entries.replace(row + entry.id, entry)
+        for topic, seq in notes.retried:
+            if (journal := self.find(party, topic, seq)) is not None:
+                journal.round += 1
+                self[name].journals.replace(journal_key(party.key, topic, seq), journal)
+        if notes.unused:
+            self._actors[name].unused = notes.unused
+            self._actors[name].unused_at = self._clock.time
+
+    # -- marks ------------------------------------------------------------------------------------------------------------------
+
+    def has_marks(self, party: Party, topic: str, seq: int) -> bool:
+        """Return whether a process of 0.9.0 would misread the journal of a message."""
+        return party.actor in self and any(map(mark_of, self.entries(party.actor, journal_key(party.key, topic, seq))))
+
+    def page(self, party: Party, topic: str, seq: int, now: float) -> JournalPage:
+        """Return all that the next attempt at a message must know."""
+        if (recorded := self.read(party, topic, seq)) is None:
+            return JournalPage(None)
+        entries = list(self.entries(party.actor, journal_key(party.key, topic, seq)))
+        page = JournalPage(recorded, age=max(0.0, now - min((each.since for each in entries), default=now)))
+        size = 0
+        for entry in entries:
+            if mark_of(entry) is MarkKind.CLOCK:
+                page.ages[entry.id] = max(0.0, now - entry.since)
+            elif entry.is_final and entry.id in self._asks.open.get(party, ()):
+                page.late[entry.id] = None
+            elif entry.is_final and (outcome := self._asks.outcome(party, entry.id, entry.digest)) and outcome.kind == "error":
+                size += entry.size
+                page.late[entry.id] = outcome if size <= MAX_LATE_BYTES else None
+        return page
+
+    def request_cancel(self, party: Party, identity: Identity) -> bool:
+        """Ask a message that has a journal to end. Returns False if that is too late."""
+        row = journal_key(party.key, identity.topic, identity.seq)
+        if self._is_too_late(party.actor, row):
+            return MarkKind.CANCELLED in map(mark_of, self.entries(party.actor, row))
+        entries = self[party.actor].entries
+        if entries.get(row + REQUEST_ID) is None:
+            entries.add(row + REQUEST_ID, Entry(REQUEST_ID, meaning=MarkKind.REQUEST.encode(), since=self._clock.time))
+        return True
+
+    def is_cancel_pending(self, party: Party, identity: Identity) -> bool:
+        """Return whether the next wait of a message will raise `CallCancelled`."""
+        return self._is_pending(party.actor, journal_key(party.key, identity.topic, identity.seq))
+
+    def _is_pending(self, name: str, row: bytes) -> bool:
+        return self[name].entries.get(row + REQUEST_ID) is not None and not self._is_too_late(name, row)
+
+    def _is_too_late(self, name: str, row: bytes) -> bool:
+        return any(each.is_final or (each.size and mark_of(each)) for each in self.entries(name, row))
+
+    def _take_mark(self, party: Party, mark: Mark) -> None:
+        rows = self[party.actor]
+        row = journal_key(party.key, mark.topic, mark.seq)
+        before = rows.entries.get(row + mark.id)
+        is_own = mark_of(before) is not None if before is not None else not self._is_used(party, mark.id)
+        if not (is_own and mark.seq) or mark.id == mark.wait:
+            return
+        if before is not None:
+            rows.entries.remove(row + mark.id)
+            if before.size:
+                self._asks.kept[party.actor].remove(row[:16] + mark.id)
+        if mark.kind is None:
+            return
+        if mark.kind is MarkKind.GUARD and self._is_pending(party.actor, row):
+            mark = mark._replace(kind=MarkKind.CANCELLED, outcome=Output("error", "", b""))
+        self._add_mark(party, mark, self._clock.time if before is None else before.since)
+
+    def _add_mark(self, party: Party, mark: Mark, since: float) -> None:
+        assert mark.kind is not None
+        rows = self[party.actor]
+        row, journal = self._open(party, mark.topic, mark.seq)
+        journal.is_new = journal.has_steps = True
+        rows.journals.replace(row, journal)
+        entry = Entry(mark.id, mark.wait, mark.kind.encode(), label=mark.label, begun=journal.count, since=since)
+        rows.entries.add(row + mark.id, entry)
+        if mark.outcome is None:
+            return
+        outcome = mark.outcome._replace(target=mark.kind.value)
+        if (ask := mark.ask) is not None:
+            callee = Party(ask.actor, ask.key)
+            # The ask may have failed before it was sent. Without an entry, the next attempt would take a later ask for it.
+            if (asked := rows.entries.get(row + mark.wait)) is None:
+                asked = Entry(mark.wait, ask.digest, ask.meaning, callee, mark.label, journal.count, since=since)
+                rows.entries.add(row + mark.wait, asked)
+            asked.is_final = True
+            rows.entries.replace(row + mark.wait, asked)
+            if mark.kind is MarkKind.GAVE_UP:  # a callee that retries in place sends no error
+                outcome = outcome._replace(data=self._error_of(callee).encode() or outcome.data)
+        self._asks.kept[party.actor].add(row[:16] + mark.id, Answer(Origin(mark.topic, mark.seq, 0), b"", outcome))
+        entry.since = self._clock.time - mark.seconds
+        self._note_outcome(party.actor, row, entry, outcome)
+
+    # -- the end of a message ---------------------------------------------------------------------------------------------------
+
+    def end_messages(
+        self, party: Party, effects: Checkpoint | KeyCommit, handled: Sequence[Waiting], letters: str, is_new: bool
+    ) -> list[Output]:
+        """Free the journals of the messages that a commit ends, or give them a new owner.
+
+        Args:
+            is_new: Whether the process has version 0.8.0 or later.
+
+        Returns:
+            The outputs. Each dead letter says whether it has kept a journal.
+        """
+        if self._clock.format < FORMAT_11:
+            return effects.outputs
+        kept: set[tuple[str, int]] = set()
+        for waiting in handled:
+            reply = effects.replies.get(waiting.message.seq)
+            if reply is not None and reply.kind == "error" and self._keep_for_callers(party, waiting, is_new):
+                kept.add(Identity.of(waiting.message)[:2])
+        if not self[party.actor].journals:
+            return effects.outputs
+        outputs = [self._keep_for_letter(party, each, kept) if each[:2] == ("publish", letters) else each for each in effects.outputs]
+        ended = [Identity.of(waiting.message)[:2] for waiting in handled]
+        if isinstance(effects, Checkpoint):
+            ended += [(topic, seq) for topic, seq in self._actors[party.actor].begun if seq < effects.positions.get(topic, 0)]
+            ended += effects.notes.ended if effects.notes is not None else ()
+        # A message that leaves its mailbox may still run again: an operator can requeue its dead letter, and a caller can repeat its
+        # failed ask. If we freed its journal here, that run would repeat each step that had succeeded, such as a payment. So the
+        # journals in `kept` stay. We free the others only in the command that ends their message, since until then a crash makes the
+        # message run again.
+        for place in ended:
+            if place not in kept:
+                self._free(party.actor, journal_key(party.key, *place))
+        self.sweep(SWEEP_STEP)
+        self.expire(party.actor)
+        return outputs
+
+    def _keep_for_callers(self, party: Party, waiting: Waiting, is_new: bool) -> bool:
+        """Let the actors that have asked for a failed message run it again one day."""
+        identity = Identity.of(waiting.message)
+        journal = self.find(party, identity.topic, identity.seq)
+        is_new |= journal is not None and journal.is_new
+        if journal is not None and not is_new:  # version 0.7.0 would repeat the asks of this message, so its error is final
+            return False
+        failure = Failure(waiting.ticket, identity._replace(is_kept=identity.is_kept or journal is not None) if is_new else None)
+        holders = set() if journal is None else set(journal.holders)
+        for ask in self._asks.waiting_for(waiting.ticket):
+            if ask.origin.seq:
+                row = journal_key(ask.caller.key, ask.origin.topic, ask.origin.seq) + ask.id
+                entries = self[ask.caller.actor].entries
+                entries.replace(row, msgspec.structs.replace(entries[row], failure=failure))
+                holders.add(text_key(ask.caller.actor) + row)
+        if journal is not None and holders:
+            journal.holders = sorted(holders)
+            self._set_aside(party, journal)
+        return bool(holders)
+
+    def _keep_for_letter(self, party: Party, letter: Output, kept: set[tuple[str, int]]) -> Output:
+        headers = letter.headers or {}
+        identity = _identity_in_letter(party.actor, headers)
+        journal = None if identity is None else self.find(party, identity.topic, identity.seq)
+        # An application that still runs 0.7.0 could not handle the requeue.
+        if identity is None or journal is None or not (journal.is_new or IDENTITY_HEADER in headers):
+            return letter
+        row = journal_key(party.key, identity.topic, identity.seq)
+        self._take_up(party.actor, row, journal)
+        self._set_aside(party, journal)
+        kept.add(identity[:2])
+        return letter._replace(headers=headers | {IDENTITY_HEADER: str(identity._replace(is_kept=True))})
+
+    def _set_aside(self, party: Party, journal: Journal) -> None:
+        row = journal_key(party.key, journal.topic, journal.seq)
+        journal.key = party.key
+        journal.waits = False
+        journal.round += 1
+        self[party.actor].journals.replace(row, journal)
+        self._unlist(party.actor, journal)
+        for entry in self.entries(party.actor, row):
+            if not entry.size:  # nobody waits, but its answer is still stored when it comes
+                self._asks.withdraw(party, entry.id)
+
+    def requeued(self, party: Party, header: str) -> None:
+        """Note that a message is in a mailbox again."""
+        identity = Identity.parse(header)
+        if identity is not None and (journal := self.find(party, identity.topic, identity.seq)) is not None:
+            row = journal_key(party.key, identity.topic, identity.seq)
+            self._take_up(party.actor, row, journal)
+            self[party.actor].journals.replace(row, journal)
+
+    def dismiss(self, party: Party, identity: Identity) -> None:
+        """Let the journal of an open letter expire."""
+        if (journal := self.find(party, identity.topic, identity.seq)) is not None and not (journal.waits or journal.letter_at):
+            row = journal_key(party.key, identity.topic, identity.seq)
+            journal.letter_at = max(1, self._clock.milliseconds)
+            self[party.actor].letters.add(number_key(journal.letter_at) + row, row)
+            self[party.actor].journals.replace(row, journal)
+
+    def _take_up(self, name: str, row: bytes, journal: Journal) -> None:
+        if journal.letter_at:
+            self[name].letters.remove(number_key(journal.letter_at) + row)
+        journal.letter_at = 0
+        journal.waits = True
+
+    def _unlist(self, name: str, journal: Journal) -> None:
+        actor = self._actors[name]
+        actor.begun = tuple(place for place in actor.begun if place != (journal.topic, journal.seq))
+
+    # -- freeing ----------------------------------------------------------------------------------------------------------------
+
+    def forget(self, party: Party, identity: Identity) -> None:
+        """Free the journal of a letter."""
+        self._free(party.actor, journal_key(party.key, identity.topic, identity.seq))
+
+    def forget_dismissed(self, party: Party) -> bool:
+        """Free some journals of a key's dismissed letters. Returns whether it had any."""
+        prefix = text_key(party.key)
+        rows = list(islice((row for row, each in self[party.actor].journals.items(prefix, prefix + _LAST) if each.letter_at), SWEEP_STEP))
+        for row in rows:
+            self._free(party.actor, row)
+        return bool(rows)
+
+    def _free(self, name: str, row: bytes) -> int:
+        """Remove a journal, if there is one. Returns the number of its entries."""
+        rows = self[name]
+        if (journal := rows.journals.get(row)) is None:
+            return 0
+        self._take_up(name, row, journal)
+        self._unlist(name, journal)
+        rows.journals.remove(row)
+        entries = list(self.entries(name, row))
+        for entry in entries:
+            rows.entries.remove(row + entry.id)
+            self._let_go(name, row, entry)
+            if entry.size:
+                self._asks.kept[name].remove(row[:16] + entry.id)
+            elif journal.key is not None:
+                self._asks.drop(Party(name, journal.key), entry.id)
+        return len(entries)
+
+    def _let_go(self, name: str, row: bytes, entry: Entry) -> None:
+        """Stop holding the journal of an entry's failed callee."""
+        identity = entry.failure.identity if entry.failure is not None else None
+        entry.failure = None
+        callee = entry.callee
+        if identity is None or callee is None or callee.actor not in self or (held := self.find(callee, *identity[:2])) is None:
+            return
+        held.holders = [each for each in held.holders if each != text_key(name) + row + entry.id]
+        held_row = journal_key(callee.key, *identity[:2])
+        self[callee.actor].journals.replace(held_row, held)
+        if not held.holders and self.orphans.get(orphan := text_key(callee.actor) + held_row) is None:
+            self.orphans.add(orphan, (callee.actor, held_row))  # a whole tree could be too much for one command
+
+    def sweep(self, most: int) -> None:
+        """Free journals of failed callees that no caller holds."""
+        while most > 0 and (first := self.orphans.first()) is not None:
+            name, row = first
+            self.orphans.remove(text_key(name) + row)
+            journal = self[name].journals.get(row) if name in self else None
+            most -= 1 if journal is None or journal.waits or journal.holders else 1 + self._free(name, row)
+
+    def expire(self, name: str) -> None:
+        """Free some journals of old letters that an operator has dismissed."""
+        most = SWEEP_STEP
+        while most > 0 and (row := self.first_expired(name, self._clock.milliseconds)) is not None:
+            most -= 1 + self._free(name, row)
+
+    def first_expired(self, name: str, now: float) -> bytes | None:
+        """Return the row that `expire` would free at a time in milliseconds."""
+        rows = self[name]
+        row = rows.letters.first()
+        return row if row is not None and rows.journals[row].letter_at <= now - DISMISSED_TIME else None
+
+    def drop_some(self, name: str) -> int:
+        """Free some journals of a deleted actor. Returns how many are left."""
+        for row in [row for row, _ in islice(self[name].journals.items(), SWEEP_STEP)]:
+            self._free(name, row)
+        return len(self[name].journals)
+
+    # -- the beginning of format 11 -----------------------------------------------------------------------------------------------
+
+    def adopt(self) -> None:
+        """Give a journal to each message that has asked in format 10."""
+        for name, answers in self._asks.answers.items():
+            for key in [key for key, answer in answers.items() if answer.origin.seq]:
+                answer = answers[key]
+                answers.remove(key)
+                self._asks.kept[name].add(key, answer)
+                topic, seq, _ = answer.origin
+                row = key[:16] + journal_key("", topic, seq)[16:]  # the answer has only a digest of its caller's key
+                self._created(name, row, topic, seq)
+                self[name].entries.add(row + key[16:], Entry(key[16:], answer.digest, size=size_of(answer.reply)))
+        for ask in [ask for asks in self._asks.open.values() for ask in asks.values() if ask.origin.seq]:
+            row, journal = self._open(ask.caller, ask.origin.topic, ask.origin.seq)
+            rows = self[ask.caller.actor]
+            rows.journals.replace(row, journal)
+            rows.entries.add(row + ask.id, Entry(ask.id, ask.digest, b"", ask.callee, ask.method and f"{ask.method}()", journal.count))
+
+
+def _recorded(journal: Journal, entry: Entry) -> Recorded:
+    callee = entry.callee or Party("", "")
+    kind = text_key(*callee, entry.label) if callee.actor else b""
+    recorded = Recorded(entry.id, entry.digest, entry.meaning, kind, callee.actor, entry.label, is_final=entry.is_final)
+    if entry.failure is not None and journal.may_retry(entry):
+        return recorded._replace(had_no_effect=entry.failure.identity is None or not entry.failure.identity.is_kept)
+    order = entry.got or (journal.count + entry.arrived if entry.arrived else 0)
+    had_no_effect = not entry.size and entry.callee is None
+    return recorded._replace(
+        size=entry.size, order=order, took=entry.took if entry.got or had_no_effect else math.inf, had_no_effect=had_no_effect
+    )
+
+
+def _again(ask: Ask, failure: Failure) -> Ask:
+    """Return the ask that lets a failed message run again."""
+    mail = ask.mail
+    if failure.ticket:  # other callers with the old one keep the error. Those that run the message again share the new one
+        mail = mail._replace(ticket=text_key(failure.ticket.hex()))
+    if failure.identity is not None:
+        mail = mail._replace(headers=(mail.headers or {}) | {IDENTITY_HEADER: str(failure.identity)})
+    return ask._replace(mail=mail)
+
+
+def _identity_in_letter(name: str, headers: dict[str, str]) -> Identity | None:
+    """Return the identity of the actor's own message that has become this letter."""
+    if headers.get(FOR_HANDLER) != name:
+        return None
+    topic = headers.get(PREFIX + "topic", "").removeprefix(MAILBOX + name)
+    return Identity.parse(headers.get(IDENTITY_HEADER) or f"0 {headers.get(PREFIX + 'seq')} {headers.get(PREFIX + 'time')} {topic}")

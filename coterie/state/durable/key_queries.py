@@ -1,0 +1,376 @@
+"""Reads one key, or a page of keys. They are often personal data."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator
+from functools import cache, partial
+from itertools import groupby, islice
+from typing import Annotated, Final, Literal, NamedTuple
+
+import msgspec
+
+from coterie.proto.dead_letter import LETTER_ID
+from coterie.proto.formats import FORMAT_12
+from coterie.state.commands import Progress
+from coterie.state.durable import ask_queues, awaited_keys, stuck_callees
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import OVERHEAD, UNTIL_RETRY, Message, mark_of, size_of, unknown_actor, wrong_address
+from coterie.state.durable.grants import Grant
+from coterie.state.durable.history_tables import Draft
+from coterie.state.durable.journals import Journal
+from coterie.state.durable.key_tables import Head, row_key
+from coterie.state.durable.keys import Keys
+from coterie.state.durable.letters import place_of
+from coterie.state.durable.mailbox import PAGE_BYTES
+from coterie.state.durable.operations import progress_of_first
+from coterie.state.durable.row_queries import PAGE_ROWS, RowPage, first_pages
+from coterie.state.durable.table import ActorTable
+from coterie.state.durable.timers import Timer, Timers, timer_key
+from coterie.state.tables import END, text_key
+
+QUERIES: Final = ("key", "key_details", "key_page", "unnumbered", ask_queues.QUERY, awaited_keys.QUERY, stuck_callees.QUERY)
+MAX_PAGE: Final = 1000  # keys that one read looks at
+MAX_TIMERS: Final = 1000  # in one report
+MAX_OUTCOMES: Final = 1000  # likewise
+MAX_MESSAGES: Final = 100  # likewise
+LATEST_ROWS: Final = 5  # of each name, in one report
+MAX_CALLEES: Final = 16  # in one report, or one row of the status
+HUNG: Final = 30.0  # seconds beyond any `timeout`, after which the status reports a key that has kept its grant, or an ask
+
+Which = Literal["stored", "stuck", "all"]  # "all" includes the keys that have only mail so far, and "stuck" those that hang
+
+
+class Callee(NamedTuple):
+    """An actor or a key whose reply another one waits for."""
+
+    actor: str
+    key: str
+    method: str  # "": `on_receive`
+    since: float
+
+
+class KeyReport(NamedTuple):
+    """One key. A named actor has only its timers and callees here."""
+
+    head: Head | None = None  # None: the key has no rows
+    state: bytes | None = None
+    timers: tuple[Timer, ...] = ()
+    node: str = ""  # of the worker that has its grant
+    granted_at: float = 0.0
+    refusal: str = ""
+    unknown: bool = False  # nobody has registered the actor
+    next_timer: str = ""  # the `after` for its further timers. "": there are none
+    callees: tuple[Callee, ...] = ()
+
+
+class Outcome(NamedTuple):
+    """An ask or a step of a message that can run again."""
+
+    topic: str
+    seq: int
+    begun: int  # orders those of one message
+    owner: Literal["message", "letter", "caller"]
+    callee: Party | None  # None: a step, or an answer of format 10, which has no label either
+    label: str
+    size: int  # 0: it has no result
+    failure: str = ""  # the kind of its latest stored failure
+    since: float = 0.0  # this and the next one are as in `Entry`
+    took: float = 0.0
+    has_ended: bool = False  # it is a step without a result, and its attempt is over
+    error: str = ""  # that such a step has raised
+
+
+class Activity(NamedTuple):
+    """The mailbox of a key or a named actor, and the process that has its turn."""
+
+    messages: tuple[Message, ...] = ()  # the first ones
+    waiting: int = 0
+    node: str = ""
+    process: str = ""
+    runs_first: bool = False
+    is_paused: bool = False
+    progress: Progress | None = None  # of the first message
+    skips_by_id: bool = False
+
+
+class KeyDetails(NamedTuple):
+    """For operators. `KeyReport` can't grow, since 0.7.0 would refuse it."""
+
+    report: KeyReport
+    outcomes: list[Outcome]
+    has_more: bool
+    activity: Activity
+    rows: dict[str, RowPage] | None = None
+    has_remains: bool = False  # see `UserRows.has_remains`
+
+
+class KeyPage(NamedTuple):
+    keys: list[KeyReport]
+    next: str = ""  # the `after` of the next page, which may be empty. "": there is none
+    refusal: str = ""
+
+
+class KeysWithRows(NamedTuple):
+    """For operators. `KeyPage` can't grow either."""
+
+    page: KeyPage
+    rows: dict[str, dict[str, RowPage]]  # by key and name, for the keys whose rows fit into one page
+
+
+class _PageQuery(NamedTuple):
+    name: str
+    prefix: str
+    after: str
+    most: Annotated[int, msgspec.Meta(ge=1, le=MAX_PAGE)]
+    which: Which
+    whole: bool  # with states and timers
+    with_rows: bool = False  # the answer is `KeysWithRows`
+
+
+class _KeyQuery(NamedTuple):
+    name: str
+    key: str
+    with_timers: bool
+    after: str = ""  # the name of a timer
+    first_rows: bool = False  # in the details, instead of the latest few
+
+
+_KEY: Final = msgspec.msgpack.Decoder(_KeyQuery)
+_PAGE: Final = msgspec.msgpack.Decoder(_PageQuery)
+_NUMBERS: Final = msgspec.msgpack.Decoder(list[tuple[int, str]])
+Unnumbered = tuple[int, list[tuple[int, str]]]
+decode_unnumbered: Final = msgspec.msgpack.Decoder(Unnumbered).decode
+decode_key: Final = msgspec.msgpack.Decoder(KeyReport).decode
+decode_key_details: Final = msgspec.msgpack.Decoder(KeyDetails).decode
+decode_key_page: Final = msgspec.msgpack.Decoder(KeyPage).decode
+decode_keys_with_rows: Final = msgspec.msgpack.Decoder(KeysWithRows).decode
+
+
+def answer(
+    table: ActorTable, op: str, data: bytes, wall: float = 0.0
+) -> KeyReport | KeyDetails | KeyPage | KeysWithRows | Unnumbered | ask_queues.Queues | awaited_keys.Demand | list[str] | None:
+    """Raises msgspec.DecodeError."""
+    if op == ask_queues.QUERY:
+        return ask_queues.answer(table, data)
+    if op == awaited_keys.QUERY:
+        return awaited_keys.answer(table, data)
+    if op == stuck_callees.QUERY:
+        return stuck_callees.answer(table, data)
+    if op == "unnumbered":
+        return _unnumbered(table, _NUMBERS.decode(data))
+    if op == "key_details":
+        return _details(table, _KEY.decode(data))
+    if op == "key":
+        return _key(table, *_KEY.decode(data)[:4])
+    query = _PAGE.decode(data)
+    page = _page(table, wall, query)
+    return KeysWithRows(page, dict(_rows_in(table, query.name, page))) if query.with_rows else page
+
+
+def needs_retry(head: Head) -> bool:
+    """Return whether a key's pause lasts until an operator ends it."""
+    return head.retry_at - head.since * 1000 > UNTIL_RETRY / 2  # a half, since the clock may have stepped
+
+
+def patience_for(table: ActorTable, name: str) -> float:
+    """Return the longest `timeout` among an actor and all that it waits for."""
+    reached = {name}
+    unvisited = [name]
+    longest = 0.0
+    while unvisited:
+        if (record := table.get(unvisited.pop())) is not None:
+            longest = max(longest, record.timeout)
+            callees = table.asks.waiters[record.name].by_callee.keys() - reached
+            reached |= callees
+            unvisited += callees
+    return longest
+
+
+def _details(table: ActorTable, query: _KeyQuery) -> KeyDetails:
+    report = _key(table, *query[:4])
+    if report.refusal:
+        return KeyDetails(report, [], False, Activity())
+    if not query.key:
+        report = report._replace(state=table.state_of(query.name))
+    found = list(islice(_outcomes(table, query.name, query.key), MAX_OUTCOMES + 1))
+    activity = _key_activity(table.keyed[query.name], report.head) if query.key else _named_activity(table, query.name)
+    activity = activity._replace(
+        is_paused=bool(table[query.name].paused_at),
+        progress=progress_of_first(table, Party(query.name, query.key)),
+        skips_by_id=table.format >= FORMAT_12 and not table[query.name].topics,
+    )
+    details = KeyDetails(report, sorted(found[:MAX_OUTCOMES], key=lambda each: each[:3]), len(found) > MAX_OUTCOMES, activity)
+    if not query.key:
+        return details
+    user = table.keyed[query.name].rows.user
+    shelves = {} if report.head is None else report.head.shelves
+    pages = first_pages(user, shelves, PAGE_ROWS if query.first_rows else LATEST_ROWS, reverse=not query.first_rows)
+    return details._replace(rows=pages, has_remains=user.has_remains(query.key))
+
+
+def _first(messages: Iterator[Message]) -> tuple[Message, ...]:
+    found = []
+    size = 0
+    for message in messages:
+        found.append(message)
+        size += size_of(message)
+        if len(found) == MAX_MESSAGES or size >= PAGE_BYTES:
+            break
+    return tuple(found)
+
+
+def _key_activity(keys: Keys, head: Head | None) -> Activity:
+    if head is None:
+        return Activity()
+    messages = _first(each.message for each in keys.rows.messages(head))
+    if (grant := keys.grants.get(head.key)) is None:
+        return Activity(messages, head.waiting)
+    worker = keys.grants.workers[grant.lock]
+    return Activity(messages, head.waiting, worker.node, worker.process, runs_first=True)
+
+
+def _named_activity(table: ActorTable, name: str) -> Activity:
+    actor = table[name]
+    activity = Activity(_first(table.waiting_mail(name)), actor.received - actor.handled)
+    if (holder := table.holder(name)) is None:
+        return activity
+    # With topics, it may be handling a record, which the shared state doesn't see.
+    runs_first = table.runs(actor) and not actor.topics and not actor.paused_at and actor.retry is None
+    return activity._replace(node=holder.node, process=holder.process, runs_first=runs_first)
+
+
+def _unnumbered(table: ActorTable, copies: list[tuple[int, str]]) -> Unnumbered:
+    """Return how many open letters lack a number, and which copies are of those."""
+    rows = table.open_letters
+    news = []
+    for number, header in copies:
+        place = place_of(number, {LETTER_ID: header})
+        if place is not None and (letter := rows.find(*place)) is not None and not letter.number:
+            news.append((number, header))
+    return sum(map(len, rows.values())) - len(rows.numbers), news
+
+
+def _outcomes(table: ActorTable, name: str, key: str) -> Iterator[Outcome]:
+    prefix = text_key(key)
+    # The latest message comes first, so that old letters don't push it beyond the limit.
+    for row, journal in table.journals[name].journals.items(prefix, prefix + END, reverse=True):
+        yield from outcomes_of(table, Party(name, key), row, journal)
+
+
+def outcomes_of(table: ActorTable, party: Party, row: bytes, journal: Journal) -> Iterator[Outcome]:
+    """Yield the asks and steps of one message."""
+    entries = list(table.journals.entries(party.actor, row))
+    marks = sorted((each for each in entries if each.size and mark_of(each)), key=lambda each: each.begun)
+    failures = {each.digest: each.meaning.decode() for each in marks}
+    draft = table.histories[party.actor].drafts.get(row) or Draft()
+    errors = dict(draft.errors)
+    last_attempt_ended = max((each.time for each in draft.attempts), default=-1.0)
+    has_turn = party.key in table.keyed[party.actor].grants if party.key else table.runs(table[party.actor])
+    for entry in entries:
+        if mark_of(entry):
+            continue
+        # An ask goes on in its callee, but a step ends with its attempt.
+        has_ended = entry.callee is None and not entry.size and (not has_turn or entry.since <= last_attempt_ended)
+        yield Outcome(
+            topic=journal.topic,
+            seq=journal.seq,
+            begun=entry.begun,
+            owner="message" if journal.waits else "caller" if journal.holders else "letter",
+            callee=entry.callee,
+            label=entry.label,
+            size=entry.size,
+            failure=failures.get(entry.id, ""),
+            since=entry.since,
+            took=entry.took,
+            has_ended=has_ended,
+            error=errors.get(entry.id, "") if has_ended else "",
+        )
+
+
+def _key(table: ActorTable, name: str, key: str, with_timers: bool, after: str) -> KeyReport:
+    if name not in table:
+        return KeyReport(refusal=unknown_actor(name), unknown=True)
+    if refusal := wrong_address(name, name in table.keyed, key):
+        return KeyReport(refusal=refusal)
+    head = table.keyed[name].rows.find(key) if key else None
+    report = KeyReport() if head is None else _report(table.keyed[name], head, True)
+    report = report._replace(callees=_callees(table, name, key))
+    return _with_timers(report, table.timers[name], key, after) if with_timers else report
+
+
+def _callees(table: ActorTable, name: str, key: str) -> tuple[Callee, ...]:
+    asks = islice(table.asks.edges(Party(name, key)), MAX_CALLEES)
+    return tuple(Callee(ask.callee.actor, ask.callee.key, ask.method, ask.since) for ask in asks)
+
+
+def _report(keys: Keys, head: Head, with_state: bool) -> KeyReport:
+    grant: Grant | None = keys.grants.get(head.key)
+    report = KeyReport(head, keys.rows.state_of(head) if with_state else None)
+    return report if grant is None else report._replace(node=keys.grants.workers[grant.lock].node, granted_at=grant.since)
+
+
+def _with_timers(report: KeyReport, timers: Timers, key: str, after: str = "") -> KeyReport:
+    prefix = text_key(key)
+    found: list[Timer] = []
+    size = 0
+    for _, timer in timers.rows.items(timer_key(key, after) + b"\0" if after else prefix, prefix + b"\xff" * 17):
+        if len(found) == MAX_TIMERS or size >= PAGE_BYTES:
+            return report._replace(timers=tuple(found), next_timer=found[-1].name)
+        found.append(timer)
+        size += _size_of(timer)
+    return report._replace(timers=tuple(found))
+
+
+def _size_of(timer: Timer) -> int:
+    return OVERHEAD + len(timer.key) + len(timer.name) + len(timer.data)
+
+
+def _page(table: ActorTable, wall: float, query: _PageQuery) -> KeyPage:
+    name, prefix, after, most, which, whole, with_rows = query
+    if (keys := table.keyed.get(name)) is None:
+        return KeyPage(
+            [], refusal=f'the actor {name!r} has no keys; it was not registered with each="key"' if name in table else unknown_actor(name)
+        )
+    found = []
+    size = 0
+    heads = _stuck(table, keys, prefix, after, wall) if which == "stuck" else keys.rows.listed(prefix, after, False)
+    for seen, head in enumerate(heads, 1):
+        if head.key.startswith(prefix) and (which != "stored" or head.version or head.timers):
+            report = _report(keys, head, whole)._replace(callees=_callees(table, name, head.key))
+            found.append(_with_timers(report, keys.timers, head.key) if whole and head.timers else report)
+            size += len(head.error) + len(report.state or b"") + sum(map(_size_of, found[-1].timers))
+            size += sum(OVERHEAD + len(each.actor) + len(each.key) for each in report.callees)
+            size += _size_of_few_rows(head) if with_rows else 0
+        if seen == most or size >= PAGE_BYTES:
+            return KeyPage(found, head.key)
+    return KeyPage(found)
+
+
+def _size_of_few_rows(head: Head) -> int:
+    """Return what a key's rows add to a page of keys, or 0 if they stay out of it."""
+    shelves = head.shelves.values()
+    count = sum(shelf.rows for shelf in shelves)
+    size = sum(shelf.size for shelf in shelves) + OVERHEAD * (count + len(shelves))
+    return size if count < PAGE_ROWS and size < PAGE_BYTES else 0
+
+
+def _rows_in(table: ActorTable, name: str, page: KeyPage) -> Iterator[tuple[str, dict[str, RowPage]]]:
+    for report in page.keys:
+        if (head := report.head) is not None and _size_of_few_rows(head):
+            yield head.key, first_pages(table.keyed[name].rows.user, head.shelves, PAGE_ROWS, reverse=False)
+
+
+def _stuck(table: ActorTable, keys: Keys, prefix: str, after: str, wall: float) -> Iterator[Head]:
+    """Yield the keys that have an error or an old grant, in the order of their rows."""
+    patience = cache(partial(patience_for, table))
+
+    def is_old(grant: Grant) -> bool:
+        age = wall - grant.since - HUNG
+        asks = table.asks.edges(Party(keys.record.name, grant.key))
+        return age >= keys.record.timeout and all(age >= patience(ask.callee.actor) for ask in asks)
+
+    old = (key for key, grant in keys.grants.items() if is_old(grant) and key.startswith(prefix))
+    hung = map(keys.rows.head, sorted((key for key in old if row_key(key) > row_key(after)), key=row_key))
+    merged = heapq.merge(keys.rows.listed(prefix, after, True), hung, key=lambda head: row_key(head.key))
+    return (next(same) for _, same in groupby(merged, lambda head: head.key))

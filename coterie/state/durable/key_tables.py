@@ -1,0 +1,313 @@
+"""The tables of one class with keys. An idle key is only rows in these.
+
+The state of a key lies apart from its head, so that only the node of its holder reads it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from coterie.state.durable.commands import LARGE_STATE, Attempt, RowChanges, Shelf, Waiting, size_of
+from coterie.state.durable.followed import Followed
+from coterie.state.durable.user_rows import Owner, UserRows
+from coterie.state.table_kinds import REBUILT, Kind, Scope
+from coterie.state.tables import Table, Tables, number_key, pack, text_key
+
+LONGEST_ROW_KEY: Final = 400  # bytes of a key that stand in the key of its rows. A digest stands for the rest
+RECENT_KEYS: Final = 1024  # whose rows' keys are cached, since one message needs them ten times
+COMMON: Final = 0  # the line in which keys wait for any worker
+AWAITED: Final = 1  # the same, for keys that another actor waits for
+ASKED: Final = 1 << 62  # the same, for other keys with an ask. From format 12 on. `Counters.numbered` never gets here
+
+
+class Head(msgspec.Struct, array_like=True):
+    """A key that has a state, timers or mail.
+
+    While it has mail, it is in exactly one place: in a line, granted, or paused until `retry_at`.
+    """
+
+    key: str
+    version: int = 0  # identifies its state. 0: it has none
+    state_bytes: int = 0
+    timers: int = 0
+    received: int = 0  # its mailbox has the rows after `handled`, up to this one
+    handled: int = 0
+    mail_bytes: int = 0
+    since: float = 0.0  # when its mailbox last moved on, or got its first message
+    line: int = COMMON
+    place: int = 0  # in that line. 0: it is in none
+    retry_at: int = 0  # milliseconds
+    # The rest is about the first message.
+    failures: int = 0
+    fruitless: int = 0  # grants that have ended without a word from their worker
+    attempt: Attempt | None = None
+    declined: list[int] = []  # the lines of the workers that can't handle it
+    error: str = ""  # why it is stuck. It may quote the application's data
+    asks: int = 0  # in its whole mailbox. It is too low while one from before format 12 waits, and until the later ones have left
+    failed_on: tuple[int, ...] = ()  # from format 13 on: the lines of the workers where the first message failed, the latest last
+    shelves: dict[str, Shelf] = {}  # from format 13 on, its rows by name. A key with any has a state too
+
+    @property
+    def waiting(self) -> int:
+        return self.received - self.handled
+
+
+def head_row(head: Head | Sequence[object]) -> Sequence[object]:
+    """Return the values to store. Fields after format 10 appear only if needed."""
+    if not isinstance(head, Head):  # a row of a snapshot
+        return head
+    if head.shelves:
+        return msgspec.structs.astuple(head)
+    return msgspec.structs.astuple(head)[: -1 if head.failed_on else -2 if head.asks else -3]
+
+
+class InLine(NamedTuple):
+    key: str
+    since: float
+
+
+class SideLine(NamedTuple):
+    """Has the keys that left a line because no free worker took their first message."""
+
+    origin: int  # that line
+    label: str  # of those messages
+
+
+class Counters(msgspec.Struct, array_like=True):
+    parked: int = 2  # the line of the keys whose state no present worker can read
+    numbered: int = 2  # the latest number of a line, or of a place in one
+    mail_bytes: int = 0
+    state_bytes: int = 0
+    # From format 11 on:
+    large: int = 0  # states above `LARGE_STATE`, among the rows before `uncounted`
+    uncounted: bytes | None = b""  # None: all are counted
+    side_lines: dict[int, SideLine] = {}  # by number
+    is_sorting: bool = False  # the latest command has moved as many keys to side lines as it may
+    # From format 12 on:
+    asks_yield: bool = False  # a key with an ask went first when both kinds last waited, so one without goes next
+    # From format 13 on, the sums of all shelves:
+    row_count: int = 0
+    row_bytes: int = 0
+    row_budget: int = 0  # for `row_bytes`. It outlasts the workers that have stated it. 0: none has
+
+
+# By `row_key`, like the next two
+HEADS: Final = Kind[Head](b"H", lambda head: pack(head_row(head)), msgspec.msgpack.Decoder(Head).decode, scope=Scope.ACTOR, salvage=REBUILT)
+STATES: Final = Kind[bytes](b"I", scope=Scope.ACTOR, salvage=REBUILT)
+# The keys whose head has an error
+STUCK: Final = Kind[str](b"J", scope=Scope.ACTOR, salvage=REBUILT)
+# By `mail_key`
+MAIL: Final = Kind[Waiting](b"K", pack, msgspec.msgpack.Decoder(Waiting).decode, scope=Scope.ACTOR, salvage=REBUILT)
+# By place, for each line
+LINES: Final = Kind[InLine](b"L", pack, msgspec.msgpack.Decoder(InLine).decode, scope=Scope.ACTOR, salvage=REBUILT, name_bytes=8)
+
+
+@lru_cache(RECENT_KEYS)
+def row_key(key: str) -> bytes:
+    """Return bytes that sort like the first `LONGEST_ROW_KEY` bytes of a key."""
+    encoded = key.encode()
+    return encoded if len(encoded) <= LONGEST_ROW_KEY else encoded[:LONGEST_ROW_KEY] + text_key(key)
+
+
+@lru_cache(RECENT_KEYS)
+def mail_key(key: str, position: int) -> bytes:
+    return text_key(key) + number_key(position)
+
+
+class KeyRows:
+    """Methods that take a head change it. The caller saves it."""
+
+    def __init__(self, tables: Tables, actor: str, counters: Counters, followed: Followed) -> None:
+        self._actor = actor
+        self._followed = followed
+        self.counters = counters
+        self._tables = tables
+        self._name = text_key(actor)
+        self.heads = tables.open(HEADS, self._name)
+        self.states = tables.open(STATES, self._name)
+        self.stuck = tables.open(STUCK, self._name)
+        self.mail = tables.open(MAIL, self._name)
+        self.user = UserRows(tables, self._name)
+        self.lines: dict[int, Table[InLine]] = {}  # none is empty
+
+    def all_tables(self) -> list[Table[Any]]:
+        return [self.heads, self.states, self.stuck, self.mail, *(self.lines[line] for line in sorted(self.lines))]
+
+    def next_number(self) -> int:
+        self.counters.numbered += 1
+        return self.counters.numbered
+
+    # -- heads and states -------------------------------------------------------------------------------------------------------
+
+    def find(self, key: str) -> Head | None:
+        return self.heads.get(row_key(key))
+
+    def head(self, key: str) -> Head:
+        """Return the head of a key to which another row refers."""
+        return self.heads[row_key(key)]
+
+    def create(self, key: str) -> Head:
+        head = Head(key)
+        self.heads.add(row_key(key), head)
+        return head
+
+    def save(self, head: Head) -> None:
+        """Store a head, or remove it if nothing is left of its key."""
+        if head.version or head.timers or head.waiting or head.shelves:
+            self.heads.replace(row_key(head.key), head)
+        else:
+            self.heads.remove(row_key(head.key))
+
+    def state_of(self, head: Head) -> bytes | None:
+        return self.states[row_key(head.key)] if head.version else None
+
+    def set_state(self, head: Head, state: bytes | None, version: int) -> None:
+        if state is not None:
+            store = self.states.replace if head.version else self.states.add
+            store(row_key(head.key), state)
+        elif head.version:
+            self.states.remove(row_key(head.key))
+        size = len(state or b"")
+        self.count_state(head.key, head.state_bytes, size)
+        head.state_bytes = size
+        head.version = 0 if state is None else version
+        self._followed.note_change(self._actor, head.key)
+
+    def count_state(self, key: str, before: int, size: int) -> None:
+        counters = self.counters
+        counters.state_bytes += size - before
+        if counters.uncounted is None or row_key(key) < counters.uncounted:
+            counters.large += (size > LARGE_STATE) - (before > LARGE_STATE)
+
+    def count_large(self, most: int) -> int:
+        """Go on counting the large states of format 10. Returns how many heads it read."""
+        counters = self.counters
+        if counters.uncounted is None or counters.state_bytes <= LARGE_STATE:
+            counters.uncounted = None
+            return 0
+        rows = list(islice(self.heads.items(counters.uncounted), most + 1))
+        counters.uncounted = rows.pop()[0] if len(rows) > most else None
+        counters.large += sum(head.state_bytes > LARGE_STATE for _, head in rows)
+        return len(rows)
+
+    def set_error(self, head: Head, error: str) -> None:
+        if head.error and not error:
+            self.stuck.remove(row_key(head.key))
+        elif error and not head.error:
+            self.stuck.add(row_key(head.key), head.key)
+        head.error = error
+
+    def listed(self, prefix: str, after: str, only_stuck: bool) -> Iterator[Head]:
+        """Yield the heads in the order of their rows. A long prefix lets others through."""
+        start = prefix.encode()[:LONGEST_ROW_KEY]
+        low = max(start, row_key(after) + b"\0") if after else start
+        high = start + b"\xff" * 17
+        if only_stuck:
+            return (self.head(key) for _, key in self.stuck.items(low, high))
+        return (head for _, head in self.heads.items(low, high))
+
+    # -- the application's rows -------------------------------------------------------------------------------------------------
+
+    def change_rows(self, head: Head, changes: RowChanges, stamp: str) -> None:
+        """Apply the changes of one name. See `UserRows.open_shelf` for the stamp."""
+        shelf = head.shelves.get(changes.name)
+        if shelf is None or changes.clears:
+            shelf = self.user.open_shelf(Owner(head.key, changes.name), stamp)
+        self.set_shelf(head, changes.name, self.user.change(shelf, changes))
+        if self.user.retired:  # so no writer can outrun the sweep
+            self.user.sweep(len(changes.rows) + 2)
+
+    def set_shelf(self, head: Head, name: str, shelf: Shelf | None) -> None:
+        """Replace or remove a shelf. A space that it no longer uses is retired."""
+        self._followed.note_change(self._actor, head.key)
+        if (before := head.shelves.pop(name, None)) is not None:
+            self.counters.row_count -= before.rows
+            self.counters.row_bytes -= before.size
+            if shelf is None or shelf.space != before.space:
+                self.user.retire(before.space)
+        if shelf is not None:
+            head.shelves[name] = shelf
+            self.counters.row_count += shelf.rows
+            self.counters.row_bytes += shelf.size
+
+    # -- mailboxes --------------------------------------------------------------------------------------------------------------
+
+    def messages(self, head: Head) -> Iterator[Waiting]:
+        for position in range(head.handled + 1, head.received + 1):
+            yield self.mail[mail_key(head.key, position)]
+
+    def mail_after(self, head: Head, after: int) -> Iterator[tuple[int, Waiting]]:
+        for position in range(max(after, head.handled) + 1, head.received + 1):
+            yield position, self.mail[mail_key(head.key, position)]
+
+    def replace_mail(self, head: Head, position: int, waiting: Waiting) -> None:
+        row = mail_key(head.key, position)
+        before = self.mail[row].message
+        self.mail.replace(row, waiting)
+        self._count(head, size_of(waiting.message) - size_of(before))
+        head.asks = max(0, head.asks + waiting.message.asks - before.asks)
+
+    def append(self, head: Head, waiting: Waiting) -> None:
+        if not head.waiting:
+            head.since = waiting.message.time
+        head.received += 1
+        self.mail.add(mail_key(head.key, head.received), waiting)
+        self._count(head, size_of(waiting.message))
+
+    def pop(self, head: Head) -> Waiting:
+        head.handled += 1
+        row = mail_key(head.key, head.handled)
+        first = self.mail[row]
+        self.mail.remove(row)
+        self._count(head, -size_of(first.message))
+        if head.asks and first.message.asks:
+            head.asks -= 1
+        return first
+
+    def _count(self, head: Head, size: int) -> None:
+        head.mail_bytes += size
+        self.counters.mail_bytes += size
+
+    # -- lines ------------------------------------------------------------------------------------------------------------------
+
+    def open_line(self, line: int) -> Table[InLine]:
+        if line not in self.lines:
+            self.lines[line] = self._tables.open(LINES, self._name + number_key(line))
+        return self.lines[line]
+
+    def side_line(self, wanted: SideLine) -> int:
+        """Return the number of a side line. A key must join it next."""
+        side_lines = self.counters.side_lines
+        line = next((line for line, each in side_lines.items() if each == wanted), 0) or self.next_number()
+        side_lines[line] = wanted
+        return line
+
+    def join(self, head: Head, line: int, place: int = 0) -> None:
+        head.line = line
+        head.place = place or self.next_number()
+        self.open_line(line).add(number_key(head.place), InLine(head.key, head.since))
+
+    def leave(self, head: Head) -> None:
+        """Take a key out of its line, if it is in one."""
+        if head.place:
+            self.lines[head.line].remove(number_key(head.place))
+            if not self.lines[head.line]:
+                del self.lines[head.line]
+                self.counters.side_lines.pop(head.line, None)
+            head.line = COMMON
+            head.place = 0
+
+    def asks_in_line(self, label: str) -> int:
+        """Return how many keys with asks go before a further one with this label."""
+        sides = [line for line, each in self.counters.side_lines.items() if each == (ASKED, label)]
+        return sum(len(self.lines[line]) for line in (AWAITED, ASKED, *sides) if line in self.lines)
+
+    def first_in(self, line: int) -> Head:
+        first = self.lines[line].first()
+        assert first is not None
+        return self.head(first.key)

@@ -1,0 +1,488 @@
+"""The rules for the keys of one class. Pure code.
+
+Each key is an actor with a mailbox, a state and timers. `grants` gives it to a worker while it has mail, and that worker stores its effects
+in commits. A commit is fenced by its grant, as a checkpoint is by its turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13
+from coterie.proto.record_batch import BUDGET_HEADER, IDENTITY_HEADER, KEY_HEADER
+from coterie.state.durable.asks import Asks, Party
+from coterie.state.durable.commands import (
+    SUSPICIOUS,
+    ActorRecord,
+    GrantedKey,
+    Identity,
+    KeyCommit,
+    KeyCommits,
+    Mail,
+    Message,
+    SendMail,
+    Shelf,
+    TimerChange,
+    Waiting,
+    fields_in,
+    has_identity,
+    is_new_tick,
+    is_of_format_11,
+    size_of,
+)
+from coterie.state.durable.followed import Followed
+from coterie.state.durable.grants import Clock, Grant, Grants, KeysGranted, Worker
+from coterie.state.durable.journals import Journals
+from coterie.state.durable.key_tables import Counters, Head, KeyRows
+from coterie.state.durable.outputs import Outputs
+from coterie.state.durable.receipts import owner_of
+from coterie.state.durable.row_budget import restricts
+from coterie.state.durable.schedule import Schedule
+from coterie.state.durable.timers import Due, Timers
+from coterie.state.durable.tombstones import has_run_removed, removed_at
+from coterie.state.locks import LockRequest
+from coterie.state.tables import Tables, pack, text_key
+
+GRANT_MESSAGES: Final = 128  # that a worker gets with one grant
+GRANT_BYTES: Final = 256 << 10  # they end with the message that exceeds this
+SMALL_STATE: Final = 2048  # bytes of a state that comes with each grant. A worker asks for a larger one if it lacks it
+DELETE_STEP: Final = 1024  # rows that one command removes from a class that is being deleted
+
+
+class Post(Protocol):
+    """The part of the `ActorTable` through which effects leave a key."""
+
+    clock: Clock
+    asks: Asks
+    journals: Journals
+    schedule: Schedule
+    outputs: Outputs
+    followed: Followed
+
+    def failures_of(self, party: Party) -> int: ...
+    def change_timer(self, actor: ActorRecord, key: str, change: TimerChange, may_add: bool, letters: str) -> int: ...
+    def forget_asks(self, caller: Party, handled: int, moved: Mapping[str, int]) -> None: ...
+    def change_asks(self, caller: Party, effects: KeyCommit, letters: str) -> None: ...
+
+
+class Keys:
+    """Call `grants.assign` after each command that has changed something here."""
+
+    def __init__(
+        self, record: ActorRecord, counters: Counters, timers: Timers, tables: Tables, post: Post, changed: Callable[[KeysGranted], object]
+    ) -> None:
+        self.record = record
+        self.rows = KeyRows(tables, record.name, counters, post.followed)
+        self.timers = timers
+        self.grants = Grants(
+            record,
+            self.rows,
+            post.clock,
+            changed,
+            lambda key: post.asks.is_awaited(Party(record.name, key)),
+            self._needs_format_11,
+            self._has_marks,
+        )
+        self._post = post
+        self._clock = post.clock
+
+    # -- reads ------------------------------------------------------------------------------------------------------------------
+
+    @property
+    def needs_review(self) -> bool:
+        counters = self.rows.counters
+        return counters.is_sorting or bool(self.rows.user.retired) or (counters.uncounted is not None and self._clock.format >= FORMAT_11)
+
+    def granted_keys(self, lock: str, after: int) -> Iterator[GrantedKey]:
+        """Yield a worker's grants whose numbers are above `after`."""
+        new = []
+        for grant in reversed(self.grants.held.get(lock, {}).values()):
+            if grant.number <= after:
+                break
+            new.append(grant)
+        return map(self._granted_key, reversed(new))
+
+    def _granted_key(self, grant: Grant) -> GrantedKey:
+        head = self.rows.head(grant.key)
+        is_new = self.grants.workers[grant.lock].keeps_outcomes
+        messages: list[Message] = []
+        size = 0
+        for waiting in islice(self.rows.messages(head), GRANT_MESSAGES):
+            if not is_new and is_of_format_11(waiting.message):
+                break
+            messages.append(self._checked(head, waiting.message) if messages else self.first(head, waiting.message, is_new))
+            size += size_of(waiting.message)
+            if size > GRANT_BYTES:
+                break
+        state = self.rows.state_of(head) if head.state_bytes <= SMALL_STATE else None
+        about_first = head.failures, head.fruitless, head.attempt, grant.last
+        return GrantedKey(
+            head.key, grant.number, grant.token, head.version, head.state_bytes, state, messages, *about_first, head.shelves or None
+        )
+
+    def _checked(self, head: Head, message: Message) -> Message:
+        return message if has_identity(message) and Identity.of(message).is_kept else self.timers.checked(head.key, message)
+
+    def first(self, head: Head, message: Message, is_new: bool) -> Message:
+        """Return a key's first message as its worker must see it."""
+        journals = self._post.journals
+        if not journals[self.record.name].journals or journals.find(Party(self.record.name, head.key), *Identity.of(message)[:2]) is None:
+            return self._checked(head, message)
+        # It has arrived, even if its timer is gone. The header lets the worker read the journal.
+        identity = Identity.of(message)
+        if is_new_tick(message):  # it has had the header from the start
+            identity = identity._replace(is_kept=True)
+        return message._replace(headers=(message.headers or {}) | {IDENTITY_HEADER: str(identity)}) if is_new else message
+
+    def _needs_format_11(self, head: Head) -> bool:
+        return self._post.journals.needs_format_11(Party(self.record.name, head.key), next(self.rows.messages(head)).message)
+
+    def _has_marks(self, head: Head) -> bool:
+        identity = Identity.of(next(self.rows.messages(head)).message)
+        return self._post.journals.has_marks(Party(self.record.name, head.key), identity.topic, identity.seq)
+
+    # -- mail -------------------------------------------------------------------------------------------------------------------
+
+    def append(self, key: str, mail: Mail, seq: int, order: int = 0, limits: SendMail | None = None) -> bool:
+        """Add a message, unless that exceeds the limits of an outside sender."""
+        head = self.rows.find(key)
+        if limits is not None and not self._has_room(head, limits):
+            return False
+        head = head or self.rows.create(key)
+        headers = dict(mail.headers or ())
+        headers.pop(KEY_HEADER, None)
+        if limits is not None and restricts(self.rows.counters, mail):
+            headers[BUDGET_HEADER] = str(self.rows.counters.row_budget)
+        message = Message(self._clock.entry, order, "", seq, self._clock.time, mail.data, headers or None, mail.asks)
+        self.rows.append(head, Waiting(message, mail.ticket, mail.keep))
+        if mail.asks and self._clock.format >= FORMAT_12:
+            head.asks += 1
+            self.grants.note_ask(head)
+        if head.waiting == 1 and key not in self.grants:
+            if mail.asks and has_identity(message):  # it has failed, and its caller runs it again
+                self.grants.assume_failures(head, self._failures_of_caller(mail))
+            self.grants.place(head)
+        self.rows.save(head)
+        return True
+
+    def _failures_of_caller(self, mail: Mail) -> int:
+        counts = [self._post.failures_of(ask.caller) for ask in self._post.asks.waiting_for(mail.ticket)]
+        # In the middle of a chain, the caller has no count either. An arbitrary one still varies the worker.
+        return max(counts, default=0) or int.from_bytes(text_key(str(self._clock.revision))[:4])
+
+    def _has_room(self, head: Head | None, limits: SendMail) -> bool:
+        rows = self.rows
+        if len(rows.mail) >= limits.class_most or rows.counters.mail_bytes >= limits.class_bytes:
+            return False
+        if head is None:  # a stored key must get the message that deletes it
+            return len(rows.heads) < limits.most_keys and len(self.timers.rows) < limits.most_timers
+        return head.waiting < limits.most and head.mail_bytes < limits.most_bytes
+
+    def _pause(self, head: Head, pause: int) -> None:
+        head.retry_at = max(1, self._clock.milliseconds + pause)
+        self.timers.file(Due(head.retry_at, head.key, "", max(1, pause) if self._clock.format >= FORMAT_11 else 0))
+        self._post.schedule.expect(head.retry_at)
+
+    def bring_forward(self, due: Due) -> None:
+        """Let a retry begin within its pause."""
+        if due.pause and due.time > self._clock.milliseconds + due.pause:
+            head = self.rows.head(due.key)
+            self.timers.unfile(due)
+            self._pause(head, due.pause)
+            self.rows.save(head)
+
+    def resume(self, key: str) -> None:
+        """End the pause before a retry."""
+        head = self.rows.head(key)
+        head.retry_at = 0
+        self._release(head)
+
+    def _release(self, head: Head) -> None:
+        """Save a key that is neither granted, nor paused, nor in a line."""
+        if head.waiting:
+            self.grants.place(head)
+        self.rows.save(head)
+
+    # -- workers ----------------------------------------------------------------------------------------------------------------
+
+    def work(self, command: KeyCommits, holder: LockRequest) -> list[int]:
+        """Store the commits of a worker. Returns the places of those without a grant."""
+        grants = self.grants
+        worker = grants.workers.get(command.lock)
+        if worker is None:
+            worker = grants.add_worker(Worker(command.lock, holder.node, holder.process, self.rows.next_number()))
+        grants.offer(worker, command.slots)
+        if command.keeps_outcomes and not worker.keeps_outcomes:
+            grants.note_new(worker)
+        if command.reads > worker.reads:
+            grants.unpark()
+        worker.reads = self.record.reads = command.reads
+        if command.reads:  # a worker of 0.9.0 doesn't say, and may run beside newer ones
+            self.record.finish = command.finish
+        self.record.timeout = command.timeout
+        self.record.keeps_outcomes = command.keeps_outcomes
+        if self._clock.format >= FORMAT_11:  # earlier snapshots lack it
+            self.record.letters = command.letters
+        worker.held_up_limit = command.held_up_limit
+        if worker.row_budget != command.row_budget:
+            worker.row_budget = command.row_budget
+            self._choose_budget()
+        if command.reads:
+            self._choose_history(worker, command)
+        worker.only_awaited = command.only_awaited
+        worker.waiting_methods = command.waiting_methods
+        self.record.needs_state = command.needs_state
+        self.record.node = holder.node
+        self.record.stored_at = self._clock.time
+        refused = []
+        for place, commit in enumerate(command.commits):
+            grant = grants.held[command.lock].get(commit.key)
+            # A commit says how many messages it has handled, and not which ones. If it counted twice, it would remove messages that
+            # nobody has handled, and send its outputs again. The same can happen if its grant was taken back, and the key has run again
+            # since, even on the same worker. So a commit needs the number of the current grant, and its own number must be above that
+            # of the grant's latest commit.
+            if grant is None or grant.number != commit.grant:
+                refused.append(place)
+            elif grant.cancelled_at and commit.number > grant.commit and self._has_run_removed(grant, commit):
+                refused.append(place)
+                grants.end(commit.key)
+                self._release(self.rows.head(commit.key))
+            elif commit.number > grant.commit:  # otherwise it is a repeat
+                grant.commit = commit.number
+                self._commit(worker, grant, commit, command)
+        return refused
+
+    def _choose_budget(self) -> None:
+        """Use the largest one, or the last commit of a leaving worker could undo a raise."""
+        counters = self.rows.counters
+        counters.row_budget = max((each.row_budget for each in self.grants.workers.values()), default=0) or counters.row_budget
+
+    def _choose_history(self, worker: Worker, command: KeyCommits) -> None:
+        worker.history = command.history
+        worker.history_budget = command.history_budget
+        self.record.lacks_space = command.lacks_space
+        if command.history or self.record.history:
+            self._merge_histories()
+
+    def _merge_histories(self) -> None:
+        """Use the largest options, or an old worker would remove records in a deploy."""
+        if workers := [each for each in self.grants.workers.values() if each.reads]:
+            self.record.history = max([each.history for each in workers])
+            self.record.history_budget = max([each.history_budget for each in workers])
+
+    def _has_run_removed(self, grant: Grant, commit: KeyCommit) -> bool:
+        mailbox = (each.message for each in self.rows.messages(self.rows.head(commit.key)))
+        return has_run_removed(commit, commit.handled, mailbox, grant.token)
+
+    def _spare_pause(self, party: Party) -> None:
+        """End a new pause if the attempt before it has missed the cancel of its message."""
+        if (head := self.rows.find(party.key)) is not None and head.waiting:
+            first = next(self.rows.messages(head)).message
+            if removed_at(first) or self._post.journals.is_cancel_pending(party, Identity.of(first)):
+                self.retry(head)
+
+    def _commit(self, worker: Worker, grant: Grant, commit: KeyCommit, command: KeyCommits) -> None:
+        rows = self.rows
+        head = rows.head(commit.key)
+        handled = self._pop(head, commit, command.letters)
+        head.failures = commit.failures
+        head.attempt = commit.attempt
+        if commit.error:
+            self.record.error = commit.error
+            self.record.error_at = self._clock.time
+            self.record.error_of = owner_of(self.record.name, head.key) if self._clock.format >= FORMAT_11 else ""
+        if commit.state is not None:
+            rows.set_state(head, commit.state, grant.token)
+        for place, changes in enumerate(commit.rows):
+            rows.change_rows(head, changes, f"{self._clock.revision} {self._clock.milliseconds} {grant.number} {commit.number} {place}")
+            head.version = head.version and grant.token  # an idle instance elsewhere may have kept something that it has read
+        for change in commit.timers:
+            head.timers += self._post.change_timer(self.record, head.key, change, head.timers < command.most_timers, command.letters)
+        if commit.ending or not head.waiting:  # a grant must not outlast its key's head
+            self._end(worker, head, commit)
+        else:
+            rows.save(head)
+        caller = Party(self.record.name, commit.key)
+        # Only now, because a key may send to itself.
+        self._post.outputs.send_effects(caller, commit, handled, command.letters, worker.keeps_outcomes)
+        if commit.asks or commit.notes is not None or self._post.asks.has_any(self.record.name):
+            if handled or commit.number == 1:
+                self._post.forget_asks(caller, handled[-1].message.seq if handled else 0, {})
+            self._post.change_asks(caller, commit, command.letters)
+        if grant.cancelled_at:  # the next grant lacks this mark, so a method that keeps failing pauses again
+            self._spare_pause(caller)
+
+    def _pop(self, head: Head, commit: KeyCommit, letters: str) -> list[Waiting]:
+        handled = [self.rows.pop(head) for _ in range(min(commit.handled, head.waiting))]
+        failed = self._post.outputs.failed_in(self.record, commit, letters) if commit.outputs else ()
+        for waiting in handled:
+            head.timers += self.timers.handled(head.key, waiting.message, failed, commit.notes)
+        if handled:
+            head.since = self._clock.time
+            self._forget_troubles(head)
+        return handled
+
+    def _forget_troubles(self, head: Head) -> None:
+        head.failures = head.fruitless = 0
+        head.attempt = None
+        head.declined = []
+        head.failed_on = ()
+        self.rows.set_error(head, "")
+
+    def _end(self, worker: Worker, head: Head, commit: KeyCommit) -> None:
+        rows = self.rows
+        self.grants.end(head.key)
+        if commit.ending == "delete":
+            self._erase(head)
+        if commit.ending in ("decline", "park") and head.waiting:
+            present = {each.line for each in self.grants.workers.values()}
+            head.declined = sorted(present.intersection(head.declined) | {worker.line})
+        # A worker may have come since the grant, and only a later one would end the parking.
+        parks = commit.ending == "park" and head.waiting and all(each.line in head.declined for each in self.grants.fit_for(head))
+        if not (parks or (commit.ending == "retry" and head.waiting)):
+            self._release(head)
+            return
+        rows.set_error(head, commit.error or "unknown")
+        if parks:
+            rows.join(head, rows.counters.parked)
+        else:
+            self.grants.note_failure(head, worker)
+            self._pause(head, commit.pause)
+        rows.save(head)
+
+    def _erase(self, head: Head) -> None:
+        self.rows.set_state(head, None, 0)
+        for name in tuple(head.shelves):
+            self.rows.set_shelf(head, name, None)
+        self.timers.forget_failed(head.key)
+        if head.timers:
+            self.timers.clear(head.key)
+            head.timers = 0
+
+    def recall(self, lock: str, after: int, died: bool = False) -> None:
+        """Give a worker no further keys, and take back its grants above `after`."""
+        self.grants.offer(self.grants.workers[lock], 0)
+        for grant in [grant for grant in self.grants.held[lock].values() if grant.number > after]:
+            self.grants.end(grant.key)
+            head = self.rows.head(grant.key)
+            if head.waiting:
+                head.fruitless += 1
+                if self._is_to_blame(head, died) and not head.error:
+                    self.rows.set_error(head, "its process has ended, or stopped responding, several times in a row")
+                self.grants.line_up(head)  # `place` could choose a worker that this command ends too
+            self.rows.save(head)
+
+    def _is_to_blame(self, head: Head, died: bool) -> bool:
+        """Return whether a key that has just lost its worker counts as stuck."""
+        if died or self._clock.format < FORMAT_13:
+            return head.fruitless >= SUSPICIOUS
+        # A slow node or network ends leases too. So only attempts that have kept failing beside few others say something about the key.
+        return head.attempt is not None and head.attempt.number > SUSPICIOUS
+
+    def dismiss(self, lock: str, died: bool) -> None:
+        self.recall(lock, 0, died)
+        self.grants.remove_worker(lock)
+        self._merge_histories()
+        self._choose_budget()
+        if self._clock.format >= FORMAT_11:  # the others may have declined a key only to leave it to this one
+            self.grants.unpark()
+
+    # -- operators --------------------------------------------------------------------------------------------------------------
+
+    def replace(self, head: Head, state: bytes | None) -> None:
+        """Replace a state, or delete a key. Its current call can store nothing."""
+        self._stop(head)
+        if state is None:
+            self._erase(head)
+        else:
+            self.rows.set_state(head, state, self._clock.revision)
+        self._release(head)
+
+    def overwrite(self, head: Head, state: bytes | None, timers: Sequence[TimerChange], shelves: Mapping[str, Shelf]) -> None:
+        """Replace the state, the timers and the rows, likewise."""
+        self._stop(head)
+        self._erase(head)
+        self.rows.set_state(head, state, self._clock.revision)
+        for name, shelf in shelves.items():
+            self.rows.set_shelf(head, name, shelf)
+        for change in timers:
+            head.timers += self._post.change_timer(self.record, head.key, change, True, self.record.letters)
+        self._release(head)
+
+    def skip(self, head: Head, effects: KeyCommit) -> None:
+        """End the first message with these effects. Its current call can store nothing."""
+        party = Party(self.record.name, head.key)
+        self._stop(head)
+        handled = self._pop(head, effects, self.record.letters)
+        if effects.ending == "delete":
+            self._erase(head)
+        self._release(head)
+        self._post.outputs.send_effects(party, effects, handled, self.record.letters, self.record.keeps_outcomes)
+        self._post.forget_asks(party, 0, {})
+
+    def retry(self, head: Head) -> bool:
+        """Give a paused or parked key its next attempt. Returns whether it was either."""
+        if not head.retry_at and head.line != self.rows.counters.parked:
+            return False
+        self._unfile(head)
+        self._release(head)
+        return True
+
+    def _stop(self, head: Head) -> None:
+        self.grants.end(head.key)
+        self._unfile(head)
+        self._forget_troubles(head)
+
+    def _unfile(self, head: Head) -> None:
+        """Take a key out of its line, or end its pause."""
+        self.rows.leave(head)
+        if head.retry_at:
+            self.timers.unfile(Due(head.retry_at, head.key, ""))
+            head.retry_at = 0
+
+    def drop_some(self) -> int:
+        """Remove some keys of a class without workers. Returns how many are left."""
+        budget = DELETE_STEP
+        user = self.rows.user
+        while budget > 0 and (staged := user.staged.first()) is not None:  # no import may finish with rows that a later step removes
+            user.discard(staged)
+            budget -= 1
+        while budget > 0 and (first := self.rows.heads.first()) is not None:
+            head = self.rows.head(first.key)
+            budget -= 1 + head.timers + len(head.shelves)
+            self._stop(head)
+            self._erase(head)
+            self._post.asks.forget(Party(self.record.name, head.key), lambda origin: True)
+            while head.waiting and budget > 0:
+                self._post.outputs.discard(self.rows.pop(head))
+                budget -= 1
+            self._release(head)
+        return len(self.rows.heads) + len(user.staged)
+
+    # -- snapshots --------------------------------------------------------------------------------------------------------------
+
+    def row(self) -> bytes:
+        """Return all that is not in tables."""
+        grants = [
+            fields_in(self._clock.format, grant, "", first_of_13="cancelled_at")
+            for held in self.grants.held.values()
+            for grant in held.values()
+        ]
+        workers = [fields_in(self._clock.format, worker, "waiting_methods", first_of_13="reads") for worker in self.grants.workers.values()]
+        counters = fields_in(self._clock.format, self.rows.counters, "large", "asks_yield", "row_count")
+        return pack((counters, sorted(self.rows.lines), workers, grants))
+
+    def load(self, lines: list[int], workers: list[Worker], grants: list[Grant]) -> None:
+        for line in lines:
+            self.rows.open_line(line)
+        for worker in workers:
+            self.grants.add_worker(worker)
+        for grant in grants:
+            self.grants.add(grant)
+
+
+decode_row: Final[Callable[[bytes], Any]] = msgspec.msgpack.Decoder(tuple[Counters, list[int], list[Worker], list[Grant]]).decode

@@ -1,0 +1,379 @@
+"""The rules for commands of operators, apart from those for letters. Pure code.
+
+A command that ends a turn takes effect here, by fencing. The process then learns of it through `ActorRecord.ordered`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from itertools import islice
+from typing import Any, Final
+
+from coterie.proto.erasure import erasure_headers
+from coterie.proto.formats import FORMAT_10, FORMAT_12, FORMAT_13
+from coterie.proto.record_batch import UNPLANNED_HEADER
+from coterie.state.commands import NOTHING, Conflict, Declined, Done, Progress, Refused, Result, Stepped
+from coterie.state.durable import cancels, repairs, requeues, row_imports
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import (
+    ENDED,
+    ERROR_DETAILS,
+    SKIPPED,
+    ActorRecord,
+    ChangeKey,
+    DismissLetters,
+    Identity,
+    KeyCommit,
+    Message,
+    Output,
+    ReplaceState,
+    Run,
+    label_in,
+    mark_of,
+    unknown_actor,
+)
+from coterie.state.durable.journals import journal_key
+from coterie.state.durable.key_tables import Head
+from coterie.state.durable.keys import Keys
+from coterie.state.durable.letters import Failed, letter_for
+from coterie.state.durable.outputs import is_topic
+from coterie.state.durable.receipts import owner_of
+from coterie.state.durable.row_imports import misaddressed
+from coterie.state.durable.table import ActorTable
+
+AWAITS_OUTBOX: Final = 1 << 52  # `EraseTraces.after` is this plus a row of the outbox while that row is not published
+MAX_NAMES: Final = 50  # in each list of a `Progress`, since sessions store results
+DELETED: Final = "an operator has deleted the key while this message was half done"
+# After an unexpected error, an asking actor would retry, and so run the message again on the first state.
+_DELETED_REPLY: Final = Output("error", ENDED, DELETED.encode(), {ERROR_DETAILS: '{"deliberate":true}'})
+ERASED: Final = "an operator has erased the key that this error was about"
+
+
+# -- states -------------------------------------------------------------------------------------------------------------------------
+
+
+def replace_state(table: ActorTable, command: ReplaceState, index: int) -> Result:
+    if (actor := table.get(command.actor)) is None:
+        return Refused(unknown_actor(command.actor))
+    if actor.name in table.keyed:
+        return Refused(f"the actor {actor.name!r} has an instance for each key; name the key whose state to replace")
+    if _may_be_in_call(table, actor):
+        return Refused(f"the actor {actor.name!r} runs on {actor.node!r}; stop the processes that have it, and then replace its state")
+    return _replace_named(table, actor, command.state, index)
+
+
+def _may_be_in_call(table: ActorTable, actor: ActorRecord) -> bool:
+    return table.runs(actor) and not (actor.paused_at and actor.rests == actor.paused_at)
+
+
+def _replace_named(table: ActorTable, actor: ActorRecord, state: bytes, index: int) -> Result:
+    # A class that is no ClusterActor could never start again.
+    if table.format >= FORMAT_10 and actor.state_bytes is None and not actor.needs_state:
+        return Refused(f"the actor {actor.name!r} has no state to replace; only a ClusterActor that has started has one")
+    table.store(actor, state)
+    table.histories.note_change(Party(actor.name, ""), "replaced", state)
+    table.fence(actor)
+    actor.gave_up = None
+    actor.lost = ""
+    return Done(index)
+
+
+def change_key(table: ActorTable, command: ChangeKey, index: int) -> Result:
+    name = command.actor
+    if refusal := misaddressed(table, name, command.key):
+        return Refused(refusal)
+    keys = table.keyed[name]
+    head = keys.rows.find(command.key)
+    if command.state is not None and keys.record.needs_state:  # no message can give it one
+        head = head or keys.rows.create(command.key)
+    elif command.state is not None and (head is None or not head.version):
+        return Refused(f"this key of the actor {name!r} has no state; check the key, or send it a message")
+    if head is None:
+        keys.timers.forget_failed(command.key)
+        return NOTHING
+    _interrupt(table, keys, head)
+    if command.state is None and table.format >= FORMAT_13:
+        party = Party(name, command.key)
+        first = table.first_mail(party)
+        if first is not None and table.journals.find(party, *Identity.of(first)[:2]) is not None:
+            return _delete_half_done(table, party, head, first, index)
+    if command.state is None:
+        table.histories.note_change(Party(name, command.key), "deleted", None, _row_count(head))
+    else:
+        table.histories.note_change(Party(name, command.key), "replaced", command.state)
+    keys.replace(head, command.state)
+    return Done(index)
+
+
+def _row_count(head: Head) -> int:
+    return sum(shelf.rows for shelf in head.shelves.values())
+
+
+def _delete_half_done(table: ActorTable, party: Party, head: Head, first: Message, index: int) -> Result:
+    """Delete a key with its first message, which must not continue on another state."""
+    progress = progress_of_first(table, party)
+    effects = _skipping(table, party, first, DELETED)
+    if first.asks:
+        effects.replies[first.seq] = _DELETED_REPLY
+    table[party.actor].fenced = index
+    row_count = _row_count(head)
+    table.keyed[party.actor].skip(head, effects._replace(ending="delete"))
+    table.histories.note_change(party, "deleted", None, row_count)
+    return Stepped({"ask" if first.asks else "letter": 1}, None, label_in(first.headers), progress)
+
+
+def _interrupt(table: ActorTable, keys: Keys, head: Head) -> None:
+    """Call this before a change that ends a key's grant."""
+    table.stirred[keys.record.name] = None
+    if head.key in keys.grants:
+        table.notify(keys.record)
+
+
+def correct_state(table: ActorTable, command: repairs.CorrectState, index: int) -> Result:
+    name = command.actor
+    if refusal := misaddressed(table, name, command.key):
+        return Refused(refusal)
+    head = table.keyed[name].rows.find(command.key) if command.key else None
+    revision = repairs.revision_of_state(table.state_of(name) if head is None else table.keyed[name].rows.state_of(head))
+    if revision != command.if_revision or _is_half_done(table, Party(name, command.key)):
+        return Conflict(revision)
+    if command.key:
+        return change_key(table, ChangeKey(name, command.key, command.state), index)
+    return _replace_named(table, table[name], command.state, index)
+
+
+def _is_half_done(table: ActorTable, party: Party) -> bool:
+    """Return whether a call runs that has begun an ask or a step with the old state."""
+    actor = table[party.actor]
+    if party.key:
+        runs = party.key in table.keyed[actor.name].grants
+    else:  # only its process knows whether a retry has begun
+        runs = _may_be_in_call(table, actor)
+    first = table.first_mail(party)
+    return runs and bool(actor.begun or (first is not None and table.journals.find(party, *Identity.of(first)[:2])))
+
+
+def import_keys(table: ActorTable, command: repairs.ImportKeys, index: int) -> Result:
+    for each in command.keys:
+        if refusal := misaddressed(table, command.actor, each.key):
+            return Refused(refusal)
+    wanted = command.shelves or {}
+    complete = {}
+    if wanted and len({each.key for each in command.keys}) < len(command.keys):
+        return Refused("a key is repeated; import each key once")
+    for each in command.keys:
+        rows = table.keyed[command.actor].rows
+        if each.key in wanted and not row_imports.is_kept(rows.find(each.key), command.overwrites):
+            shelves = row_imports.complete_shelves(rows.user, each.key, command.stamp, wanted[each.key])
+            if shelves is None or (shelves and each.state is None):
+                return Refused(row_imports.INCOMPLETE)
+            complete[each.key] = shelves
+    kept = []
+    for place, each in enumerate(command.keys):
+        keys = table.keyed[command.actor]
+        head = keys.rows.find(each.key) or keys.rows.create(each.key)
+        if row_imports.is_kept(head, command.overwrites, knows_rows=each.key in wanted):
+            kept.append(place)
+            continue
+        _interrupt(table, keys, head)
+        keys.overwrite(head, each.state, each.timers, row_imports.take(keys.rows.user, each.key, complete.get(each.key, {})))
+        table.histories.note_change(Party(command.actor, each.key), "imported", each.state, _row_count(head))
+    return Declined(kept) if kept else Done(index)
+
+
+def erase_traces(table: ActorTable, command: repairs.EraseTraces, index: int) -> Result:
+    name = command.actor
+    key = command.key
+    if refusal := misaddressed(table, name, key):
+        return Refused(refusal)
+    if command.after > AWAITS_OUTBOX:
+        # This comes last, so that no record decides which step adds to the outbox. A salvage may have lost some.
+        if table.histories.erase(Party(name, key), lambda text: _quotes(text, key), command.most):
+            return Stepped({}, command.after)
+        return Stepped({}, command.after if table.sent < command.after - AWAITS_OUTBOX else None)
+    owner = owner_of(name, key)
+    for actor in table.values():  # a caller's error quotes that of its callee
+        if actor.error_of == owner or _quotes(actor.error, key):
+            actor.error = ERASED
+        if _quotes(actor.unused, key):
+            actor.unused = ""
+    if table.journals.forget_dismissed(Party(name, key)):
+        return Stepped({}, command.after)
+    count, after = table.receipts.erase(owner, command.after, command.most)
+    if after is None:
+        # In the outbox, this record follows all copies that are not on the topic yet.
+        topic = command.letters if is_topic(command.letters) else table[name].letters
+        table.outputs.publish(name, Output("publish", topic, b"", erasure_headers(name, key)))
+        after = AWAITS_OUTBOX + table.sent + len(table.outbox)
+    return Stepped({"replies": count}, after)
+
+
+def _quotes(text: str, key: str) -> bool:
+    return any(re.search(rf"(?<![0-9A-Za-z]){re.escape(form)}(?![0-9A-Za-z])", text) for form in (key, ascii(key)[1:-1]))
+
+
+def dismiss_letters(table: ActorTable, command: DismissLetters, index: int) -> Result:
+    if command.actor not in table:
+        return Refused(unknown_actor(command.actor))
+    return Done(index) if table.unkept.pop(command.actor, None) else NOTHING
+
+
+# -- messages -----------------------------------------------------------------------------------------------------------------------
+
+
+def _ignores_orders(table: ActorTable, actor: ActorRecord) -> bool:
+    return actor.name not in table.keyed and table.runs_only_before_format_11(actor)
+
+
+def _needs_upgrade(actor: ActorRecord) -> Refused:
+    return Refused(f"the process of the actor {actor.name!r} on {actor.node!r} is older than 0.8.0, and would go on; upgrade it")
+
+
+def pause_actor(table: ActorTable, command: repairs.PauseActor, index: int) -> Result:
+    if (actor := table.get(command.actor)) is None:
+        return Refused(unknown_actor(command.actor))
+    if bool(actor.paused_at) == command.is_paused:
+        return NOTHING
+    if command.is_paused and _ignores_orders(table, actor):
+        return _needs_upgrade(actor)
+    actor.paused_at = max(table.time, 0.001) if command.is_paused else 0.0
+    table.notify(actor)
+    return Done(index)
+
+
+def retry_actor(table: ActorTable, command: repairs.RetryActor, index: int) -> Result:
+    name = command.actor
+    if (command.key or name not in table) and (refusal := misaddressed(table, name, command.key)):
+        return Refused(refusal)
+    if (keys := table.keyed.get(name)) is None:
+        table[name].retry_at = 0.0
+        table.notify(table[name])
+        return Stepped({"retried": int(table[name].retry is not None)})
+    found = [keys.rows.find(command.key)] if command.key else islice(keys.rows.listed("", command.after, True), command.most)
+    heads = [head for head in found if head is not None]
+    table.stirred[name] = None
+    has_more = not command.key and len(heads) == command.most
+    return Stepped({"retried": sum(map(keys.retry, heads))}, heads[-1].key if has_more else None)
+
+
+def skip_message(table: ActorTable, command: repairs.SkipMessage, index: int) -> Result:
+    if refusal := misaddressed(table, command.actor, command.key):
+        return Refused(refusal)
+    actor = table[command.actor]
+    if _ignores_orders(table, actor) or (actor.topics and not actor.keeps_outcomes):
+        return _needs_upgrade(actor)
+    party = Party(actor.name, command.key)
+    first = table.first_mail(party)
+    if command.message and (refusal := _why_not_first(actor, first, command.message)):
+        return Refused(refusal)
+    progress = progress_of_first(table, party) if table.format >= FORMAT_12 else None  # the skip may free the journal
+    if actor.topics:
+        return _plan_skip(table, actor, progress)
+    if first is None:  # a loop's next message may still be in the outbox
+        return Stepped({"sending": 1} if actor.last_output > table.sent else {})
+    if UNPLANNED_HEADER in (first.headers or ()):  # it calls nothing
+        first = first._replace(data=None)
+    effects = _skipping(table, party, first)
+    if (keys := table.keyed.get(actor.name)) is not None:
+        head = keys.rows.head(party.key)
+        _interrupt(table, keys, head)
+        actor.fenced = index
+        keys.skip(head, effects)
+    else:
+        _end_turn(table, actor)
+        table.end_mail(actor, effects, 1, actor.letters, actor.keeps_outcomes)
+    if first.data is None:  # its timer is gone, so the operator means the next one
+        return Stepped({"sending": 1})
+    return Stepped({"ask" if first.asks else "letter": 1}, None, label_in(first.headers), progress)
+
+
+def _why_not_first(actor: ActorRecord, first: Message | None, wanted: str) -> str:
+    if actor.topics:
+        cause = f"the actor {actor.name!r} has topics, so only its next turn knows which message is the first"
+        return f"nothing was skipped: {cause}; correct the cause and retry, or skip without naming a message"
+    if first is not None and repairs.id_of_message(first) == wanted:
+        return ""
+    found = "no message waits" if first is None else f"the first message is {repairs.id_of_message(first)}"
+    return f"nothing was skipped: {found}, so {wanted!r} has ended or is not next; see `coterie actors show`"
+
+
+def progress_of_first(table: ActorTable, party: Party) -> Progress | None:
+    """Return what the message that a skip would take has done, or None if unknown."""
+    actor = table[party.actor]
+    if not actor.topics:
+        first = table.first_mail(party)
+        if first is None:
+            return Progress()
+        place = Identity.of(first)[:2]
+    elif len(actor.begun) == 1:  # the actor handles no other message before this one ends
+        place = actor.begun[0]
+    else:  # a requeued record may have a journal, but these rules don't see whether it is the first
+        return None if table.journals[actor.name].journals else Progress()
+    finished: list[str] = []
+    unfinished: list[str] = []
+    for entry in sorted(table.journals.entries(actor.name, journal_key(party.key, *place)), key=lambda entry: entry.begun):
+        if mark_of(entry):
+            continue
+        # The callee's key stays out, since the audit line has these names.
+        name = (entry.label or "an ask") if entry.callee is None else f"{entry.callee.actor}.{entry.label or 'on_receive()'}"
+        if not entry.size:
+            unfinished.append(name)
+        elif entry.failure is None:
+            finished.append(name)
+        elif entry.failure.identity is not None and entry.failure.identity.is_kept:  # the callee has failed after its own ask or step
+            unfinished.append(name)
+    unlisted = len(finished[MAX_NAMES:]) + len(unfinished[MAX_NAMES:])
+    return Progress(tuple(finished[:MAX_NAMES]), tuple(unfinished[:MAX_NAMES]), unlisted)
+
+
+def _skipping(table: ActorTable, party: Party, message: Message, reason: str = SKIPPED) -> KeyCommit:
+    """Return the effects of a call that would have rejected this message."""
+    actor = table[party.actor]
+    effects = KeyCommit(party.key, 0, 0, 1, None, {}, [])
+    if table.format >= FORMAT_13:
+        run = Run("passed" if message.data is None else "skipped", *Identity.of(message)[:2], message.seq, error=reason, rows=0)
+        effects = effects._replace(runs=(run,))
+    if message.asks:
+        effects.replies[message.seq] = Output("error", "", reason.encode())
+    elif message.data is not None:
+        # Without outcomes, a process of 0.7.0 should be able to handle the requeue.
+        with_identity = actor.keeps_outcomes or table.journals.find(party, *Identity.of(message)[:2]) is not None
+        effects.outputs.append(letter_for(message, Failed(*party, actor.node, 1, reason), actor.letters, with_identity))
+    return effects
+
+
+def _plan_skip(table: ActorTable, actor: ActorRecord, progress: Progress | None) -> Result:
+    """Leave it to the next turn, since these rules don't see the records of topics."""
+    if actor.skips_before and actor.paused_at:
+        return Refused(f"the actor {actor.name!r} has topics, so an earlier skip takes effect only when it runs; resume it first")
+    _end_turn(table, actor)
+    actor.skips_before = table.entry
+    return Stepped({"planned": 1}, progress=progress)
+
+
+def _end_turn(table: ActorTable, actor: ActorRecord) -> None:
+    table.fence(actor)
+    actor.fruitless = 0
+    actor.attempt = None
+
+
+# Each takes the table, the command and its revision.
+OPERATIONS: Final[dict[type, Callable[[ActorTable, Any, int], Result]]] = {
+    ReplaceState: replace_state,
+    ChangeKey: change_key,
+    DismissLetters: dismiss_letters,
+    repairs.CorrectState: correct_state,
+    repairs.ImportKeys: import_keys,
+    repairs.StageRows: row_imports.stage_rows,
+    repairs.EraseRows: row_imports.erase_rows,
+    repairs.EraseTraces: erase_traces,
+    repairs.RingTimers: ActorTable.ring_timers,
+    repairs.PauseActor: pause_actor,
+    repairs.RetryActor: retry_actor,
+    repairs.SkipMessage: skip_message,
+    repairs.CancelMessage: cancels.cancel_message,
+    repairs.ChangeLetters: requeues.change_letters,
+    repairs.RequeueLetter: requeues.requeue_letter,
+    repairs.NumberLetters: requeues.number_letters,
+}

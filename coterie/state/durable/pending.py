@@ -1,0 +1,78 @@
+"""Reads the work that actors have left, for the helpers of tests. Pure code.
+
+op              data                      answer
+pending_work    []                        `PendingWork`
+pending_timers  [actor, key, timer name]  [`PendingTimer`, …], earliest first. "" matches all
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final, NamedTuple
+
+import msgspec
+
+from coterie.state.durable.table import ActorTable
+
+QUERIES: Final = ("pending_work", "pending_timers")
+MAX_TIMERS: Final = 10_000  # an answer has at most one more, which shows that it is incomplete
+
+
+class ActorWork(NamedTuple):
+    messages: int  # including a timer that is due, but without records of topics
+    is_starting: bool
+    is_paused: bool
+    is_held_up: bool  # all its messages wait for a retry, an operator or another actor
+    has_topics: bool
+
+
+class PendingWork(NamedTuple):
+    actors: dict[str, ActorWork]
+    unsent: int  # rows of the outbox
+    sent: int  # rows that have ever left it
+    last_letter: int
+
+
+class PendingTimer(NamedTuple):
+    due: int
+    generation: int
+    actor: str
+    key: str
+    name: str
+
+
+decode_work: Final = msgspec.msgpack.Decoder(PendingWork).decode
+decode_timers: Final = msgspec.msgpack.Decoder(list[PendingTimer]).decode
+
+
+def answer(table: ActorTable, op: str, data: bytes, wall: float) -> PendingWork | list[PendingTimer]:
+    """Raises msgspec.DecodeError."""
+    if op == "pending_timers":
+        return sorted(islice(_timers(table, *msgspec.msgpack.decode(data, type=tuple[str, str, str])), MAX_TIMERS + 1))
+    actors = {name: _work_of(table, name, wall) for name in table}
+    return PendingWork(actors, len(table.outbox), table.sent, table.open_letters.last_id)
+
+
+def _work_of(table: ActorTable, name: str, wall: float) -> ActorWork:
+    actor = table[name]
+    is_paused = bool(actor.paused_at)
+    due = int(not is_paused and table.timers[name].next_due <= wall * 1000)
+    asking = table.asks.waiters[name].keys
+    if (keys := table.keyed.get(name)) is not None:
+        is_calling = any(key not in asking for held in keys.grants.held.values() for key in held)
+        has_line = any(line != keys.rows.counters.parked for line in keys.rows.lines)
+        return ActorWork(len(keys.rows.mail) + due, False, is_paused, is_paused or not (is_calling or has_line or due), False)
+    has_given_up = actor.condition in ("failed", "stopped")
+    expects_turn = not actor.token or table.holder(name) is not None
+    is_starting = expects_turn and not (is_paused or has_given_up or table.runs(actor))
+    is_held_up = is_paused or has_given_up or actor.retry is not None or bool(asking)
+    return ActorWork(actor.received - actor.handled + due, is_starting, is_paused, is_held_up, bool(actor.topics))
+
+
+def _timers(table: ActorTable, actor: str, key: str, name: str) -> Iterator[PendingTimer]:
+    for owner, timers in table.timers.items():
+        if actor in ("", owner):
+            for timer in timers.of(key) if key else timers.rows:
+                if name in ("", timer.name):
+                    yield PendingTimer(timer.due, timer.generation, owner, timer.key, timer.name)

@@ -1,0 +1,237 @@
+"""The commands with which an operator repairs actors, from format 11 on.
+
+`operations` applies them. One that returns `Stepped` does a limited part of its work, and says where the next one continues.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from hashlib import blake2b
+from typing import Annotated, Final, Literal, NamedTuple
+
+import msgspec
+from msgspec import Meta
+
+from coterie.moved import pickled_as_in_0_10
+from coterie.proto.formats import FORMAT_11, FORMAT_13
+from coterie.state.declarations import Effect, declare
+from coterie.state.durable.commands import (
+    MAX_KEY,
+    ActorRecord,
+    Key,
+    Message,
+    Name,
+    Number,
+    RowChanges,
+    State,
+    Text,
+    Ticket,
+    TimerChange,
+)
+from coterie.transport.tokens import Role
+
+MAX_STEP: Final = 4096  # rows that one command may look at
+
+AnyKey = Annotated[str, Meta(max_length=MAX_KEY)]
+Rows = Annotated[int, Meta(ge=1, le=MAX_STEP)]
+
+
+@declare("change_letters", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
+class ChangeLetters(NamedTuple):
+    """Close the open letters that match, oldest first. Returns Stepped or Refused.
+
+    The counts are by `Fate`, and "refused" for those that stay open.
+    """
+
+    actor: Name
+    action: Literal["requeue", "afresh", "dismiss", "erase"]
+    through: Number  # the last id. Without it, a letter that fails again would be requeued for ever
+    after: Number = 0
+    key: AnyKey = ""  # "": any
+    method: Text = ""  # or the class of a message. "": any
+    most: Rows = 256
+
+
+@declare("requeue_letter", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
+class RequeueLetter(NamedTuple):
+    """Requeue a letter by its number on the topic. Returns Stepped or Refused.
+
+    The only count is "requeued", "outdated" or "repeated".
+    """
+
+    number: Number
+    data: bytes = b""
+    headers: dict[str, str] | None = None  # those of the copy. None: retention has removed it
+    most: Number = 100_000  # as in `SendMail`. An open letter is accepted work, and ignores it
+
+
+@declare("number_letters", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
+class NumberLetters(NamedTuple):
+    """Note the numbers that the copies of letters have got on their topic."""
+
+    numbers: Annotated[dict[Number, Text], Meta(max_length=MAX_STEP)]  # {number: its `LETTER_ID`}
+
+
+@declare("retry_actor", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
+class RetryActor(NamedTuple):
+    """End the pauses of failed messages. Returns Stepped ("retried") or Refused."""
+
+    actor: Name
+    key: AnyKey = ""  # "": all
+    after: AnyKey = ""
+    most: Rows = 256
+
+
+@declare("skip_message", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
+class SkipMessage(NamedTuple):
+    """Set the first message aside. Returns Stepped with its label, or Refused.
+
+    The only count is "letter", "ask", "planned" (the next turn does it), or "sending" (try again). There is none if no message waits.
+    """
+
+    actor: Name
+    key: AnyKey = ""
+    message: Text = ""  # from format 12 on: refuse unless this is the `id_of_message` of the first one
+
+
+@pickled_as_in_0_10
+class CancelOutcome(StrEnum):
+    """The answer of `cancel`. Each member equals its name in lower case.
+
+    Attributes:
+        REMOVED: The message had begun no step or ask, and never will. None of its effects is stored.
+        REQUESTED: It has begun. Its first wait without an outcome raises `CallCancelled`, unless the message gets past its last one.
+        TOO_LATE: It has ended, has a stored failure, or has called `refuse_cancel`.
+        UNKNOWN: No such message has arrived, or the cluster has forgotten its id.
+    """
+
+    REMOVED = "removed"
+    REQUESTED = "requested"
+    TOO_LATE = "too_late"
+    UNKNOWN = "unknown"
+
+
+@declare("cancel_message", since=FORMAT_13, role=Role.OPERATE, effect=Effect.MAINTAINS)
+class CancelMessage(NamedTuple):
+    """Look for a message, and cancel it. Returns Stepped or Refused.
+
+    The text of the last step is a `CancelOutcome`.
+    """
+
+    actor: Name
+    key: AnyKey = ""
+    ticket: Ticket = b""
+    message: Text = ""  # its `id_of_message`, in place of a ticket
+    after: Number = 0  # a position in the mailbox
+    most: Rows = 1024
+
+
+@declare("pause_actor", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
+class PauseActor(NamedTuple):
+    """Pause or resume an actor, or all keys of a class. Returns Done or Refused."""
+
+    actor: Name
+    is_paused: bool
+
+
+@declare("correct_state", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
+class CorrectState(NamedTuple):
+    """Replace a state unless it has changed. Returns Done, Conflict or Refused."""
+
+    actor: Name
+    key: AnyKey
+    state: State
+    if_revision: Number  # see `revision_of_state`
+
+
+class ImportedKey(NamedTuple):
+    key: Key
+    state: State | None
+    timers: tuple[TimerChange, ...] = ()  # a periodic one has both `at` and `every`
+
+
+class ImportedShelf(NamedTuple):
+    is_text: bool
+    rows: Number
+    last: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+
+
+@declare("stage_rows", since=FORMAT_13, role=Role.NODE, effect=Effect.ADDS)
+class StageRows(NamedTuple):
+    """Store rows for a later `ImportKeys` with this stamp. Returns Done or Refused."""
+
+    actor: Name
+    stamp: Name
+    rows: Annotated[list[tuple[Key, RowChanges]], Meta(max_length=MAX_STEP)]
+    overwrites: bool = False
+
+
+@declare("import_keys", since=FORMAT_11, role=Role.NODE, effect=Effect.ADDS)
+class ImportKeys(NamedTuple):
+    """Store keys. Returns Done, Refused, or Declined with those that it has kept."""
+
+    actor: Name
+    keys: Annotated[list[ImportedKey], Meta(max_length=MAX_STEP)]
+    overwrites: bool = False
+    # From format 13 on, by key. A key that is missing here knows nothing of rows, and replaces no key that has some.
+    shelves: dict[Key, dict[Name, ImportedShelf]] | None = None
+    stamp: Text = ""
+
+
+@declare("erase_rows", since=FORMAT_13, role=Role.NODE, effect=Effect.MAINTAINS)
+class EraseRows(NamedTuple):
+    """Sweep some deleted or staged rows of a key. Returns Stepped or Refused."""
+
+    actor: Name
+    key: Key
+    most: Rows = 1024
+
+
+@declare("erase_traces", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
+class EraseTraces(NamedTuple):
+    """Remove the replies, errors and copies of a key. Returns Stepped or Refused."""
+
+    actor: Name
+    key: Key
+    after: Number = 0
+    most: Rows = 1024
+    letters: Text = ""  # the topic of the copies. "": that of the latest commit
+
+
+@declare("ring_timers", since=FORMAT_11, role=Role.OPERATE, effect=Effect.MAINTAINS)
+class RingTimers(NamedTuple):
+    """Fire timers before they are due, for a test. Returns Counted or Refused."""
+
+    actor: Name
+    timers: Annotated[list[tuple[AnyKey, Name]], Meta(max_length=MAX_STEP)]  # the key and the name of each
+
+
+class Cancels(msgspec.Struct, array_like=True):
+    """The cancelled messages that one turn may have fetched."""
+
+    key: str
+    grant: int  # its number. 0: the actor has no keys
+    removed: list[int]  # the seq of each tombstone
+    requested: list[tuple[str, int]]  # identities
+
+
+class Orders(msgspec.Struct, array_like=True):
+    """The answer to the read with which a process follows operators' commands."""
+
+    record: ActorRecord | None
+    granted: int = 0  # the number of its worker's latest grant
+    held: list[int] = []  # the numbers of those that have not ended
+    cancels: list[Cancels] = []
+
+
+decode_orders: Final = msgspec.msgpack.Decoder(Orders).decode
+
+
+def id_of_message(message: Message) -> str:
+    """Return the id of a waiting message. A requeue gives it another one."""
+    return f"{message.seq}-{message.entry}"  # a restored cluster may use the number again
+
+
+def revision_of_state(state: bytes | None) -> int:
+    """Return a number that changes with a state, and fits a float. 0: there is none."""
+    return 0 if state is None else 1 + (int.from_bytes(blake2b(state, digest_size=8).digest()) >> 12)

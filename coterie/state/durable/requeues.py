@@ -1,0 +1,163 @@
+"""The rules that close the dead letters of actors. Pure code.
+
+One command both closes a letter and sends its message, so neither a crash nor a repeat can send it twice.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from fnmatch import fnmatchcase
+
+from coterie.proto.dead_letter import FOR_HANDLER, LETTER_ID, LETTER_TICKET, LETTER_TIMER, PARTIAL, PREFIX
+from coterie.proto.record_batch import IDENTITY_HEADER, TIMER_HEADER
+from coterie.state.commands import Declined, Done, Refused, Result, Stepped
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import (
+    ID_MARGIN,
+    ID_TIME,
+    MAILBOX,
+    Mail,
+    Output,
+    SendMail,
+    Tick,
+    cron_in,
+    ticket_of,
+    unknown_actor,
+)
+from coterie.state.durable.letters import EARLIER, Fate, Letter, place_of
+from coterie.state.durable.outputs import is_topic
+from coterie.state.durable.repairs import ChangeLetters, NumberLetters, RequeueLetter
+from coterie.state.durable.table import ActorTable
+
+
+def change_letters(table: ActorTable, command: ChangeLetters, index: int) -> Result:
+    if command.actor not in table:
+        return Refused(unknown_actor(command.actor))
+    letters, after = table.open_letters.page(command.actor, command.after, command.through, command.most)
+    counts: Counter[str] = Counter()
+    notice = ""
+    for letter in letters:
+        if not letter.matches(command.key, command.method):
+            continue
+        if command.action in ("dismiss", "erase"):
+            fate = _discard(table, letter, erases=command.action == "erase")
+        elif refusal := _refusal(table, letter, afresh=command.action == "afresh"):
+            counts["refused"] += 1
+            notice = notice or refusal
+            continue
+        else:
+            fate = _requeue(table, letter, afresh=command.action == "afresh")
+        counts[fate.name.lower()] += 1
+    table.journals.expire(command.actor)
+    return Stepped(dict(counts), after, notice)
+
+
+def requeue_letter(table: ActorTable, command: RequeueLetter, index: int) -> Result:
+    number = command.number
+    if (letter := _letter_of(table, command)) is None:
+        return Refused(f"letter={number}: no actor has an open letter with this number; see `coterie dead-letters`")
+    before = table.open_letters.fate_of(letter.id)
+    if before is Fate.ERASED:
+        return Refused(f"letter={number}: an operator has erased its key; send a new message if needed")
+    if before in (Fate.REQUEUED, Fate.OUTDATED):
+        return Stepped({"repeated" if before is Fate.REQUEUED else "outdated": 1}, None, letter.topic)
+    if letter.id >= EARLIER and table.receipts.knows(_ticket(letter)):
+        table.open_letters.set_fate(letter.id, Fate.REQUEUED)
+        return Stepped({"repeated": 1}, None, letter.topic)
+    if refusal := _refusal(table, letter, afresh=False):
+        return Refused(f"letter={number}: {refusal}")
+    fate = _requeue(table, letter, afresh=False, limits=None if before is Fate.OPEN else SendMail(letter.actor, [], command.most))
+    if fate is before:
+        return Declined([0])
+    if before is Fate.UNKEPT:
+        table.outputs.count_unkept(letter.actor, -1)
+    return Stepped({fate.name.lower(): 1}, None, letter.topic)
+
+
+def number_letters(table: ActorTable, command: NumberLetters, index: int) -> Result:
+    for number, header in command.numbers.items():
+        if (place := place_of(number, {LETTER_ID: header})) is not None:
+            table.open_letters.set_number(*place, number)
+    return Done(index)
+
+
+def _letter_of(table: ActorTable, command: RequeueLetter) -> Letter | None:
+    if command.headers is None:
+        return table.open_letters.numbered(command.number)
+    if (place := place_of(command.number, command.headers)) is None:
+        return None
+    name, letter_id = place
+    letter = table.open_letters.find(name, letter_id) or Letter(letter_id, name, 0.0, command.data, command.headers)
+    return letter._replace(number=command.number)
+
+
+def _earlier_message_id(letter: Letter) -> str | None:
+    """Return the message id with which a node of 0.7.0 may have requeued a letter."""
+    return f"{PREFIX}requeued-{letter.number}" if letter.id >= EARLIER else None
+
+
+def _ticket(letter: Letter) -> bytes:
+    if message_id := _earlier_message_id(letter):
+        return ticket_of(letter.actor, message_id, letter.key)
+    found = re.fullmatch("([0-9a-f]{2}){1,16}", letter.headers.get(LETTER_TICKET, ""))
+    return bytes.fromhex(found[0]) if found else b""
+
+
+def _discard(table: ActorTable, letter: Letter, erases: bool) -> Fate:
+    if (identity := letter.identity) is not None and identity.is_kept:
+        (table.journals.forget if erases else table.journals.dismiss)(Party(letter.actor, letter.key), identity)
+    fate = Fate.ERASED if erases else Fate.DISMISSED
+    table.open_letters.close(letter.actor, letter.id, fate)
+    return fate
+
+
+def _refusal(table: ActorTable, letter: Letter, afresh: bool) -> str:
+    """Return why a letter can't be requeued now, or ""."""
+    if PARTIAL in letter.headers:
+        return "it has only a part of its value; correct the actor, and let it send the value again"
+    if letter.topic.startswith(MAILBOX):
+        if refusal := table.refusal_for(letter.topic.removeprefix(MAILBOX), letter.headers):
+            return refusal
+    elif not is_topic(letter.topic):
+        return f"{letter.topic!r:.80} can't be a topic; correct the actor, and let it send the value again"
+    elif (actor := table.get(letter.headers.get(FOR_HANDLER, ""))) is not None and not fnmatchcase(letter.topic, actor.topics):
+        return f"the actor no longer takes the topic {letter.topic!r:.80}; register it with that topic again, or dismiss the letter"
+    if (identity := letter.identity) is None or not identity.is_kept or afresh:
+        return ""
+    if letter.actor in table and table.journals.find(Party(letter.actor, letter.key), identity.topic, identity.seq) is not None:
+        return ""
+    return "its outcomes are gone, so its asks and steps would run twice; send a new message if that is harmless"
+
+
+def _requeue(table: ActorTable, letter: Letter, afresh: bool, limits: SendMail | None = None) -> Fate:
+    """Close a letter, and send its message. A full mailbox leaves the fate as it is."""
+    party = Party(letter.actor, letter.key)
+    identity = letter.identity
+    has_begun = identity is not None and identity.is_kept
+    headers = letter.requeued_headers()
+    if (tick := Tick.of({TIMER_HEADER: letter.headers.get(LETTER_TIMER, "")})) is not None and letter.actor in table:
+        if (current := table.timers[letter.actor].renewed(letter.key, tick)) is not None:
+            headers[TIMER_HEADER] = str(current)  # an earlier message of the mailbox can still replace the timer
+        elif not has_begun:
+            table.open_letters.close(letter.actor, letter.id, Fate.OUTDATED)
+            return Fate.OUTDATED
+    if identity is not None and afresh:
+        table.journals.forget(party, identity)
+        headers[IDENTITY_HEADER] = str(identity._replace(is_kept=False))
+    fits_format_10 = (afresh or not has_begun) and not cron_in(headers)
+    if fits_format_10 and letter.actor in table and table.runs_only_before_format_11(table[letter.actor]):
+        headers.pop(IDENTITY_HEADER, None)  # it would wait for a newer process, although it has no outcomes
+    if not letter.topic.startswith(MAILBOX):
+        if identity is not None and letter.actor in table:
+            table.journals.requeued(party, str(identity))
+        table.outputs.publish(letter.actor, Output("publish", letter.topic, letter.data, headers, message_id=_earlier_message_id(letter)))
+    else:
+        receiver = table[letter.topic.removeprefix(MAILBOX)]
+        mail = Mail(letter.data, headers, _ticket(letter), ID_TIME + ID_MARGIN)
+        if table.receipts.knows(mail.ticket):  # a message with its `message_id` has arrived
+            table.check_repeat(receiver, mail)
+        elif not table.append(receiver, letter.key, mail, limits=limits):
+            return table.open_letters.fate_of(letter.id)
+    table.open_letters.close(letter.actor, letter.id, Fate.REQUEUED)
+    return Fate.REQUEUED

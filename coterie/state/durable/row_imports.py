@@ -1,0 +1,101 @@
+"""The rules that stage the rows of an import, and that erase rows. Pure code.
+
+A staged space has no owner, and no head names it. `ImportKeys` hands it to its key, together with the state and the timers.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coterie.state.commands import Done, Refused, Result, Stepped
+from coterie.state.durable.commands import Shelf, unknown_actor, wrong_address
+from coterie.state.durable.key_tables import Head
+from coterie.state.durable.repairs import EraseRows, ImportedShelf, StageRows
+from coterie.state.durable.table import ActorTable
+from coterie.state.durable.user_rows import Owner, Staged, UserRows, is_valid, space_for, spaces_of
+
+INCOMPLETE: Final = (
+    "the rows that have arrived for a key don't match its line, so the key is unchanged. "
+    "Another import, a deletion or a pause of 10 minutes may have discarded them; run the import again"
+)
+
+
+def misaddressed(table: ActorTable, name: str, key: str) -> str:
+    return wrong_address(name, name in table.keyed, key) if name in table else unknown_actor(name)
+
+
+def is_kept(head: Head | None, overwrites: bool, knows_rows: bool = True) -> bool:
+    """Return whether an import must leave a key alone."""
+    if head is None:
+        return False
+    if head.shelves:
+        return not (overwrites and knows_rows)
+    return bool(head.version or head.timers) and not overwrites
+
+
+def _shelf_so_far(user: UserRows, owner: Owner, stamp: str, is_text: bool) -> Shelf | None:
+    """Return what an import has staged, or None if it can't continue."""
+    space = space_for(owner, f"import {stamp}")
+    if (staged := user.staged.get(space)) is not None:
+        return staged.shelf if staged.shelf.is_text == is_text else None
+    is_used = user.owners.get(space) is not None or user.retired.get(space) is not None
+    return None if is_used else Shelf(space, is_text)
+
+
+def stage_rows(table: ActorTable, command: StageRows, index: int) -> Result:
+    planned = {}
+    for key, changes in command.rows:
+        if refusal := misaddressed(table, command.actor, key):
+            return Refused(refusal)
+        rows = table.keyed[command.actor].rows
+        owner = Owner(key, changes.name)
+        if owner in planned or not is_valid(changes):
+            return Refused("a row has an invalid id; give all rows of one name ids of the same type")
+        if is_kept(rows.find(key), command.overwrites):
+            continue
+        if (shelf := _shelf_so_far(rows.user, owner, command.stamp, changes.is_text)) is None:
+            return Refused(INCOMPLETE)
+        planned[owner] = shelf, changes
+    now = table.clock.milliseconds
+    for owner, (shelf, changes) in planned.items():
+        user = table.keyed[command.actor].rows.user
+        for staged in user.staged_for(owner.key):
+            if staged.stamp != command.stamp:  # so repeated imports don't pile up
+                user.discard(staged)
+            elif staged.at != now:
+                user.staged.replace(staged.shelf.space, staged._replace(at=now))
+        store = user.staged.add if user.staged.get(shelf.space) is None else user.staged.replace
+        store(shelf.space, Staged(user.change(shelf, changes), command.stamp, now))
+        table.stirred[command.actor] = None
+    return Done(index)
+
+
+def complete_shelves(user: UserRows, key: str, stamp: str, wanted: dict[str, ImportedShelf]) -> dict[str, Shelf] | None:
+    """Return the staged shelves of a key, or None unless they are the wanted ones."""
+    shelves = {}
+    for name, each in wanted.items():
+        shelf = _shelf_so_far(user, Owner(key, name), stamp, each.is_text)
+        if shelf is None or shelf.rows != each.rows:
+            return None
+        shelves[name] = shelf._replace(last=max(shelf.last, each.last))
+    arrived = {staged.shelf.space for staged in user.staged_for(key) if staged.stamp == stamp}
+    return shelves if arrived <= {shelf.space for shelf in shelves.values()} else None
+
+
+def take(user: UserRows, key: str, shelves: dict[str, Shelf]) -> dict[str, Shelf]:
+    """Make a key the owner of complete shelves, and return them for its head."""
+    for name, shelf in shelves.items():
+        if user.staged.get(shelf.space) is not None:
+            user.staged.remove(shelf.space)
+        user.owners.add(shelf.space, Owner(key, name))
+    return shelves
+
+
+def erase_rows(table: ActorTable, command: EraseRows, index: int) -> Result:
+    if refusal := misaddressed(table, command.actor, command.key):
+        return Refused(refusal)
+    user = table.keyed[command.actor].rows.user
+    for staged in user.staged_for(command.key):
+        user.discard(staged)
+    table.stirred[command.actor] = None
+    return Stepped({}, None if user.sweep(command.most, spaces_of(command.key)) else 0)

@@ -1,0 +1,81 @@
+"""Says when the timers of all actors are due, and notices a wrong clock.
+
+Pure code. A clock that was ahead has planned ticks and retries too late. A *review* then walks through all timers, and brings those forward.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+import msgspec
+
+from coterie.state.durable.grants import Clock
+from coterie.state.durable.timers import NEVER, Due, Timers
+from coterie.state.tables import pack
+
+CLOCK_SLACK: Final = 1000  # milliseconds by which the clock may go back without a review, as from one leader to the next
+
+
+class Schedule:
+    """Times are milliseconds since the epoch."""
+
+    def __init__(self, timers: dict[str, Timers], clock: Clock) -> None:
+        self._timers = timers
+        self._clock = clock
+        self.none_before = 0  # no timer is due earlier. Only a hint for the leader, which no rule reads
+        # From format 11 on:
+        self._planned_at = 0  # the highest time at which something was planned since the last review began
+        self.unreviewed: dict[str, bytes] = {}  # {actor: the row of `Timers.due` at which its review continues}
+
+    def expect(self, due: int, fired_at: float = 0.0) -> None:
+        """Note that the current command has planned something, for `due` or later.
+
+        A tick is planned from the previous one, so the Unix seconds at which that has fired count too.
+        """
+        self.none_before = min(self.none_before, due)
+        self._planned_at = max(self._planned_at, self._clock.milliseconds, Clock(time=fired_at).milliseconds)
+
+    def find_next(self) -> int:
+        """Return the earliest time under which a timer is filed. It may read the disk."""
+        self.none_before = min((timers.next_due for timers in self._timers.values()), default=NEVER)
+        return self.none_before
+
+    def take_due(self, most: int) -> Iterator[tuple[str, Due]]:
+        """Remove what is due, and yield each with its actor."""
+        now = self._clock.milliseconds
+        names = sorted(name for name, timers in self._timers.items() if timers.next_due <= now)
+        for name in names:
+            for _ in range(max(1, most // len(names))):  # so that no actor's timers wait for another's
+                if (due := self._timers[name].take(now)) is None:
+                    break
+                yield name, due
+
+    def has_gone_back(self, now: float) -> bool:
+        return now < self._planned_at - CLOCK_SLACK
+
+    def begin_review(self) -> None:
+        self._planned_at = self._clock.milliseconds
+        self.unreviewed = {name: b"" for name in sorted(self._timers) if self._timers[name].due}
+
+    def take_unreviewed(self, most: int) -> list[tuple[str, Due]]:
+        """Return the next rows to review, each with its actor."""
+        # A command has the time of its own node. If that stays ahead, each review must still reach its end.
+        if not self.unreviewed and self.has_gone_back(self._clock.milliseconds):
+            self.begin_review()
+        found: list[tuple[str, Due]] = []
+        starts, self.unreviewed = self.unreviewed, {}
+        for name, start in starts.items():
+            share = max(1, most // len(starts))
+            rows = list(islice(self._timers[name].due.items(start), share + 1))
+            if len(rows) > share:
+                self.unreviewed[name] = rows.pop()[0]
+            found += ((name, due) for _, due in rows)
+        return found
+
+    def row(self) -> bytes:
+        return pack((self._planned_at, self.unreviewed))
+
+    def load(self, row: bytes) -> None:
+        self._planned_at, self.unreviewed = msgspec.msgpack.decode(row, type=tuple[int, dict[str, bytes]])

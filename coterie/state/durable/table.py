@@ -1,0 +1,765 @@
+"""The rules for actors. Pure code.
+
+An actor's turn is the lock of a function with `each="cluster"`, and its positions are in that function's map. A checkpoint of the lock's
+holder stores everything else with them. `outputs` sends what it has produced, and `snapshots` saves and loads the table.
+A class with keys has its own rules in `keys`, and shares the outbox, the receipts, the timers and the asks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from itertools import takewhile
+from typing import Final, Literal, NamedTuple
+
+from coterie.actors.handler_messages import REQUEUED
+from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13
+from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER
+from coterie.state import positions
+from coterie.state.commands import NOTHING, Counted, Declined, Delete, Done, MovePositions, PutKey, Refused, Result, Taken
+from coterie.state.durable import key_tables as key_rows
+from coterie.state.durable import user_rows
+from coterie.state.durable.asks import Asks, Origin, Party
+from coterie.state.durable.calls import Calls, ReportCalls
+from coterie.state.durable.commands import (
+    KEYS,
+    MAILBOX,
+    ActorRecord,
+    AskLimit,
+    Checkpoint,
+    DeleteActor,
+    EndedInstance,
+    ExpireRows,
+    FireTimers,
+    Identity,
+    KeyCommit,
+    KeyCommits,
+    Mail,
+    Message,
+    Notes,
+    Output,
+    Page,
+    RecallKeys,
+    RegisterActor,
+    ReviewActors,
+    SendMail,
+    TimerChange,
+    id_is_used,
+    is_of_format_11,
+    key_in,
+    label_in,
+    unknown_actor,
+    wrong_address,
+)
+from coterie.state.durable.followed import Followed
+from coterie.state.durable.grants import Clock, KeysGranted
+from coterie.state.durable.history import Histories, as_recorded, call_id
+from coterie.state.durable.journals import Journals
+from coterie.state.durable.keys import DELETE_STEP, Keys
+from coterie.state.durable.letters import OpenLetters
+from coterie.state.durable.mailbox import PAGE_MESSAGES, Mailbox
+from coterie.state.durable.outputs import OUTBOX, Outgoing, OutputChange, Outputs, Unkept, are_valid
+from coterie.state.durable.receipts import Receipts
+from coterie.state.durable.repairs import RingTimers
+from coterie.state.durable.row_budget import restricts
+from coterie.state.durable.schedule import Schedule
+from coterie.state.durable.timers import TimerCounts, Timers, timer_key
+from coterie.state.durable.tombstones import RAN_REMOVED, has_run_removed, removed_at
+from coterie.state.locks import LockRequest, LockTable
+from coterie.state.maps import MapTable
+from coterie.state.positions import NEXT, PREFIX
+from coterie.state.table_kinds import REBUILT, Kind, Scope
+from coterie.state.tables import Tables, text_key
+
+DELETED: Final = "deleted"  # a key in the map of positions
+
+
+class MailArrived(NamedTuple):
+    actor: str
+
+
+class Ordered(NamedTuple):
+    """An operator has changed something that the processes of an actor must know."""
+
+    subject: bytes  # the `text_key` of the actor
+
+
+ActorChange = OutputChange | Ordered | MailArrived | KeysGranted
+
+# A row for each format from 10 on, by which the storage knows it
+_MARK: Final = Kind[int](b"A", scope=Scope.ALL_ACTORS, salvage=REBUILT)
+# {actor: its state, or b""}
+NAMED_STATES: Final = Kind[bytes](b"S", scope=Scope.ALL_ACTORS, salvage=REBUILT)
+
+
+class ActorTable(dict[str, ActorRecord]):
+    """All actors by name, with their commands.
+
+    Args:
+        enqueue: Takes an encoded `Enqueue`. Returns why it is refused, or "".
+    """
+
+    def __init__(
+        self, maps: MapTable, locks: LockTable, tables: Tables, changed: Callable[[ActorChange], object], enqueue: Callable[[bytes], str]
+    ) -> None:
+        super().__init__()
+        self._maps = maps
+        self._locks = locks
+        self._tables = tables
+        self._changed = changed
+        self.marks = tables.open(_MARK)
+        self.states = tables.open(NAMED_STATES)
+        self.mailboxes: dict[str, Mailbox] = {}
+        self.asks = Asks(tables, self, changed)
+        self.outbox = tables.open(OUTBOX)
+        self.sent = 0  # the outbox has the rows after this one, without holes
+        self.clock = Clock()  # the caller sets it
+        self.receipts = Receipts(tables, self.clock)
+        self.journals = Journals(tables, self, self.asks, self.clock, self._error_of)
+        self.histories = Histories(tables, self.journals, self.asks, self.clock)
+        self.open_letters = OpenLetters(tables, self, self.clock)
+        self.keyed: dict[str, Keys] = {}  # the classes with keys. Their own mailbox and state stay empty
+        self.timers: dict[str, Timers] = {}
+        self.calls: dict[str, Calls] = {}
+        self.uncounted: set[str] = set()  # the actors whose `TimerCounts` a review must complete
+        self.unkept: dict[str, Unkept] = {}  # from format 10 on
+        self.stirred: dict[str, None] = {}  # the classes for which the caller must call `assign`
+        self.numbered = 0  # the highest number of a key's message, or of one in a deleted mailbox
+        self.schedule = Schedule(self.timers, self.clock)
+        self.unreviewed: set[str] = set()  # the classes with `needs_review`
+        self.followed = Followed()
+        self.outputs = Outputs(self, changed, enqueue)
+
+    @property
+    def format(self) -> int:
+        return self.clock.format
+
+    @property
+    def entry(self) -> int:
+        return self.clock.entry
+
+    @property
+    def time(self) -> float:
+        return self.clock.time
+
+    # -- reads ------------------------------------------------------------------------------------------------------------------
+
+    @property
+    def needs_review(self) -> bool:
+        return bool(self.unreviewed or self.uncounted or self.schedule.unreviewed or self.journals.orphans)
+
+    def holder(self, name: str) -> LockRequest | None:
+        """Return the process that has the turn."""
+        return self._locks.holder(PREFIX + name)
+
+    def runs(self, actor: ActorRecord) -> bool:
+        """Return whether the process with the turn has a running instance."""
+        holder = self.holder(actor.name)
+        return holder is not None and holder.token == actor.token and actor.condition not in ("failed", "stopped") and not actor.lost
+
+    def runs_only_before_format_11(self, actor: ActorRecord) -> bool:
+        """Return whether it runs, but only in processes of 0.7.0 or earlier."""
+        if (keys := self.keyed.get(actor.name)) is None:
+            return self.runs(actor) and not actor.keeps_outcomes
+        return {worker.keeps_outcomes for worker in keys.grants.workers.values()} == {False}
+
+    def failures_of(self, party: Party) -> int:
+        """Return how often the first message of an actor or a key has failed."""
+        keys = self.keyed.get(party.actor)
+        first = self[party.actor].retry if keys is None else keys.rows.find(party.key)
+        return 0 if first is None else first.failures
+
+    def token_of(self, party: Party) -> int:
+        """Return the token of the current turn, or 0."""
+        turn = self.keyed[party.actor].grants.get(party.key) if party.key else self.holder(party.actor)
+        return 0 if turn is None else turn.token
+
+    def _error_of(self, party: Party) -> str:
+        if (keys := self.keyed.get(party.actor)) is not None:
+            return head.error if (head := keys.rows.find(party.key)) is not None else ""
+        actor = self.get(party.actor)
+        return actor.error if actor is not None and actor.retry is not None else ""
+
+    def missing_methods(self, name: str) -> dict[str, int]:
+        """Return {method: its timers}, for those that no running process has."""
+        locks = self.keyed[name].grants.workers if name in self.keyed else [PREFIX + name]
+        tokens = {lock: self._token_at(lock) for lock in locks}
+        return {method: count for method, count in self.timers[name].counts.by_method.items() if self.calls[name].all_lack(method, tokens)}
+
+    def _token_at(self, lock: str) -> int | None:
+        holder = self._locks.holder(lock)
+        return None if holder is None else holder.token
+
+    def refusal_for(self, name: str, headers: dict[str, str] | None) -> str:
+        """Return why a message has no mailbox, or ""."""
+        return self._misaddressed(name, key_in(headers)) if name in self else unknown_actor(name)
+
+    def reply_is_queued(self, name: str, ticket: bytes) -> bool:
+        queued = (outgoing.output for outgoing in self.outbox) if self[name].last_output > self.sent else ()
+        return any(output.ticket == ticket and output.kind in ("reply", "error") for output in queued)
+
+    def state_of(self, name: str) -> bytes | None:
+        return self.states[text_key(name)] if name in self and self[name].state_bytes is not None else None
+
+    def count_key_mail(self, name: str) -> int:
+        """Return how many messages wait for all keys of a class."""
+        return len(self.keyed[name].rows.mail)
+
+    def oldest_mail(self, name: str) -> float | None:
+        """Return when the first message of a named actor's mailbox has arrived."""
+        first = self.mailboxes[name].rows.first()
+        return None if first is None else first.message.time
+
+    def waiting_mail(self, name: str) -> Iterator[Message]:
+        """Yield the messages in a named actor's mailbox, whichever process has it."""
+        return (waiting.message for waiting in self.mailboxes[name].rows)
+
+    def first_mail(self, party: Party) -> Message | None:
+        """Return the first message of a mailbox, without data if its timer was replaced."""
+        actor = self[party.actor]
+        if (keys := self.keyed.get(actor.name)) is None:
+            return self.mailboxes[actor.name].message(actor.handled + 1) if actor.received > actor.handled else None
+        head = keys.rows.find(party.key)
+        return keys.first(head, next(keys.rows.messages(head)).message, False) if head is not None and head.waiting else None
+
+    def mail(self, name: str, after: int) -> Page:
+        """Return the first messages of a mailbox whose numbers are above `after`."""
+        if (actor := self.get(name)) is None:
+            return Page([])
+        if actor.paused_at:
+            return Page([], more=True)  # so the records of its topics wait too
+        page = self.mailboxes[name].page(after)
+        if actor.keeps_outcomes or self.format < FORMAT_11:
+            return page
+        # A process of 0.7.0 would miss some outcomes, so the actor waits for a newer one.
+        if any(journal and journal.has_steps for journal in (self.journals.find(Party(name, ""), *each) for each in actor.begun)):
+            return Page([], more=True)
+        messages = list(takewhile(lambda message: not is_of_format_11(message), page.messages))
+        return Page(messages, page.more or len(messages) < len(page.messages))
+
+    # -- commands of processes --------------------------------------------------------------------------------------------------
+
+    def mark_formats(self, after: int) -> None:
+        """Write the rows that mark the later formats, and change nothing else."""
+        for form in range(after + 1, self.format + 1):
+            self.marks.add(b"" if form == FORMAT_10 else bytes([form]), form)
+
+    def begin_format(self, form: int) -> None:
+        before = self.format
+        self.clock.format = form
+        self.mark_formats(before)
+        if before < FORMAT_10 and any(name.startswith(PREFIX) and DELETED in entries for name, entries in self._maps.items()):
+            self.numbered = 1 << 32  # format 9 has not counted the messages of deleted actors
+        if before < FORMAT_11 <= form:
+            self.journals.adopt()
+            self.recount_timers()
+            self.schedule.begin_review()  # no earlier format has noticed a wrong clock
+            for name, keys in self.keyed.items():
+                keys.rows.count_large(0)
+                keys.grants.unpark()
+                self.stirred[name] = None
+
+    def recount_timers(self) -> None:
+        """Let the next reviews count the timers of each method anew. It needs format 11."""
+        self.uncounted = {name for name, timers in self.timers.items() if timers.rows}
+        for timers in self.timers.values():
+            timers.counts = TimerCounts(b"" if timers.rows else None)
+
+    def report_calls(self, command: ReportCalls, index: int) -> Result:
+        if (calls := self.calls.get(command.actor)) is None:
+            return NOTHING
+        calls.add(command, self._token_at)
+        return Done(index)
+
+    def register(self, command: RegisterActor, index: int) -> Result:
+        name = command.actor
+        if name in self and command.keyed != (name in self.keyed):
+            kind = "has an instance for each key" if name in self.keyed else "has no keys"
+            return Refused(f"the stored actor {name!r} {kind}; use another name, or delete it with `coterie actors delete`")
+        if name in self:
+            return NOTHING
+        if len(self) >= command.most:
+            return Refused(f"the cluster has {len(self)} actors, which is the limit; delete unused ones with `coterie actors delete`")
+        self.add(ActorRecord(name, index))
+        self.states.add(text_key(name), b"")
+        if command.keyed:
+            self.add_keys(name, key_rows.Counters(uncounted=None if self.format >= FORMAT_11 else b""))
+        if self._maps.delete(Delete(PREFIX + name, DELETED), index) != NOTHING:  # the positions are those of a deleted actor
+            self[name].received = self[name].handled = self.numbered
+            if command.oldest:
+                for key in [key for key in self._maps.get(PREFIX + name, ()) if key.startswith(NEXT)]:
+                    self._maps.delete(Delete(PREFIX + name, key), index)
+            else:
+                self[name].since = self.entry
+        return Done(index)
+
+    def add(self, actor: ActorRecord) -> None:
+        self[actor.name] = actor
+        self.calls[actor.name] = Calls()
+        timers = self.timers[actor.name] = Timers(self._tables, actor.name, self.clock)
+        self.mailboxes[actor.name] = Mailbox(actor, timers, self._tables, self.clock)
+        self.asks.add_actor(actor.name)
+        self.journals.add_actor(actor.name)
+        self.histories.add_actor(actor)
+        self.open_letters.add_actor(actor.name)
+
+    def add_keys(self, name: str, counters: key_rows.Counters) -> Keys:
+        keys = self.keyed[name] = Keys(self[name], counters, self.timers[name], self._tables, self, self._changed)
+        if keys.needs_review:
+            self.unreviewed.add(name)
+        return keys
+
+    def send(self, command: SendMail, index: int) -> Result:
+        if (actor := self.get(command.actor)) is None:
+            return Refused(unknown_actor(command.actor))
+        keys = [key_in(mail.headers) for mail in command.mail]
+        for key in dict.fromkeys(keys):
+            if refusal := self._misaddressed(actor.name, key):
+                return Refused(refusal)
+        actor.asks_timed_out += command.timed_out
+        declined = []
+        reused = {}
+        limited: dict[int, str] = {}
+        limits = command.ask_limits or {}
+        keyed = self.keyed.get(actor.name)
+        for place, mail in enumerate(command.mail):
+            if self.receipts.knows(mail.ticket):
+                if why := self.check_repeat(actor, mail):
+                    reused[place] = why
+                    declined += [place] if mail.asks else []
+            elif mail.asks and place in limits and (queue := self._refuse_ask(actor, keys[place], mail, limits[place])):
+                declined.append(place)
+                limited[place] = queue
+            elif keyed is not None and not mail.asks and restricts(keyed.rows.counters, mail):
+                declined.append(place)
+                limited[place] = "rows"
+            elif not self.append(actor, keys[place], mail, limits=command):
+                declined.append(place)
+            elif mail.headers and REQUEUED in mail.headers:
+                self.outputs.count_unkept(actor.name, -1)
+        return Declined(declined, reused, limited) if declined or reused else Done(index)
+
+    def _refuse_ask(self, actor: ActorRecord, key: str, mail: Mail, limit: AskLimit) -> Literal["mailbox", "line"] | None:
+        """Count a refusal if too many asks are ahead, and return its cause."""
+        keys = self.keyed.get(actor.name)
+        line = keys.rows.asks_in_line(label_in(mail.headers)) if keys is not None and limit.line else 0
+        if not 0 < limit.line <= line:
+            ahead = actor.asks_waiting if keys is None else (keys.rows.find(key) or key_rows.Head(key)).asks
+            if not 0 < limit.mailbox <= ahead:
+                return None
+        if line:  # the key has to share the workers, so more of them would help
+            actor.asks_refused_in_line += 1
+            return "line"
+        actor.asks_refused += 1
+        return "mailbox"
+
+    def check_repeat(self, actor: ActorRecord, mail: Mail) -> str:
+        """Return why a message with a known ticket is no repeat, or ""."""
+        label = label_in(mail.headers)
+        if (earlier := self.receipts.other_label(mail.ticket, label)) is None:
+            return ""
+        if not mail.asks:  # nobody gets an error, so the status must tell
+            actor.dropped = f"{label or 'plain data'}, because {earlier or 'plain data'} had used its message_id"
+            actor.dropped_at = self.time
+        return id_is_used(actor.name, earlier, label)
+
+    def _misaddressed(self, name: str, key: str) -> str:
+        return wrong_address(name, name in self.keyed, key) if self.clock.format >= FORMAT_10 else ""
+
+    def _next_seq(self, actor: ActorRecord) -> int:
+        """Return the number of an actor's next message."""
+        return self.numbered + self.clock.skipped + 1 if actor.name in self.keyed else actor.received + 1
+
+    def append(self, actor: ActorRecord, key: str, mail: Mail, order: int = 0, limits: SendMail | None = None) -> bool:
+        """Add a message, unless that exceeds the limits of an outside sender."""
+        if self.clock.format >= FORMAT_13:
+            mail = as_recorded(actor, mail, limits.mail[0] if limits is not None and limits.mail else mail)
+        if (keys := self.keyed.get(actor.name)) is not None:
+            if not keys.append(key, mail, self._next_seq(actor), order, limits):
+                return False
+            self.numbered += 1
+            self.stirred[actor.name] = None
+        elif self.mailboxes[actor.name].append(mail, order, limits):
+            self._changed(MailArrived(actor.name))
+        else:
+            return False
+        label = label_in(mail.headers)
+        self.receipts.add(mail.ticket, label if self.clock.format >= FORMAT_11 else None)
+        if mail.headers and IDENTITY_HEADER in mail.headers and self.journals[actor.name].journals:
+            self.journals.requeued(Party(actor.name, key), mail.headers[IDENTITY_HEADER])
+        self.asks.arrived(mail.ticket, label)
+        if mail.asks and self.clock.format >= FORMAT_12:
+            actor.asks_accepted += 1
+            actor.asks_waiting += 1
+        return True
+
+    def checkpoint(self, command: Checkpoint, index: int) -> Result:
+        if (actor := self.get(command.actor)) is None or actor.name in self.keyed:
+            return Taken()
+        if actor.token and (command.token, command.follows) == (actor.token, actor.follows):  # a repeat
+            return Done(actor.revision)
+        if not self._may_store(actor, command):
+            return Taken()
+        if command.handled > actor.received or not are_valid([command], command.letters):
+            return Refused("the checkpoint has an unknown message or an invalid output")
+        if actor.reads and not command.reads and self._must_pass_on(actor):
+            return Refused("its message has stored failures, which need version 0.10.0; upgrade this process")
+        has_cancels = actor.last_cancelled > actor.handled
+        if has_cancels and self._has_run_removed(actor, command):
+            return Refused(RAN_REMOVED)
+        changes_pause = command.retry != actor.retry
+        ends_calls = command.handled > actor.handled or bool(command.positions) or command.token != actor.token
+        positions.move(self._maps, self._locks, MovePositions(PREFIX + actor.name, command.token, command.positions), index)
+        self._note(actor, command, index)
+        if command.state is not None:
+            self.store(actor, command.state)
+        self.receipts.counters.budget = command.reply_bytes
+        self.receipts.note_commit(16 + 2 * max(0, command.handled - actor.handled))  # so tickets go faster than they come
+        recorded = actor.recorded
+        self.end_mail(actor, command, command.handled - actor.handled, command.letters, command.keeps_outcomes)
+        self.histories.trim(actor, recorded)
+        for change in command.timers:
+            self.change_timer(actor, "", change, len(self.timers[actor.name].rows) < command.most_timers, command.letters)
+        if ends_calls:
+            self.forget_asks(Party(actor.name, ""), actor.handled, command.positions)
+        self.change_asks(Party(actor.name, ""), command, command.letters)
+        if has_cancels and changes_pause:
+            self._spare_pause(actor)
+        return Done(index)
+
+    def _must_pass_on(self, actor: ActorRecord) -> bool:
+        """Return whether a standby of 0.9.0 must leave its new turn to the next process."""
+        holder = self.holder(actor.name)
+        # Its next request for the lock is later than the last checkpoint. So older processes don't pass the turn around for ever.
+        is_first_try = holder is not None and holder.revision < actor.revision
+        return is_first_try and any(self.journals.has_marks(Party(actor.name, ""), *each) for each in actor.begun)
+
+    def _has_run_removed(self, actor: ActorRecord, command: Checkpoint) -> bool:
+        mailbox = (waiting.message for _, waiting in self.mailboxes[actor.name].after(0))
+        return has_run_removed(command, command.handled - actor.handled, mailbox, 0 if command.reads else command.token)
+
+    def _spare_pause(self, actor: ActorRecord) -> None:
+        """End a new pause if the attempt before it has missed the cancel of its message."""
+        party = Party(actor.name, "")
+        first = self.first_mail(party)
+        if first is None or actor.retry is None or actor.retry[:2] != ("", first.seq):
+            return
+        if removed_at(first) and not actor.reads:  # a process of 0.9.0 would keep trying the message that it has fetched
+            self.fence(actor)
+        elif removed_at(first) or (actor.spares_pause and self.journals.is_cancel_pending(party, Identity.of(first))):
+            actor.retry_at = 0.0
+            self.notify(actor)
+        actor.spares_pause = False  # so a method that keeps failing pauses again
+
+    def end_mail(self, actor: ActorRecord, effects: Checkpoint | KeyCommit, count: int, letters: str, is_new: bool) -> None:
+        """Remove the first messages of a named actor, and send their effects."""
+        failed = self.outputs.failed_in(actor, effects, letters)
+        handled = [self.mailboxes[actor.name].pop(failed, effects.notes) for _ in range(count)]
+        self.outputs.send_effects(Party(actor.name, ""), effects, handled, letters, is_new)
+
+    def _may_store(self, actor: ActorRecord, command: Checkpoint) -> bool:
+        """Return whether the sender has the turn, and has built on the current state."""
+        # A process can stall, lose its turn, and send its checkpoint when the next holder has begun the same messages. The token
+        # refuses that checkpoint, even if the next holder has stored nothing yet. But the token alone is not enough. An operator may
+        # replace the state of a paused actor that keeps its turn, and a checkpoint that builds on the old state would undo that. So the
+        # checkpoint must also name the revision that it follows.
+        holder = self.holder(actor.name)
+        return holder is not None and holder.token == command.token and command.follows == actor.revision and not actor.lost
+
+    def _note(self, actor: ActorRecord, command: Checkpoint, index: int) -> None:
+        holder = self.holder(actor.name)
+        actor.node = holder.node if holder is not None else ""
+        moved = command.handled > actor.handled or bool(command.positions)
+        actor.fruitless = 0 if moved else actor.fruitless + (command.token != actor.token)
+        actor.attempt = command.attempt
+        if command.notes is not None and command.notes.rests:
+            actor.rests = command.notes.rests
+        if moved:
+            actor.skips_before = 0
+        if self.format >= FORMAT_11:  # earlier snapshots lack it
+            actor.letters = command.letters
+        actor.needs_state = command.needs_state
+        actor.keeps_outcomes = command.keeps_outcomes
+        actor.timeout = command.timeout
+        actor.reads = command.reads
+        actor.finish = command.finish
+        if command.reads:  # a process of 0.9.0 doesn't say
+            actor.history = command.history
+            actor.history_budget = command.history_budget
+            actor.lacks_space = command.lacks_space
+        if command.retry != actor.retry:  # a new turn repeats it, which must not prolong the pause
+            if self.format >= FORMAT_13 and command.finish:  # its process has survived the attempt, and may pass the turn on
+                actor.fruitless = 0
+            actor.retry = command.retry
+            actor.retry_at = self.time + command.retry.pause / 1000 if command.retry else 0.0
+        actor.revision = index
+        actor.token = command.token
+        actor.follows = command.follows
+        actor.stored_at = self.time
+        actor.topics = command.topics
+        actor.condition = command.condition
+        actor.missed = min(actor.missed + command.missed, 1 << 62)
+        actor.refused_on = ""
+        if command.gap:
+            actor.gap = command.gap
+            actor.gap_at = self.time
+        if command.error:
+            actor.error = command.error
+            actor.error_at = self.time
+        if command.condition in ("failed", "stopped"):
+            actor.gave_up = EndedInstance(command.condition, actor.node, self.time, actor.error)
+
+    def store(self, actor: ActorRecord, state: bytes) -> None:
+        self.states.replace(text_key(actor.name), state)
+        actor.state_bytes = len(state)
+        self.followed.note_change(actor.name, "")
+
+    def move(self, command: MovePositions, index: int) -> Result:
+        """Move the positions of a function, unless an actor with state has its name."""
+        actor = self.get(command.lock.removeprefix(PREFIX))
+        if command.token and actor is not None and actor.state_bytes is not None:
+            if (holder := self.holder(actor.name)) is not None and holder.token == command.token:
+                actor.refused_on = holder.node
+                actor.refused_at = self.time
+            return Taken()  # the state would lack these records
+        return positions.move(self._maps, self._locks, command, index)
+
+    # -- keys -------------------------------------------------------------------------------------------------------------------
+
+    def commit_keys(self, command: KeyCommits, index: int) -> Result:
+        keys = self.keyed.get(command.actor)
+        holder = self._locks.holder(command.lock)
+        if keys is None or holder is None or holder.token != command.token or not command.lock.startswith(KEYS):
+            return Taken()
+        if command.commits and not are_valid(command.commits, command.letters):
+            return Refused("a step has an invalid output")
+        if not all(user_rows.is_valid(changes) for each in command.commits for changes in each.rows):
+            return Refused("a row has an invalid id")
+        self.receipts.counters.budget = command.reply_bytes
+        self.receipts.note_commit(16 + 2 * sum([min(each.handled, PAGE_MESSAGES) for each in command.commits]))
+        self.stirred[command.actor] = None
+        recorded = keys.record.recorded
+        refused = keys.work(command, holder)
+        self.histories.trim(keys.record, recorded)
+        return Declined(refused) if refused else Done(index)
+
+    def recall_keys(self, command: RecallKeys, index: int) -> Result:
+        keys = self.keyed.get(command.actor)
+        if keys is None or command.lock not in keys.grants.workers:
+            return NOTHING
+        keys.recall(command.lock, command.after)
+        self.stirred[command.actor] = None
+        return Done(index)
+
+    def lock_left(self, lock: str, died: bool) -> None:
+        """End the offer of a worker that has lost or released its lock."""
+        for name, keys in self.keyed.items() if lock.startswith(KEYS) else ():
+            if lock in keys.grants.workers:
+                keys.dismiss(lock, died)
+                self.stirred[name] = None
+
+    def assign(self) -> None:
+        """Give waiting keys to free slots."""
+        stirred, self.stirred = self.stirred, {}
+        for name in stirred:
+            keys = self.keyed[name]
+            keys.grants.assign()
+            if keys.needs_review:
+                self.unreviewed.add(name)
+            else:
+                self.unreviewed.discard(name)
+
+    # -- timers -----------------------------------------------------------------------------------------------------------------
+
+    def change_timer(self, actor: ActorRecord, key: str, change: TimerChange, may_add: bool, letters: str) -> int:
+        """Set or cancel a timer. Returns by how much their count has changed."""
+        now = self.clock.milliseconds
+        added = self.timers[actor.name].change(key, change, now, self.clock.revision, may_add)
+        if added is None:
+            output = Output("tell", actor.name, change.data or b"", (change.headers or {}) | ({KEY_HEADER: key} if key else {}))
+            reason = "its timer was not set, because the actor has as many as the limit allows; cancel some, or use more keys"
+            self.outputs.send_letter(Outgoing(output, actor.name, actor.node, letters), MAILBOX + actor.name, reason)
+        elif change.data is not None:
+            self.schedule.expect(change.at or now + change.after)
+        return added or 0
+
+    def fire_timers(self, command: FireTimers, index: int) -> Result:
+        for name, due in self.schedule.take_due(command.most):
+            if not due.name:
+                self.keyed[name].resume(due.key)
+                self.stirred[name] = None
+                continue
+            actor = self[name]
+            if (mail := self.timers[name].fire(due, self.clock.milliseconds, self._next_seq(actor), self._is_seeded(actor))) is not None:
+                self.append(actor, due.key, mail)
+        return Done(index)
+
+    def _is_seeded(self, actor: ActorRecord) -> bool:
+        """Return whether its ticks get an identity. A process of 0.7.0 can't take those."""
+        if self.clock.format < FORMAT_12 or (actor.stored_at and not actor.keeps_outcomes):
+            return False
+        keys = self.keyed.get(actor.name)
+        return keys is None or all(worker.keeps_outcomes for worker in keys.grants.workers.values())
+
+    def ring_timers(self, command: RingTimers, index: int) -> Result:
+        if (actor := self.get(command.actor)) is None:
+            return Refused(unknown_actor(command.actor))
+        timers = self.timers[actor.name]
+        count = 0
+        for key, name in command.timers:
+            if (timer := timers.rows.get(timer_key(key, name))) is not None and not timer.seq:
+                count += self.append(actor, key, timers.ring(timer, self._next_seq(actor), self._is_seeded(actor)))
+        return Counted(count)
+
+    def review(self, command: ReviewActors, index: int) -> Result:
+        for name, due in self.schedule.take_unreviewed(command.most):
+            (self.timers if due.name else self.keyed)[name].bring_forward(due)
+        self.schedule.expect(self.clock.milliseconds)
+        self.journals.sweep(command.most)
+        left = command.most
+        for name in sorted(self.unreviewed):
+            left -= self.keyed[name].rows.count_large(left)
+            left = self.keyed[name].rows.user.sweep(left)
+            self.stirred[name] = None
+        left = command.most
+        for name in sorted(self.uncounted):
+            left -= self.timers[name].count_some(left)
+            if self.timers[name].counts.uncounted is None:
+                self.uncounted.remove(name)
+        return Done(index)
+
+    def expire_rows(self, command: ExpireRows, index: int) -> Result:
+        self.receipts.follow(self.time)
+        self.receipts.expire(command.most)
+        self.histories.expire(command.most)
+        for name in sorted(self.journals):
+            self.journals.expire(name)
+        for name, keys in sorted(self.keyed.items()):
+            for staged in keys.rows.user.abandoned(self.clock.milliseconds):
+                keys.rows.user.discard(staged)
+                self.stirred[name] = None
+        return Done(index)
+
+    # -- asks -------------------------------------------------------------------------------------------------------------------
+
+    def forget_asks(self, caller: Party, handled: int, moved: Mapping[str, int]) -> None:
+        """Drop the asks of earlier turns, and of the messages before these positions."""
+
+        def has_ended(origin: Origin) -> bool:
+            if not origin.seq:
+                return origin.token != self.token_of(caller)
+            if self.format >= FORMAT_11:  # its journal decides
+                return False
+            return origin.seq < moved.get(origin.topic, 0) if origin.topic else origin.seq <= handled
+
+        self.asks.forget(caller, has_ended)
+
+    def change_asks(self, caller: Party, effects: Checkpoint | KeyCommit, letters: str) -> None:
+        """Call this after the replies, which end the edges that lead to the caller."""
+        for ask_id in effects.withdrawn:
+            self.asks.withdraw(caller, ask_id)
+        notes = effects.notes or Notes()
+        self.journals.begin_steps(caller, notes.steps)
+        for ask in effects.asks:
+            recorded = (
+                self.journals.begin_ask(caller, ask, notes.meanings.get(ask.id, b"")) if ask.seq and self.format >= FORMAT_11 else ask
+            )
+            if (output := self.asks.ask(caller, self.token_of(caller), recorded)) is not None:
+                if self.histories.is_recorded(output):
+                    output = self.histories.signed(caller, output, call_id(ask.topic, ask.seq), ask.id.hex())
+                self.outputs.emit(self[caller.actor], output, letters)
+
+    def hurry(self, party: Party) -> None:
+        """Let a key pass those in its line that no actor waits for."""
+        if (keys := self.keyed.get(party.actor)) is not None:
+            keys.grants.hurry(party.key)
+            self.stirred[party.actor] = None
+
+    # -- commands of operators --------------------------------------------------------------------------------------------------
+
+    def notify(self, actor: ActorRecord) -> None:
+        """Let the processes of an actor read what an operator has changed."""
+        if self.format >= FORMAT_11:
+            actor.ordered = self.clock.revision
+            self._changed(Ordered(text_key(actor.name)))
+            self._changed(MailArrived(actor.name))
+            if actor.name in self.keyed:
+                self.stirred[actor.name] = None
+
+    def fence(self, actor: ActorRecord) -> None:
+        """Let a named actor's instance store nothing further, even one that is starting."""
+        actor.revision = self.clock.revision
+        actor.token = 0
+        actor.retry = None
+        actor.retry_at = 0.0
+        self.notify(actor)
+        actor.fenced = actor.ordered
+
+    def lose_state(self, name: str) -> None:
+        """Stop an actor for lack of its state. Only `coterie recover` calls this."""
+        self.store(self[name], b"")  # unlike no state, this keeps a function of that name from moving its positions
+        self[name].lost = "its state"
+
+    def lose_mail(self, name: str, data: bytes) -> None:
+        """Empty the messages with this data. Only `coterie recover` calls this."""
+        for ticket in self.mailboxes[name].lose(data):  # a repeat must arrive
+            self.receipts.tickets.remove(ticket)
+
+    def _drop_other_rows(self, name: str, most_bytes: int) -> int:
+        """Remove some rows that no other step of `delete` covers, and count the rest."""
+        digest = text_key(name)
+        of_last_step = (self.timers[name].rows, self.timers[name].due, self.asks.answers[name], self.asks.kept[name])
+        owned = (table for table in self._tables.with_rows(Scope.ACTOR) if table.kind.actor_in(table.prefix) == digest)
+        tables = [table for table in owned if table not in of_last_step]
+        count = 0
+        size = 0
+        for table in tables:
+            while table and count < DELETE_STEP and size <= most_bytes:
+                size += table.remove_first()
+                count += 1
+        return sum(map(len, tables))
+
+    def delete(self, command: DeleteActor, index: int) -> Result:
+        name = command.actor
+        if (actor := self.get(name)) is None:
+            return Refused(unknown_actor(name))
+        keys = self.keyed.get(name)
+        if (holder := self.holder(name) or (next(iter(keys.grants.workers.values()), None) if keys is not None else None)) is not None:
+            return Refused(f"a process on {holder.node!r} has the actor {name!r}; stop the processes that have it, and then delete it")
+        if keys is not None:
+            left = keys.drop_some()
+            if keys.rows.user.retired:  # the next step may never come
+                self.unreviewed.add(name)
+            if left:
+                return Counted(left)
+        after_step = actor.mail_bytes - command.step_bytes
+        while actor.handled < actor.received:
+            if actor.mail_bytes < after_step:
+                return Counted(actor.received - actor.handled)
+            self.outputs.discard(self.mailboxes[actor.name].pop())
+        self.timers[name].forget_failed(None, DELETE_STEP)
+        if left := self.journals.drop_some(name) + self.open_letters.drop_some(name) + len(self.timers[name].failed):
+            return Counted(left)
+        if left := self.histories[name].drop_some(DELETE_STEP):
+            return Counted(left)
+        if self.format >= FORMAT_13 and (left := self._drop_other_rows(name, command.step_bytes)):
+            return Counted(left)
+        self.states.remove(text_key(name))
+        self.followed.note_change(name, "")
+        self.timers.pop(name).clear("")
+        self.asks.forget(Party(name, ""), lambda origin: True)
+        if self.format >= FORMAT_11:  # a key may have asked with the commit that removed its head
+            for caller in [caller for caller in self.asks.open if caller.actor == name]:
+                self.asks.forget(caller, lambda origin: True)
+        del self.asks.answers[name], self.asks.kept[name], self.asks.waiters[name], self.journals[name], self.open_letters[name]
+        self.keyed.pop(name, None)
+        del self.calls[name], self.histories[name]
+        self.uncounted.discard(name)
+        self.unreviewed.discard(name)
+        self.schedule.unreviewed.pop(name, None)
+        self.unkept.pop(name, None)
+        if self.format >= FORMAT_10:
+            self.numbered = max(self.numbered, actor.received)
+        del self[name], self.mailboxes[name]
+        # The positions stay, because a node that follows them would store them again.
+        self._maps.put(PutKey(PREFIX + name, DELETED, b"1"), index, limited=False)
+        return Done(index)

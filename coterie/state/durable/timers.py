@@ -1,0 +1,362 @@
+"""The rules for the timers of one actor, or of all keys of one class. Pure code.
+
+A timer is either filed under a time, or its message waits in the mailbox. So it has at most one message there. That message counts only
+while the timer names it, which makes replacing and cancelling cheap. Its ids come from the timer's seed and its due time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Sequence
+from itertools import islice
+from typing import Final, NamedTuple
+
+import msgspec
+
+from coterie.actors.handler_messages import REQUEUED
+from coterie.proto.formats import FORMAT_11, FORMAT_12
+from coterie.proto.record_batch import (
+    IDENTITY_HEADER,
+    PLAN_HEADER,
+    REACHED_HEADER,
+    RUNG_HEADER,
+    SHIFT_HEADER,
+    TIMER_HEADER,
+    UNPLANNED_HEADER,
+)
+from coterie.state.durable.calls import MAX_LISTED, MAX_METHOD
+from coterie.state.durable.commands import TICKS, Identity, Mail, Message, Notes, Plan, Tick, TimerChange, cron_in, method_in, seq_of
+from coterie.state.durable.grants import Clock
+from coterie.state.table_kinds import REBUILT, Kind, Scope
+from coterie.state.tables import END, Tables, pack, text_key, time_key
+
+NEVER: Final = 1 << 62
+SEED_BYTES: Final = 8
+REPLAN_PAUSE: Final = 60_000  # milliseconds before a further request for a plan, if a process could make none
+WRONG_CLOCK: Final = 3_600_000  # milliseconds. A smaller step of the clock must not repeat a tick of `cron`
+
+
+class Timer(msgspec.Struct, array_like=True):
+    """Times are milliseconds, since the epoch or between two ticks."""
+
+    key: str
+    name: str
+    data: bytes
+    headers: dict[str, str] | None
+    due: int
+    every: int
+    digest: str
+    generation: int  # the revision that has last set it
+    filed: int = 0  # the time of its `Due`, at most `due`. It is moved only then, so a heartbeat changes one row
+    seq: int = 0  # of its waiting message. Then it is not filed
+    # From format 12 on. It stays only while `due` grows, so no two ticks have both in common. Empty: its waiting message has no
+    # identity from it, and its next tick takes `_first_seed`.
+    seed: bytes = b""
+
+    @property
+    def period(self) -> int | str:
+        return self.every or cron_in(self.headers)
+
+    def mail(self, arrival: float) -> Mail:
+        """Return its message, which arrives at these Unix seconds."""
+        headers = (self.headers or {}) | {TIMER_HEADER: str(Tick(self.generation, self.digest, self.name))}
+        if self.seed and UNPLANNED_HEADER not in headers:
+            # Processes of 0.8.0 know both headers from requeues and tests, so they compute the same ids and the same `now`.
+            topic = TICKS + text_key(self.seed.hex(), self.name, str(self.due)).hex()
+            headers[IDENTITY_HEADER] = str(Identity(topic, 1, self.due / 1000))
+            headers[RUNG_HEADER] = str(max(self.due, round(arrival * 1000)))
+        return Mail(self.data, headers)
+
+
+def timer_row(timer: Timer | Sequence[object]) -> Sequence[object]:
+    """Return the values to store. Without a seed, they are those of format 10."""
+    if not isinstance(timer, Timer):  # a row of a snapshot
+        return timer
+    return msgspec.structs.astuple(timer)[: None if timer.seed else -1]
+
+
+def _first_seed(timer: Timer) -> bytes:
+    """Return a seed for a timer without one, which is the same after each restore."""
+    # Setting a periodic timer again renews its generation. The milliseconds of its plan or its `due` differ between clusters instead.
+    origin = _time_in(timer, PLAN_HEADER) if timer.period else timer.generation
+    return text_key(str(origin))[:SEED_BYTES]
+
+
+class Due(NamedTuple):
+    """A timer that is filed under a time. Without a name, it is the retry of a key."""
+
+    time: int
+    key: str
+    name: str
+    pause: int = 0  # before that retry. 0 before format 11
+
+
+def due_row(due: Sequence[object]) -> Sequence[object]:
+    """Return the values to store. Without a pause, they are those of format 10."""
+    return due if any(due[3:]) else due[:3]
+
+
+# By key and name
+TIMERS: Final = Kind[Timer](
+    b"N", lambda timer: pack(timer_row(timer)), msgspec.msgpack.Decoder(Timer).decode, scope=Scope.ACTOR, salvage=REBUILT
+)
+# By time, key and name
+DUE: Final = Kind[Due](b"D", lambda due: pack(due_row(due)), msgspec.msgpack.Decoder(Due).decode, scope=Scope.ACTOR, salvage=REBUILT)
+# {key and name: the generation of its first dead letter}. It stays until the timer is replaced, cancelled or deleted.
+FAILED: Final = Kind[int](b"F", scope=Scope.ACTOR, salvage=REBUILT)
+_OF_PLAN: Final = (PLAN_HEADER, UNPLANNED_HEADER, REACHED_HEADER)
+
+
+def _without_plan(timer: Timer) -> dict[str, str]:
+    return {name: value for name, value in (timer.headers or {}).items() if name not in _OF_PLAN}
+
+
+def _time_in(timer: Timer, header: str) -> int:
+    text = (timer.headers or {}).get(header, "").partition(" ")[0]
+    return int(text[:19]) if text.isdecimal() else 0
+
+
+def timer_key(key: str, name: str) -> bytes:
+    return text_key(key) + text_key(name)
+
+
+def due_key(due: Due) -> bytes:
+    return time_key(due.time) + text_key(due.key, due.name)
+
+
+class TimerCounts(msgspec.Struct, array_like=True):
+    """How many timers call each method. Beyond the limits, a count is too low."""
+
+    uncounted: bytes | None  # the rows from this one on don't count yet, since formats before 11 had no counts
+    by_method: dict[str, int] = {}
+
+    def add(self, row: bytes, timer: Timer, step: int) -> None:
+        method = method_in(timer.headers)
+        if (self.uncounted is None or row < self.uncounted) and 0 < len(method) <= MAX_METHOD:
+            count = self.by_method.pop(method, 0) + step
+            if count > 0 and len(self.by_method) < MAX_LISTED:
+                self.by_method[method] = count
+
+
+class Timers:
+    """A named actor has the key ""."""
+
+    def __init__(self, tables: Tables, actor: str, clock: Clock) -> None:
+        self._clock = clock
+        self.rows = tables.open(TIMERS, text_key(actor))
+        self.due = tables.open(DUE, text_key(actor))
+        self.failed = tables.open(FAILED, text_key(actor))
+        self.counts = TimerCounts(None if clock.format >= FORMAT_11 else b"")
+        self._ended: dict[bytes, Timer] = {}  # by row, the timers without a period whose tick the command `_ended_by` has ended
+        self._ended_by = 0
+
+    def count_some(self, most: int) -> int:
+        """Add some of the uncounted timers to `counts`. Returns how many."""
+        assert self.counts.uncounted is not None
+        rows = list(islice(self.rows.items(self.counts.uncounted), most + 1))
+        self.counts.uncounted = rows.pop()[0] if len(rows) > most else None
+        for row, timer in rows:
+            self.counts.add(row, timer, 1)
+        return len(rows)
+
+    @property
+    def next_due(self) -> int:
+        first = self.due.first()
+        return NEVER if first is None else first.time
+
+    def of(self, key: str) -> Iterator[Timer]:
+        prefix = text_key(key)
+        return (timer for _, timer in self.rows.items(prefix, prefix + b"\xff" * 17))
+
+    def checked(self, key: str, message: Message) -> Message:
+        """Return a message of the mailbox, without data if its timer was replaced."""
+        if (tick := Tick.of(message.headers)) is None:
+            return message
+        counts = self.renewed(key, tick) if REQUEUED in (message.headers or ()) else self._sender(key, tick, message.seq)
+        return message if counts else message._replace(data=None)
+
+    def renewed(self, key: str, tick: Tick) -> Tick | None:
+        """Return the tick for the requeue of a letter, or None if its timer was replaced."""
+        row = timer_key(key, tick.name)
+        if (first := self.failed.get(row)) is None or first > tick.generation:
+            return None
+        timer = self.rows.get(row)
+        return tick if timer is None else Tick(timer.generation, timer.digest, timer.name)
+
+    def _sender(self, key: str, tick: Tick, seq: int) -> Timer | None:
+        timer = self.rows.get(timer_key(key, tick.name))
+        return timer if timer is not None and timer.seq == seq else None
+
+    # -- changes. Those that return a number say by how much the count of timers has changed -------------------------------------
+
+    def file(self, due: Due) -> None:
+        self.due.add(due_key(due), due)
+
+    def unfile(self, due: Due) -> None:
+        self.due.remove(due_key(due))
+
+    def change(self, key: str, change: TimerChange, now: int, revision: int, may_add: bool) -> int | None:
+        """Set or cancel a timer. Returns None if a new one would exceed the limit."""
+        row = timer_key(key, change.name)
+        before = self.rows.get(row)
+        continues = before is not None and change.period and change.period == before.period and not change.anew
+        if self.failed and not continues and self.failed.get(row) is not None:
+            self.failed.remove(row)
+        if change.data is None:
+            return 0 if before is None else self._remove(before)
+        if before is None and not may_add:
+            return None
+        due = change.at or min(now + (change.after or change.every), NEVER - 1)
+        timer = Timer(key, change.name, change.data, change.headers, due, change.every, change.digest, revision)
+        timer.seed = before.seed if before is not None and continues else self._seed_for(row, due)
+        if before is None:
+            self.rows.add(row, self._filed(timer))
+            self.counts.add(row, timer, 1)
+            return 1
+        if before.headers != timer.headers:
+            self.counts.add(row, before, -1)
+            self.counts.add(row, timer, 1)
+        if continues and (SHIFT_HEADER in (before.headers or ()) or SHIFT_HEADER in (timer.headers or ())):  # it belongs to `due`
+            timer.headers = (timer.headers or {}) | {SHIFT_HEADER: (before.headers or {}).get(SHIFT_HEADER, "0")}
+        if continues and not timer.every:  # a tick that waits keeps its message, since it may be the only one for a month
+            timer.due = before.due
+            timer.seq = before.seq
+            timer.headers = _without_plan(timer) | {name: value for name, value in (before.headers or {}).items() if name in _OF_PLAN}
+        elif continues:
+            timer.due = before.due
+            timer.seq = before.seq if change.digest == before.digest else 0
+            if before.seq and not timer.seq:
+                timer.due = self._next_tick(before)
+        if not before.seq and before.filed <= timer.due:
+            timer.filed = before.filed
+        elif not timer.seq:
+            if not before.seq:
+                self.unfile(Due(before.filed, key, before.name))
+            self._filed(timer)
+        self.rows.replace(row, timer)
+        return 0
+
+    def _seed_for(self, row: bytes, due: int) -> bytes:
+        """Return the seed of a new timer. One that follows its own tick inherits it."""
+        ended = self._ended.pop(row, None) if self._ended_by == self._clock.revision else None
+        return ended.seed if ended is not None and ended.seed and due > ended.due else self._new_seed()
+
+    def _new_seed(self) -> bytes:
+        clock = self._clock
+        return text_key(str(clock.revision), str(clock.milliseconds))[:SEED_BYTES] if clock.format >= FORMAT_12 else b""
+
+    def _filed(self, timer: Timer) -> Timer:
+        timer.filed = timer.due
+        timer.seq = 0
+        self.file(Due(timer.due, timer.key, timer.name))
+        return timer
+
+    def _remove(self, timer: Timer) -> int:
+        if not timer.seq:
+            self.unfile(Due(timer.filed, timer.key, timer.name))
+        row = timer_key(timer.key, timer.name)
+        self.rows.remove(row)
+        self.counts.add(row, timer, -1)
+        return -1
+
+    def clear(self, key: str) -> None:
+        for timer in list(self.of(key)):
+            self._remove(timer)
+
+    def forget_failed(self, key: str | None, most: int | None = None) -> None:
+        """Outdate the letters of a key's timers. None: those of any key."""
+        prefix = b"" if key is None else text_key(key)
+        for row, _ in list(islice(self.failed.items(prefix, prefix + END), most)) if self.failed else ():
+            self.failed.remove(row)
+
+    def take(self, now: int) -> Due | None:
+        """Remove the first `Due`, if its time has come. For a timer, call `fire` next."""
+        first = self.due.first()
+        if first is None or first.time > now:
+            return None
+        self.unfile(first)
+        return first
+
+    def fire(self, due: Due, now: int, seq: int, is_seeded: bool) -> Mail | None:
+        """Return the message for the number `seq`, unless the timer is postponed."""
+        row = timer_key(due.key, due.name)
+        timer = self.rows[row]
+        if timer.due > min(now, self.next_due):  # so that late timers keep their order
+            self.rows.replace(row, self._filed(timer))
+            return None
+        if timer.headers and REACHED_HEADER in timer.headers and timer.due <= _time_in(timer, REACHED_HEADER) <= now:
+            # The clock has returned, so it was only behind. This tick has come before.
+            timer.headers = _without_plan(timer) | {UNPLANNED_HEADER: timer.headers[REACHED_HEADER]}
+        return self._send(row, timer, seq, is_seeded)
+
+    def _send(self, row: bytes, timer: Timer, seq: int, is_seeded: bool) -> Mail:
+        timer.seq = seq
+        timer.seed = (timer.seed or _first_seed(timer)) if is_seeded else b""
+        self.rows.replace(row, timer)
+        return timer.mail(self._clock.time)
+
+    def ring(self, timer: Timer, seq: int, is_seeded: bool) -> Mail:
+        """Like `fire`, for a timer that is filed, and may not be due."""
+        self.unfile(Due(timer.filed, timer.key, timer.name))
+        mail = self._send(timer_key(timer.key, timer.name), timer, seq, is_seeded)
+        headers = mail.headers or {}
+        return mail._replace(headers=headers | {RUNG_HEADER: headers.get(RUNG_HEADER, str(timer.due))})
+
+    def handled(self, key: str, message: Message, failed: Container[int] = (), notes: Notes | None = None) -> int:
+        """Note that a message has left the mailbox. See `failed_mail` for `failed`."""
+        if (tick := Tick.of(message.headers)) is None:
+            return 0
+        row = timer_key(key, tick.name)
+        has_failed = seq_of(message) in failed
+        if (timer := self._sender(key, tick, message.seq)) is None:
+            if not has_failed and self.failed.get(row) == tick.generation and self.rows.get(row) is None:  # its only letter has run
+                self.failed.remove(row)
+            return 0
+        if has_failed and self.failed.get(row) is None:
+            self.failed.add(row, tick.generation)
+        if not timer.period:
+            if self._ended_by != self._clock.revision:
+                self._ended = {}
+                self._ended_by = self._clock.revision
+            self._ended[row] = timer
+            return self._remove(timer)
+        if timer.every:
+            timer.due = self._next_tick(timer)
+        else:
+            self._follow_plan(timer, None if notes is None else notes.plans.get(message.seq))
+        self.rows.replace(row, self._filed(timer))
+        return 0
+
+    def _follow_plan(self, timer: Timer, plan: Plan | None) -> None:
+        """Give a timer with `cron` its next time, or else ask a process for one."""
+        now = self._clock.milliseconds
+        headers = timer.headers or {}
+        has_asked = UNPLANNED_HEADER in headers
+        if plan is not None and (has_asked or plan.due > now):  # the ticks that it has missed while one waited are not caught up
+            timer.headers = headers | {PLAN_HEADER: plan.note}
+            timer.headers.pop(UNPLANNED_HEADER, None)
+            timer.due = min(plan.due, NEVER - 1)
+        else:
+            timer.headers = {UNPLANNED_HEADER: str(now)} | headers
+            timer.due = now + REPLAN_PAUSE if has_asked else now
+
+    def _next_tick(self, timer: Timer) -> int:
+        """Return the time of the next tick. Missed ones are not caught up."""
+        now = self._clock.milliseconds
+        return min(timer.due + timer.every * (max(0, now - timer.due) // timer.every + 1), NEVER - 1)
+
+    def bring_forward(self, due: Due) -> None:
+        """Let a periodic timer tick within one period."""
+        row = timer_key(due.key, due.name)
+        timer = self.rows[row]
+        latest = self._clock.milliseconds + timer.every
+        planned_at = _time_in(timer, PLAN_HEADER)
+        # Either clock may be the wrong one. So it prefers a gap of two ticks to a repeated tick.
+        is_misplanned = planned_at > latest + max(WRONG_CLOCK, 2 * (timer.due - planned_at))
+        if is_misplanned:
+            reached = max(planned_at, _time_in(timer, REACHED_HEADER))
+            timer.headers = _without_plan(timer) | {UNPLANNED_HEADER: str(latest), REACHED_HEADER: str(reached)}
+        if is_misplanned or (timer.every and timer.due > latest):
+            self.unfile(due)
+            timer.due = latest
+            timer.seed = self._new_seed()  # it may reach an earlier due time again
+            self.rows.replace(row, self._filed(timer))

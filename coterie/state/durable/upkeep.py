@@ -1,0 +1,134 @@
+"""The commands that a node proposes by itself, to fire timers and recall keys."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import Final, NamedTuple
+
+from coterie.actors.replication.messages import Topology
+from coterie.actors.runtime import LightFuture
+from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12
+from coterie.state.durable.commands import ExpireRows, FireTimers, RecallKeys, ReviewActors
+from coterie.state.durable.receipts import MAX_STEP
+from coterie.state.durable.table import ActorTable
+from coterie.state.durable.timers import NEVER
+from coterie.state.ports import Ports
+from coterie.state.processes import Propose
+
+FIRE_PAUSE: Final = 0.005  # seconds between two commands that fire timers, so that each has several
+MAX_FIRE_PAUSE: Final = 0.1  # up to this, the pause lasts as long as the command did, so that asks have half of the time
+FIRE_STEP: Final = 256  # timers in one command. Each commit of an ask may wait for one such command
+REVIEW_PAUSE: Final = 0.05  # seconds between two steps of a review, so that other commands have most of the time
+RETRY_PAUSE: Final = 0.2  # seconds
+CLOCK_CHECK: Final = 1.0  # seconds between two looks at the wall clock, which may step
+EXPIRY_PAUSE: Final = MAX_STEP / 1000  # seconds between two commands that move the clock of tickets
+HISTORY_SLACK: Final = 5000  # milliseconds for which an expired record waits for a commit of its actor to remove it
+SILENCE: Final = 2.5  # seconds after which a worker that hasn't asked for further grants loses those that it hasn't confirmed
+
+
+class TimerFiring:
+    """Fires timers, reviews actors and expires rows. Call `check` at `wake_at`."""
+
+    def __init__(self, ports: Ports, propose: Propose) -> None:
+        self._ports = ports
+        self._propose = propose
+        self._leads = False
+        self._not_before = -math.inf  # infinity while a command is under way
+        self._review_at = -math.inf  # likewise, for a review and for an expiry
+        self._planned = NEVER, math.inf  # a time of the log, and when to look at it
+        self._expiry_due = -math.inf
+
+    def set_topology(self, topology: Topology) -> None:
+        self._leads = topology.leads
+
+    def wake_at(self, table: ActorTable) -> float:
+        if not self._leads or table.clock.format < FORMAT_10:
+            return math.inf
+        if table.schedule.none_before != self._planned[0]:
+            self._plan(table.schedule.none_before, self._ports.now())
+        fire_at = max(self._planned[1], self._not_before)
+        if table.needs_review:
+            return min(fire_at, self._review_at)
+        return min(fire_at, max(self._review_at, self._expire_at(table)))
+
+    def _expire_at(self, table: ActorTable) -> float:
+        if table.format < FORMAT_12 or not (table or table.receipts.expiring):
+            return math.inf
+        return -math.inf if table.receipts.is_behind else self._expiry_due
+
+    def _plan(self, due: int, now: float) -> None:
+        self._planned = due, math.inf if due == NEVER else now + min(CLOCK_CHECK, max(due / 1000 - self._ports.wall(), 0.0) + 0.001)
+
+    def check(self, table: ActorTable, now: float) -> None:
+        if now < self.wake_at(table):
+            return
+        wall = self._ports.wall() * 1000
+        has_gone_back = table.format >= FORMAT_11 and table.schedule.has_gone_back(wall)
+        may_review = now >= self._review_at
+        if may_review and (has_gone_back or table.needs_review):
+            self._review_at = math.inf
+            self._ports.when_done(self._propose(ReviewActors(), None), self._reviewed)
+        if may_review and now >= self._expire_at(table):
+            self._expire(table, now, wall)
+        if now >= self._not_before and table.schedule.none_before <= wall and table.schedule.find_next() <= wall:
+            self._not_before = math.inf
+            self._ports.when_done(self._propose(FireTimers(FIRE_STEP), None), partial(self._fired, now))
+        self._plan(table.schedule.none_before, now)
+
+    def _expire(self, table: ActorTable, now: float, wall: float) -> None:
+        self._expiry_due = now + EXPIRY_PAUSE
+        has_abandoned = any(keys.rows.user.abandoned(wall) for keys in table.keyed.values())
+        has_old_records = table.histories.is_due(wall - HISTORY_SLACK)
+        if has_old_records:  # one command may not remove all
+            self._expiry_due = now
+        if has_old_records or has_abandoned or table.receipts.expiring or any(table.journals.first_expired(name, wall) for name in table):
+            self._review_at = math.inf
+            self._ports.when_done(self._propose(ExpireRows(), None), self._reviewed)
+
+    def _reviewed(self, answer: LightFuture) -> None:
+        self._review_at = self._ports.now() + (REVIEW_PAUSE if answer.error is None else RETRY_PAUSE)
+
+    def _fired(self, began: float, answer: LightFuture) -> None:
+        now = self._ports.now()
+        pause = min(max(FIRE_PAUSE, now - began), MAX_FIRE_PAUSE)
+        self._not_before = now + (pause if answer.error is None else RETRY_PAUSE)
+
+
+class _Silence(NamedTuple):
+    actor: str
+    confirmed: int  # the number of a grant
+    until: float
+
+
+class SilentWorkers:
+    """Recalls keys from a process that is frozen, although its lease goes on.
+
+    A worker always has a read for its next grants under way, and each read confirms the earlier ones. Call `check` at `wake_at`.
+    """
+
+    def __init__(self, propose: Propose) -> None:
+        self._propose = propose
+        self._silent: dict[str, _Silence] = {}  # by lock, earliest first
+
+    @property
+    def wake_at(self) -> float:
+        return next(iter(self._silent.values())).until if self._silent else math.inf
+
+    def asked(self, lock: str) -> None:
+        self._silent.pop(lock, None)
+
+    def answered(self, actor: str, lock: str, confirmed: int, now: float) -> None:
+        self.asked(lock)
+        self._silent[lock] = _Silence(actor, confirmed, now + SILENCE)
+
+    def check(self, table: ActorTable, now: float) -> None:
+        for lock, silence in [each for each in self._silent.items() if each[1].until <= now]:
+            keys = table.keyed.get(silence.actor)
+            worker = None if keys is None else keys.grants.workers.get(lock)
+            del self._silent[lock]
+            if keys is None or worker is None or not worker.slots:
+                continue
+            if len(keys.grants.active) > 1:
+                self._propose(RecallKeys(silence.actor, lock, silence.confirmed), None)
+            self._silent[lock] = silence._replace(until=now + SILENCE)  # the command may be lost, or another worker may come

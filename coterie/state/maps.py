@@ -1,0 +1,128 @@
+"""The maps of the shared state. Pure code: `expiry` decides when keys expire."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from coterie.state.commands import (
+    KEY_OVERHEAD,
+    NOTHING,
+    Conflict,
+    Delete,
+    Done,
+    Expire,
+    ExpireMany,
+    PutKey,
+    Refused,
+    Result,
+)
+from coterie.state.limits import BEFORE_FORMAT_8
+from coterie.state.tables import sorted_in_parts
+
+
+class StoredValue(NamedTuple):
+    """The value of a key in a map."""
+
+    value: bytes
+    revision: int
+    ttl: float | None = None
+
+
+class KeyChanged(msgspec.Struct, frozen=True, gc=False):  # faster than a named tuple
+    """A key of a map was set or removed.
+
+    Attributes:
+        value: None if the key was removed.
+        expired: The key's time to live has ended.
+    """
+
+    map: str
+    key: str
+    value: bytes | None
+    revision: int
+    ttl: float | None = None
+    expired: bool = False
+
+
+class MapTable(dict[str, dict[str, StoredValue]]):
+    """{map: {key: value}}. A map exists while it has keys.
+
+    Attributes:
+        size: Bytes in all maps, as `limits` count them.
+        expiring: The number of keys with a time to live.
+        has_positions: Whether this copy has applied a `MovePositions`, which shows that the log has format 5.
+    """
+
+    def __init__(self, changed: Callable[[KeyChanged], object]) -> None:
+        super().__init__()
+        self._changed = changed
+        self.limits = BEFORE_FORMAT_8
+        self.size = self.expiring = 0
+        self.has_positions = False
+        self.unsaved: set[tuple[str, str]] | None = None  # the keys that have changed since the last commit. None: there was none
+
+    def entry(self, name: str, key: str) -> StoredValue | None:
+        entries = self.get(name)
+        return entries.get(key) if entries is not None else None
+
+    def put(self, command: PutKey, index: int, limited: bool = True) -> Result:
+        name, key, value, if_revision, ttl = command
+        before = self.entry(name, key)
+        if if_revision is not None and if_revision != (before.revision if before is not None else 0):
+            return Conflict(before.revision if before is not None else 0)
+        grows = len(value) - len(before.value) if before is not None else _size(name, key, value)
+        if limited and grows > 0 and self.size + grows > self.limits.map_bytes:
+            text = f"the maps have {self.size} bytes, and the limit for all maps together is {self.limits.map_bytes}"
+            return Refused(f"{text}; delete keys, or store large values elsewhere")
+        self.size += grows
+        self.expiring += (ttl is not None) - (before is not None and before.ttl is not None)
+        self.setdefault(name, {})[key] = StoredValue(value, index, ttl)
+        if self.unsaved is not None:
+            self.unsaved.add((name, key))
+        self._changed(KeyChanged(name, key, value, index, ttl))
+        return Done(index)
+
+    def delete(self, command: Delete, index: int) -> Result:
+        entry = self.entry(command.map, command.key)
+        revision = entry.revision if entry is not None else 0
+        if command.if_revision is not None and command.if_revision != revision:
+            return Conflict(revision)
+        return self._remove(command.map, command.key, index, False) if entry is not None else NOTHING
+
+    def expire(self, command: Expire, index: int) -> Result:
+        entry = self.entry(command.map, command.key)
+        return self._remove(command.map, command.key, index, True) if entry is not None and entry.revision == command.revision else NOTHING
+
+    def expire_many(self, command: ExpireMany, index: int) -> Result:
+        results = [self.expire(Expire(*each), index) for each in command.keys]
+        return Done(index) if any(result != NOTHING for result in results) else NOTHING
+
+    def load(self, name: str, key: str, entry: StoredValue) -> None:
+        """Add a key of a snapshot."""
+        self.setdefault(name, {})[key] = entry
+        self.size += _size(name, key, entry.value)
+        self.expiring += entry.ttl is not None
+
+    def _remove(self, name: str, key: str, index: int, expired: bool) -> Result:
+        entries = self[name]
+        entry = entries.pop(key)
+        self.size -= _size(name, key, entry.value)
+        self.expiring -= entry.ttl is not None
+        if not entries:
+            del self[name]
+        if self.unsaved is not None:
+            self.unsaved.add((name, key))
+        self._changed(KeyChanged(name, key, None, index, expired=expired))
+        return Done(index)
+
+
+def sorted_keys(entries: Mapping[str, StoredValue], prefix: str = "") -> list[str]:
+    """Return the keys that begin with `prefix`, sorted."""
+    return list(sorted_in_parts(key for key in entries if key.startswith(prefix)))
+
+
+def _size(name: str, key: str, value: bytes) -> int:
+    return len(name.encode()) + len(key.encode()) + len(value) + KEY_OVERHEAD

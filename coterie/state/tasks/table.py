@@ -1,0 +1,189 @@
+"""The commands for tasks, from callers, workers, the leader and operators."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+
+from coterie.state.commands import NOTHING, Counted, Done, Granted, Refused, Result, Taken
+from coterie.state.limits import BEFORE_FORMAT_8
+from coterie.state.tasks import times
+from coterie.state.tasks.attempts import RunningAttempt
+from coterie.state.tasks.base import UNTIMED, TaskAssigned
+from coterie.state.tasks.commands import (
+    ENDED,
+    MAX_STEP,
+    AdvanceTasks,
+    ChangeTasks,
+    EndAttempt,
+    Enqueue,
+    NoteAttempt,
+    TaskRecord,
+    Work,
+)
+from coterie.state.tasks.endings import end
+from coterie.state.tasks.queue import Worker
+from coterie.state.tasks.records import StoredQueue
+from coterie.state.tasks.scheduler import Scheduler
+from coterie.state.tasks.store import TaskStore
+
+
+class TaskTable(TaskStore):
+    """All tasks. After each command that has `stirred` a queue, call `assign`."""
+
+    used = wanted = True  # the format has begun, so every node knows tasks
+
+    def _queue(self, name: str) -> StoredQueue | Refused:
+        if name not in self.queues:
+            if len(self.queues) >= self.limits.task_names:
+                unused = next((each for each in self.queues.values() if not each.counts.total() and not each.living), None)
+                if unused is None:
+                    return Refused(f"{self.limits.task_names} names of tasks are in use, which is the limit; combine some")
+                for place in tuple(unused.workers):  # they have left this name, but may live on for long
+                    self.remove_worker(unused, place)
+                del self.queues[unused.name]
+                self.stirred.pop(unused.name, None)
+            self.add_queue(name)
+        return self.queues[name]
+
+    # -- starting ---------------------------------------------------------------------------------------------------------------
+
+    def enqueue(self, command: Enqueue, index: int) -> Result:
+        task_id, name, arguments, key, due, time, trace = command[:7]
+        before = self.records.find(task_id)
+        if before is not None and before.state != "cancelled":
+            return NOTHING if before.name == name else Taken(before.name)
+        task = TaskRecord(0, task_id, name, arguments, "delayed", time, max(due, time), key, trace=trace)
+        task.label, task.headers, task.priority, task.expires, task.timeout, task.queue = command[7:13]
+        if self.open_bytes + task.size > self.limits.backlog_for(command.standing):
+            count = sum(queue.counts["delayed"] + queue.counts["waiting"] for queue in self.queues.values())
+            is_fixed = self.limits == BEFORE_FORMAT_8
+            remedy = "add workers, or cancel tasks" if is_fixed else "add workers, cancel tasks, or raise backlog_size"
+            return Refused(f"{count} tasks of {self.open_bytes} bytes wait, and the limit is {self.limits.backlog_bytes}; {remedy}")
+        if isinstance(queue := self._queue(name), Refused):
+            return queue
+        if task.priority:
+            queue.prioritized = True
+        if before is not None:
+            self.delete(before)
+        self.records.arguments.add(task)
+        if due > time:
+            task.order = self.next_order()
+            self.add(task)
+        else:
+            self.add_due(task)
+        return Done(index)
+
+    def work(self, command: Work, index: int) -> Result:
+        if isinstance(queue := self._queue(command.task), Refused):
+            return queue
+        before = self.remove_worker(queue, (command.node, command.process))
+        options = command.limit, command.retries, command.keep
+        # A process sends `Work` whenever its slots change. That must not make an old version the newest worker.
+        since = before.since if before is not None and (before.limit, before.retries, before.keep) == options else index
+        lent = max(0, min(command.lent, command.slots))
+        rest = (*options, command.function, command.queue, command.pool, command.hooks, command.overdue, command.ahead)
+        worker = Worker(command.node, command.process, command.slots - lent, command.ttl, command.timeout, index, since, *rest)
+        worker = worker._replace(lent=lent, awaited=command.awaited)
+        self.add_worker(queue, worker, command.pool_slots)
+        queue.adopt_options()
+        if before is None and self.spaced and not self.settles_at:
+            self.settles_at = UNTIMED
+        return Granted(index)
+
+    def assign(self, index: int, time: int) -> None:
+        """Give waiting tasks to free slots. `index` becomes their token."""
+        Scheduler(self, index, time).assign()
+
+    # -- attempts ---------------------------------------------------------------------------------------------------------------
+
+    def _attempt(self, command: NoteAttempt | EndAttempt, index: int) -> RunningAttempt | None:
+        """Return the attempt that a command names, unless it is over."""
+        task = self.running.get(command.id)
+        if task is None or task.run is None or task.run.token != command.token:
+            return None
+        return RunningAttempt(self, task, task.run, index, command.time)
+
+    def note_attempt(self, command: NoteAttempt, index: int) -> Result:
+        if (attempt := self._attempt(command, index)) is None:
+            return NOTHING
+        attempt.note(command)
+        return Done(index)
+
+    def end_attempt(self, command: EndAttempt, index: int) -> Result:
+        if (attempt := self._attempt(command, index)) is not None:
+            return Done(index) if attempt.report(command) else NOTHING
+        task = self.records.find(command.id)
+        if task is not None and task.awaits and task.awaits == command.token:  # the frozen client has answered
+            self.become_due(task, due=command.time)
+        return NOTHING
+
+    def interrupt(self, task_id: str, died: bool, time: int) -> None:
+        """End the attempt of a process that has ended, or whose lease has."""
+        task = self.running[task_id]
+        assert task.run is not None
+        RunningAttempt(self, task, task.run, 0, time).interrupt(died)
+
+    # -- time -------------------------------------------------------------------------------------------------------------------
+
+    advance_at = property(times.advance_at)
+    advance_within = property(times.advance_within)
+
+    def advance(self, command: AdvanceTasks, index: int) -> Result:
+        if not command.time:  # a node has asked for the format, which has begun meanwhile
+            return NOTHING
+        return Done(index) if times.advance(self, command.time) else NOTHING
+
+    # -- operators --------------------------------------------------------------------------------------------------------------
+
+    def change(self, command: ChangeTasks, index: int) -> Result:
+        if command.task_id and command.action not in ("pause", "resume"):
+            task = self.records.find(command.task_id)
+            if task is None or not self._change(command, task):
+                return Counted(0)
+            return Counted(1, began=command.action == "cancel" and task.attempt > 0)
+        queues = [queue for queue in self.queues.values() if command.name in ("", queue.name)]
+        if command.action in ("pause", "resume"):
+            for queue in queues:
+                queue.paused = command.action == "pause"
+                self.stirred[queue.name] = queue
+            return Counted(len(queues))
+        return Counted(sum(self._change(command, task) for task in islice(self._targets(command.action, queues), MAX_STEP)))
+
+    def _targets(self, action: str, queues: list[StoredQueue]) -> Iterable[TaskRecord]:
+        """Yield the tasks for an action on whole queues. The caller must change each."""
+        if action in ("retry", "delete"):
+            return (task for queue in queues for task in iter(queue.failed.first, None))
+        return times.delayed_in_order(queues) if action == "hasten" else self._waiting(queues)
+
+    def _waiting(self, queues: list[StoredQueue]) -> Iterator[TaskRecord]:
+        """Yield the tasks that don't run. The caller must end each one.
+
+        Those behind a key come first. Otherwise each step would let the next task of a key start.
+        """
+        for queue in queues:
+            while queue.held:
+                yield queue.held[queue.held.last_key()]
+        for queue in queues:
+            while (task := self.next_ready(queue) or self.next_delayed(queue)) is not None:
+                yield task
+            yield from sorted(task for task in self.spaced.values() if task.name == queue.name)
+
+    def _change(self, command: ChangeTasks, task: TaskRecord) -> bool:
+        """Apply an action to one task. Returns whether it counts as changed."""
+        action = command.action
+        if action == "retry" and task.state == "failed":
+            self.become_due(task, due=command.time, failures=0, deaths=0, ended=0, stops=0, declined=0)
+        elif action == "hasten" and task.state == "delayed":
+            self.become_due(task, due=command.time)
+        elif action in ("cancel", "delete") and task.state in ("delayed", "waiting"):
+            end(self, task, "cancelled", "", command.time)
+        elif action == "cancel" and task.run is not None:
+            self.amend(task, cancelled=True, forced=task.run.forced or command.force)
+            self.changed(TaskAssigned(task.run.node, task.run.process, task.id))
+            return False
+        elif action != "delete" or task.state not in ENDED:
+            return False
+        if action == "delete" and (ended := self.records.find(task.id)) is not None:
+            self.delete(ended)
+        return True

@@ -1,0 +1,1 @@
+"""Tasks and jobs, in the application's process."""

@@ -1,0 +1,76 @@
+"""Warns of an `enqueue` whose id belongs to a failed task, or to the calling one.
+
+Other duplicates are what an id is for. The replicated result is the same for all of them, so the caller reads the task from its node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from typing import Final, NamedTuple
+
+import pykka
+
+from coterie.actors.errors import CoterieError
+from coterie.actors.runtime import LightFuture
+from coterie.proto.packing import pack
+from coterie.sdk.calls.run import CURRENT
+from coterie.sdk.link import Link
+from coterie.state.commands import Done, encode_result
+from coterie.state.messages import StateRead
+from coterie.state.tasks.commands import decode_task
+from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
+from coterie.transport.logs import Log
+
+LOG: Final = Log("coterie.tasks")
+UNCHANGED: Final = encode_result(Done(0))  # the outcome of a duplicate
+READ_TIMEOUT: Final = 1.0  # seconds
+WINDOW: Final = 64  # reads that wait for their answers
+
+_warnings: Final = Repeats(FAILURES_EVERY)
+
+
+class Duplicate(NamedTuple):
+    """An `enqueue` that has changed nothing."""
+
+    name: str
+    id: str
+    node: Callable[[], Link]
+    is_caller: bool
+
+
+def is_caller(task_id: str) -> bool:
+    """Return whether the task with this id is the one that runs here."""
+    run = CURRENT.get(None)
+    return run is not None and run.id == task_id
+
+
+def reporting(duplicates: Sequence[Duplicate]) -> Generator[LightFuture, None, None]:
+    """Log the duplicates whose work won't happen. Yields each future to wait for."""
+    others = []
+    for each in duplicates:
+        if each.is_caller:
+            _warn(each, "the calling task; give the next task another id, or raise Retry to run this one again")
+        else:
+            others.append(each)
+    for start in range(0, len(others), WINDOW):
+        try:
+            yield from _reporting_failed(others[start : start + WINDOW])
+        except (CoterieError, pykka.ActorDeadError):  # the `enqueue` has succeeded, and a missing warning must not fail it
+            return
+
+
+def _reporting_failed(duplicates: Sequence[Duplicate]) -> Generator[LightFuture, None, None]:
+    # The node has just applied the `enqueue`, so its own copy is new enough.
+    reads = [each.node().ask(StateRead("task", pack((each.id,)), READ_TIMEOUT, consistency="local"), block=False) for each in duplicates]
+    for each, read in zip(duplicates, reads, strict=True):
+        answered = LightFuture()  # unlike the read, it never fails
+        read.on_done(answered.set)
+        yield answered
+        task = decode_task(read.get())
+        if task is not None and task.state == "failed":
+            _warn(each, "a failed task; run `coterie tasks retry` or `coterie tasks delete` with that id, or use another id")
+
+
+def _warn(duplicate: Duplicate, owner: str) -> None:
+    if (held := _warnings.held_back((duplicate.id, duplicate.is_caller))) is not None:
+        LOG.warning("task %r: enqueue did nothing, because id=%r belongs to %s%s", duplicate.name, duplicate.id, owner, not_logged(held))

@@ -1,0 +1,160 @@
+"""Sends the starts, progress and endings of attempts to the cluster. Pure code.
+
+A short attempt costs one command, which reports its end and so frees its slot. Commands share entries of the log where they can.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from coterie.sdk.calls.core import UNCALLED, Ending, Runner
+from coterie.sdk.link import batching
+from coterie.state.commands import NOTHING, decode_result
+from coterie.state.earlier.format5 import Format, Format5
+from coterie.state.tasks.commands import EndAttempt, NoteAttempt, Outcome
+from coterie.taskqueue.tasks.attempts import Attempt
+from coterie.taskqueue.tasks.intake import Intake
+from coterie.taskqueue.tasks.slots import RETRY_PAUSE
+
+GATHER: Final = 0.002  # seconds for which the report of an attempt waits for others that may end soon
+SHARE: Final = 0.02  # the same while short tasks stream in, and the reserve keeps the slots busy
+MAX_BACKOFF: Final = 600.0  # seconds
+BEGUN_AFTER: Final = 0.1  # seconds after which an attempt records that it has begun. Short ones save that command
+PROGRESS_PAUSE: Final = 0.5  # least seconds between two commands with the progress of one attempt
+TICK: Final = 0.02  # seconds between checks whether an event loop has called a function
+SHORTEST_COMMIT, LONGEST_COMMIT = 0.01, 0.1  # seconds: the bounds of the time that a commit is assumed to take
+
+
+class Reports:
+    """The commands about the attempts of one process. Call `flush` at `flush_at`."""
+
+    def __init__(self, runner: Runner, intake: Intake, wake: Callable[[float], object]) -> None:
+        self._runner = runner
+        self._intake = intake
+        self._now = runner.now
+        self._wake = wake  # asks for a call of `resend` and `note` at a time
+        self._outbox = batching.Outbox(runner.holder_ports)  # apart from `Work`, which a node refuses if it can't apply the log
+        self._unsent: list[EndAttempt | NoteAttempt] = []
+        self._young: set[Attempt] = set()  # that began together and still run; short ones can share a report
+        self._young_until = -math.inf
+        self._gather_until = math.inf  # until when the commands in the outbox may wait
+        self._shared = 0  # how many of them wait for `SHARE`
+        self.open: dict[tuple[str, int], Attempt] = {}  # by id and token, until the cluster knows their end
+        self.format: Format = Format5()
+        self.commit = SHORTEST_COMMIT  # the moving average of the seconds until the cluster answers
+        self.flush_at = math.inf
+
+    def confirm(self, attempt: Attempt, then: Callable[[bool], object]) -> None:
+        """Record a start before it happens. `then` learns whether the log has it."""
+        attempt.noted = True
+        command = NoteAttempt(attempt.task.id, attempt.token, "begun")
+        self._outbox.add(command, lambda outcome: then(isinstance(outcome, bytes) and decode_result(outcome) != NOTHING))
+
+    def started(self, attempt: Attempt) -> None:
+        if attempt.since >= self._young_until:
+            self._young = set()
+            self._young_until = attempt.since + GATHER
+        self._young.add(attempt)
+        self._wake(attempt.since + BEGUN_AFTER)
+
+    def note(self, attempt: Attempt, now: float) -> None:
+        """Send the progress of an attempt, or that it has begun, if that is due."""
+        if attempt.reported or (attempt.noted and attempt.progress is None):
+            return
+        due = attempt.since + BEGUN_AFTER if attempt.progress is None else attempt.progress_at
+        if now < due or attempt.awaits_loop:
+            self._wake(max(due, now + TICK))
+        else:
+            self._send_note(attempt)
+
+    def _send_note(self, attempt: Attempt) -> None:
+        if not self.format.takes_notes:
+            return
+        progress = attempt.progress
+        attempt.progress = None
+        attempt.noted = True
+        if progress is not None:
+            attempt.progress_at = math.inf  # until the answer, so that no later report can overtake this one
+
+        def answered(sent: float, outcome: batching.Outcome) -> None:
+            self._intake.answered(sent, self._now())
+            if not isinstance(outcome, bytes):
+                attempt.noted = False
+                attempt.progress = attempt.progress or progress
+            if progress is not None:
+                attempt.progress_at = self._now() + PROGRESS_PAUSE
+            if attempt.progress is not None or not attempt.noted:
+                self._wake(self._now() + PROGRESS_PAUSE)
+
+        event = "begun" if progress is None else "progress"
+        self._intake.sent()
+        self._outbox.add(NoteAttempt(attempt.task.id, attempt.token, event, 0, *(progress or ())), partial(answered, self._now()))
+
+    def overdue(self, attempt: Attempt, ending: Ending) -> None:
+        attempt.noted = True
+        outcome = ending.outcome  # it counts if this process dies before the function ends
+        excuse = "" if outcome is Outcome.RAISED else outcome.cause or outcome.ending
+        self._send(NoteAttempt(attempt.task.id, attempt.token, "overdue", self._runner.milliseconds(), text=excuse))
+
+    def end(self, attempt: Attempt, ending: Ending, ahead: int, any_queued: bool) -> None:
+        """Send an ending, together with others if that delays no task. See `Work.ahead`."""
+        task = attempt.task
+        self._young.discard(attempt)
+        if attempt.progress is not None:
+            self._send_note(attempt)
+        # The caller of a lone task may wait for its result, and the next task of a key does wait. So those are sent at once.
+        streams = self._shared < ahead // 3 and len(self.open) > 2 and ending.outcome not in UNCALLED
+        until = self._now()
+        if streams and not (task.key or self._runner.leaving):
+            self._shared += 1
+            until += SHARE
+        elif any_queued:
+            until += GATHER
+        elif self._young:
+            until = self._young_until
+        self._gather_until = min(until, self._gather_until)
+        time = self._runner.milliseconds()
+        due = time + int(self._pause(attempt, ending) * 1000)
+        command = EndAttempt(task.id, attempt.token, ending.outcome.ending, ending.data, ending.error, due, time, ending.outcome.cause)
+        self._send(self.format.end_attempt(command, task))
+
+    def _pause(self, attempt: Attempt, ending: Ending) -> float:
+        if ending.after is not None or ending.outcome.ending not in ("raised", "postponed"):
+            return ending.after or 0.0
+        backoff = attempt.options.backoff
+        longest: float = min(backoff * 2 ** min(attempt.task.failures, 32), max(MAX_BACKOFF, backoff))
+        return longest * (1 + self._runner.ports.random()) / 2  # so that tasks that failed together don't return together
+
+    def _send(self, command: EndAttempt | NoteAttempt) -> None:
+        """Send a command until the cluster has it, or the attempt's end."""
+        if (command.id, command.token) in self.open and (isinstance(command, EndAttempt) or self.format.takes_notes):
+            self._intake.sent()
+            self._outbox.add(command, partial(self._answered, command, self._now()))
+
+    def _answered(self, command: EndAttempt | NoteAttempt, sent: float, outcome: batching.Outcome) -> None:
+        self._intake.answered(sent, self._now())
+        if not isinstance(outcome, bytes):
+            self._unsent.append(command)
+            self._wake(self._now() + RETRY_PAUSE)
+        elif isinstance(command, EndAttempt):
+            self.open.pop((command.id, command.token)).untie()
+            took = min(max(self._now() - sent, SHORTEST_COMMIT), LONGEST_COMMIT)
+            self.commit += (took - self.commit) / 16
+
+    def resend(self) -> None:
+        unsent, self._unsent = self._unsent, []
+        for command in unsent:
+            self._send(command)
+
+    def flush(self, any_queued: bool) -> None:
+        more_may_end = any_queued or self._young or self._shared
+        if more_may_end and self._now() < self._gather_until < math.inf:
+            self.flush_at = self._gather_until
+            return
+        self.flush_at = self._outbox.flush_when_idle()
+        self._shared = 0
+        if self.flush_at == math.inf:  # the outbox is empty
+            self._gather_until = math.inf

@@ -1,0 +1,286 @@
+"""The way of an attempt through its process, from top to bottom. Pure code.
+
+The state assigns a task to each slot that `slots` has registered. This source of `core.Runner` takes the task, starts it, watches its
+timeout, and gives its ending to `reports`. `LocalPhase` names the steps, and `Attempt` has the rules for the ending.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from functools import partial
+from typing import Final, cast
+
+from coterie.actors.runtime import presence
+from coterie.sdk.calls.core import STOPPED, UNSTARTED, Ending, Execution, LocalPhase, Runner, TaskOptions
+from coterie.sdk.holder import HolderLease
+from coterie.state.earlier.format5 import Format, Format5
+from coterie.state.messages import TaskChanges
+from coterie.state.ownership import node_of
+from coterie.state.tasks.commands import Outcome, Progress, TaskRecord, decode_tasks
+from coterie.taskqueue.tasks.attempts import Attempt
+from coterie.taskqueue.tasks.reports import Reports
+from coterie.taskqueue.tasks.slots import Slots
+from coterie.transport.logs import Log
+
+RESERVE_PATIENCE: Final = 10  # commits for which a reserved task waits here for a slot
+SLOT_PATIENCE: Final = 0.2  # seconds for which another task does. Without it, the task would circle until the cluster knows the slots
+
+
+class TaskRuns:
+    """The source of attempts. See `core.Source`."""
+
+    def __init__(self, node: str, process: str, runner: Runner, log: Log) -> None:
+        runner.sources.append(self)
+        self.runner: Runner = runner
+        self.log = log
+        self.slots = Slots(node_of(process, node), process, runner, log)
+        self._now = runner.now
+        self._process = process
+        self._reports = Reports(runner, self.slots.intake, self._wake)
+        self._queued: dict[Attempt, None] = {}  # oldest first
+        self._running: dict[Attempt, None] = {}
+        self._expired: deque[str] = deque(maxlen=1024)  # ids of the tasks that were handed back as expired
+        self._newest = 0  # the highest token in the messages so far
+        self._freed = False  # whether a slot may have become free
+        self._warned_of_progress = False
+        self._check_at = math.inf
+
+    def add(self, options: TaskOptions) -> None:
+        """Run the tasks of a name from now on, or change their options."""
+        self.slots.add(options)
+
+    def set_pool(self, pool: str, slots: int) -> None:
+        """Set how many functions of a pool may run at a time. See `Work.pool`."""
+        self.slots.set_pool(pool, slots)
+        self._freed = True
+
+    # -- 1. The state assigns a task: GRANTED -----------------------------------------------------------------------------------
+
+    def changed(self, message: TaskChanges) -> None:
+        """Process the tasks that this process has got or lost."""
+        if message.upgraded == isinstance(self.slots.format, Format5):
+            self._reports.format = Format() if message.upgraded else Format5()
+            self.slots.set_format(self._reports.format)
+        names = self.slots.registrations  # an adapter, such as that for Celery, may take other names on the same link
+        tasks = {(task.id, task.run.token): task for task in decode_tasks(message.tasks) if task.run and task.name in names}
+        if message.lost or message.snapshot:
+            self._check_losses(message, tasks)
+        for key, task in tasks.items():
+            if key not in self._reports.open:
+                # A snapshot may be older than an answer, and a restarted node repeats its latest commands.
+                self._take(task, maybe_ended=message.snapshot or key[1] <= self._newest)
+            elif task.run is not None and task.run.cancelled:
+                self._cancel(self._reports.open[key], task.run.forced)
+        self._newest = max([self._newest, *(token for _, token in tasks)])
+
+    def _take(self, task: TaskRecord, maybe_ended: bool) -> None:
+        registration = self.slots.registrations[task.name]
+        attempt = Attempt(self, task, registration.options)
+        self._reports.open[task.id, attempt.token] = attempt
+        if self.runner.leaving:  # the state still has an earlier registration, so the task would come back for ever
+            registration.recalled = True
+            self.slots.send_again(registration)
+        if self.runner.leaving or attempt.assignment.cancelled:
+            self.runner.finish(attempt, UNSTARTED)
+            return
+        if task.expires and task.attempt == 1 and task.id not in self._expired:  # if the leader sends it again, our clock is wrong
+            attempt.expires = task.expires
+        attempt.lease = HolderLease(attempt.ttl, -math.inf)
+        held = registration.item
+        if attempt.assignment.timeout:  # it must ask the node for its lease, because the node times it from that question
+            attempt.limit = self._now() + attempt.assignment.timeout
+            self._wake(attempt.limit)
+        elif held is not None and held.token <= attempt.token and held.ttl == attempt.ttl and not maybe_ended:
+            attempt.lease.extend(held.lease.until)  # it lasts at least as long as the registration that it followed
+        self.runner.take(attempt)
+
+    def begin(self, execution: Execution) -> None:
+        attempt = cast(Attempt, execution)
+        if attempt.assignment.confirm and not attempt.noted:  # the log must have the start first, to count a death or refuse a late task
+            self._reports.confirm(attempt, partial(self._confirmed, attempt))
+        elif not (self._queued and attempt.assignment.reserved) and self.slots.admits(attempt, self.slots.free(attempt)):
+            self._start(attempt)
+        else:
+            self._queue(attempt)
+
+    def _confirmed(self, attempt: Attempt, recorded: bool) -> None:
+        if recorded and attempt.valid and not (attempt.reported or self.runner.leaving):
+            self.begin(attempt)
+        else:
+            self.runner.finish(attempt, UNSTARTED)
+
+    # -- 2. It waits for a slot, if it is a reserve or the state's numbers were stale: QUEUED -----------------------------------
+
+    def _queue(self, attempt: Attempt) -> None:
+        attempt.phase = LocalPhase.QUEUED
+        attempt.since = self._now()
+        self._queued[attempt] = None
+        self._freed = True
+        self._wake(self._patience_ends(attempt))
+
+    def _patience_ends(self, attempt: Attempt) -> float:
+        return attempt.since + (RESERVE_PATIENCE * self._reports.commit if attempt.assignment.reserved else SLOT_PATIENCE)
+
+    def _start_queued(self) -> None:
+        self._freed = False
+        full = set()  # names, so that a long reserve costs one check
+        for attempt in tuple(self._queued):
+            if attempt.task.name in full:
+                continue
+            if (free := self.slots.free(attempt)) <= 0:
+                full.add(attempt.task.name)
+            elif not attempt.valid or self._now() >= self._patience_ends(attempt):
+                self._hand_back(attempt)
+            elif self.slots.admits(attempt, free):
+                del self._queued[attempt]
+                self._start(attempt)
+
+    def _hand_back(self, attempt: Attempt) -> None:
+        self.slots.stop_reserving(attempt.task.name)
+        self.runner.finish(attempt, UNSTARTED)
+
+    # -- 3. Its function runs: RUNNING ------------------------------------------------------------------------------------------
+
+    def _start(self, attempt: Attempt) -> None:
+        may_call = not attempt.has_expired if attempt.options.on_loop else attempt.enter()  # an event loop enters it later
+        if not may_call:
+            self._expired.append(attempt.task.id)
+            self.runner.finish(attempt, Ending(Outcome.EXPIRED))
+            return
+        attempt.since = self._now()
+        self._running[attempt] = None
+        self._reports.started(attempt)
+        self.slots.occupy(attempt)
+        self.runner.start(attempt)
+
+    def progress(self, attempt: Attempt, progress: Progress) -> None:
+        """Store what a function reports. Of frequent reports, only the latest is sent."""
+        attempt.progress = progress
+        self._wake(attempt.progress_at)
+        if not (self._reports.format.takes_notes or self._warned_of_progress):
+            self._warned_of_progress = True
+            self.log.warning("the progress of tasks is not stored while a node runs version 0.2.0; upgrade all nodes")
+
+    def waits(self, attempt: Attempt, name: str) -> None:
+        """Note that a function waits for a task of this name, until `resumes`."""
+        attempt.waits += 1
+        self.slots.note_waits(attempt, name)
+        self._freed = True
+
+    def resumes(self, attempt: Attempt) -> None:
+        attempt.waits -= 1
+        self.slots.note_waits(attempt)
+
+    # -- 4. It may be cancelled or lost, or pass its timeout: OVERDUE, ABANDONED ------------------------------------------------
+
+    def _cancel(self, attempt: Attempt, force: bool) -> None:
+        attempt.stop()
+        if not self._withdraw(attempt) and force and not attempt.forced.done:
+            attempt.forced.set()
+
+    def _withdraw(self, attempt: Attempt) -> bool:
+        """Hand back an attempt unless its function was called. Returns whether it did."""
+        if attempt.refuse_entry():
+            self.runner.ended(attempt, UNSTARTED)
+        elif not attempt.working:
+            self.runner.finish(attempt, UNSTARTED)
+        return not attempt.working
+
+    def _check_losses(self, message: TaskChanges, assigned: dict[tuple[str, int], TaskRecord]) -> None:
+        lost = set(message.lost)
+        for kind, name in message.lost:
+            if kind == "worker":
+                self.slots.lose(name)
+        for attempt in [each for key, each in self._reports.open.items() if key not in assigned]:
+            if ("task", attempt.task.id) in lost and not attempt.reported:
+                self.runner.holder.lose(attempt, "its lease has ended")
+                self.slots.keep(attempt)  # also if it was OVERDUE, and so lost before
+            elif message.snapshot:
+                self.runner.holder.verify(attempt)
+        if message.snapshot:
+            self.slots.verify()
+
+    def lost(self, execution: Execution) -> None:
+        attempt = cast(Attempt, execution)
+        if not self._withdraw(attempt) and attempt.phase is not LocalPhase.OVERDUE:
+            attempt.judge(STOPPED)  # now, so that a later timeout is no failure
+            self.slots.keep(attempt)
+
+    def _time_out(self, attempt: Attempt) -> None:
+        if self._withdraw(attempt):
+            return
+        ending = attempt.judge(STOPPED)
+        if ending is not None and not (attempt.task.key or attempt.options.process or self.runner.leaving):
+            self.runner.give_up(attempt, ending)
+            return
+        # The next task of its key must not run beside it, and a child or a stopping process is about to end. So the attempt stays.
+        attempt.phase = LocalPhase.OVERDUE
+        self._reports.overdue(attempt, ending or STOPPED)  # otherwise the node would take this process for frozen
+        if ending is not None:  # otherwise the function has ended in time, and only its hooks still run
+            self.log.warning("%s is asked to stop, and ends when its function does: %s", str(attempt.call), attempt.timeout_error)
+            self.runner.holder.lose(attempt, attempt.timeout_error)
+
+    # -- 5. It ends: ENDED ------------------------------------------------------------------------------------------------------
+
+    def returned(self, execution: Execution) -> None:
+        attempt = cast(Attempt, execution)
+        del self._running[attempt]
+        self.slots.release(attempt, self._now(), self._reports.commit)
+        self._freed = bool(self._queued)
+
+    def report(self, execution: Execution, ending: Ending) -> None:
+        attempt = cast(Attempt, execution)
+        self._queued.pop(attempt, None)
+        if ending.outcome is Outcome.THAWED:
+            text = "%s is interrupted, because its process was frozen with several functions: %s"
+            self.log.warning(text, str(attempt.call), ending.error)
+        elif ending.outcome is Outcome.RAISED and attempt.judge(ending) is not None:  # a timeout; a function's thread logs its failures
+            self.log.error("%s failed: %s", str(attempt.call), ending.error)
+            if attempt.task.failures >= attempt.options.retries:
+                attempt.on_last_timeout(ending.error)
+        self._reports.end(attempt, ending, self.slots.registrations[attempt.task.name].ahead, bool(self._queued))
+
+    # -- time, and the end of the process ---------------------------------------------------------------------------------------
+
+    @property
+    def wake_at(self) -> float:
+        return min(self._check_at, self._reports.flush_at, self.slots.wake_at)
+
+    @property
+    def settled(self) -> bool:
+        return not self._reports.open and self.slots.settled
+
+    def _wake(self, when: float) -> None:
+        self._check_at = min(self._check_at, when)
+
+    def wake(self) -> None:
+        now = self._now()
+        if now < self._check_at:
+            return
+        self._check_at = math.inf
+        self._reports.resend()
+        for attempt in [each for each in self._reports.open.values() if not each.reported and each.phase is not LocalPhase.OVERDUE]:
+            if now >= attempt.limit:
+                self._time_out(attempt)
+            else:
+                self._wake(attempt.limit)
+        for attempt in tuple(self._queued):
+            if now >= self._patience_ends(attempt):
+                self._hand_back(attempt)
+            else:
+                self._wake(self._patience_ends(attempt))
+        for attempt in self._running:
+            self._reports.note(attempt, now)
+
+    def flush(self) -> None:
+        if self._freed:
+            self._start_queued()
+        self.slots.flush()  # first, so that no task goes to a slot that an abandoned function still uses
+        self._reports.flush(bool(self._queued))
+
+    def leave(self) -> None:
+        self.slots.stirred = True
+        presence.note_begun(self._process, *presence.STOP)  # without a quorum, the log learns nothing before this process ends
+        for attempt in tuple(self._queued):
+            self.runner.finish(attempt, UNSTARTED)

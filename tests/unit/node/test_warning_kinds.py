@@ -1,0 +1,106 @@
+"""The kind of a warning decides about exit codes, notices and rights. Its text decides nothing."""
+
+from __future__ import annotations
+
+import json
+import pickle
+
+import pytest
+
+from coterie import ClusterStatus, WarningRecord
+from coterie.actors.management.access import shown_status
+from coterie.actors.management.requests import parse_status, status_document, status_json
+from coterie.actors.messages.status import warnings_of, with_warnings
+from coterie.cli.cluster import topics_document
+from coterie.cli.output import OK, REFUSED, status_code
+from coterie.node.ipc import codec
+from coterie.node.warnings import MOST_CHARACTERS, MemberWarnings
+from coterie.proto import warning_kinds
+from coterie.proto.status_warnings import HIDDEN, Kind, StatusWarning
+from coterie.proto.warning_kinds import KINDS
+from coterie.transport.tokens import Role
+
+WELL = ClusterStatus(True, 1, "n1", "", ())
+ABOUT_WORK = ("task", "backlog_", "job_", "maps_", "store_", "limit_", "actor_", "more_of_work")
+# Nodes before 0.9.0 treat each of these texts in another way.
+TEXTS = (
+    "etwas stimmt nicht",
+    "the job 'report' may hang",
+    "the node n1 has restarted because its process 7 was killed",
+    "the handler fails on 't': a public reason",
+    "raft of n1 crashed (KeyError: public) and has stopped",
+    "the actor 'a' can't start; its error: public",
+    "this status is incomplete",
+)
+
+
+def status_of(*warnings: StatusWarning) -> ClusterStatus:
+    """Return the status as a follower gets it from the leader."""
+    return parse_status(json.loads(status_json(with_warnings(WELL, warnings))))
+
+
+def reported(*warnings: StatusWarning) -> list[StatusWarning]:
+    members = MemberWarnings()
+    members.take("n2", warnings, False, 0.0)
+    return members.warnings({"n2"}, (), 1.0)
+
+
+@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.code)
+def test_another_text_changes_no_exit_code_and_no_right(kind: Kind) -> None:
+    is_notice = kind.code == "node_restarted"
+    expected = (OK, OK) if is_notice else (REFUSED, OK) if kind.code.startswith(ABOUT_WORK) else (REFUSED, REFUSED)
+    for text in TEXTS:
+        warning = kind(f"{text} ", detail="hunter2").wrapped(after=".")
+        for prefix, status in (("", status_of(warning)), ("n2 reports: ", status_of(*reported(warning)))):
+            for role, detail in ((Role.READ, HIDDEN), (Role.OPERATE, "hunter2")):
+                document = status_document(shown_status(status, role))
+                assert (status_code(document), status_code(document, work=False)) == expected
+                assert document["Notices" if is_notice else "Warnings"] == [f"{prefix}{text} {detail}."]
+                assert ("hunter2" in json.dumps(document)) == (role is Role.OPERATE)
+                assert ("Warnings" in topics_document(document)) == kind.code.startswith("status_")
+
+
+def test_each_code_is_declared_once() -> None:
+    assert len({kind.code for kind in KINDS}) == len(KINDS)
+
+
+def test_a_detail_stays_private_when_a_member_cuts_its_warning() -> None:
+    warning = warning_kinds.PART_ENDED("the thread t ended (KeyError: ", detail="hunter2" * MOST_CHARACTERS).wrapped(after=")")
+    shown = shown_status(status_of(*reported(warning)), Role.READ)
+    assert shown.warnings == (f"n2 reports: the thread t ended (KeyError: {HIDDEN})",)
+    assert "hunter2" not in repr(shown)
+
+
+def test_the_status_has_plain_texts_and_a_record_for_each() -> None:
+    warnings = warning_kinds.NODE_RESTARTED("back"), *reported(warning_kinds.HANDLER_FAILS("it fails: ", detail="why"))
+    status = with_warnings(WELL, warnings)
+    assert status.warning_records == (
+        WarningRecord("handler_fails", "cluster", "warning", f"n2 reports: it fails: {HIDDEN}", "why", "n2"),
+        WarningRecord("node_restarted", "cluster", "notice", "back"),
+    )
+    assert {type(text) for text in (*status.warnings, *status.notices)} == {str}
+    assert codec.decode(codec.encode(status)) == status
+    assert pickle.loads(pickle.dumps(warnings[1])).facts == warnings[1].facts
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("no leader is known", ("no_leader", "cluster", "warning", "no leader is known", "", "", 1)),
+        ("jobs: 1,200 more warnings", ("earlier", "work", "warning", "jobs: 1,200 more warnings", "", "", 1200)),
+        ("my node reports: slow", ("earlier", "cluster", "warning", "my node reports: slow", "", "my node", 1)),
+        (TEXTS[2], ("node_restarted", "cluster", "notice", TEXTS[2], "", "", 1)),
+        (TEXTS[3], ("earlier", "cluster", "warning", f"the handler fails on 't': {HIDDEN}", TEXTS[3], "", 1)),
+        (TEXTS[4], ("earlier", "cluster", "warning", f"raft of n1 crashed (KeyError: {HIDDEN}) and has stopped", TEXTS[4], "", 1)),
+        (TEXTS[5], ("earlier", "work", "warning", f"the actor 'a' can't start; its error: {HIDDEN}", TEXTS[5], "", 1)),
+    ],
+)
+def test_the_text_of_an_older_node_gets_a_record(text: str, expected: tuple[object, ...]) -> None:
+    (warning,) = warnings_of(ClusterStatus(True, 1, "n1", "", (), (text,)))
+    assert (warning, warning.facts) == (text, expected)
+
+
+def test_a_restart_that_an_older_leader_lists_as_a_warning_changes_no_exit_code() -> None:
+    text = "my node reports: the node my node has restarted because its process 7 was killed"  # an id with a space
+    document = status_document(ClusterStatus(True, 1, "n1", "", (), (text,)))
+    assert (status_code(document), status_code(document, work=False)) == (OK, OK)

@@ -1,0 +1,70 @@
+"""Staged rows reach their key completely or not at all, and never stay for ever."""
+
+import pytest
+
+from coterie.state.commands import Counted, Done, Refused
+from coterie.state.durable.commands import DeleteActor, ExpireRows, ReviewActors, RowChanges
+from coterie.state.durable.keys import DELETE_STEP
+from coterie.state.durable.repairs import EraseRows, ImportedKey, ImportedShelf, ImportKeys, StageRows
+from coterie.state.durable.user_rows import STAGED_FOR, number_id
+from tests.support.cores.keys import Replica
+
+
+@pytest.fixture(params=["snapshot", "restart"])
+def replica(request):
+    return Replica(request.param)
+
+
+def stage(*numbers, stamp="first", name="entries"):
+    return StageRows("cart", stamp, [("ada", RowChanges(name, False, {number_id(each): b"1" for each in numbers}, max(numbers)))], True)
+
+
+def switch(stamp="first", **counts):
+    shelves = {name: ImportedShelf(False, count, 0) for name, count in counts.items()}
+    return ImportKeys("cart", [ImportedKey("ada", b"1")], True, {"ada": shelves}, stamp)
+
+
+def left_after_sweep(replica):
+    while replica.state.actors.needs_review:
+        replica.do(ReviewActors())
+    user = replica.keys.rows.user
+    return len(user.rows), len(user.owners), len(user.staged)
+
+
+def test_repeated_steps_store_each_row_once(replica):
+    steps = stage(1, 2), stage(1, 2), switch(entries=3), switch(), stage(3), switch(entries=3), stage(4), switch(entries=0)
+    assert [type(replica.do(each)) for each in steps] == [Done, Done, Refused, Refused, Done, Done, Refused, Refused]
+    assert left_after_sweep(replica) == (3, 1, 0)
+    assert replica.keys.rows.counters.row_count == replica.head("ada").shelves["entries"].last == 3
+
+
+@pytest.mark.parametrize(("other", "left"), [(stage(3, stamp="second"), (1, 0, 1)), (EraseRows("cart", "ada"), (0, 0, 0))])
+def test_another_import_or_an_erasure_discards_staged_rows(replica, other, left):
+    replica.do(stage(1, 2))
+    replica.do(other)
+    assert isinstance(replica.do(switch(entries=2)), Refused)
+    assert (replica.head("ada"), left_after_sweep(replica)) == (None, left)
+
+
+def test_staged_rows_expire_only_when_their_key_gets_no_further_ones(replica):
+    for name in "abc":
+        replica.do(stage(1, name=name))
+        replica.now += STAGED_FOR - 1000
+        replica.do(ExpireRows())
+    assert left_after_sweep(replica) == (3, 0, 3)
+    replica.now += 2000
+    replica.do(ExpireRows())
+    assert left_after_sweep(replica) == (0, 0, 0)
+
+
+@pytest.mark.parametrize("is_staged", [False, True])
+def test_an_interrupted_deletion_of_a_class_leaves_no_part_of_a_key(is_staged):
+    replica = Replica()
+    count = 2 * DELETE_STEP
+    replica.do(stage(*range(count)))
+    if not is_staged:
+        replica.do(switch(entries=count))
+    assert isinstance(replica.do(DeleteActor("cart")), Counted)
+    assert len(replica.keys.rows.user.rows) == DELETE_STEP
+    assert isinstance(replica.do(switch(entries=count)), Refused)
+    assert left_after_sweep(replica) == (0, 0, 0)
