@@ -31,15 +31,15 @@ class StatefulActor(Generic[S]):
 
     state: S
     token: int
-    record: Record | Any  # `Any` stands for None, so that a method may read `self.record.seq` without a check
+    record: Record | Any  # `Any` stands for None here, so that a method may read `self.record.seq` without a check.
     key: str
     timers: Timers
 
-    if TYPE_CHECKING:  # so that the address of a class without `on_receive` takes only calls of methods
+    if TYPE_CHECKING:  # With this signature, type checkers let the address of a class without `on_receive` take only calls of methods.
 
         def on_receive(self, message: Never) -> object: ...
 
-    else:  # most keys never use these attributes of pykka, which are costly to make
+    else:  # These attributes of pykka are made on first use, because they are costly and most keys never use them.
         actor_urn = OnDemand(lambda _: uuid.uuid4().urn)
         actor_stopped = OnDemand(lambda _: threading.Event())
         _actor_ref = OnDemand(pykka.ActorRef)
@@ -47,7 +47,7 @@ class StatefulActor(Generic[S]):
         def __init__(self, /, *args: object, **kwargs: object) -> None:
             if getattr(super().__init__, "__func__", None) is pykka.Actor.__init__:
                 self.actor_inbox = self._create_actor_inbox()
-            else:  # a mixin stands between this class and pykka's
+            else:  # A mixin stands between this class and pykka's, so the mixin's constructor must run.
                 super().__init__(*args, **kwargs)
 
     @staticmethod
@@ -95,7 +95,7 @@ class ClusterActor(StatefulActor[S], pykka.ThreadingActor, metaclass=WithoutABC)
     node: ActorNode
 
 
-if TYPE_CHECKING:  # no coroutine may override the hooks of pykka's class, so type checkers see this one instead
+if TYPE_CHECKING:  # Type checkers let no coroutine override the hooks of pykka's class, so they see this stand-in as the base class.
 
     class _ActorWithCoroutines:
         actor_urn: str

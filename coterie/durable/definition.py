@@ -27,14 +27,15 @@ from coterie.durable.rows import codecs_in, declarations_in
 from coterie.state.durable.commands import HISTORY_BUDGET, RegisterActor
 from coterie.state.messages import DeliveryRules
 
-GRACE: Final = 10.0  # seconds
-MAX_PATTERN: Final = 1024  # characters
-SHORTEST_PAUSE: Final = 0.001  # seconds before the first of endless retries, since 0 would never grow
+GRACE: Final = 10.0  # By default, an instance has this many seconds to stop.
+MAX_PATTERN: Final = 1024  # The `topics` pattern of an actor may have this many characters.
+# Endless retries begin with a pause of at least this many seconds, since doubling a pause of 0 would never increase it.
+SHORTEST_PAUSE: Final = 0.001
 MAX_RETRIES: Final = 1_000_000
-THREADS: Final = 16  # calls of keys at a time in one process
+THREADS: Final = 16  # By default, a process runs this many calls of a class's keys at a time, each in a thread.
 COROUTINES: Final = 1000
 MAX_CONCURRENCY: Final = 100_000
-ROW_BUDGET: Final = 1 << 30  # bytes
+ROW_BUDGET: Final = 1 << 30  # By default, the rows of a class may take this many bytes.
 MAX_ROW_BUDGET: Final = 1 << 62
 
 
@@ -47,9 +48,9 @@ class CallOptions(NamedTuple):
     finish: bool = False
     max_backoff: float | None = None
     unfit: Unfit = "wait"
-    row_budget: int = 0  # bytes. 0: the class has no rows
-    history: int = 0  # milliseconds. 0: it keeps none
-    history_budget: int = 0  # bytes
+    row_budget: int = 0  # The rows of the class may take this many bytes. The value is 0 if the class has no rows.
+    history: int = 0  # The class keeps the history of its messages for this many milliseconds. With 0, it keeps no history.
+    history_budget: int = 0  # The history of the class may take this many bytes.
 
     def waits_if_unfit(self, is_record: bool) -> bool:
         """Return whether a new tell or record that doesn't fit waits for a deploy."""
@@ -116,7 +117,8 @@ class ActorClass:
                 self.state.encode(self.state.first())
         except InvalidRequest as error:
             return error
-        except Exception:  # noqa: BLE001 - a default may raise only here or now. An instance that needs it reports that
+        except Exception:  # noqa: BLE001
+            # A default of the state may raise only in this process or at this time. An instance that needs the default reports the error.
             return None
         return None
 
@@ -127,11 +129,13 @@ class Offer(NamedTuple):
     name: str
     topics: str
     start_at: StartAt
-    grace: float  # seconds for an instance to stop
+    grace: float  # An instance has this many seconds to stop.
     calls: CallOptions
-    concurrency: int  # 0: it has no keys
-    traces_keys: bool = False  # `Config.trace_keys`
-    ends_pauses: bool = False  # `Config.development`: its first turn retries the failed messages, since it may bring their repair
+    concurrency: int  # This process runs up to this many calls of keys at a time. The value is 0 for an actor without keys.
+    traces_keys: bool = False  # If true, tracing spans include the actor's key. The value comes from `Config.trace_keys`.
+    # If true, the process retries failed messages as soon as it first runs the actor, since its code may fix them. The value comes from
+    # `Config.development`.
+    ends_pauses: bool = False
 
     @classmethod
     def of(cls, message: RegisterHandler) -> Offer:

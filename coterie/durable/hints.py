@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     S_co = typing_extensions.TypeVar("S_co", covariant=True, default=Any)
     R_co = typing_extensions.TypeVar("R_co", covariant=True, default=Any)
 else:
-    S_co = TypeVar("S_co", covariant=True)  # it has no default before Python 3.13
+    S_co = TypeVar("S_co", covariant=True)  # `typing.TypeVar` takes no default before Python 3.13.
     R_co = TypeVar("R_co", covariant=True)
 
 M = TypeVar("M")
@@ -23,7 +23,7 @@ M_contra = TypeVar("M_contra", contravariant=True)
 M_co = TypeVar("M_co", covariant=True)
 
 Key = str | int | UUID
-Awaited = Coroutine[Any, Any, T]  # what an `async def` returns
+Awaited = Coroutine[Any, Any, T]  # Calling an `async def` function returns this type.
 
 
 class Receives(Protocol[M_contra, R_co]):
@@ -33,14 +33,14 @@ class Receives(Protocol[M_contra, R_co]):
 
 
 class Keeps(Receives[M_contra, R_co], Protocol[M_contra, R_co, S_co]):
-    """Gives them its state too."""
+    """Gives type checkers the state of an actor's class too."""
 
     @property
     def state(self) -> S_co: ...
 
 
 class AddressOf(Protocol[M_co]):
-    """Gives them the class in an annotation such as `ActorAddress[Cart]`."""
+    """Gives type checkers the class in an annotation like `ActorAddress[Cart]`."""
 
     @property
     def _first_parameter(self) -> M_co: ...

@@ -36,15 +36,19 @@ from coterie.state.messages import GetDeliveryRules, StateRead, random_id, reque
 from coterie.state.positions import BEGUN, PREFIX
 from coterie.topics.cluster_wide import POLL_PAUSE, RETRY_PAUSE, TTL
 
-REGISTRATION_WAIT: Final = 5.0  # seconds that the caller waits for the cluster. The registration then continues in the background
-PAUSE: Final = 1.0  # seconds before an instance follows one that has given up. They double, up to `LONGEST_PAUSE`
+# The caller of a registration waits this many seconds for the cluster. The registration then continues in the background.
+REGISTRATION_WAIT: Final = 5.0
+# After an instance has given up, the next instance starts this many seconds later. The pause doubles, up to `LONGEST_PAUSE`.
+PAUSE: Final = 1.0
 LONGEST_PAUSE: Final = 8.0
-STEADY: Final = 60.0  # seconds after which an instance's end counts as its first
-OFFER_WAIT: Final = 2.0  # seconds for which a registration, and this process's messages, wait for its offer of slots
-RELEASE_WAIT: Final = 2.0  # seconds for the cluster to confirm that the turn is free
+STEADY: Final = 60.0  # If an instance has run for this many seconds before it gives up, the pause before a restart goes back to `PAUSE`.
+# A registration, and this process's messages to the actor, wait up to this many seconds until the process has offered to run keys.
+OFFER_WAIT: Final = 2.0
+RELEASE_WAIT: Final = 2.0  # A host waits this many seconds for the cluster to confirm the release of its lock.
 
 T = TypeVar("T")
-Routine = Generator[None, None, T]  # work that yields while it waits. The engine resumes it whenever something may have changed
+# A routine is a generator that yields while it waits. The engine resumes the routine whenever something may have changed.
+Routine = Generator[None, None, T]
 
 
 class _Leaving(Exception):
@@ -95,10 +99,12 @@ class ClassHost(HandlerActor):
         self._definition = definition
         self._engine = engine
         self._left_at = math.inf
-        self._ends_pauses = offer.ends_pauses  # until its first turn
+        self._ends_pauses = offer.ends_pauses  # If true, the next turn retries failed messages at once. The first turn clears this flag.
         self._runner: Tenure | None = None
         self._offered: LightFuture[None] = LightFuture()
-        if offer.concurrency:  # otherwise only the processes of an earlier version could get its first messages, and would fail them
+        # This process holds back its messages to the actor until it has offered to run keys. Otherwise only processes of an earlier version
+        # could get the first messages, and would fail them.
+        if offer.concurrency:
             hold_back(engine.link, offer.name, self._offered)
             engine.at(clock.now() + OFFER_WAIT, self._note_offer)
         self._routine = self._live(expect(engine.link, offer.name))
@@ -222,7 +228,7 @@ class ClassHost(HandlerActor):
     def _register(self) -> Routine[None]:
         if (problem := self._definition.without_first_state()) is not None:
             stored: bytes | None = b""
-            with contextlib.suppress(CoterieError):  # the instance then reports the fault
+            with contextlib.suppress(CoterieError):  # If this read fails, the instance reports the missing state later.
                 _, stored = yield from self._stored()
             if stored is None:
                 LOG.warning("the actor %r waits until `coterie actors replace` gives it a state: %s", self.handler_name, problem)
@@ -230,11 +236,13 @@ class ClassHost(HandlerActor):
             yield from self._ask(RegisterHandler(self.actor_ref))
         yield from self._create()
         self._release_peers()
-        with contextlib.suppress(CoterieError):  # in a new cluster, the very first message should find today's rules
+        # In a new cluster, this wait activates the newest format, so that the very first message is handled by the current rules.
+        with contextlib.suppress(CoterieError):
             yield from self._wait(self._engine.learn_format())
         until = clock.now() + REGISTRATION_WAIT
         while self.handler_topics and not self.registered.done and (left := until - clock.now()) > 0:
-            with contextlib.suppress(CoterieError):  # once it has positions, any host can continue there
+            # The registration waits until the actor has stored its positions in the topics, since any host can then continue from there.
+            with contextlib.suppress(CoterieError):
                 if msgpack.unpackb((yield from self._ask(StateRead("get", pack((PREFIX + self.handler_name, BEGUN)), left, "local")))):
                     return
             yield from self._pause(POLL_PAUSE)
@@ -252,9 +260,11 @@ class ClassHost(HandlerActor):
                     why = "all nodes are upgraded" if isinstance(error, VersionMismatch) else "the cluster answers"
                     LOG.warning("the actor %r waits until %s: %s", self.handler_name, why, describe(error))
                 warned = True
-                if isinstance(error, VersionMismatch):  # the actors of an earlier version must continue
+                # Classes that were registered together with this class must not wait for the upgrade, since actors of an earlier version
+                # must keep running.
+                if isinstance(error, VersionMismatch):
                     self._release_peers()
-                self._answer()  # a rolling upgrade may wait for this process to be ready
+                self._answer()  # The registration returns now, because a rolling upgrade may wait for this process to be ready.
                 yield from self._pause(PAUSE)
                 continue
             if isinstance(result, Refused):
@@ -269,7 +279,8 @@ class ClassHost(HandlerActor):
         try:
             while True:
                 runner = None
-                with contextlib.suppress(CoterieError):  # the node logs and shows why the cluster refuses
+                # If the cluster refuses, this loop tries again. The node logs and shows the reason.
+                with contextlib.suppress(CoterieError):
                     yield from self._wait(granted)
                     yield from self._wait(self._peers)
                     yield from self._pause(start_at - clock.now())
@@ -280,13 +291,15 @@ class ClassHost(HandlerActor):
                 elif runner.gave_up:
                     pause = PAUSE if clock.now() > began + STEADY else min(max(PAUSE, 2 * pause), LONGEST_PAUSE)
                     start_at = clock.now() + pause
-                if runner is not None and not runner.ended.done:  # it hangs
+                if runner is not None and not runner.ended.done:  # The turn is over, but the instance hangs in a call.
                     _release(item)
                     yield from self._await_instance(runner, item.token)
                 self._runner = runner = None
                 self._check_staying()
                 before = item
-                item, granted = self._queue()  # first, so that the cluster knows throughout that a process has the actor
+                # The new request for the lock precedes the release of the old one, so that the cluster knows throughout that a process
+                # hosts the actor.
+                item, granted = self._queue()
                 _release(before)
         except Exception:
             yield from self._outlast(_release(item), RELEASE_WAIT)
@@ -305,19 +318,23 @@ class ClassHost(HandlerActor):
                     return
 
     def _queue(self) -> tuple[TaskLock, LightFuture[None]]:
-        lock = KEYS + random_id() if self._offer.concurrency else PREFIX + self.handler_name  # no process waits for another's keys
+        # For a class with keys, each process takes a lock of its own, so that no process waits for another's keys.
+        lock = KEYS + random_id() if self._offer.concurrency else PREFIX + self.handler_name
         ask_for = partial(self._engine.locks.request, lock, None, TTL, object())
-        item = contextvars.Context().run(ask_for)  # this thread's context would list the locks of all hosts
-        item.awaits_repair = False  # so that an unfit node's grant is released
+        # The request runs in an empty context, because this thread's context would collect the locks of all hosts.
+        item = contextvars.Context().run(ask_for)
+        # With this flag off, a lock that is granted through an unfit node is released, and doesn't wait for the node's repair.
+        item.awaits_repair = False
         return item, item.keeper.ask(Take(item), block=False)
 
     def _run(self, item: TaskLock) -> Routine[Tenure | None]:
         """Run an instance until the end of the turn. Returns None if none began."""
         rules = self._engine.link.ask(GetDeliveryRules(), block=False)
         record, state = yield from self._stored()
-        if record is None or self._offer.concurrency:  # it may have been deleted while this process was cut off, or be missing in a backup
+        # The actor is registered again, since it may have been deleted while this process was cut off, or be missing in a restored backup.
+        if record is None or self._offer.concurrency:
             yield from self._create()
-        # Keep the turn, so that the wait writes nothing.
+        # While the actor is lost or paused, this process keeps the lock, so that waiting writes nothing to the log.
         while record is not None and (record.lost or (record.paused_at and not self._offer.concurrency)) and item.valid:
             yield from self._pause(PAUSE)
             record, state = yield from self._stored()
@@ -334,10 +351,11 @@ class ClassHost(HandlerActor):
                 self._offer, self._definition, self._engine, GrantedTurn(item, record, state, own_rules, time.time())
             )
         runner = self._runner
-        self._check_staying()  # after the assignment, since `leave` reads it in another thread
+        self._check_staying()  # This check must follow the assignment of `_runner`, since `leave` reads `_runner` in another thread.
         runner.start()
         self._ends_pauses = False
-        if isinstance(runner, KeyRunner):  # before its offer, only a process with the old code could get the keys
+        # The retries wait until this process has offered to run keys. Before that, only a process with the old code could get the keys.
+        if isinstance(runner, KeyRunner):
             runner.offered.on_done(partial(self._retry, iter(paused)))
         else:
             self._retry(iter(paused))
@@ -353,7 +371,7 @@ class ClassHost(HandlerActor):
             return [""] if record.retry is not None and record.retry.pause < UNTIL_RETRY else []
         keys: list[str] = []
         after = ""
-        with contextlib.suppress(CoterieError):  # the other pauses then end by themselves
+        with contextlib.suppress(CoterieError):  # If a read fails, the keys that were not listed just wait for the end of their pauses.
             while True:
                 query = StateRead("key_page", pack((self.handler_name, "", after, MAX_PAGE, "stuck", False)))
                 page = decode_key_page((yield from self._ask(query)))

@@ -72,7 +72,7 @@ class Rows(Generic[K, V]):
     def _codec(self) -> RowCodec:
         example = f"write `{self._attribute} = Rows[int, Entry]()` or Rows[str, Entry](), with your type and without quotes"
         ids, values = get_args(vars(self).get("__orig_class__")) or (None, None)
-        while hasattr(ids, "__supertype__"):  # a `NewType`
+        while hasattr(ids, "__supertype__"):  # A `NewType` is unwrapped to its underlying type.
             ids = vars(ids)["__supertype__"]
         if ids not in (int, str) or hasattr(values, "__forward_arg__"):
             raise InvalidRequest(
@@ -83,7 +83,8 @@ class Rows(Generic[K, V]):
 
 def declarations_in(cls: type) -> list[Rows[Any, Any]]:
     attributes = {name: each for base in reversed(cls.__mro__) for name, each in vars(base).items()}
-    return [each for each in attributes.values() if issubclass(type(each), Rows)]  # `isinstance` would wake lazy objects
+    # This test avoids `isinstance`, which would make lazy objects among the attributes evaluate themselves.
+    return [each for each in attributes.values() if issubclass(type(each), Rows)]
 
 
 def codecs_in(cls: type) -> dict[str, RowCodec]:

@@ -40,7 +40,8 @@ class Activation(Performer):
 
     def __init__(self, tenure: Tenure) -> None:
         super().__init__(tenure)
-        self._outdated: Instance | None = None  # it must stop before the next one starts
+        # This field holds a retired instance whose `on_stop` must run before the next instance starts.
+        self._outdated: Instance | None = None
 
     def has_state(self, version: int) -> bool:
         """Return whether its instance has exactly this stored state."""
@@ -80,7 +81,7 @@ class Activation(Performer):
     def _begin_read(self, call: CallRows, begin: Callable[[RowRead], object]) -> RowRead:
         read: RowRead = LightFuture()
         with self._tenure.mutex:
-            call.check_open()  # under the mutex, so the turn is still at this call
+            call.check_open()  # The check runs under the mutex, so the turn can't move on to another call before the read begins.
             self._tenure.change(begin, read)
         return read
 
@@ -94,7 +95,7 @@ class Activation(Performer):
                     Context().run(self._start, message)
                 if self._instance is not None:
                     Context().run(self._handle_stored, self._instance, message)
-        except (_Declined, Abandoned):  # the message stays in the mailbox, and `KeyWorker.done` gives the key back
+        except (_Declined, Abandoned):  # The message stays in the mailbox, and `KeyWorker.done` gives the key back to the cluster.
             self._stop_outdated()
 
     def _start(self, message: Message) -> None:
@@ -104,7 +105,7 @@ class Activation(Performer):
                 instance = self._create()
                 if self._has_hook("on_start"):
                     self._tenure.change(self._turn.started, instance.call(instance.start)[1])
-        except BaseException as error:  # noqa: BLE001 - it fails the message
+        except BaseException as error:  # noqa: BLE001 - Any error during the start fails the message.
             self._failed_to_start(message, error, began)
             self._stop_outdated()
 
@@ -145,7 +146,7 @@ class Activation(Performer):
                 instance = self._create()
                 if self._has_hook("on_start"):
                     self._tenure.change(self._turn.started, (await self._acall(instance, instance.start))[1])
-        except BaseException as error:  # noqa: BLE001 - it fails the message
+        except BaseException as error:  # noqa: BLE001 - Any error during the start fails the message.
             self._failed_to_start(message, error, began)
             await self._astop_outdated()
 
@@ -198,11 +199,13 @@ class Activation(Performer):
         return self._instance
 
     def _failed_to_start(self, message: Message, error: BaseException, began: float) -> None:
-        if self._instance is None and isinstance(error, (UnreadableState, NoFirstState)):  # that is no fault of the message
+        # A state that can't be loaded or created is no fault of the message, so the message waits instead of failing.
+        if self._instance is None and isinstance(error, (UnreadableState, NoFirstState)):
             self._turn.needs_state = isinstance(error, NoFirstState)
             self._decline()
             self._keep_for_test(error, message, began)
-            cause = None if self._turn.needs_state else error.__cause__  # such as a bug in `migrate_state`
+            # The log shows why the state is unreadable, for example a bug in `migrate_state`.
+            cause = None if self._turn.needs_state else error.__cause__
             self._warn("state", f"can't read the state{of_key(self._turn.key)}, whose messages wait: {error}", cause)
             self._tenure.change(self._turn.give_back, "park", describe(error))
             raise _Declined from None

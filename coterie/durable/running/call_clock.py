@@ -15,7 +15,8 @@ from coterie.durable.turns.calendar import shift_in, shifted, time_of
 from coterie.proto.record_batch import TIMER_HEADER
 from coterie.state.durable.commands import Identity, Message, TimerChange
 
-MAX_FROZEN: Final = 10_000  # messages of one class whose frozen time is kept for further attempts
+# The frozen time is remembered for up to this many messages of a class, so that their retries see the same time.
+MAX_FROZEN: Final = 10_000
 
 
 class CallClock:
@@ -43,5 +44,6 @@ class CallClock:
         if not (may_be_frozen and frozen_time.shift()):
             return change
         frozen = round(frozen_time.now() * 1000)
-        due = change.at or frozen + (change.after or change.every)  # no frozen time passes until the commit
+        # The due time counts from the frozen present, since a frozen clock doesn't advance until the commit.
+        due = change.at or frozen + (change.after or change.every)
         return shifted(change._replace(at=due), frozen - int(time.time() * 1000))

@@ -20,8 +20,8 @@ from coterie.state.durable.calls import BOUNDS, MAX_LISTED, MAX_METHOD, OTHERS, 
 from coterie.state.durable.commands import METHOD, Message
 from coterie.state.messages import request
 
-EVERY: Final = 1.0  # seconds between two reports
-TIMEOUT: Final = 5.0  # seconds
+EVERY: Final = 1.0  # This many seconds pass between two reports.
+TIMEOUT: Final = 5.0  # A report waits this many seconds for the cluster's answer.
 
 
 class CallMeter:
@@ -34,9 +34,11 @@ class CallMeter:
         self._engine = engine
         methods = [method for method in methods_of(cls) if len(method) <= MAX_METHOD]
         self._by_label = {method + METHOD: method for method in methods[:MAX_LISTED]}
-        self._unlisted = methods if len(methods) <= MAX_LISTED else None  # a part of them would cause false warnings
+        # These method names have yet to be reported. A list that is too long is not sent at all, since a partial list would cause false
+        # warnings.
+        self._unlisted = methods if len(methods) <= MAX_LISTED else None
         self._is_closed = False
-        self._mutex = threading.Lock()  # for the next two
+        self._mutex = threading.Lock()  # The mutex guards `_tallies` and `_is_planned`.
         self._tallies: defaultdict[str, Tally] = defaultdict(Tally.empty)
         self._is_planned = False
 
@@ -44,12 +46,13 @@ class CallMeter:
         """Count a call that ends now. `began` is a time of `perf_counter`."""
         seconds = perf_counter() - began
         label = message.headers.get(CLASS_HEADER, "") if message.headers and not message.topic else ""
-        method = self._by_label.get(label) or (OTHERS if label.endswith(METHOD) else "on_receive")  # senders can't add labels
+        # All unknown methods are counted under one name, so that senders can't add labels to the metrics.
+        method = self._by_label.get(label) or (OTHERS if label.endswith(METHOD) else "on_receive")
         with self._mutex:
             tally = self._tallies[method]
             tally.outcomes[outcome] += 1
             tally.buckets[bisect_left(BOUNDS, seconds)] += 1
-            tally.seconds += seconds if seconds > 0 else 0.0  # the application's tests may move the clock
+            tally.seconds += seconds if seconds > 0 else 0.0  # The duration can be negative if the application's tests move the clock.
         if not self._is_planned:
             self._plan()
 

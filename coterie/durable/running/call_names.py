@@ -6,7 +6,7 @@ from typing import Final
 
 from coterie.state.durable.commands import Message, method_in
 
-MAX_SHOWN: Final = 200  # characters
+MAX_SHOWN: Final = 200  # Logs and spans show up to this many characters of a method's name or a key.
 
 
 def cut(text: str) -> str:

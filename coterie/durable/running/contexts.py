@@ -21,11 +21,13 @@ def in_context(context: Context, coroutine: Coroutine[Any, Any, T]) -> Generator
             except GeneratorExit:
                 context.run(coroutine.close)
                 raise
-            except BaseException as error:  # noqa: BLE001 - a cancellation, or the error of the awaited future
+            except BaseException as error:  # noqa: BLE001
+                # The coroutine must get any error, be it a cancellation or the error of the awaited future.
                 resume: tuple[Any, ...] = coroutine.throw, error
             else:
                 resume = coroutine.send, None
-            awaited = context.run(*resume)  # outside the handler, whose error would become the `__context__` of later ones
+            # The coroutine resumes outside the `except` block, whose error would otherwise become the `__context__` of later errors.
+            awaited = context.run(*resume)
     except StopIteration as end:
         result: T = end.value
         return result

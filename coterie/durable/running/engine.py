@@ -33,8 +33,9 @@ from coterie.state.messages import StateRead, request
 if TYPE_CHECKING:
     from coterie.sdk.shared.listeners import Hub
 
-FORMAT_PAUSE: Final = 1.0  # seconds between two reads of the format, while nodes of earlier versions remain
-FORMAT_TIMEOUT: Final = 5.0  # seconds
+# While nodes of earlier versions remain, the engine reads the cluster's format version at this interval, in seconds.
+FORMAT_PAUSE: Final = 1.0
+FORMAT_TIMEOUT: Final = 5.0  # A request that reads or raises the cluster's format version times out after this many seconds.
 
 T = TypeVar("T")
 
@@ -60,15 +61,18 @@ class Engine(Actor[Alarm]):
         self.link = link
         self.locks = locks
         self.loop = loop
-        self.has_format_10 = False  # then no node of 0.6.0 remains. It never changes back
-        self.has_format_11 = False  # likewise for 0.7.0
-        # This one follows each read, because a client outlives the restore of an earlier backup. The rules of format 11 would
-        # confirm a step that has begun without a commit, but drop its result.
+        # This flag is true once the cluster uses format 10, so that no node of 0.6.0 remains. The flag never changes back.
+        self.has_format_10 = False
+        # This flag is true once the cluster uses format 11, so that no node of 0.7.0 remains. The flag never changes back.
+        self.has_format_11 = False
+        # Each read of the format can also clear `has_format_12`, because a client outlives the restore of an earlier backup. The rules of
+        # format 11 would confirm a step that has begun without a commit, but drop its result.
         self.has_format_12 = False
-        self.has_format_13 = False  # likewise
+        self.has_format_13 = False  # Each read of the format can also clear this flag, since an earlier backup may have been restored.
         self._watches_format = False
         self._suspects = Suspects()
-        self._alarms: list[tuple[float, int, Alarm]] = []  # a heap
+        # This heap holds the pending alarms as (time, sequence number, alarm), with the earliest first.
+        self._alarms: list[tuple[float, int, Alarm]] = []
         self._numbers = itertools.count()
 
     def _actor_registry_entry(self) -> None:
@@ -76,10 +80,10 @@ class Engine(Actor[Alarm]):
 
     def prepare_broadcast(self, name: str, data: bytes) -> Callable[[], object]:
         """Return a function that sends a broadcast, and never blocks."""
-        hub = self._hub  # in the caller's thread, since an import may block
+        hub = self._hub  # The hub is created in the caller's thread, since its import may block and the engine's thread must not.
 
         def send() -> None:
-            with contextlib.suppress(pykka.ActorDeadError):  # the node has stopped
+            with contextlib.suppress(pykka.ActorDeadError):  # If the node has stopped, the broadcast is dropped.
                 hub.broadcast(name, data)
 
         return partial(self.soon, send)
@@ -87,7 +91,7 @@ class Engine(Actor[Alarm]):
     @cached_property
     def _hub(self) -> Hub:
         """Numbers the broadcasts of actors, so that each arrives at most once."""
-        with IMPORTING:  # it needs asyncio
+        with IMPORTING:  # The import is late, because that module loads asyncio.
             from coterie.sdk.shared.listeners import Hub
         return Hub(self.link)
 
@@ -113,10 +117,12 @@ class Engine(Actor[Alarm]):
 
         def on_read(read: LightFuture[bytes]) -> None:
             form = self._note_format(read)
-            # A node of 0.6.0 refuses the query.
+            # A node of 0.6.0 refuses the query with `InvalidRequest`, which doesn't count as a failure here.
             if read.error is not None and not isinstance(read.error, InvalidRequest) and not self.has_format_10:
                 known.fail(read.error)
-            elif FORMAT_9 <= form < NEWEST_FORMAT:  # in a new or upgraded cluster, the leader may be slower than the first call
+            elif FORMAT_9 <= form < NEWEST_FORMAT:
+                # This process activates the newest format itself. In a new or upgraded cluster, the leader may not do so before the first
+                # call.
                 begin(NEWEST_FORMAT)
             else:
                 known.set(None)
@@ -130,7 +136,8 @@ class Engine(Actor[Alarm]):
             self.has_format_12 |= begun.error is None and form >= FORMAT_12
             self.has_format_13 |= begun.error is None and form >= FORMAT_13
             begun_before = FORMAT_10 if self.has_format_10 else FORMAT_9
-            if not self.has_format_11 and form - 1 > begun_before:  # an older node remains, which may know the previous format
+            # An older node has prevented this format, but may know the previous format, so that one is tried next.
+            if not self.has_format_11 and form - 1 > begun_before:
                 begin(form - 1)
             else:
                 known.set(None)

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from coterie.sdk.link import Link, innermost
 
-MAX_FAILURES: Final = 100  # of one link. Each keeps the frames of its call alive
+MAX_FAILURES: Final = 100  # The log of a link keeps at most this many failures, because each error keeps the frames of its call alive.
 
 
 class Place(NamedTuple):
@@ -23,26 +23,28 @@ class Place(NamedTuple):
 
 class Failure(NamedTuple):
     error: BaseException
-    began: float  # the call, by `perf_counter`
-    is_ask: bool = False  # its message runs again, so its caller may yet get a reply
+    began: float  # The failed call began at this time of `perf_counter`, in seconds.
+    is_ask: bool = False  # If true, the message is an ask that will run again, so its caller may yet get a reply.
 
 
 class FailureLog:
     def __init__(self) -> None:
-        self.failures: dict[Place, Failure] = {}  # the latest of each message. Actors add them, and the test removes them
-        self.raised: set[Place] = set()  # the test has seen an error of these
-        self.to_retry: set[tuple[str, str]] = set()  # the actor and key of those that the latest wait has raised
-        self.last_letter = 0  # the id up to which the test has seen the dead letters
+        # This dict holds the latest failure of each message. Actors add the failures, and the test removes them.
+        self.failures: dict[Place, Failure] = {}
+        self.raised: set[Place] = set()  # The test has already seen an error of each of these messages.
+        # This set holds the (actor, key) of each error that the test's latest wait has raised. The next wait retries their messages.
+        self.to_retry: set[tuple[str, str]] = set()
+        self.last_letter = 0  # The test has seen the dead letters up to this id.
 
 
 class FailureLogs:
     def __init__(self) -> None:
-        self.is_on = False  # only a process that imports `coterie.testing` keeps errors
+        self.is_on = False  # Errors are kept only if this flag is set, which importing `coterie.testing` does.
         self._logs: dict[object, FailureLog] = {}
 
     def of(self, link: Link) -> FailureLog:
         inner = innermost(link)
-        log = self._logs.setdefault(inner, new := FailureLog())  # atomic, so all threads get the same one
+        log = self._logs.setdefault(inner, new := FailureLog())  # `setdefault` is atomic, so all threads get the same log.
         if log is new:
             link.ended.on_done(lambda: self._logs.pop(inner, None))
         return log

@@ -49,7 +49,8 @@ class ActorRun:
 
 
 NO_HOOKS: Final = contextlib.nullcontext()
-INTEGRATIONS: Final[list[Callable[[ActorRun], AbstractContextManager[object]]]] = []  # their runs have no `method` yet
+# Integrations such as Sentry add their hooks here. These hooks run before a message is decoded, so their `ActorRun.method` is empty.
+INTEGRATIONS: Final[list[Callable[[ActorRun], AbstractContextManager[object]]]] = []
 
 
 def django_hook(run: ActorRun, label: str) -> AbstractContextManager[object]:

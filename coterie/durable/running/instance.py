@@ -42,8 +42,10 @@ from coterie.sdk.link import Link
 from coterie.state.durable.commands import MAX_DATA, MAX_GROWN_STATE, Output, TimerChange, size_of
 from coterie.transport.interruptions import ignoring_errors
 
-MAX_UNFIT: Final = 350  # characters of the cause, so that the status still shows the remedy
-MAX_SENT: Final = 12 << 20  # bytes that one call may send. With the rest of its checkpoint, they must fit into one request
+# The error for a message that doesn't fit its class quotes this many characters of the cause, so that the status still shows the remedy.
+MAX_UNFIT: Final = 350
+# One call may send this many bytes. They must fit into one request, together with the rest of the call's checkpoint.
+MAX_SENT: Final = 12 << 20
 
 
 class Work(NamedTuple):
@@ -98,13 +100,14 @@ class Instance:
         self._definition = definition
         self._key = key
         self._codec = definition.state
-        self._state = b""  # as of the last call that succeeded
-        self._stored = stored  # it may lack what loading has generated
+        self._state = b""  # This field holds the encoded state as of the last call that succeeded.
+        self._stored = stored  # This field holds the state as it is stored, which may lack default values that loading has generated.
         self._memory = memory or StateMemory()
         self._in_call = False
-        self._work = WorkPhase.NONE  # of the current call
-        self._was_read_late = False  # by a task that has outlived its call, and not checked since
-        self._lacks_state = False  # since a rollback could not decode it
+        self._work = WorkPhase.NONE  # This field says whether the current call may make steps and asks.
+        # If true, a task that has outlived its call has read the state, and the state has not been checked for changes since.
+        self._was_read_late = False
+        self._lacks_state = False  # If true, the actor has no `state` attribute, because a rollback could not decode the state.
         name = definition.cls.__name__
         if self._codec is None and stored is not None:
             raise InvalidRequest(f"the actor has a stored state, but {name} is no ClusterActor; use another name, or delete the actor")
@@ -115,7 +118,7 @@ class Instance:
             raise InvalidRequest(f"{name} has no actor_ref; call super().__init__() in its __init__")
         if self._codec is not None:
             self._equip(self.actor, self._codec, stored)
-            # The actor gets no reference to this object, so both are freed without the garbage collector.
+            # The actor gets no reference to this `Instance`, so both are freed without the garbage collector.
             inbox = self.actor.actor_inbox
             self.actor.node = (AsyncActorNode if definition.is_async else ActorNode)(link, send, inbox, keeper)
             self.actor.token = token
@@ -136,7 +139,8 @@ class Instance:
     def _equip(self, actor: StatefulActor[object], codec: StateCodec, stored: bytes | None) -> None:
         if stored is None:
             self._state = codec.encode_first(getattr(actor, "state", ...), self._memory)
-            actor.state = codec.decode(self._state)  # the constructor may give each instance the same object
+            # The actor gets a copy of the first state, because the constructor may give each instance the same object.
+            actor.state = codec.decode(self._state)
             return
         try:
             state = codec.load(stored, actor.migrate_state)
@@ -145,7 +149,7 @@ class Instance:
                 raise UnreadableState(describe(error)) from error
             raise
         self._state, actor.state = codec.encode(state, self._memory, self._memory.cap)
-        if self._state == stored:  # one copy is enough
+        if self._state == stored:  # Equal bytes share one object, to save memory.
             self._state = stored
 
     def _room(self) -> int:
@@ -167,7 +171,8 @@ class Instance:
     def send(self, outputs: list[Output]) -> bool:
         """Add outputs to the caller's call. Returns False if it is outside any."""
         call = current_call(self.actor.actor_inbox)
-        if call is None and self._in_call and not self._key:  # a key refuses it
+        # Only a named actor warns of a send that has lost the context of its call. A key refuses such a send.
+        if call is None and self._in_call and not self._key:
             warn_of_lost_context(self._definition.cls)
         return call is not None and call.add(outputs)
 
@@ -177,14 +182,17 @@ class Instance:
         Args:
             has_begun: Whether any attempt at its message has begun one.
         """
-        if not call.has_message:  # a start must succeed, or no message could shrink the state
+        # A call without a stored message, such as `on_start`, is always admitted. If the start failed, no message could shrink the state.
+        if not call.has_message:
             return
-        if call.rows is not None and not has_begun:  # a `put` after the step would fail, with half of the work done
+        # The budget for rows is checked before the first step, since a later `put` would fail with half of the work done.
+        if call.rows is not None and not has_begun:
             call.rows.check_budget()
         size = len(self._state)
         limit = limit_for(size, self._memory.cap)
         if self._work is WorkPhase.NONE:
-            is_full = self._stored is not None and limit < size <= self._memory.cap  # `take_generated` refuses a larger one
+            # A state above the cap doesn't count as full here, because `take_generated` refuses such a state.
+            is_full = self._stored is not None and limit < size <= self._memory.cap
             may_begin = has_begun or not is_full or call.deletes or self._has_shrunk_to(limit)
             self._work = WorkPhase.BEGUN if may_begin else WorkPhase.REFUSED
         if self._work is WorkPhase.REFUSED:
@@ -195,7 +203,7 @@ class Instance:
 
     def _has_shrunk_to(self, limit: int) -> bool:
         assert self._codec is not None
-        with ignoring_errors():  # the call may be halfway through a change
+        with ignoring_errors():  # Encoding may fail, since the call may be halfway through a change of the state.
             return len(self._codec.encode(vars(self.actor)["state"], self._memory, self._room())[0]) <= limit
         return False
 
@@ -207,7 +215,8 @@ class Instance:
         assert self._codec is not None
         if self._state == self._stored:
             return None
-        # A question leaves no key. Unlike `==` on the states, their JSON tells 0 from False and from 0.0.
+        # A constant first state is not stored, so that a call that only reads creates no key. The comparison uses JSON, which tells 0 from
+        # False and from 0.0, unlike `==` on the states.
         if self._stored is None and self._state == self._codec.constant_first:
             return None
         if len(self._state) > self._room():
@@ -283,7 +292,7 @@ class Instance:
         except BaseException as error:
             raised = type(error)
             self._roll_back(call, error)
-            # `gather` leaves steps running, and the retry would run them again.
+            # A failed `asyncio.gather` leaves the call's other steps running. The call waits for them, or the retry would run them again.
             if call.steps and isinstance(error, (Exception, Abandoned, AttemptEnded)):
                 with contextlib.suppress(TimeoutError):
                     await _within(timeout, gather(call.steps))
@@ -305,20 +314,23 @@ class Instance:
                 await result
 
     def _enter_hooks(self, work: Work) -> contextlib.AbstractContextManager[object]:
-        if work.method in (pykka.Actor.on_start, pykka.Actor.on_stop):  # no code of the application runs
+        # Pykka's default `on_start` and `on_stop` run no code of the application, so they get no hooks.
+        if work.method in (pykka.Actor.on_start, pykka.Actor.on_stop):
             return NO_HOOKS
         definition = self._definition
         method = getattr(work.method, "__name__", "on_receive")
         return enter(definition.hooks, ActorRun(definition.name, self._key, method, work.record, definition.is_async))
 
     def _plain(self, result: object) -> object:
-        if result is not None and inspect.iscoroutine(result):  # a decorator has hidden the `async def`
+        # A plain method returns a coroutine if a decorator has hidden its `async def`.
+        if result is not None and inspect.iscoroutine(result):
             result.close()
             raise InvalidRequest(never_awaited(self._definition.cls, result.__qualname__))
         return result
 
     def _begin(self, work: Work) -> ActorCall:
-        if self._lacks_state:  # an attribute of the class must not take its place
+        # The state that a rollback could not decode is restored now, or the call could read a class attribute named `state` instead.
+        if self._lacks_state:
             self._restore()
         if self._was_read_late:
             self._check_unchanged()
@@ -334,20 +346,21 @@ class Instance:
         """Check the state once the reading task has had its chance to change it."""
         assert self._codec is not None
         inbox = self.actor.actor_inbox
-        with contextlib.suppress(RuntimeError, KeyError):  # a thread has no loop, so the next call checks
+        # A reader in a plain thread has no event loop to schedule the check on, so the next call checks the state.
+        with contextlib.suppress(RuntimeError, KeyError):
             if not self._in_call and not self._was_read_late:
                 self._was_read_late = True
                 sys.modules["asyncio"].get_running_loop().call_soon(self._check_unchanged, context=Context())
             elif self._in_call and self._definition.is_async and inbox.late_change is None:
                 sys.modules["asyncio"].get_running_loop().call_soon(inbox.check_late_change, self._definition.cls)
                 glimpse = partial(self._codec.glimpse, state)
-                before = glimpse()  # with the changes that the running call has made so far
+                before = glimpse()  # This snapshot of the state includes the changes that the running call has made so far.
                 inbox.late_change = lambda: glimpse() != before
 
     def _check_unchanged(self) -> None:
         assert self._codec is not None
         self._was_read_late = False
-        # During a call, a change may be that call's own.
+        # The state is compared only between calls, since a running call may have changed the state itself.
         if not self._in_call and self._codec.differs(vars(self.actor).get("state"), self._state, self._memory):
             warn_of_late_change(self._definition.cls)
 
@@ -363,7 +376,7 @@ class Instance:
         It runs again after them, and can then fail on what their exits have added.
         """
         assert self._codec is not None
-        if not self._definition.hooks:  # their exits may still send
+        if not self._definition.hooks:  # With hooks, the call stays open for now, because a hook may still send messages when it exits.
             call.close()
         if call.rows is not None and not call.deletes:
             call.rows.check_copies()
@@ -374,13 +387,13 @@ class Instance:
             state, self.actor.state = self._codec.encode(self.actor.state, self._memory, room)
             room = max(room, min(len(state), ceiling))
             fits = len(state) <= room
-            # A start that changes nothing must succeed, or no message could shrink the state.
+            # A start that leaves an oversized state unchanged must succeed, or no message could shrink the state.
             if not fits and not call.deletes and not (self._stored and state == self._state and work == self.start):
                 raise self._too_large(state)
         except (InvalidRequest, PayloadTooLarge) as error:
             unstorable(error)
             raise
-        most = MAX_SENT - (room - MAX_DATA)  # an enlarged state travels in the same request
+        most = MAX_SENT - (room - MAX_DATA)  # A state above `MAX_DATA` leaves less room for outputs, since both travel in the same request.
         size = sum(map(size_of, call.outputs)) + sum(map(size_of, call.timers)) + (0 if call.rows is None else call.rows.size)
         if size > most:
             raise PayloadTooLarge(f"one call has sent {size:,} bytes, and the limit is {most:,}; divide the work among messages")
@@ -390,13 +403,15 @@ class Instance:
         self.actor.record = None
         self._in_call = False
         call.release(None)
-        # Without an `on_start` of its own, a start shows nothing. The earlier code can then still load the state.
+        # If the class has no `on_start`, a start exposes nothing of the loaded state, so it doesn't rewrite the stored state. The previous
+        # version of the application can then still load that state.
         shows = getattr(work.function, "__func__", None) is not pykka.Actor.on_start
         changed = self._stored is None or (shows and fits and state != self._stored)
         rows = () if call.rows is None else tuple(call.rows.changes.values())
-        if self._key and self._stored is None:  # a question to an unknown key leaves nothing
+        # A new key is stored only if the call has changed something, so that a read of an unknown key leaves nothing behind.
+        if self._key and self._stored is None:
             changed = state != self._state or bool(rows) or any(each.data is not None for each in call.timers)
-        if changed or state == self._stored:  # equal states share one copy
+        if changed or state == self._stored:  # `_stored` also takes an equal state, so that `_stored` and `_state` share one copy.
             self._stored = state
         self._state = state
         if call.deletes:
@@ -412,8 +427,10 @@ class Instance:
     def _restore(self) -> None:
         assert self._codec is not None
         self._lacks_state = True
-        vars(self.actor).pop("state", None)  # if it can't be decoded, later calls must fail rather than store the half-changed one
-        Context().run(setattr, self.actor, "state", self._codec.decode(self._state))  # outside the failed call, which may not
+        # The half-changed state is removed first. If decoding fails below, later calls must fail rather than store that state.
+        vars(self.actor).pop("state", None)
+        # The assignment runs in an empty context, because the failed call may no longer set the state.
+        Context().run(setattr, self.actor, "state", self._codec.decode(self._state))
         self._lacks_state = False
 
 
@@ -431,7 +448,7 @@ async def _with_rows(work: Work, rows: CallRows) -> object:
         result = work.function()
         if inspect.isawaitable(result):
             result = await result
-    except Exception:  # it may have refused its message because a coroutine looked like a row
+    except Exception:  # The method may have raised only because it took a coroutine for a row, so a forgotten `await` is reported first.
         if rows.unawaited:
             await rows.check_awaited()
         raise
@@ -451,7 +468,8 @@ async def _within(seconds: float | None, awaitable: Any, call: ActorCall | None 
     try:
         async with limit:
             result = await awaitable
-        if limit.expired():  # the call has swallowed its cancellation, and may have done half of its work
+        # The call has swallowed the timeout's cancellation. It still fails, since it may have done only half of its work.
+        if limit.expired():
             raise TimeoutError
     except TimeoutError as error:
         if limit.expired():

@@ -15,7 +15,7 @@ from coterie.sdk.calls.loop import EventLoop
 if TYPE_CHECKING:
     import asyncio
 
-IDLE_TIME: Final = 5.0  # seconds after which a thread without work ends, and so closes its database connections
+IDLE_TIME: Final = 5.0  # A thread ends after this many seconds without work, and so closes its database connections.
 
 Job = Callable[[], object]
 AsyncJob = Callable[[], Coroutine[object, object, None]]
@@ -27,8 +27,8 @@ class Threads:
     def __init__(self, name: str) -> None:
         self._name = name
         self._jobs: queue.SimpleQueue[tuple[Job, Job] | None] = green.new_queue()
-        self._lock = threading.Lock()  # guards `_idle`
-        self._idle = 0  # threads for which no job is queued
+        self._lock = threading.Lock()  # The lock guards `_idle`.
+        self._idle = 0  # This field counts the idle threads for which no job is queued.
         self._closed = False
 
     def run(self, job: Job, then: Job) -> None:
@@ -45,7 +45,7 @@ class Threads:
             forks.end_if_inherited()
             try:
                 jobs[0]()
-                with self._lock:  # not after an error, which ends this thread
+                with self._lock:  # The thread counts as idle only if the job has returned, since an error ends the thread.
                     self._idle += 1
             finally:
                 jobs[1]()
@@ -91,7 +91,8 @@ class Tasks:
 
     def run(self, job: AsyncJob) -> None:
         self._jobs.append(job)
-        if len(self._jobs) == 1:  # otherwise the loop has yet to take an earlier job
+        # Only the first queued job wakes the event loop. With more jobs, the loop has yet to take an earlier job, and then takes all.
+        if len(self._jobs) == 1:
             self._wake()
 
     @staticmethod
@@ -109,7 +110,7 @@ class Tasks:
         try:
             self._loop.wait_until_open()
             self._loop.coroutines().run(self._serve(), lambda cancel: None)
-        except BaseException as error:  # noqa: BLE001 - the loop has ended, or the system refuses a thread for a new one
+        except BaseException as error:  # noqa: BLE001 - The event loop has ended, or the system refuses a thread for a new loop.
             self._ended(error)
 
     async def _serve(self) -> None:
@@ -117,7 +118,7 @@ class Tasks:
 
         from coterie.actors.runtime.wakeups import waker
 
-        tasks: set[asyncio.Task[None]] = set()  # the loop refers to them only weakly
+        tasks: set[asyncio.Task[None]] = set()  # This set keeps the tasks alive, since the event loop refers to them only weakly.
         while True:
             arrival, self._wake = waker()
             closed = self._closed

@@ -32,16 +32,18 @@ from coterie.sdk.shared.keeper import TaskLock
 from coterie.state.durable.repairs import Orders
 from coterie.state.messages import DeliveryRules
 
-IDLE_TIME: Final = 60.0  # seconds after which an instance without messages stops
-MAX_IDLE: Final = 4096  # instances of one class. One with a large state counts several times
-LEAVE_WAIT: Final = 2.0  # seconds for the cluster to confirm the end of a worker without keys. The last replica has no quorum for that
-STATE_PER_INSTANCE: Final = 8192  # bytes
+IDLE_TIME: Final = 60.0  # An instance stops after this many seconds without a message.
+MAX_IDLE: Final = 4096  # A process keeps up to this many idle instances of a class. An instance with a large state counts several times.
+# A worker that has finished its keys waits this many seconds for the cluster to confirm that it leaves. The wait is limited, because the
+# last replica to stop has no quorum.
+LEAVE_WAIT: Final = 2.0
+STATE_PER_INSTANCE: Final = 8192  # An idle instance counts once more toward `MAX_IDLE` for each block of this many bytes in its state.
 
 
 class _Kept(msgspec.Struct):
     activation: Activation
     used_at: float
-    weight: int  # 0 while it runs
+    weight: int  # The instance counts this many times toward `MAX_IDLE`. The weight is 0 while the instance runs.
 
 
 class KeyRunner(Tenure):
@@ -53,22 +55,26 @@ class KeyRunner(Tenure):
 
     def __init__(self, offer: Offer, definition: ActorClass, engine: Engine, lock: TaskLock, rules: DeliveryRules) -> None:
         super().__init__(offer, definition, engine, lock, rules)
-        self.ended = self.over  # a call that hangs holds up only its own thread
+        # The process may take a new lock without waiting for its calls, since a call that hangs holds up only its own thread.
+        self.ended = self.over
         self.offered: LightFuture[None] = LightFuture()
         name = f"actor-{offer.name}"
         self._place = Tasks(name, engine.loop, self._loop_ended) if definition.is_async else Threads(name)
         self._has_on_stop = definition.cls.on_stop is not pykka.Actor.on_stop
-        # Each waiting call keeps its thread. Its callees, the node and other processes of the container need threads too.
+        # The number of waiting calls is limited, because each plain call keeps its thread while it waits. Its callees, the node and other
+        # processes of the container need threads too.
         most_held_up = MAX_HELD_UP if definition.is_async else min(MAX_HELD_UP, most_threads() // 4)
         terms = Terms(lock.name, lock.token, offer.concurrency, most_held_up)
         self._worker = KeyWorker(self._around, terms, self._has_instance, self._interrupt)
         self._worker.needs_state = definition.without_first_state() is not None
-        self._kept: OrderedDict[str, _Kept] = OrderedDict()  # by key, the one that has been idle longest first
-        self._taken: dict[KeyTurn, Activation] = {}  # they still run, while their key goes on with another instance
+        # This dict holds the instances by key. The instance that has been idle longest comes first.
+        self._kept: OrderedDict[str, _Kept] = OrderedDict()
+        # These instances still run a call of a turn that was taken from them, while their key goes on with another instance.
+        self._taken: dict[KeyTurn, Activation] = {}
         self._weight = 0
         self._flush_is_planned = False
-        self._stopping = 0  # jobs that call `on_stop`
-        self._leave_at = math.inf  # even if the cluster has not confirmed that
+        self._stopping = 0  # This field counts the running jobs that call `on_stop`.
+        self._leave_at = math.inf  # At this time of `clock`, a finished worker leaves even if the cluster has not confirmed its end.
 
     def start(self) -> None:
         super().start()
@@ -78,7 +84,7 @@ class KeyRunner(Tenure):
         try:
             if isinstance(self._place, Tasks):
                 self._place.start()
-        except RuntimeError as error:  # the system refuses a thread
+        except RuntimeError as error:  # The system refuses to start a thread.
             self._give_up(error)
 
     def _open_turns(self) -> Collection[Turn]:
@@ -98,7 +104,7 @@ class KeyRunner(Tenure):
         self._worker.lose(f"it can't start: {describe(error)}")
 
     def _loop_ended(self, error: BaseException) -> None:
-        self._has_on_stop = False  # nothing could run it
+        self._has_on_stop = False  # `on_stop` is skipped from now on, since no event loop is left to run it.
         self.change(self._worker.lose, f"its event loop has ended: {describe(error)}")
 
     def _has_instance(self, key: str, version: int) -> bool:
@@ -158,9 +164,10 @@ class KeyRunner(Tenure):
         try:
             await activation.arun()
         except BaseException as error:
-            if isinstance(error, Aborted) and not turn.lost:  # the application has cancelled all tasks. The next call would meet the same
+            # The application has cancelled all tasks of the event loop. The worker gives up, since the next call would be cancelled too.
+            if isinstance(error, Aborted) and not turn.lost:
                 self.change(self._worker.lose, "its event loop is ending")
-            self.change(self._done, turn)  # the loop may be gone
+            self.change(self._done, turn)  # The turn ends without `_end_turn`, which needs the event loop, and that loop may be gone.
             if not isinstance(error, Aborted):
                 raise
         else:
@@ -169,7 +176,9 @@ class KeyRunner(Tenure):
     def end_call(self, turn: Turn, effects: Effects) -> None:
         with self.mutex:
             self._apply(turn.succeeded, effects)
-            if turn.accepts:  # the next call may hang. Otherwise `_end_turn` follows at once
+            # If the turn accepts another call, that call may hang, so an alarm stores these effects in time. Otherwise `_end_turn` follows
+            # at once.
+            if turn.accepts:
                 self._wake_by(max(turn.store_at, clock.now() + BATCH_TIME))
 
     def _end_turn(self, turn: KeyTurn) -> None:
@@ -181,7 +190,7 @@ class KeyRunner(Tenure):
             elif not self._flush_is_planned:
                 self._flush_is_planned = True
                 self._place.after_pass(self._flush_as_planned)
-                self._wake_by(clock.now() + BATCH_TIME)  # another task may block the loop
+                self._wake_by(clock.now() + BATCH_TIME)  # The engine's alarm flushes in time even if another task blocks the event loop.
 
     def _flush_as_planned(self) -> None:
         with self.mutex:
@@ -191,14 +200,17 @@ class KeyRunner(Tenure):
     def _done(self, turn: KeyTurn) -> None:
         if turn in self._taken:
             self._stop([self._taken.pop(turn)])
-        elif self.over.done:  # `_evict` has stopped the idle instances, and would scan all others for each call that ends
+        elif self.over.done:
+            # After the runner's end, this instance is stopped directly. `_evict` has stopped the idle instances, and would scan all others
+            # for each call that ends.
             turn.shed()
             self._stop([self._kept.pop(turn.key).activation])
         else:
             kept = self._kept[turn.key]
             kept.weight = 1 + turn.shed() // STATE_PER_INSTANCE
             self._weight += kept.weight
-        if turn.lost and turn.lost != TAKEN and not self._worker.lost:  # the cluster still counts this grant
+        # The cluster still counts the lost turn's key as granted to this worker, so the whole worker gives up to free the key.
+        if turn.lost and turn.lost != TAKEN and not self._worker.lost:
             self._worker.lose(turn.lost)
         self._worker.done(turn)
 
@@ -214,7 +226,7 @@ class KeyRunner(Tenure):
         if self._stopping >= self.offer.concurrency and now < math.inf:
             return math.inf
         kept = self._kept
-        # Large calls that wait come on top of those that run, so idle instances make room for them.
+        # Waiting calls with large states use memory in addition to the running calls, so fewer idle instances are kept.
         room = max(MAX_IDLE // 4, MAX_IDLE - self._worker.memory.waiting_bytes // STATE_PER_INSTANCE)
         stopped = []
         for _ in range(len(kept)):
@@ -243,7 +255,7 @@ class KeyRunner(Tenure):
             return
         try:
             self._place.run(partial(_stop_all, activations), partial(self.change, self._stopped))
-        except RuntimeError:  # `on_stop` may never run anyway
+        except RuntimeError:  # The system refuses a thread, so `on_stop` is skipped. That hook is never guaranteed to run.
             self._stopped()
 
     async def _astop(self, activations: list[Activation]) -> None:

@@ -37,9 +37,10 @@ from coterie.state.durable.commands import ActorRecord, Condition, Message
 from coterie.state.durable.repairs import Orders
 from coterie.state.messages import DeliveryRules, StateRead
 
-# With `finish`, the actor moves to another process once a message has failed here
-MOVE_AFTER_FAILURES: Final = 3  # so many times,
-MOVE_AFTER: Final = 2.0  # and for so many seconds. A move costs a new instance, so a brief fault causes none
+# With `finish=True`, the actor moves to another process once a message has failed here `MOVE_AFTER_FAILURES` times, and for `MOVE_AFTER`
+# seconds. A move costs a new instance, so a brief fault causes no move.
+MOVE_AFTER_FAILURES: Final = 3
+MOVE_AFTER: Final = 2.0
 
 
 class GrantedTurn(NamedTuple):
@@ -49,7 +50,7 @@ class GrantedTurn(NamedTuple):
     record: ActorRecord
     state: bytes | None
     rules: DeliveryRules
-    time: float  # Unix seconds
+    time: float  # This process got the turn at this time, in Unix seconds.
 
 
 _WAKE: Final = Envelope(None)
@@ -64,13 +65,16 @@ class NamedRunner(Tenure, Performer):
         self._state = granted.state
         self._ordered = granted.record.ordered
         self._turn: NamedTurn = NamedTurn(self._around, granted.record, granted.lock.token, offer.topics, granted.time)
-        self._local: deque[Envelope] = deque()  # from the inbox
-        self._after_stored = True  # whether the latest call had a stored message
-        self._idle = False  # whether the instance waits for its inbox
-        self._attempt = self._turn.attempt  # as of the latest flush
-        self._failures = 0  # of the first message, in this turn
-        self._failing_since = 0.0  # valid while there are any
-        self._should_move = False  # in the next pause
+        # These messages were sent to `actor_ref`, and have been taken from the inbox but not yet handled.
+        self._local: deque[Envelope] = deque()
+        # This flag says whether the latest call handled a message that the cluster stores, rather than a message from the inbox.
+        self._after_stored = True
+        self._idle = False  # This flag says whether the instance waits for its inbox.
+        self._attempt = self._turn.attempt  # This field holds the attempt number of the first waiting message, as of the latest flush.
+        self._failures = 0  # This field counts the failures of the first waiting message during this turn.
+        # The first waiting message began to fail at this time of `clock`. The value is valid only while `_failures` is above 0.
+        self._failing_since = 0.0
+        self._should_move = False  # If true, the actor moves to another process during the next pause between two attempts.
 
     # -- any thread -------------------------------------------------------------------------------------------------------------
 
@@ -87,7 +91,7 @@ class NamedRunner(Tenure, Performer):
     def _start_thread(self) -> None:
         try:
             forks.own_thread(f"actor-{self._name}", self._watch_loop if self._definition.is_async else self._live).start()
-        except RuntimeError as error:  # the system refuses a thread
+        except RuntimeError as error:  # The system refuses to start a thread.
             self._give_up("failed", "can't start", error)
             self._end()
 
@@ -109,7 +113,7 @@ class NamedRunner(Tenure, Performer):
     def end_call(self, turn: Turn, effects: Effects) -> None:
         with self.mutex:
             self._apply(turn.succeeded, effects)
-            # Between the messages of a page, a flush would only set the alarm for their batch.
+            # While more fetched messages wait, the flush is usually skipped, since it would only set the alarm for storing their effects.
             if not turn.has_message or turn.store_at < self._wake_at:
                 self._flush()
 
@@ -122,7 +126,8 @@ class NamedRunner(Tenure, Performer):
         self._follow_failures()
         turn.flush()
         self.interrupt()
-        # The last replica to stop may just have got the turn, and has no quorum that could confirm this.
+        # A turn with nothing left to store counts as finished without a confirmation. The last replica to stop may just have got the turn,
+        # and has no quorum that could confirm its end.
         has_finished = self.ended.done and not turn.has_unstored_work
         if turn.committer.obstacle and not (turn.lost or has_finished):
             self.warn("store", f"can't store its work, and keeps trying: {turn.committer.obstacle}")
@@ -206,7 +211,7 @@ class NamedRunner(Tenure, Performer):
         try:
             self.engine.loop.wait_until_open()
             self.engine.loop.coroutines().run(self._alive(), lambda cancel: None)
-        except BaseException as error:  # noqa: BLE001 - the loop has ended, or the system refuses a thread for a new one
+        except BaseException as error:  # noqa: BLE001 - The event loop has ended, or the system refuses a thread for a new loop.
             if self._instance is None and not self.gave_up:
                 self._give_up("failed", "can't start", error)
         finally:
@@ -226,9 +231,9 @@ class NamedRunner(Tenure, Performer):
                 self.change(self._turn.succeeded, effects)
             while not self.gave_up and await self._astep(instance):
                 pass
-        except GeneratorExit:  # the loop is gone, so no hook can run
+        except GeneratorExit:  # The event loop is gone, so `on_stop` can't run.
             raise
-        except BaseException:  # noqa: BLE001 - `Aborted`, or the application has cancelled all tasks
+        except BaseException:  # noqa: BLE001 - The call was `Aborted`, or the application has cancelled all tasks.
             self.leave()
         if (hook := self._stop_hook()) is not None:
             with self._stopping(), self._scope():
@@ -236,7 +241,7 @@ class NamedRunner(Tenure, Performer):
                     await result
 
     async def _astep(self, instance: Instance) -> bool:
-        """Like `_step`. Each step yields, so that a backlog doesn't hold up the loop."""
+        """Like `_step`, but always yield, so that a backlog can't block the loop."""
         import asyncio
 
         from coterie.actors.runtime.wakeups import waker
@@ -294,7 +299,7 @@ class NamedRunner(Tenure, Performer):
             self._idle = not self._may_call
             if self._idle:
                 self._after_stored = False
-                self._flush()  # the lease may have been confirmed or lost just now
+                self._flush()  # A flush precedes the wait, since the lease of the lock may have been confirmed or lost just now.
                 return _WAKE
             work: Message | Envelope
             if self._local and (self._after_stored or not turn.has_message or self._stops_next):
@@ -305,7 +310,7 @@ class NamedRunner(Tenure, Performer):
             self._after_stored = isinstance(work, Message)
             self._wake_by(turn.hung_at)
         if not isinstance(work, Message) and isinstance(work.message, _ActorStop):
-            self._local.appendleft(work)  # `_end` answers it
+            self._local.appendleft(work)  # The stop request goes back into the queue, so that `_end` answers it.
             self._give_up("stopped", "has stopped", HandlerFailed("the actor has stopped itself"))
             return None
         return work
@@ -332,9 +337,10 @@ class NamedRunner(Tenure, Performer):
             yield
         except BaseException as error:
             if self._is_interruption(error):
-                self._local.appendleft(envelope)  # `_end` answers it
+                self._local.appendleft(envelope)  # The interrupted message goes back into the queue, so that `_end` answers it.
                 raise
-            if reply is None and self._definition.state is None:  # as in pykka, since nothing can restore its attributes
+            # A failed tell stops an actor without a stored state, as in pykka, since nothing can restore that actor's attributes.
+            if reply is None and self._definition.state is None:
                 self._give_up("stopped", "has failed", error)
                 instance.actor.actor_stopped.set()
                 with self._stopping(), FreshConnections(last=True):

@@ -42,9 +42,10 @@ if TYPE_CHECKING:
     import asyncio
 
 
-TOLD_PAUSE: Final = 0.005  # seconds between a coroutine's checks of its publishes
-MAX_FIELDS: Final = 1000  # unknown ones that a process remembers, to warn once for each
-_warned_fields: Final[set[tuple[str, str]]] = set()  # with the name of their actor
+TOLD_PAUSE: Final = 0.005  # A coroutine checks at this interval, in seconds, whether a quorum has its publishes.
+MAX_FIELDS: Final = 1000  # A process remembers up to this many unknown fields of messages, to warn once for each field.
+# This set holds the (actor name, field) of each unknown field that this process has warned about.
+_warned_fields: Final[set[tuple[str, str]]] = set()
 
 
 class Performer:
@@ -58,9 +59,10 @@ class Performer:
         self._name = tenure.offer.name
         self._definition = tenure.definition
         self._instance: Instance | None = None
-        self._task: asyncio.Task[object] | None = None  # in which an instance with coroutines runs
-        self._calling: asyncio.Task[object] | None = None  # the same during a call, until its cancellation is on its way
-        self._cancellable = False  # during such a call. Only the event loop uses this
+        self._task: asyncio.Task[object] | None = None  # An async instance runs in this asyncio task.
+        # This field holds `_task` during a call, until `interrupt` has requested the task's cancellation.
+        self._calling: asyncio.Task[object] | None = None
+        self._cancellable = False  # This flag is true during the call of a coroutine. Only the event loop's thread uses the flag.
 
     # -- any thread -------------------------------------------------------------------------------------------------------------
 
@@ -68,7 +70,7 @@ class Performer:
         """Cancel a coroutine that has lost its turn."""
         if self._turn.lost and (task := self._calling) is not None:
             self._calling = None
-            with contextlib.suppress(RuntimeError):  # the loop is closed
+            with contextlib.suppress(RuntimeError):  # If the event loop is closed, no call is left to cancel.
                 task.get_loop().call_soon_threadsafe(self._cancel, task)
 
     def _outputs(self, sent: Sent) -> list[Output]:
@@ -94,9 +96,11 @@ class Performer:
         tenure = self._tenure
         with tenure.mutex:
             tenure.follow_loss()
-            call.check_open(wait.description)  # under the mutex, so the turn is still at this call
+            # The check runs under the mutex, so the turn can't move on to another call before the wait begins.
+            call.check_open(wait.description)
             assert self._instance is not None
-            turn = self._turn  # a key's instance may have another one by the time that a step ends
+            # The callbacks below are bound to this turn, since a key's instance may have another turn by the time that a step ends.
+            turn = self._turn
             self._instance.admit_work(call, turn.has_begun_work)
             tenure.change(turn.ask, wait, call.has_message, self._instance.take_generated())
         return WaitControls(
@@ -129,7 +133,7 @@ class Performer:
         self._cancellable = True
         self._calling = task
         try:
-            self._check_turn()  # after the assignment, since `interrupt` reads it in another thread
+            self._check_turn()  # This check must follow the assignment of `_calling`, since `interrupt` reads `_calling` in another thread.
             return await instance.acall(work, self._check_result)
         except GeneratorExit:
             raise
@@ -139,7 +143,7 @@ class Performer:
         finally:
             self._calling = None
             self._cancellable = False
-            while task.uncancel():  # the task serves further calls
+            while task.uncancel():  # Pending cancellations are cleared, because the task serves further calls.
                 pass
 
     def _cancel(self, task: asyncio.Task[object]) -> None:
@@ -158,7 +162,9 @@ class Performer:
         self._turn.check_attempt()
 
     def _handle_stored(self, instance: Instance, message: Message) -> None:
-        told = TellCollector()  # what the call publishes through the supervisor itself. A quorum must have that before the message ends
+        # The collector tracks what the call publishes directly through the supervisor. A quorum must have those records before the message
+        # ends.
+        told = TellCollector()
         record = self._record_of(message)
         began = perf_counter()
         try:
@@ -168,7 +174,7 @@ class Performer:
             finally:
                 while told.has_published and self._told_waits(told, RETRY_PAUSE):
                     pass
-        except BaseException as error:  # noqa: BLE001 - also a `SystemExit` fails only its message
+        except BaseException as error:  # noqa: BLE001 - Even a `SystemExit` fails only its message.
             self._failed(message, error, began)
         else:
             self._tenure.meter.count(message, SUCCEEDED, began)
@@ -182,12 +188,12 @@ class Performer:
             try:
                 with told, self._scope(record, message):
                     _, effects = await self._acall(instance, self._work(instance, message, record))
-            except (Exception, AttemptEnded):  # not `finally`, since a coroutine that is being closed can't wait
+            except (Exception, AttemptEnded):  # This block is no `finally`, since a coroutine that is being closed can't wait.
                 await self._told_settled(told)
                 raise
             if told.has_published:
                 await self._told_settled(told)
-        except BaseException as error:  # noqa: BLE001 - as above
+        except BaseException as error:  # noqa: BLE001 - Even a `SystemExit` fails only its message.
             self._failed(message, error, began)
         else:
             self._tenure.meter.count(message, SUCCEEDED, began)
@@ -209,14 +215,16 @@ class Performer:
         turn = self._turn
         attempt = turn.attempt
         self._tenure.change(turn.failed, error)
-        if message.asks and turn.attempt > attempt:  # it keeps its place
+        # The ask will be retried, so its caller doesn't get this error, and a test must get it instead.
+        if message.asks and turn.attempt > attempt:
             self._keep_for_test(error, message, began)
 
     def _log_failure(self, message: Message, error: BaseException) -> None:
         method = method_of(message)
         topic = f"{message.topic!r} " if message.topic else ""
         call = f"{method}(){of_key(self._turn.key)} ({topic}seq {message.seq}, attempt {self._turn.attempt})"
-        # Some tracebacks lack the method, such as that of an unstorable state. Senders can invent names, which must not fill the limiter.
+        # The log is rate-limited by method too, since some tracebacks lack the method, such as that of an unstorable state. Only real
+        # methods count, because names that senders invent must not fill the limiter.
         known = method if hasattr(self._definition.cls, method) else ""
         self._warn(("call", known), f"failed on {call}: {describe(error)}", error)
 
@@ -235,20 +243,25 @@ class Performer:
         try:
             yield
         except BaseException as error:
-            if self._is_interruption(error) and not isinstance(error, Aborted):  # a hook may repeat the error of an earlier ask
+            # `Aborted` is only logged here, since a stop hook may raise the error of an earlier ask again.
+            if self._is_interruption(error) and not isinstance(error, Aborted):
                 raise
             self._warn("hook", f"failed while it stopped the instance{of_key(self._turn.key)}: {describe(error)}", error)
 
     def _is_interruption(self, error: BaseException) -> bool:
         """Return whether we have aborted the call, or its coroutine is being closed."""
-        if isinstance(error, GeneratorExit) and self._definition.is_async:  # in its own task, it is an error like any other
+        # `GeneratorExit` means that the coroutine is being closed, unless it is raised in the instance's own task. There it is an error
+        # like any other.
+        if isinstance(error, GeneratorExit) and self._definition.is_async:
             return self._task is None or self._tenure.engine.loop.coroutines().current_task() is not self._task
         return isinstance(error, Aborted)
 
     def _record_of(self, message: Message) -> Record:
         topic = message.topic or MAILBOX + self._name
         headers = visible(message.headers)
-        if headers and IDENTITY_HEADER in headers:  # a call that passed it on would give another message these outcomes
+        # The identity header is hidden from the application. A call that passed the header on would give another message this message's
+        # stored outcomes.
+        if headers and IDENTITY_HEADER in headers:
             headers = {name: value for name, value in headers.items() if name != IDENTITY_HEADER} or None
         return Record(topic, seq_of(message), message.entry, message.time, self._turn.attempt, headers)
 
@@ -297,7 +310,9 @@ class Performer:
         for field in work.unknown:
             self._decline()
             self._warn_of_field(field)
-        if work.reached_budget and self._turn.has_begun_work:  # it must finish, even if a deploy has removed its deletion
+        # A message that has begun a step or an ask must finish, so the budget for rows no longer restricts it. That holds even if a deploy
+        # has removed the method's deletion of rows.
+        if work.reached_budget and self._turn.has_begun_work:
             return work._replace(reached_budget="")
         return work
 

@@ -10,15 +10,17 @@ from typing import Final
 
 from coterie.state.durable.commands import MAX_DATA
 
-MARGIN: Final = 64 << 10  # bytes
+MARGIN: Final = 64 << 10  # A call that has begun a step or an ask may exceed the state's usual limit by this many bytes.
 
 
 class WorkPhase(Enum):
     """Whether the current call may make steps and asks. Its first one decides."""
 
-    NONE = auto()  # it has made none
-    BEGUN = auto()  # it may, and its state may use the margin
-    REFUSED = auto()  # each raises `StateFull`. If a later one could begin, a retry would pass the first, and take another branch
+    NONE = auto()  # The call has made no step or ask yet.
+    BEGUN = auto()  # The call may make steps and asks, and its state may use the margin.
+    # Each step or ask of the call raises `StateFull`. If a later one could begin, a retry would be allowed the first one too, and take
+    # another branch.
+    REFUSED = auto()
 
 
 def ceiling_for(size: int, cap: int) -> int:

@@ -32,13 +32,16 @@ from coterie.transport.limits import FAILURES_EVERY, not_logged
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.actors")
-MAX_LOGGED_KEYS: Final = 20  # for one bug in `FAILURES_EVERY`
-MAX_LOGGED_STEPS: Final = 3  # that a stop waits for
-ORDERS_WAIT: Final = 20.0  # seconds that a read waits in the node
-ORDERS_PAUSE: Final = 1.0  # seconds before the next one if it has failed, or if nodes of 0.7.0 may remain
-FEW_TURNS: Final = 64  # beyond these, or beyond an answer of `FEW_BYTES`, the engine's thread takes the node's answers
+MAX_LOGGED_KEYS: Final = 20  # For one bug, the log names up to this many keys in each period of `FAILURES_EVERY`.
+MAX_LOGGED_STEPS: Final = 3  # When a stop waits for running steps, its warning names up to this many steps.
+ORDERS_WAIT: Final = 20.0  # A read of operators' commands waits up to this many seconds in the node for a new command.
+# The next read of operators' commands follows after this many seconds if a read has failed, or if nodes of 0.7.0 may remain.
+ORDERS_PAUSE: Final = 1.0
+# With more open turns than this, or an answer above `FEW_BYTES`, the thread that reads the node's answers leaves them to the engine's
+# thread.
+FEW_TURNS: Final = 64
 FEW_BYTES: Final = 8192
-ANSWERS_PER_FLUSH: Final = 64  # in that thread. Calls wait for the mutex meanwhile
+ANSWERS_PER_FLUSH: Final = 64  # The engine's thread handles up to this many answers before it flushes. Calls wait for the mutex meanwhile.
 
 
 class Tenure(abc.ABC):
@@ -80,19 +83,22 @@ class Tenure(abc.ABC):
             finish=definition.options.finish,
             unfit=definition.options.unfit,
         )
-        self._alerts = BugLimiter(MAX_LOGGED_KEYS)  # apart from the bugs, since their texts quote names that may vary
+        # Alerts have a rate limiter apart from that of bugs, since their texts quote names that may vary.
+        self._alerts = BugLimiter(MAX_LOGGED_KEYS)
         self._bugs = BugLimiter(MAX_LOGGED_KEYS)
         self.mutex = threading.RLock()
         self.over: LightFuture[None] = LightFuture()
         self.ended: LightFuture[None] = LightFuture()
         self.gave_up = False
-        self._is_busy = False  # with a change or a flush
+        self._is_busy = False  # This flag is true while a change or a flush is in progress.
         self._needs_flush = False
-        self._answers: deque[Callable[[], object]] = deque()  # that wait for the engine. Any thread appends, without the mutex
+        # These callbacks handle answers of the node, and wait for the engine's thread. Any thread may append, without the mutex.
+        self._answers: deque[Callable[[], object]] = deque()
         self._confirming = False
-        self._ordered = 0  # the latest `ActorRecord.ordered` that it has followed
-        self._wake_at = math.inf  # when the engine calls `_tick`
-        self._deadline = math.inf  # the end of the grace period
+        # This field holds the latest `ActorRecord.ordered` that this tenure has seen, so that it reads only newer commands of operators.
+        self._ordered = 0
+        self._wake_at = math.inf  # The engine calls `_tick` at this time of `clock`.
+        self._deadline = math.inf  # The grace period for stopping ends at this time of `clock`.
 
     @abc.abstractmethod
     def end_call(self, turn: Turn, effects: Effects) -> None:
@@ -120,7 +126,9 @@ class Tenure(abc.ABC):
 
     def start(self) -> None:
         self.engine.soon(self.meter.report)
-        self.over.on_done(partial(self.engine.soon, self.meter.close))  # before the release of the lock, for which a stop waits
+        # The meter's last report leaves before the release of the lock, so that a stop, which waits for that release, doesn't lose the
+        # report.
+        self.over.on_done(partial(self.engine.soon, self.meter.close))
         self._when_done(self._lock.gone, lambda _: self._lose(self._lock.why))
         self._read_orders()
 
@@ -185,7 +193,8 @@ class Tenure(abc.ABC):
 
     def _apply(self, method: Callable[..., object], *args: object) -> None:
         was_busy = self._is_busy
-        self._is_busy = True  # a future that is resolved at once must not flush half a change
+        # The flag delays flushes. Otherwise a future that is resolved at once would flush in the middle of this change.
+        self._is_busy = True
         try:
             method(*args)
         finally:
@@ -201,8 +210,9 @@ class Tenure(abc.ABC):
         future.on_done(partial(self._answered, then, future))
 
     def _answered(self, then: Callable[[LightFuture], object], future: LightFuture) -> None:
-        # This thread reads all answers of the node. If it waited for the mutex, or worked off a backlog, the answers about leases
-        # would be late, and the process would lose its locks. It only saves a thread switch where that is cheap.
+        # The current thread reads all answers of the node. If it waited for the mutex, or worked off a backlog, the answers about leases
+        # would be late, and the process would lose its locks. So it handles an answer itself, to save a thread switch, only where that is
+        # cheap.
         if not self._answers and _is_small(future) and self.mutex.acquire(blocking=False):
             try:
                 if len(self._open_turns()) <= FEW_TURNS:
@@ -214,7 +224,7 @@ class Tenure(abc.ABC):
         self.engine.soon(self._take_answers)
 
     def _take_answers(self) -> None:
-        if not self._answers:  # an earlier call has taken several
+        if not self._answers:  # An earlier run of this method may have taken all the answers.
             return
         with self.mutex:
             self.follow_loss()
@@ -232,19 +242,19 @@ class Tenure(abc.ABC):
 
     def _tick(self, when: float) -> None:
         with self.mutex:
-            if when == self._wake_at:  # otherwise an earlier time has replaced it
+            if when == self._wake_at:  # An alarm is ignored if an earlier alarm has replaced it.
                 self._wake_at = math.inf
                 if clock.now() >= self._deadline and not self.over.done:
                     self._apply(self._lose, "its grace period has ended")
                 self._flush()
 
     def follow_loss(self) -> None:
-        """Take a loss that waits for the engine. Call it under the mutex."""
+        """Apply a loss of the lock before the engine does. Call it under the mutex."""
         if self._lock.gone.done and not self.over.done:
             self.change(self._lose, self._lock.why)
 
     def _holds(self) -> bool:
-        """Return whether the lease proves that it has the lock. Otherwise, find out."""
+        """Return whether the lock's lease is valid. If not, ask for a confirmation."""
         if self._lock.valid:
             return True
         if not self._confirming:

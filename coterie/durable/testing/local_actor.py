@@ -52,7 +52,7 @@ class LocalTimer(_TimerFields):
         cron, tz: Its calendar, if it has one.
     """
 
-    # Not in the tuple, which tests compare and unpack.
+    # `cron` and `tz` are not part of the tuple, because tests compare and unpack the tuple.
     cron: str | None = None
     tz: str | None = None
 
@@ -93,7 +93,7 @@ class LocalActor(Generic[S]):
         rows: GivenRows | None = None,
         args: Sequence[object] = (),
         kwargs: Mapping[str, object] | None = None,
-        type: object = None,  # noqa: A002 - as in `RegisterHandler`
+        type: object = None,  # noqa: A002 - The parameter has the same name as in `RegisterHandler`.
         finish: bool = False,
     ) -> None:
         if builtins.type(finish) is not bool:
@@ -112,9 +112,11 @@ class LocalActor(Generic[S]):
             store_given(self._node, self._party, cls, rows)
         self.broadcasts = self._node.broadcasts
         self._runner = LocalRunner(self._node, self._party, self._definition, self._show)
-        self._unhandled = 0  # messages. Between the test's calls, a stuck one and those behind it
-        self._outer = Context()  # the test's context variables at the latest call
-        self._inherited: dict[ContextVar[Any], Token[Any]] = {}  # each token removes one of them from the actor's context
+        # This field counts the unhandled messages. Between the test's calls, these are a stuck message and the messages behind it.
+        self._unhandled = 0
+        self._outer = Context()  # This context holds the test's context variables as of the latest call.
+        # The actor's context has inherited these variables from the test. Each token can remove its variable from that context again.
+        self._inherited: dict[ContextVar[Any], Token[Any]] = {}
         self._start(stored)
 
     def _start(self, stored: bytes | None) -> None:
@@ -281,7 +283,8 @@ class LocalActor(Generic[S]):
             if self._runner.needs_operator and self._runner.stuck is not None:
                 raise self._runner.stuck
             self._unhandled -= 1
-            if (message := self._runner.take(self._node.entry)) is not None:  # otherwise it was removed, or its timer replaced
+            # `take` returns None if the message was removed, or if its timer was replaced.
+            if (message := self._runner.take(self._node.entry)) is not None:
                 result = self._run(partial(self._runner.work_for, message))
         return result
 
@@ -301,8 +304,8 @@ class LocalActor(Generic[S]):
                 if self._runner.fail(failure):
                     self._unhandled += 1
                     if self._runner.stuck is None:
-                        return None  # `_catch_up` runs it again
-                if failure is not error:  # a step with `give_up_after` has hidden it from the call
+                        return None  # `_catch_up` runs the message again.
+                if failure is not error:  # The test gets the real failure, which a step with `give_up_after` has hidden from the call.
                     raise failure from failure.__cause__
                 raise
         if self._runner.must_repeat:
@@ -344,4 +347,4 @@ class LocalActor(Generic[S]):
             self.enqueued.append(sent[1:])
         else:
             self.published.append((output.target, sent))
-        return False  # no receiver exists
+        return False  # The node doesn't get the output, since a `LocalActor` is alone and no receiver exists.

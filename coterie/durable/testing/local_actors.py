@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 class _Functions(Protocol):
     actors: dict[str, RegisterHandler]
 
-    @cached_property  # for pyright, that of `Functions` matches no plain property
+    @cached_property  # `Functions.hooks` is a cached property, and pyright would not match it with a plain property here.
     def hooks(self) -> Hooks: ...
 
 
@@ -102,7 +102,7 @@ class LocalActors:
         each: Literal["cluster", "key"] | None = None,
         start_at: StartAt | None = None,
         topics: str | None = None,
-        type: object = None,  # noqa: A002 - as in `RegisterHandler`
+        type: object = None,  # noqa: A002 - The parameter has the same name as in `RegisterHandler`.
         args: Sequence[object] = (),
         kwargs: Mapping[str, object] | None = None,
         grace: Duration | None = None,
@@ -168,7 +168,8 @@ class LocalActors:
         """Iterate over the stored keys of a class that begin with `prefix`."""
 
         def stored(name: str) -> list[str]:
-            self._node.state_of(Party(name, "any"))  # it refuses a wrong address
+            # This read only serves to raise `InvalidRequest` if the name belongs to no class with keys.
+            self._node.state_of(Party(name, "any"))
             return sorted(head.key for head in self._node.table.keyed[name].rows.heads if head.version and head.key.startswith(prefix))
 
         keys: list[str] = self._do(partial(stored, check_actor_name(name)))
@@ -234,7 +235,7 @@ class LocalActors:
         self.stop()
 
     def _register(self, *messages: RegisterHandler) -> None:
-        def register_all() -> None:  # before any starts, since `on_start` may ask the others
+        def register_all() -> None:  # All classes are registered before any actor starts, since an `on_start` may ask the other actors.
             self._node.clock.begin_message()
             for message in messages:
                 if not (isinstance(message.ref, type) and issubclass(message.ref, pykka.Actor)):
@@ -295,7 +296,8 @@ class _LocalAddress(ActorAddress[M_contra, R_co, S_co]):
         await scheduler.settle()
         if mail.asks and not outcomes.done:
             party = Party(self.name, self.key)
-            scheduler.forget_stuck_errors()  # it may wait for several stuck callees
+            # The test gets only the ask's timeout, since the ask may wait for several stuck callees, each with an error of its own.
+            scheduler.forget_stuck_errors()
             return refused(too_late(party, scheduler.stuck[party]))
         return outcomes
 

@@ -15,15 +15,18 @@ from coterie.durable.turns.calendar import shift_in, shifted, time_of
 from coterie.proto.record_batch import TIMER_HEADER
 from coterie.state.durable.commands import Message, TimerChange
 
-JITTER: Final = 20  # milliseconds by which two measurements of one shift may differ
+JITTER: Final = 20  # Two measurements of the same shift of a frozen clock may differ by this many milliseconds.
 
 
 class Origin(NamedTuple):
     """How a timer's time depends on the wall clock."""
 
-    wall: int  # it has not read that clock before this time
-    slack: int = 0  # by so much that clock had run on. Without this, `advance("1d")` would just miss `at=datetime.now() + one_day`
-    stalls: int = 0  # how many timers in a row have set one that was due at once, although it lay ahead by that clock
+    wall: int  # The call that set the timer has not read the wall clock before this time, in milliseconds since the epoch.
+    # The wall clock had run on by this many milliseconds when the timer was set, so the timer may fire that much early. Without this slack,
+    # `advance("1d")` would just miss `at=datetime.now() + one_day`.
+    slack: int = 0
+    # This field counts how many timers in a row have set a timer that was due at once, although its time lay ahead by the wall clock.
+    stalls: int = 0
 
 
 class LocalClock:
@@ -31,10 +34,12 @@ class LocalClock:
         self._shift = self._wall_shift = round(frozen_time.shift() * 1000)
         self._wall_began = self._wall_seen = _wall()
         self.began = self._wall_began - self._shift
-        self.now = self.began  # the node's time
-        self._is_read = False  # whether an actor has asked for the time
-        self._from_wall: set[int] = set()  # the values of `at` since the latest message of the test that may stem from the wall clock
-        self._ringing: Origin | None = None  # of the timer whose effects are being handled
+        self.now = self.began  # This field holds the node's time, in milliseconds since the epoch.
+        self._is_read = False  # This flag says whether an actor has asked this clock for the time.
+        # These `at` times of timers may stem from the wall clock. The set is cleared with each message of the test.
+        self._from_wall: set[int] = set()
+        # This field holds the origin of the timer whose effects are being handled, or None during a message of the test.
+        self._ringing: Origin | None = None
         self._ringing_due = 0
         self._step_began = self._wall_began
 
@@ -42,14 +47,17 @@ class LocalClock:
         """Follow the wall clock if the test has frozen or moved it."""
         wall = _wall()
         wall_shift = round(frozen_time.shift() * 1000)
-        # A frozen clock keeps its time, and a running one keeps its shift.
+        # The test has moved the wall clock only if both values have changed: a frozen clock keeps its time, and a running clock keeps its
+        # shift.
         if wall != self._wall_seen and abs(wall_shift - self._wall_shift) > JITTER:
-            has_caught_up = self._wall_seen < wall <= self.now + self._shift  # a test that moves both clocks means the same time
+            # A test that calls `advance` and also moves the wall clock means the same time span, so the span doesn't count twice.
+            has_caught_up = self._wall_seen < wall <= self.now + self._shift
             self._shift = self._shift if has_caught_up else wall - self.now
             self._wall_began = wall
         self._wall_seen = wall
         self._wall_shift = wall_shift
-        self._step_began = self._wall_began  # the message may bring a time that the test has read earlier
+        # The message may carry a time that the test has read from the wall clock earlier, so the earliest possible reading counts.
+        self._step_began = self._wall_began
         self._from_wall.clear()
         self._ringing = None
 
@@ -67,7 +75,9 @@ class LocalClock:
 
     def place(self, change: TimerChange, at: datetime | None) -> TimerChange:
         change = shifted(change, self._shift) if self._shift else change
-        if at is not None and (at.microsecond % 1000 or not self._is_read):  # `self.node.now()` has whole milliseconds
+        # A time may stem from the wall clock if no actor has read `self.node.now()`, or if it is finer than that method's whole
+        # milliseconds.
+        if at is not None and (at.microsecond % 1000 or not self._is_read):
             self._from_wall.add(change.at)
         return change
 
@@ -80,12 +90,15 @@ class LocalClock:
         slack = max(0, wall - self._wall_began) if is_from_wall else 0
         if (cause := self._ringing) is None:
             return Origin(self._step_began, slack)
-        if not change.at:  # it counts from the node's time, which is late only if its cause has not rung early
+        # A timer without `at` counts from the node's time. It inherits the slack of the timer that set it, less the time by which that
+        # timer fired early.
+        if not change.at:
             return Origin(self._step_began, max(0, cause.slack - (self._ringing_due - self.now)), 0 if change.after else cause.stalls)
-        if change.at + self._shift <= wall:  # a cluster would fire it at once too
+        if change.at + self._shift <= wall:  # A timer in the wall clock's past is no stall, since a cluster would fire it at once too.
             return Origin(self._step_began)
         progress = change.at - self._ringing_due
-        # A short step from `self.node.now()` is progress, however slow the machine is.
+        # The wall clock's drift counts only for times that may stem from it. A short step from `self.node.now()` is progress, however slow
+        # the machine is.
         drift = max(0, wall - cause.wall) if is_from_wall or cause.slack else 0
         stalls = cause.stalls + 1 if progress <= drift else 0
         return Origin(self._step_began, max(slack, cause.slack), stalls)

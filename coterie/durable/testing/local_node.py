@@ -35,10 +35,10 @@ from coterie.state.positions import PREFIX
 from coterie.state.state import SharedState
 from coterie.state.tables import pack, time_key
 
-NAME: Final = "local"  # of the node, and of its one process
-RULES: Final = DeliveryRules(letters="coterie.local/refused")  # no application publishes there
-UNLIMITED: Final = 1 << 20  # actors, and slots for keys
-MAX_STALLS: Final = 1000  # see `Origin.stalls`
+NAME: Final = "local"  # The node and its only process have this name.
+RULES: Final = DeliveryRules(letters="coterie.local/refused")  # Dead letters go to a topic to which no application publishes.
+UNLIMITED: Final = 1 << 20  # This number is the limit for actors and for the slots of keys. No test should reach it.
+MAX_STALLS: Final = 1000  # A test fails once this many timers in a row have set a timer that was due at once. See `Origin.stalls`.
 FIRE_TIMERS: Final = commands.encode(actors.FireTimers())
 Item = TypeVar("Item", actors.Mail, actors.Output)
 
@@ -65,34 +65,41 @@ class LocalNode:
         self.table = self._state.actors
         self._schedule = self.table.schedule = _ChosenTimer(self.table.timers, self.table.clock)
         self.clock = LocalClock()
-        ports: Any = SimpleNamespace(now=lambda: 0.0, wall=self._wall, log=LOG)  # no read ever times out
+        ports: Any = SimpleNamespace(now=lambda: 0.0, wall=self._wall, log=LOG)  # `now` stands still, so no read ever times out.
         self._reads = ActorReads(NAME, self._state, ports, CommandProgress(0.0), lambda *_: LightFuture())
-        self.entry = 0  # of the log. Each sender begins a new one, so that it orders the messages of all actors
+        # This number stands for the index of the current log entry. Each sender begins a new entry, so the number orders the messages of
+        # all actors.
+        self.entry = 0
         self.broadcasts: list[tuple[str, Any]] = []
-        self.errors: list[BaseException] = []  # that no caller gets
+        self.errors: list[BaseException] = []  # This list collects the errors that no caller gets, so that the test can raise them.
         self.repeats = Points("repeat_after", "none ran again")
         self.cancels = Points("cancel_after", "none was cancelled (only classes with finish=True count, and no records of topics)")
         self.table.receipts.follow(self.clock.now / 1000)
-        self.passed = 0  # nanoseconds, by `advance`
-        self.origins: dict[tuple[str, str, str], Origin] = {}  # of the timers, by actor, key and name
-        self.ranks: dict[tuple[str, str, str], int] = {}  # by actor, key and name. They order the timers that are due together
+        self.passed = 0  # `advance` has moved the clock by this many nanoseconds in all.
+        # This dict says how each timer depends on the wall clock, by (actor, key, timer name).
+        self.origins: dict[tuple[str, str, str], Origin] = {}
+        # These ranks order the timers that are due together. The dict's keys are (actor, key, timer name).
+        self.ranks: dict[tuple[str, str, str], int] = {}
         self.numbers = itertools.count(1)
-        self.tokens: dict[str, int] = {}  # of each actor's lock
-        self._finishes: dict[str, bool] = {}  # the option of each class
-        self._row_budgets: dict[str, int] = {}  # likewise
-        self._topics: dict[str, str] = {}  # the pattern of each actor that has one
-        self._seqs: Counter[str] = Counter()  # by topic
-        self.records: dict[str, deque[actors.Message]] = {}  # that each actor has yet to handle
-        self._granted: Counter[str] = Counter()  # the number of each class's latest grant
-        self._grants: dict[Party, actors.GrantedKey] = {}  # whose turns have not begun
+        self.tokens: dict[str, int] = {}  # This dict holds the fencing token of each actor's lock, by the actor's name.
+        self._finishes: dict[str, bool] = {}  # This dict holds the `finish` option of each class, by the actor's name.
+        self._row_budgets: dict[str, int] = {}  # This dict holds the `row_budget` of each class in bytes, by the actor's name.
+        self._topics: dict[str, str] = {}  # This dict holds the topic pattern of each actor that subscribes to topics.
+        self._seqs: Counter[str] = Counter()  # This counter holds the latest sequence number of each topic.
+        self.records: dict[str, deque[actors.Message]] = {}  # Each actor has yet to handle these records of its topics.
+        # This counter holds the number of each class's latest grant. A grant allows a process to run one key.
+        self._granted: Counter[str] = Counter()
+        self._grants: dict[Party, actors.GrantedKey] = {}  # These keys have been granted to the process, but their turns have not begun.
 
     def _wall(self) -> float:
-        return (self.clock.now + 0.5) / 1000  # after the time of commands, so that no rounding delays a `give_up_after`
+        # This time lies just after the time that `apply` gives to commands, so that no rounding delays a `give_up_after`.
+        return (self.clock.now + 0.5) / 1000
 
     def apply(self, op: str, data: bytes) -> bytes:
         """Apply an encoded command, answer the reads that wait, and empty the outbox."""
         self.table.clock.entry = self.entry
-        self.table.clock.time = (self.clock.now + 0.25) / 1000  # so that no rounding changes the millisecond
+        # A quarter of a millisecond is added, so that no rounding changes the millisecond.
+        self.table.clock.time = (self.clock.now + 0.25) / 1000
         result = self._state.apply(self._state.index + 1, op, data)
         self._reads.applied(self._state.changes)
         self._state.changes.clear()
@@ -140,7 +147,7 @@ class LocalNode:
         self._finishes[name] = finish
         self._row_budgets[name] = row_budget
         self.lock(name, actors.KEYS if keyed else PREFIX)
-        self.do(SetLimits())  # after the lock, so that the first token is 1
+        self.do(SetLimits())  # This command comes after the lock, so that the first fencing token is 1.
         self.do(actors.BEGIN_FORMAT[NEWEST_FORMAT]())
         self.do(actors.RegisterActor(name, most=UNLIMITED, keyed=keyed))
         self.records[name] = deque()
@@ -192,7 +199,8 @@ class LocalNode:
                 break
             command = command._replace(after=int(step.next))
         name = command.actor
-        if (granted := self._grants.get(party := Party(name, command.key))) is not None:  # it may have the removed message
+        # A grant that was read earlier may still contain the cancelled message, so the grant is read again.
+        if (granted := self._grants.get(party := Party(name, command.key))) is not None:
             self._grants[party] = next(self.table.keyed[name].granted_keys(actors.KEYS + name, granted.grant - 1))
         return CancelOutcome(step.text)
 
@@ -223,7 +231,8 @@ class LocalNode:
         yield from self._fire_until(end)
         while missed := sorted(filter(None, (self._just_missed(*each) for each, origin in self.origins.items() if origin.slack))):
             for due, rank, party, name in missed:
-                if self._just_missed(*party, name) == (due, rank, party, name):  # an earlier one may have cancelled or replaced it
+                # The timer is checked again, since an earlier timer may have cancelled or replaced it.
+                if self._just_missed(*party, name) == (due, rank, party, name):
                     self._begin_ring(party, name)
                     self.do(RingTimers(party.actor, [(party.key, name)]))
                     yield party, name
@@ -251,21 +260,25 @@ class LocalNode:
             self._move_to(max(self.passed, (moment - self.clock.began) * 1_000_000))
             filed = [(name, due) for name, timers in self.table.timers.items() for _, due in timers.due.items(high=time_key(moment + 1))]
             for name, due in sorted(filed, key=lambda each: self.ranks[each[0], each[1].key, each[1].name]):
-                if self.table.timers[name].due.get(due_key(due)):  # an earlier one may have cancelled it
+                # The timer is checked again, since an earlier timer may have cancelled it.
+                if self.table.timers[name].due.get(due_key(due)):
                     self._begin_ring(Party(name, due.key), due.name)
                     self._schedule.chosen = name, due
                     self.apply(*FIRE_TIMERS)
-                    if self.table.timers[name].rows[timer_key(due.key, due.name)].seq:  # otherwise it was postponed
+                    # A timer without a `seq` has sent no message, because it was postponed.
+                    if self.table.timers[name].rows[timer_key(due.key, due.name)].seq:
                         yield Party(name, due.key), due.name
         self._move_to(end)
 
     def _moment(self, passed: int) -> int:
-        return self.clock.began + (passed + 1000) // 1_000_000  # three thirds of a second fall just short
+        # One microsecond is added, because three advances by a third of a second fall just short of a second.
+        return self.clock.began + (passed + 1000) // 1_000_000
 
     def _move_to(self, passed: int) -> None:
         self.passed = passed
         end = self._moment(passed)
-        while self.clock.now < end:  # the receipts take a longer step for a wrong clock
+        # The clock moves in limited steps, because the table of receipts would mistake a longer step for a wrong clock.
+        while self.clock.now < end:
             self.clock.now = min(self.clock.now + MAX_STEP, end) if self.table.receipts.expiring else end
             self.table.receipts.follow(self.clock.now / 1000)
             self.table.receipts.expire(sys.maxsize)

@@ -22,7 +22,8 @@ from coterie.state.durable.commands import RowChanges
 from coterie.state.durable.row_queries import QUERY, RowPage, RowQuery, RowRange, decode_row_page
 from coterie.state.tables import pack
 
-Read = Callable[[str, bytes], LightFuture[bytes]]  # like `LocalNode.read`
+# A `Read` has the signature of `LocalNode.read`: it takes a query's name and its encoded arguments.
+Read = Callable[[str, bytes], LightFuture[bytes]]
 GivenRows = Mapping[Rows[Any, Any], Mapping[Any, object]]
 
 

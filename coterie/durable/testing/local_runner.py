@@ -49,9 +49,10 @@ from coterie.state.durable.tombstones import removed_at
 from coterie.state.messages import FetchMessages, StateRead
 from coterie.transport.interruptions import ignoring_errors
 
-MAX_ATTEMPTS: Final = 10  # at one message with `finish`, after which the test gets its error
-ROUNDING: Final = 1e-6  # seconds by which a sum of times may fall short
-REPEAT_SLACK: Final = 0.1  # seconds that a repeat may pause, beyond twice the time of its first attempt
+MAX_ATTEMPTS: Final = 10  # With `finish=True`, a message gets this many attempts in a row, after which the test gets its error.
+ROUNDING: Final = 1e-6  # Rounding may make a sum of times fall short by this many seconds.
+# A repeated call may wait this many seconds for a stored outcome, in addition to twice the time of its first attempt.
+REPEAT_SLACK: Final = 0.1
 
 
 class _CommittedRows(NamedTuple):
@@ -75,10 +76,11 @@ class LocalRunner:
         self.definition = definition
         self._route = route
         self.instance: Instance | None = None
-        self.turn: Turn | None = None  # a key has one only while it has mail
+        self.turn: Turn | None = None  # This field holds the current turn. A key has a turn only while it has messages.
         self._context = Context()
-        self._values: dict[int, object] = {}  # for `route`, by the id of each output of the current call
-        self._skipped = 0.0  # seconds by which the clock of its turns is ahead of `advance`
+        # This dict holds the unencoded value of each output of the current call, by the output's `id()`. `route` gets these values.
+        self._values: dict[int, object] = {}
+        self._skipped = 0.0  # The clock of this runner's turns is ahead of the time of `advance` by this many seconds.
         ports = HolderPorts(lambda: self._now, self._request, self._when_done)
         finish = definition.options.finish
         rules = definition.options.applied_to(RULES) if finish else RULES
@@ -93,22 +95,27 @@ class LocalRunner:
             unfit=definition.options.unfit,
             has_format_13=lambda: True,
         )
-        self._answers = Answers(party.actor, self._around.ports)  # of a key
-        self._has_batch = False  # likewise
-        self._fetch: LightFuture[bytes] = LightFuture()  # of a named actor
-        self._callbacks: deque[Callable[[], object]] = deque()  # of answered requests. They wait for `flush`
-        self._lock = threading.RLock()  # a call may run steps in several threads
-        self._task: asyncio.Task[object] | None = None  # during the call of a coroutine
+        # This object reads the answers to a key's asks. A named actor doesn't use it.
+        self._answers = Answers(party.actor, self._around.ports)
+        self._has_batch = False  # This flag says whether a key's turn has effects to commit. A named actor doesn't use the flag.
+        self._fetch: LightFuture[bytes] = LightFuture()  # A named actor's turn waits on this future for its next messages.
+        # These callbacks belong to requests that the node has answered. `flush` runs them.
+        self._callbacks: deque[Callable[[], object]] = deque()
+        self._lock = threading.RLock()  # The lock is needed because a call may run steps in several threads.
+        self._task: asyncio.Task[object] | None = None  # This field holds the asyncio task of a coroutine's call while that call runs.
         self._waking: asyncio.Task[None] | None = None
-        self._began = 0.0  # the latest call, in real time
-        self._patience = 0.0  # the real seconds that stand for ORDER_WAIT
+        self._began = 0.0  # The latest call began at this time of `time.monotonic`, in seconds.
+        self._patience = 0.0  # A pause of up to `ORDER_WAIT`, in which a turn holds back an outcome, lasts this many real seconds.
         self._takeovers = 0
-        self._unreadable: Exception | None = None  # why a row would stop the key at its current call
-        self.must_repeat = False  # `hand_over` must end the call, since it has passed the point of `repeat_after`, or its callee is stuck
-        self.stuck: BaseException | None = None  # the error of the latest attempt, if no further one follows at once
-        self.gives_up_at: int | None = None  # the `LocalNode.passed` at which a wait of its stuck message raises `GaveUp`
-        self.needs_operator = False  # its first message must never run again
-        self.stored: bytes | None = None  # the state. The node lacks the one with which a `LocalActor` starts
+        # This error says why the current call can't read a row. In a cluster, the error would stop the key.
+        self._unreadable: Exception | None = None
+        # If true, `hand_over` must end the call, since the call has passed the point of `repeat_after`, or its callee is stuck.
+        self.must_repeat = False
+        self.stuck: BaseException | None = None  # This field holds the error of the latest attempt, if no further attempt follows at once.
+        self.gives_up_at: int | None = None  # When `LocalNode.passed` reaches this value, a wait of the stuck message raises `GaveUp`.
+        self.needs_operator = False  # If true, the first waiting message must not run again. In a cluster, it would wait for an operator.
+        # This field holds the stored state, because the node lacks the state with which a `LocalActor` starts.
+        self.stored: bytes | None = None
 
     @property
     def _now(self) -> float:
@@ -154,7 +161,7 @@ class LocalRunner:
     def begin_wait(self, call: ActorCall, wait: Beginning) -> WaitControls:
         if isinstance(wait, Asked):
             self._prepare_ask(wait)
-        turn = self.turn  # before the check, so that it is the turn of this call
+        turn = self.turn  # The turn is read before the check below, so that it is certain to be the turn of this call.
         call.check_open(wait.description)
         assert turn is not None
         assert self.instance is not None
@@ -170,7 +177,8 @@ class LocalRunner:
     def stored_rows(self) -> StoredRows:
         if isinstance(self.turn, KeyTurn):
             return self.turn
-        return _CommittedRows(self._node.read_rows(self.party, RowRange("")).shelves, {})  # a `LocalActor` starts its key without a turn
+        # A `LocalActor` starts its key without a turn, so the rows come directly from the node.
+        return _CommittedRows(self._node.read_rows(self.party, RowRange("")).shelves, {})
 
     def read_rows(self, call: CallRows, wanted: RowRange) -> RowRead:
         read: RowRead = LightFuture()
@@ -198,10 +206,11 @@ class LocalRunner:
         return repr((*self.party, str(Identity.of(self.turn.current)._replace(is_kept=False))))
 
     def _send(self, takeovers: int, sent: Sent) -> None:
-        if takeovers != self._takeovers:  # a task has outlived the instance that has lost its turn
+        # The send is dropped if it comes from a task that has outlived an instance that has lost its turn.
+        if takeovers != self._takeovers:
             return
         outputs = outputs_of(sent, RULES)
-        sent = copy.deepcopy(sent)  # it may be a part of the state, which changes later
+        sent = copy.deepcopy(sent)  # The value is copied, because it may be a part of the state, which changes later.
         values = sent.data if isinstance(sent, PublishMany) else [sent.data if isinstance(sent, Publish) else sent]
         self._values.update(zip(map(id, outputs), values, strict=True))
         if self.instance is not None and self.instance.send(outputs):
@@ -227,7 +236,7 @@ class LocalRunner:
 
     def _change(self, function: Callable[..., object], *args: object) -> None:
         function(*args)
-        if self._is_calling:  # a step may outlive its call
+        if self._is_calling:  # A step may outlive its call, and then causes no flush.
             self.flush()
 
     @property
@@ -249,7 +258,7 @@ class LocalRunner:
 
     def _end_step(self, turn: Turn, call: ActorCall, wait: StepResult, result: Output | None) -> None:
         turn.end_step(wait, result)
-        if wait.is_open:  # the turn has accepted it
+        if wait.is_open:  # The step counts as completed only if the turn has accepted its result.
             self._completed(call, wait.start)
 
     def _completed(self, call: ActorCall, wait: Beginning) -> None:
@@ -257,7 +266,8 @@ class LocalRunner:
             self.must_repeat = True
         message = self.turn.current if self.turn is not None and call.has_message else None
         if message is not None and not message.topic and self._around.finish and self._node.cancels.is_point(wait):
-            self._callbacks.append(partial(self._cancel_call, message))  # the turn is in the middle of a change
+            # The cancellation waits for `flush`, because the turn is in the middle of a change.
+            self._callbacks.append(partial(self._cancel_call, message))
 
     def _cancel_call(self, message: Message) -> None:
         self._node.cancel(CancelMessage(*self.party, message=id_of_message(message)))
@@ -292,7 +302,8 @@ class LocalRunner:
             self.gives_up_at = self._node.passed + max(1, milliseconds) * 1_000_000
 
     def _lose(self, turn: Turn) -> None:
-        if (task := self._task) is not None and not turn.lost:  # as in a cluster. The call may end before that
+        # Losing the turn cancels a coroutine's call, as in a cluster. The call may end before the cancellation arrives.
+        if (task := self._task) is not None and not turn.lost:
             task.get_loop().call_soon_threadsafe(lambda: self._task is task and task.cancel())
         self._note_deadline(turn)
         turn.lose("the test runs its message again")
@@ -307,18 +318,20 @@ class LocalRunner:
         if moment == self.turn.give_up_at:
             self._waking = asyncio.create_task(self._give_up(moment), context=Context())
         elif moment <= self._now + ORDER_WAIT:
-            # An extension has real seconds. In a longer pause, a call that polls a row would always earn the next one.
+            # A pause that the turn has extended lasts its real seconds. In a longer pause, a call that polls a row would always earn the
+            # next extension.
             seconds = moment - self._now if moment == self.turn.extended_until else self._patience
             self._waking = asyncio.create_task(self._wake(moment, seconds), context=Context())
 
     async def _give_up(self, moment: float) -> None:
-        await asyncio.sleep(moment - self._now)  # in real seconds, since the test can't call `advance` during a call
+        await asyncio.sleep(moment - self._now)  # This wait takes real seconds, since the test can't call `advance` during a call.
         self._skip_to(moment)
 
     async def _wake(self, moment: float, seconds: float) -> None:
         cancelled = threading.Event()
         try:
-            await asyncio.to_thread(cancelled.wait, seconds)  # the test may have frozen the clock of the event loop
+            # A thread does the waiting, since the test may have frozen the clock of the event loop.
+            await asyncio.to_thread(cancelled.wait, seconds)
         finally:
             cancelled.set()
         self._skip_to(moment)
@@ -339,9 +352,10 @@ class LocalRunner:
             self._node.lock(name)
         record, _ = decode_actor(self._node.query("actor", name))
         assert record is not None
-        record.fruitless = 0  # no process has died, so no message is a suspect
+        record.fruitless = 0  # No process has died here, so no message is suspected of killing a process.
         self._context = Context()
-        self.turn = NamedTurn(self._around, record, self._node.tokens[name], "*")  # with topics, it sends `FetchMessages`
+        # The pattern "*" makes the turn read its messages with `FetchMessages`, as any actor with topics does.
+        self.turn = NamedTurn(self._around, record, self._node.tokens[name], "*")
         self.turn.begin()
 
     def take(self, entry: int) -> Message | None:
@@ -350,7 +364,7 @@ class LocalRunner:
             self.turn = KeyTurn(self._around, self._answers, granted, self)
             if self.instance is not None:
                 self.instance.actor.token = granted.token
-            self.flush()  # it may have to read a journal, or end because it has only removed messages
+            self.flush()  # The new turn may have to read a journal first, or may end at once because all its messages were removed.
         if isinstance(self.turn, NamedTurn) and not self.turn.has_message:
             self._fetch.set(self._node.fetch(self.party.actor))
             self.flush()
@@ -367,7 +381,7 @@ class LocalRunner:
 
     def commit(self, effects: Effects, starts: bool = False) -> None:
         effects = effects._replace(outputs=self._routed((each, self._values[id(each)]) for each in effects.outputs))
-        if self.turn is None:  # a `LocalActor` starts its key without a turn
+        if self.turn is None:  # A `LocalActor` starts its key without a turn, so the broadcasts are sent here.
             for send in effects.broadcasts:
                 send()
         for change in effects.timers:
@@ -377,7 +391,7 @@ class LocalRunner:
         with self._lock:
             if isinstance(self.turn, KeyTurn) and starts:
                 self.turn.started(effects)
-            elif self.turn is not None:  # a `LocalActor` starts its key without a message
+            elif self.turn is not None:  # The turn is None when a `LocalActor` starts its key, which happens without a message.
                 if self.turn.current is not None and self.turn.current.topic:
                     self._node.records[self.party.actor].popleft()
                 self.turn.succeeded(effects)
@@ -408,7 +422,8 @@ class LocalRunner:
         """
         turn = self.turn
         message = None if turn is None else turn.current
-        if turn is None or message is None or not self._around.finish or not isinstance(error, Exception):  # such as `pytest.fail`
+        # The message ends without a retry, even with `finish`, if the error is no `Exception`, such as that of `pytest.fail`.
+        if turn is None or message is None or not self._around.finish or not isinstance(error, Exception):
             self.commit(Effects(reply=reply_for(error) if message is not None and message.asks else None))
             return False
         with self._lock:
@@ -421,7 +436,7 @@ class LocalRunner:
             if message.topic and not keeps_place:
                 self._node.records[self.party.actor].popleft()
             self.flush()
-            del self._node.errors[known:]  # its dead letter, since the test gets the error itself
+            del self._node.errors[known:]  # The error for the message's dead letter is dropped, since the test gets the original error.
             if keeps_place:
                 self._end_pause()
                 self.stuck = self._explained(error, attempt) if self.needs_operator or attempt % MAX_ATTEMPTS == 0 else None
@@ -443,7 +458,7 @@ class LocalRunner:
         else:
             text = f"its message has failed {attempts} times, and keeps its place; remove the cause, and call advance(0)"
             text += "" if self.gives_up_at is None else ", or advance to the end of its give_up_after"
-        with ignoring_errors():  # its class may be frozen
+        with ignoring_errors():  # Adding a note fails if the error's class is frozen.
             error.add_note(f"the actor {self.party} has finish=True, and is stuck: {text}")
         return error
 
@@ -458,7 +473,7 @@ class LocalRunner:
     def _store(self) -> None:
         turn = self.turn
         if isinstance(turn, NamedTurn) and not self._is_calling and self._now < turn.store_at < math.inf:
-            self._skipped += BATCH_TIME + ROUNDING  # so that no batch waits for further messages
+            self._skipped += BATCH_TIME + ROUNDING  # The turn's clock skips ahead, so that no batch of effects waits for further messages.
         if turn is not None:
             turn.flush()
         while isinstance(turn, KeyTurn) and self._has_batch:
@@ -473,7 +488,7 @@ class LocalRunner:
 
     def _request(self, request: Any) -> LightFuture:
         if isinstance(request, FetchMessages):
-            self._fetch = LightFuture()  # `take` answers it
+            self._fetch = LightFuture()  # `take` resolves this future with the next messages.
             return self._fetch
         if isinstance(request, StateRead):
             return self._node.read(request.op, request.data)

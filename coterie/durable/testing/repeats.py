@@ -24,8 +24,9 @@ class Points:
     def __init__(self, method: str, missed: str) -> None:
         self._method = method
         self._missed = missed
-        self._point: str | int | None = None  # None outside a block
-        self._seen: list[str] = []  # up to the point
+        # The point is the description or the number of the chosen ask or step. It is None outside a `with` block.
+        self._point: str | int | None = None
+        self._seen: list[str] = []  # This list describes the asks and steps that have completed, up to the point.
         self._is_reached = False
         self.faults: list[str] = []
 
@@ -47,7 +48,7 @@ class Points:
         try:
             yield
         except Exception:
-            self._check()  # the test may expect this error, which must not hide a fault
+            self._check()  # The check also runs after an error, since the test may expect that error, which must not hide a fault.
             raise
         else:
             self._check()

@@ -52,11 +52,14 @@ class Scheduler:
         self._classes: dict[str, ActorClass] = {}
         self._runners: dict[Party, _ScheduledRunner] = {}
         self._record_ids: set[tuple[str, str | None]] = set()
-        self.stuck: dict[Party, BaseException] = {}  # with the cause. They run nothing further until the test's next call
-        self.jobs: deque[Job] = deque()  # in the order of the commits that have caused them
-        self._tasks: set[asyncio.Task[None]] = set()  # they end before the next job begins
-        self.key_threads = ThreadPoolExecutor(sys.maxsize, "coterie/local-keys")  # each link of a chain of asks needs one
-        self.slot = asyncio.Lock()  # plain calls share one, so that the order of their effects is always the same
+        # This dict holds the error of each stuck actor. These actors run nothing further until the test's next call.
+        self.stuck: dict[Party, BaseException] = {}
+        self.jobs: deque[Job] = deque()  # The jobs wait in the order of the commits that have caused them.
+        self._tasks: set[asyncio.Task[None]] = set()  # All of these tasks end before the next job begins.
+        # The pool has no limit, since each key in a chain of asks needs its own thread.
+        self.key_threads = ThreadPoolExecutor(sys.maxsize, "coterie/local-keys")
+        # Calls that run in threads take this lock in turn, so that the order of their effects is always the same.
+        self.slot = asyncio.Lock()
 
     def register(self, offer: Offer, definition: ActorClass) -> None:
         if offer.name in self._classes:
@@ -122,10 +125,11 @@ class Scheduler:
 
     async def _fire_timers(self, end: int) -> bool:
         """Move the clock. Returns True if it has stopped for a `give_up_after`."""
-        known = len(self.node.errors)  # an actor that is still stuck doesn't stop the clock
+        known = len(self.node.errors)  # Only errors after this point can stop the clock, so an actor that is still stuck doesn't stop it.
         stop = self._next_give_up(end)
         for party, name in self.node.advance_to(stop or end):
-            self.node.ranks[*party, name] = next(self.node.numbers)  # its next tick follows the timers that are set by now
+            # The timer gets a new rank, so that its next tick follows the timers that are set by now.
+            self.node.ranks[*party, name] = next(self.node.numbers)
             self.expect(*party)
             await self.settle()
             passing = {id(error) for each, error in self.stuck.items() if self._runners[each].gives_up_at is not None}
@@ -137,7 +141,7 @@ class Scheduler:
 
     def cancel(self, command: CancelMessage) -> CancelOutcome:
         party = Party(command.actor, command.key)
-        if party not in self._runners:  # it has never had a message
+        if party not in self._runners:  # An actor without a runner has never had a message.
             return self.node.cancel(command)
         callers = [ask.caller for ask in self.node.table.asks.waiting_for(command.ticket)]
         outcome, is_freed = self._runners[party].cancel(command)
@@ -160,12 +164,14 @@ class _ScheduledRunner(LocalRunner):
         self._scheduler = scheduler
         self._loop = asyncio.get_running_loop()
         self.threads = scheduler.key_threads if party.key else ThreadPoolExecutor(1, "coterie/local-actor")
-        self._planned: deque[int | None] = deque()  # see `post`. The current call is the first
-        self._callers: list[_ScheduledRunner] = []  # that have lost their turn while this one was stuck
-        self._done = 0  # the calls that have left `_planned`
+        # Each planned call is listed by the log entry of its message, as in `post`. The current call is the first.
+        self._planned: deque[int | None] = deque()
+        # These callers have lost their turn because this actor was stuck. They run again once this actor ends a message.
+        self._callers: list[_ScheduledRunner] = []
+        self._done = 0  # This field counts the calls that have ended and left `_planned`.
         self._busy = asyncio.Lock()
         self._has_slot = False
-        self._unsent: list[Asked] = []  # the asks whose callee has no call planned yet
+        self._unsent: list[Asked] = []  # This list holds the asks whose callee has no call planned yet.
 
     def _soon(self, function: Callable[..., object], *args: object) -> None:
         self._loop.call_soon_threadsafe(function, *args, context=Context())
@@ -193,7 +199,8 @@ class _ScheduledRunner(LocalRunner):
     async def _handle_up_to(self, number: int) -> None:
         async with self._busy:
             while self._done < number and self.party not in self._scheduler.stuck:
-                keeps_place = self.needs_operator or await asyncio.create_task(self._handle(self._planned[0]))  # it may cancel its own task
+                # The attempt runs in a separate task, because the actor may cancel its own task.
+                keeps_place = self.needs_operator or await asyncio.create_task(self._handle(self._planned[0]))
                 if self.must_repeat:
                     self.hand_over()
                     await self.stop()
@@ -209,7 +216,7 @@ class _ScheduledRunner(LocalRunner):
     async def _handle(self, entry: int | None) -> bool:
         """Make one attempt. Returns whether its message must run again."""
         message = None if entry is None else self.take(entry)
-        if entry is not None and message is None:  # the node has recognized a repeat
+        if entry is not None and message is None:  # No message has arrived, because the node has recognized it as a duplicate.
             return False
         try:
             instance = self.instance or await self._start(entry)
@@ -217,7 +224,7 @@ class _ScheduledRunner(LocalRunner):
                 await self._perform(self.work_for(message))
             elif not instance.actor.actor_inbox.empty():
                 await self._handle_envelope(instance.actor, instance.actor.actor_inbox.get())
-        except BaseException as raised:  # noqa: BLE001 - also the `pytest.fail` of an actor must reach the test
+        except BaseException as raised:  # noqa: BLE001 - Even an actor's `pytest.fail`, which is no `Exception`, must reach the test.
             if self.must_repeat:
                 return False
             if self.fail(error := self.failure_for(raised)):
@@ -243,7 +250,7 @@ class _ScheduledRunner(LocalRunner):
             raise
         finally:
             self.commit(effects, starts=True)
-            if entry is not None:  # a named actor has a new turn now
+            if entry is not None:  # The message is taken again, because the start has given a named actor a new turn.
                 self.take(entry)
         return instance
 
@@ -280,7 +287,7 @@ class _ScheduledRunner(LocalRunner):
             instance.actor.actor_stopped.set()
             try:
                 await self._run(instance.stop)
-            except BaseException as error:  # noqa: BLE001 - the others must stop too
+            except BaseException as error:  # noqa: BLE001 - The other actors must stop too, so the error is only noted.
                 self._note(error)
 
     async def _run(self, function: Callable[[], object]) -> Any:
@@ -303,7 +310,7 @@ class _ScheduledRunner(LocalRunner):
 
     def _send_alone(self, sent: Iterable[tuple[Output, object]]) -> None:
         async def send() -> None:
-            async with self._busy:  # as in a cluster, it doesn't overtake the current call
+            async with self._busy:  # As in a cluster, a send from outside a call doesn't overtake the current call.
                 assert isinstance(self.turn, NamedTurn)
                 self.turn.send_alone(self._routed(sent))
                 self.flush()
@@ -324,7 +331,8 @@ class _ScheduledRunner(LocalRunner):
     def flush(self) -> None:
         super().flush()
         waiting = [asked for asked in self._unsent if not asked.reply.done]
-        self._unsent = [asked for asked in waiting if not asked.ask.id]  # a repeat holds back an ask that matches no stored one
+        # An ask without an id is not sent yet. A repeated call holds back an ask that matches no stored ask.
+        self._unsent = [asked for asked in waiting if not asked.ask.id]
         for asked in waiting:
             ask = asked.ask
             if ask.id and not self._node.table.refusal_for(ask.actor, ask.mail.headers):
@@ -338,7 +346,7 @@ class _ScheduledRunner(LocalRunner):
         if callee._done >= number or asked.outcome is not None or self.turn is None:
             return
         cause = self._scheduler.stuck[callee.party]
-        if not asked.ask.seq:  # nothing could repeat a call without a stored message
+        if not asked.ask.seq:  # A call without a stored message can't be repeated later, so its ask times out at once.
             self._change(self.turn.stop_waiting, asked, too_late(callee.party, cause))
             return
         self._scheduler.stuck[self.party] = cause
@@ -361,5 +369,6 @@ class _ScheduledRunner(LocalRunner):
             await self._take_slot()
         has_waited = self._is_waiting
         self.flush()
-        if self._is_waiting or not has_waited:  # another of its threads has asked too, or it has given up meanwhile
+        # The slot is freed if the call still waits for another thread's ask, or if the call has stopped waiting meanwhile.
+        if self._is_waiting or not has_waited:
             self._free_slot()

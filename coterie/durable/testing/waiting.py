@@ -22,7 +22,7 @@ from coterie.state.durable.repairs import MAX_STEP, RetryActor, RingTimers
 from coterie.state.messages import StateRead, request
 from coterie.transport.interruptions import ignoring_errors
 
-POLL_INTERVAL: Final = 0.005  # seconds
+POLL_INTERVAL: Final = 0.005  # The first pause between two polls of the node lasts this many seconds.
 LONGEST_POLL_INTERVAL: Final = 0.1
 SQLITE_IN_MEMORY: Final = (
     "threads can't wait for each other in a SQLite database in memory; in Django's DATABASES, give it "
@@ -58,16 +58,17 @@ class ActorWaiter:
         self._retry_raised()
         while True:
             work, left = self._find_work()
-            self._take_failures()  # after the read, since a call reports its error before its commit
+            # Failures are collected after the read of pending work, since a call reports its error before its commit.
+            self._take_failures()
             self._take_letters(work)
-            # An ask that has ended has given its caller an outcome.
+            # The error of an ask is dropped once its actor has no work left, since the caller has then got an outcome.
             self._errors = {place: each for place, each in self._errors.items() if not each.is_ask or place.actor in left}
-            # A failed message may be retried for ever, so the test waits only for the others.
+            # A failed message may be retried for ever, so the test waits only for the other messages.
             is_held_up = bool(self._errors) and all(name in work.actors and work.actors[name].is_held_up for name in left)
             if not left or is_held_up or time.monotonic() >= until:
                 break
             time.sleep(pause)
-            pause = min(1.5 * pause, LONGEST_POLL_INTERVAL)  # the nodes need the interpreter too
+            pause = min(1.5 * pause, LONGEST_POLL_INTERVAL)  # The pause grows, because the nodes in this process need the interpreter too.
         self._raise_errors()
         if left:
             raise TimeoutError(f"not within {self._timeout:g} s: the end of all messages of actors; left: {', '.join(left.values())}")
@@ -83,7 +84,7 @@ class ActorWaiter:
         count = 0
         for timer in timers:
             if not any(each.generation == timer.generation for each in self._timers(timer.actor, timer.key, timer.name)):
-                continue  # an earlier timer has cancelled or replaced it
+                continue  # An earlier timer has cancelled or replaced this timer.
             result = decode_result(self._link.ask(request(RingTimers(timer.actor, [(timer.key, timer.name)]))).result)
             count += result.count if isinstance(result, Counted) else 0
             self.wait()
@@ -101,11 +102,13 @@ class ActorWaiter:
         before = work = decode_work(self._read("pending_work"))
         counts: dict[str, int] | None = {}
         if any(actor.has_topics for actor in work.actors.values()):
-            rows = self._link.ask(Status(local=True)).actors  # only the status compares positions with the ends of topics
+            # Only the status counts waiting records, by comparing each actor's positions with the ends of its topics.
+            rows = self._link.ask(Status(local=True)).actors
             counts = None if rows is None else {row.name: row.waiting or 0 for row in rows}
             work = decode_work(self._read("pending_work"))
         left = {name: f"the start of {name!r}" for name in starting | self._starting()}
-        if counts is None or work.unsent or work != before:  # work may have moved between a topic and a mailbox meanwhile
+        # If the two reads differ, work may have moved between a topic and a mailbox meanwhile, so the wait continues.
+        if counts is None or work.unsent or work != before:
             left[""] = "messages between actors"
         for name, actor in work.actors.items():
             if count := max(actor.messages, (counts or {}).get(name, 0)):
@@ -127,7 +130,8 @@ class ActorWaiter:
         for log in self._logs:
             for place in list(log.failures):
                 failure = log.failures.pop(place)
-                is_outdated = place in self._seen.raised and failure.began < self._began  # a retry between two waits
+                # A retry that began between two waits only repeats an error that the test has already seen.
+                is_outdated = place in self._seen.raised and failure.began < self._began
                 if not is_outdated:
                     self._errors.setdefault(place, failure)
 
@@ -140,13 +144,14 @@ class ActorWaiter:
                 page = decode_letters(self._read("open_letters", name, "", "", after, MAX_STEP))
                 after = page.next
                 for letter in page.letters:
-                    if letter.id <= work.last_letter:  # the exception of a later one may not be taken yet
+                    # A later letter is left for the next poll, since its original exception may not have been collected yet.
+                    if letter.id <= work.last_letter:
                         self._take_letter(letter)
         self._seen.last_letter = work.last_letter
 
     def _take_letter(self, letter: Letter) -> None:
         """Note a failure that has raised nothing here, such as a tell to a wrong name."""
-        seq = int(letter.headers.get(PREFIX + "seq", 0))  # 0: it has never reached a mailbox
+        seq = int(letter.headers.get(PREFIX + "seq", 0))  # A `seq` of 0 means that the message has never reached a mailbox.
         place = Place(letter.actor, letter.key if seq else "", letter.topic, seq or -letter.id)
         if place not in self._seen.raised:
             error = HandlerFailed(f"a message has become a dead letter: {letter.headers.get(PREFIX + 'reason')}")
@@ -162,7 +167,7 @@ class ActorWaiter:
 
 
 def note_actor(error: BaseException, party: Party) -> None:
-    with ignoring_errors():  # its class may be frozen
+    with ignoring_errors():  # Adding a note fails if the error's class is frozen.
         error.add_note(f"in the actor {party}, where no caller gets this error")
         if "database table is locked" in str(error):
             error.add_note(SQLITE_IN_MEMORY)
