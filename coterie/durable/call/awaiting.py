@@ -32,7 +32,8 @@ class Awaiting:
         self._wait = wait
         self._timer: asyncio.TimerHandle | None = None
         self._scope: asyncio.Timeout | None = None
-        self._calming: asyncio.Task[None] | None = None  # the event loop has only a weak reference
+        # This attribute keeps the `_report_calm` task alive, since the event loop has only a weak reference to it.
+        self._calming: asyncio.Task[None] | None = None
         self.on_proceed: Callable[[], object] | None = None
         wait.handled = sys.exception()
         wait.is_unwinding = isinstance(wait.handled, asyncio.CancelledError) and task.cancelling() > 0
@@ -42,17 +43,17 @@ class Awaiting:
         self.controls = keeper.begin_wait(call, wait)
 
     def _soon(self, function: Callable[..., object], *args: object) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed
+        with contextlib.suppress(RuntimeError):  # A closed event loop raises RuntimeError.
             self._loop.call_soon_threadsafe(function, *args)
 
     def _postpone(self, seconds: float) -> None:
-        # The event loop keeps this time, so the call's own timeout comes first however late the loop is.
+        # The timer runs on the event loop, so the call's own timeout fires first however late the loop is.
         if self._wait.on_postponed is not None:
             self._timer = self._loop.call_later(seconds, self._proceed)
             self._call.extend_timeout(self._timer.when())
 
     def _proceed(self) -> None:
-        # A timeout that was due in the same pass needs some more to reach the tasks of a group.
+        # A timeout that was due in the same pass of the event loop needs some more passes to reach the tasks of a group.
         self._call.give_lead().on_done(self._report_uncancelled)
 
     def _report_uncancelled(self) -> None:
@@ -69,7 +70,9 @@ class Awaiting:
         import asyncio
 
         try:
-            for _ in range(2 * LEAD_PASSES):  # after an error, the next wait begins only when its lead has ended
+            # After an error, `give_lead` delays the next ask or step by LEAD_PASSES passes of the event loop. This loop must outlast that
+            # delay.
+            for _ in range(2 * LEAD_PASSES):
                 await asyncio.sleep(0)
             if self._wait.gate is not None:
                 await self._wait.gate.admit_outcome()
@@ -105,6 +108,6 @@ class Awaiting:
     def note_error(self, error: BaseException) -> None:
         import asyncio
 
-        # The function of a step may raise this too, although nobody has cancelled its task.
+        # A step's function may raise CancelledError although nobody has cancelled its task, so the task is checked too.
         if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
             self.controls.report(Cancelled(error, self._task.cancelled))

@@ -30,7 +30,9 @@ from coterie.state.durable.commands import Output, TimerChange
 if TYPE_CHECKING:
     import asyncio
 
-LEAD_PASSES: Final = 32  # of the event loop. An error needs about three for each `gather` or task on its way out
+# An error gets this many passes of the event loop to end its call before other tasks begin asks or steps. The error needs about three
+# passes for each `gather` or task on its way out.
+LEAD_PASSES: Final = 32
 
 
 class Envelope(NamedTuple):
@@ -42,7 +44,7 @@ class Envelope(NamedTuple):
 
 class _Stage(Enum):
     OPEN = auto()
-    COMMITTING = auto()  # it has returned, and takes nothing further
+    COMMITTING = auto()  # The call has returned, and accepts no further effects.
     SUCCEEDED = auto()
     FAILED = auto()
 
@@ -55,8 +57,8 @@ class TimerClock(Protocol):
 class WaitControls(NamedTuple):
     """Reaches the turn that has begun a wait. Any thread may call these."""
 
-    give_up: Callable[[BaseException], object]  # ends the wait with this error, unless it has ended
-    end_step: Callable[[StepResult, Output | None], object]  # see `Waits.end_step`
+    give_up: Callable[[BaseException], object]  # This function ends the wait with the given error, unless the wait has ended.
+    end_step: Callable[[StepResult, Output | None], object]  # This function stores a step's result, or takes None if the step has failed.
     report: Callable[[WaitEvent], object]
 
 
@@ -65,7 +67,7 @@ class UnexpectedError(NamedTuple):
 
     step: str
     error: BaseException
-    task: object  # None in a plain method
+    task: object  # The asyncio task that ran the step, or None in a plain method.
 
 
 class Keeper(Protocol):
@@ -86,7 +88,7 @@ class InsideStep(NamedTuple):
     actor_class: type
     inbox: Inbox
     name: str
-    is_open: bool = False  # the function may use the cluster object, like any outside service
+    is_open: bool = False  # This is always False, so the step's function may use the cluster object like any outside service.
 
 
 class ActorCall:
@@ -104,20 +106,23 @@ class ActorCall:
         self.key = key
         self.has_message = has_message
         self.timers: list[TimerChange] = []
-        self.steps: list[LightFuture[None]] = []  # of a coroutine. Each is resolved when its step has failed, or has a stored result
-        self._lead: LightFuture[None] | None = None  # see `give_lead`
-        self.limit: asyncio.Timeout | None = None  # only with `finish`, and a `timeout` of the class
-        self._postponed_until = 0.0  # see `extend_timeout`
-        self.task: object = None  # only with `finish`, that of a coroutine
-        self.unexpected: UnexpectedError | None = None  # likewise, the latest one
+        # A coroutine has a future here for each of its steps. The future is resolved when the step has failed, or has a stored result.
+        self.steps: list[LightFuture[None]] = []
+        # New asks and steps wait for this future, so that an error can end the call first. See `give_lead`.
+        self._lead: LightFuture[None] | None = None
+        self.limit: asyncio.Timeout | None = None  # The class's `timeout` for this call. It is set only if the class also has `finish`.
+        self._postponed_until = 0.0  # The event loop's time up to which `extend_timeout` has already extended `limit`.
+        self.task: object = None  # The asyncio task of the call. It is set only for a coroutine of a class with `finish`.
+        self.unexpected: UnexpectedError | None = None  # The latest unexpected error of a step. It is set only for a class with `finish`.
         self.deletes = False
-        self.rows: CallRows | None = None  # only for a key whose class declares any
+        self.rows: CallRows | None = None  # The call's access to rows. It is set only for a key whose class declares rows.
         self.actor_class = actor_class
         self.inbox = inbox
         self.outputs: list[Output] = []
-        self.broadcasts: list[Callable[[], object]] = []  # each sends one, and never blocks
-        self._held: list[Envelope] = []  # for its own inbox
-        self._lock = threading.RLock()  # so that nothing is added after `close`. A signal handler may send too
+        self.broadcasts: list[Callable[[], object]] = []  # Each function sends one broadcast, and never blocks.
+        self._held: list[Envelope] = []  # The messages to the actor's own inbox, which wait here until the call ends.
+        # The lock ensures that nothing is added after `close`. It is reentrant, because a signal handler may send too.
+        self._lock = threading.RLock()
         self._stage = _Stage.OPEN
 
     @property
@@ -137,7 +142,8 @@ class ActorCall:
             self.on_late_read(state)
         elif self._stage is _Stage.FAILED:
             self._refuse_if_failed("its changes of the state are undone")
-        elif self.inbox.late_change is not None:  # before this call makes changes of its own
+        elif self.inbox.late_change is not None:
+            # A task of an earlier call may have changed the state. The check must come before this call makes its own changes.
             self.inbox.check_late_change(self.actor_class)
 
     def set_state(self, actor: object, state: object) -> None:
@@ -226,7 +232,7 @@ class ActorCall:
         """Warn if this wait may make up for a step that the next attempt runs again."""
         if (failed := self.unexpected) is None:
             return
-        if isinstance(wait, StepStart) and wait.name == failed.step:  # it tries again
+        if isinstance(wait, StepStart) and wait.name == failed.step:  # The call tries the failed step again, which needs no warning.
             self.unexpected = None
         elif task in (failed.task, self.task) or any(each is failed.error for each in causes_of(sys.exception())):
             self.unexpected = None
@@ -246,7 +252,8 @@ class ActorCall:
 
         while self._lead is not None and not self._lead.done:
             await self._lead
-        # The class's timeout ends the attempt, as a callee's error does. A step in `finally` would act on work that the retry continues.
+        # The class's timeout ends the attempt, as a callee's error does. No step may begin then, since a step in `finally` would act on
+        # work that the retry continues.
         if self.is_open and self.limit is not None and self.limit.expired():
             raise asyncio.CancelledError
 
@@ -289,7 +296,8 @@ class Inbox:
     """
 
     def __init__(self) -> None:
-        self._queue: queue.SimpleQueue[Envelope] = green.new_queue()  # each key has one, and a `Queue` is twenty objects
+        # A simple queue saves memory: each key has an inbox, and a `queue.Queue` consists of twenty objects.
+        self._queue: queue.SimpleQueue[Envelope] = green.new_queue()
         self.arrived: Callable[[], object] | None = None
         self.refuses = False
         self.late_change: Callable[[], bool] | None = None
@@ -331,7 +339,8 @@ class GuardedState:
         self.first = first
 
     def __get__(self, actor: object, owner: type) -> object:
-        state = ... if actor is None else vars(actor).get("state", ...)  # before the check: a rollback marks its call, and then restores
+        # The state is read before the call is checked, because a rollback first marks its call as failed, and then restores the state.
+        state = ... if actor is None else vars(actor).get("state", ...)
         if state is ... and (state := next(iter(_declared_states(owner)), ...)) is ...:
             raise AttributeError(f"{owner.__name__} has no state yet")
         if actor is not None and (call := current_call(vars(actor).get("actor_inbox"))) is not None:
@@ -345,7 +354,7 @@ class GuardedState:
             call.set_state(actor, state)
 
     def __delete__(self, actor: object) -> None:
-        self.__get__(actor, type(actor))  # for its checks
+        self.__get__(actor, type(actor))  # The read raises if the running code may not use the state.
         vars(actor).pop("state", None)
 
 
@@ -365,7 +374,8 @@ def guard_state(cls: Any) -> None:
     declared = _declared_states(cls)[:1]
     if not declared or not hasattr(declared[0], "__get__"):
         cls.state = GuardedState(*declared) if "state" in vars(cls) else GuardedState()
-    elif inspect.getattr_static(cls, "state") is not declared[0]:  # the guard of an earlier base class hides it
+    elif inspect.getattr_static(cls, "state") is not declared[0]:
+        # The guard of an earlier base class hides the declared property or slot, so the class gets that descriptor directly.
         cls.state = declared[0]
 
 

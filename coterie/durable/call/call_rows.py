@@ -16,9 +16,11 @@ from coterie.durable.turns.row_changes import size_of_change, size_of_changes
 from coterie.state.durable.commands import RowChanges, Shelf
 from coterie.state.durable.row_queries import RowRange
 
-MAX_CHANGED: Final = 10 << 20  # bytes of rows that one call may change
-MAX_WATCHED: Final = 8 << 20  # bytes of earlier copies that a call keeps to compare. So a scan needs no memory for all rows
-COPY_OVERHEAD: Final = 512  # bytes that a copy counts besides its JSON
+MAX_CHANGED: Final = 10 << 20  # One call may change at most this many bytes of rows.
+# To detect changes that lack a `put`, a call keeps up to this many bytes of the rows that it has read. With this limit, a scan needs no
+# memory for all rows.
+MAX_WATCHED: Final = 8 << 20
+COPY_OVERHEAD: Final = 512  # Each watched copy of a row counts this many bytes besides its JSON.
 _IMMUTABLE: Final = (int, str, bytes, float, bool, type(None))
 
 
@@ -44,7 +46,7 @@ class _Copy(NamedTuple):
     codec: RowCodec
     row: bytes
     value: object
-    before: bytes  # its glimpse
+    before: bytes  # The result of `codec.glimpse` when the call got the value. A different result shows a change.
 
     @property
     def has_changed(self) -> bool:
@@ -66,13 +68,15 @@ class CallRows:
         self.changes: dict[str, RowChanges] = {}
         self.size = 0
         self._is_open = True
-        self._reached_budget = reached_budget  # see `check_budget`
+        # The row budget, as text, if `check_budget` must refuse this call's additions. Otherwise this is empty.
+        self._reached_budget = reached_budget
         self._was_refused = False
         self.unawaited: dict[object, tuple[str, Coroutine[Any, Any, object]]] = {}
-        self._orders: dict[object, ReadOrder] = {}  # by event loop. A thread of the call may run its own
-        self._copies: OrderedDict[int, _Copy] = OrderedDict()  # by the identity of their value, oldest first
-        self._copies_of: dict[tuple[str, bytes], set[int]] = {}  # the same, by name and id
-        self._watched = 0  # their bytes
+        # Each event loop has its own order of reads, since a thread of the call may run its own loop.
+        self._orders: dict[object, ReadOrder] = {}
+        self._copies: OrderedDict[int, _Copy] = OrderedDict()  # The row values that the call has got, by their `id()`, oldest first.
+        self._copies_of: dict[tuple[str, bytes], set[int]] = {}  # The keys of `_copies`, by the name of the rows and the encoded row id.
+        self._watched = 0  # The bytes that `_copies` counts towards MAX_WATCHED.
 
     @property
     def order(self) -> ReadOrder:
@@ -110,7 +114,9 @@ class CallRows:
             )
 
     def note_deletion(self) -> None:
-        if not self._was_refused:  # if it could begin a step now, its retry would pass the refusal, and take another branch
+        # A deletion lifts the budget's limit only if the call was not refused yet. If a refused call could begin a step now, its retry
+        # would pass the refusal, and take another branch.
+        if not self._was_refused:
             self._reached_budget = ""
 
     # -- changes ----------------------------------------------------------------------------------------------------------------
@@ -141,9 +147,9 @@ class CallRows:
         changes = self._set(codec, row, data)
         if isinstance(row_id, int):
             changes.last = max(changes.last, int(row_id))
-        if is_copy:  # a further change needs a further `put`, and so does the change of another copy
+        if is_copy:  # The value stays watched, because a further change needs a further `put`. So does a change to another copy of the row.
             self.lend(codec, row, value)
-        else:  # the new value may have the changes of any copy
+        else:  # The new value may include the changes of any copy, so the row's copies are no longer watched.
             self._forget_copies(codec, row)
 
     def _has_had_rows(self, name: str) -> bool:
@@ -157,7 +163,7 @@ class CallRows:
             self.note_deletion()
 
     def clear(self, codec: RowCodec) -> None:
-        if not self._has_had_rows(codec.name):  # so it creates no key
+        if not self._has_had_rows(codec.name):  # There is nothing to clear, and recording a change would create the key.
             return
         changes = self._changes_of(codec)
         self.size -= size_of_changes([changes])
@@ -209,7 +215,7 @@ class CallRows:
         """Raise InvalidRequest if the call has taken a coroutine for a row."""
         import asyncio
 
-        await asyncio.sleep(0)  # a read in a new task has not begun yet
+        await asyncio.sleep(0)  # A read that was passed to a new task begins only in the next pass of the event loop.
         forgotten = {read: text for text, read in self.unawaited.values() if inspect.getcoroutinestate(read) == inspect.CORO_CREATED}
         for read in forgotten:
             read.close()

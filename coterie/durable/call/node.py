@@ -75,7 +75,7 @@ class _Node:
         return other
 
     def _link(self) -> Link:
-        current_call(self._inbox)  # raises inside a step
+        current_call(self._inbox)  # This check raises InvalidRequest inside a step.
         return self._get_link()
 
     @property
@@ -443,5 +443,5 @@ def _decoded(reply: Output, decode: Callable[[Output], object], controls: WaitCo
     try:
         return decode(reply)
     except Exception as error:
-        controls.give_up(error)  # the turn must not take it for an error of the method
+        controls.give_up(error)  # The turn must not mistake a reply that can't be decoded for an error of the calling method.
         raise

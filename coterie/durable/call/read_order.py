@@ -12,7 +12,8 @@ from typing import Final, TypeVar
 
 from coterie.actors.runtime import clock
 
-CALM_PASSES: Final = 16  # of the event loop, in which a task reaches its next read. Each `gather` or task on its way needs up to three
+# A task gets this many passes of the event loop to reach its next read. Each `gather` or task on its way needs up to three passes.
+CALM_PASSES: Final = 16
 T = TypeVar("T")
 
 
@@ -23,18 +24,20 @@ class ReadOrder:
         import asyncio
 
         self._loop = asyncio.get_running_loop()
-        self._reads = asyncio.Lock()  # both locks are fair
+        self._reads = asyncio.Lock()  # Both locks are fair: tasks get them in their order of arrival.
         self._outcomes = asyncio.Lock()
-        self._holds = 0  # one for each read, and for each task that has just continued
-        self._calm = asyncio.Event()  # set exactly while there is no hold
-        self._busy: tuple[float, float | None] = 0.0, None  # the seconds of ended holds, and since when there is one
-        self._hold()  # other tasks may be on the way to their first read
+        self._holds = 0  # The number of holds, which delay outcomes. Each read has a hold, and so has each task that has just continued.
+        self._calm = asyncio.Event()  # This event is set exactly while `_holds` is zero.
+        # The total seconds of earlier busy periods, and the time at which the current period began, if there is a hold.
+        self._busy: tuple[float, float | None] = 0.0, None
+        self._hold()  # A first hold is needed because other tasks may be on the way to their first read.
         self._release()
 
     @property
     def is_busy(self) -> bool:
         """Whether a task reads, or waits behind a read. Any thread may ask."""
-        return (self._outcomes.locked() or self._holds > 0) and self._loop.is_running()  # a loop that has ended releases no hold
+        # An event loop that has ended never releases its holds, so those holds don't count.
+        return (self._outcomes.locked() or self._holds > 0) and self._loop.is_running()
 
     @property
     def busy_time(self) -> float:
@@ -49,7 +52,9 @@ class ReadOrder:
         self._hold()
         try:
             async with self._reads:
-                await asyncio.sleep(0)  # one attempt may find a row in its turn, and the next one at the node. Both must wait
+                # Every read yields to the event loop. One attempt may find a row in memory and the next attempt at the node, and both must
+                # order their tasks alike.
+                await asyncio.sleep(0)
                 return await reading()
         finally:
             self._release()
@@ -71,7 +76,7 @@ class ReadOrder:
     def _release(self, passes: int = CALM_PASSES) -> None:
         """End a hold after some passes of the event loop."""
         if passes:
-            with contextlib.suppress(RuntimeError):  # the loop is closed
+            with contextlib.suppress(RuntimeError):  # A closed event loop raises RuntimeError.
                 self._loop.call_soon(self._release, passes - 1)
             return
         self._holds -= 1

@@ -27,7 +27,7 @@ K = TypeVar("K", bound=int | str)
 V = TypeVar("V")
 T = TypeVar("T")
 
-Reading = Generator[LightFuture[Any], None, T]  # yields each future for which it must wait
+Reading = Generator[LightFuture[Any], None, T]  # A read of rows is a generator that yields each future for which it must wait.
 
 
 def finish(reading: Reading[T]) -> T:
@@ -124,7 +124,7 @@ class _OwnRows(Generic[K, V]):
 
     def _get(self, call: ActorCall, row: bytes) -> Reading[V | None]:
         page = None
-        while True:  # another task of the call may change the row while this one waits for the node
+        while True:  # The loop checks again after each wait for the node, since another task of the call may have changed the row.
             with call.using_rows(self._label) as rows:
                 latest = next((each for each in reversed(rows.layers(self._codec.name)) if row in each.rows or each.clears), None)
                 data = None if latest is None else latest.rows.get(row)
@@ -138,7 +138,8 @@ class _OwnRows(Generic[K, V]):
     def _items(self, call: ActorCall, whole: RowRange, limit: int) -> Reading[list[tuple[K, V]]]:
         stored: list[tuple[bytes, bytes]] = []
         unread: RowRange | None = whole
-        while True:  # as in `_get`, no wait may follow the last look at the call's changes
+        # Another task may change rows during a wait for the node. So the loop ends only directly after a look at the call's changes.
+        while True:
             merged: dict[str, RowChanges] = {}
             with call.using_rows(self._label) as rows:
                 merge(merged, rows.layers(whole.name))
@@ -158,7 +159,8 @@ class _OwnRows(Generic[K, V]):
     def _copies(self, call: ActorCall, rows: CallRows, found: list[tuple[bytes, bytes]]) -> Reading[list[tuple[Any, V]]]:
         try:
             values = [(row, self._codec.load(row, data, only_reads=False)) for row, data in found]
-        except UndecodablePayload as error:  # the call could catch that, and take the row for absent
+        except UndecodablePayload as error:
+            # The turn must learn of the error, because the call could catch it and treat the row as absent.
             yield from _page_from(rows.keeper.stop_for_row(rows, error))
             raise
         with call.using_rows(self._label):

@@ -1,7 +1,7 @@
 """Runs a step: a function whose result stays with the current message.
 
 A commit precedes it, with the effects of earlier messages. So no crash can undo the state from which the call began.
-If an earlier attempt has stored a result, the step returns that, and the function is not called. `Waits._begin` decides this.
+If an earlier attempt has stored a result, the step returns that, and the function is not called. `Waits._start` decides this.
 Otherwise the function runs again: it may have raised, or its process may have died or lost the turn before the result was stored.
 """
 
@@ -50,9 +50,9 @@ class _NewThread(Executor):
         def run() -> None:
             try:
                 future.set_result(function(*args, **kwargs))
-            except StopIteration:  # asyncio's futures refuse it, and would never end
+            except StopIteration:  # An asyncio future refuses StopIteration, and would never end.
                 future.set_exception(RuntimeError("the function of a step has raised StopIteration"))
-            except BaseException as error:  # noqa: BLE001 - the call gets it
+            except BaseException as error:  # noqa: BLE001 - The future passes the error to the call.
                 future.set_exception(error)
 
         future = Future[Any]()
@@ -80,10 +80,12 @@ class StepRun:
         self._begun.give_up_after = give_up_after
         self._stored = StepResult(self._begun)
         self._ended: LightFuture[None] = LightFuture()
-        self._has_reported = False  # how the function has ended
-        self._raised: tuple[Exception, TracebackType | None] | None = None  # by the function
+        self._has_reported = False  # Whether the turn knows how the step's function has ended.
+        # The error that the step's function has raised, with its traceback.
+        self._raised: tuple[Exception, TracebackType | None] | None = None
         self._unexpected: UnexpectedError | None = None
-        self._thread: asyncio.Future[object] | None = None  # while a coroutine waits for a plain function
+        # The future of the thread that runs a plain function, while a coroutine waits for that thread.
+        self._thread: asyncio.Future[object] | None = None
 
     def run(self) -> Any:
         self._call.check_caught(self._begun)
@@ -125,12 +127,14 @@ class StepRun:
                 self._ended.set(None)
                 return self._decode(outcome)
             await self._acall(awaiting)
-            if not self._stored.reply.done or self._stored.outcome is not None:  # an unexpected error has no place in the order
+            # An unexpected error is raised at once, because it has no place in the stored order of outcomes.
+            if not self._stored.reply.done or self._stored.outcome is not None:
                 await stored()
             return self._result()
         except BaseException as error:
             awaiting.note_error(error)
-            if self._thread is not None and isinstance(error, asyncio.CancelledError):  # nothing stops a thread, so its result still counts
+            # A cancellation can't stop a thread, so the function's result is still stored.
+            if self._thread is not None and isinstance(error, asyncio.CancelledError):
                 self._thread.add_done_callback(partial(self._thread_ended, controls))
             elif not self._has_reported:
                 self._fail(controls, error)
@@ -182,8 +186,9 @@ class StepRun:
         except Exception as error:
             if self._unexpected is not None and error is self._unexpected.error:
                 self._call.unexpected = self._unexpected
-            if self._raised is not None and error is self._raised[0]:  # the future has dropped its traceback
-                raise error.with_traceback(self._raised[1])  # noqa: B904 - it keeps its own cause
+            # The future has dropped the error's traceback, so it is restored here.
+            if self._raised is not None and error is self._raised[0]:
+                raise error.with_traceback(self._raised[1])  # noqa: B904 - The error keeps its own cause.
             raise
 
     def _warn_of_transaction(self) -> None:
@@ -197,7 +202,8 @@ class StepRun:
             try:
                 return self._function()
             except RuntimeError as error:
-                if not str(error).startswith(("no running event loop", "There is no current event loop")):  # asyncio has no class for it
+                # The text is compared because asyncio has no exception class for a missing event loop.
+                if not str(error).startswith(("no running event loop", "There is no current event loop")):
                     raise
                 raise RuntimeError(
                     f"the step {self._name!r} needs the event loop, but a plain function runs in a thread; give it an `async def` function"
@@ -206,7 +212,7 @@ class StepRun:
     def _thread_ended(self, controls: WaitControls, thread: asyncio.Future[object]) -> None:
         try:
             self._store(controls, thread.result())
-        except BaseException as error:  # noqa: BLE001 - nobody waits for this step
+        except BaseException as error:  # noqa: BLE001 - Nobody waits for this step, so the error can't be raised.
             self._fail(controls, error)
 
     @contextlib.contextmanager

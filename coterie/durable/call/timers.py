@@ -27,7 +27,7 @@ from coterie.state.durable.commands import TimerChange, calendar_digest
 if TYPE_CHECKING:
     from uuid import UUID
 
-SHORTEST_PERIOD: Final = 0.01  # seconds
+SHORTEST_PERIOD: Final = 0.01  # A repeating timer has a period of at least this many seconds.
 
 
 class Timers:
@@ -97,7 +97,7 @@ class Timers:
 
         For example: `self.timers.set("remind", self.timers.call(Cart.remind, 2), after="1h")`.
         """
-        if not isinstance(method, FunctionType):  # type checkers would miscount the arguments of a bound method
+        if not isinstance(method, FunctionType):  # A bound method is refused, because type checkers would miscount its arguments.
             raise InvalidRequest(f"timers.call has got {method!r:.80}; pass a method such as Cart.abandon, and then its arguments")
         return _content("", method, args, kwargs)
 
@@ -128,7 +128,8 @@ def _checked_name(name: str | int | UUID) -> str:
 def _content(name: str, message: object, args: Sequence[object], kwargs: Mapping[str, object] | None) -> object:
     if not isinstance(args, (list, tuple)):
         raise InvalidRequest(f"the timer {name!r} has args of the type {type(args).__name__}; give a tuple, as in args=(value,)")
-    if isinstance(message, MethodType) and not isinstance(message.__self__, type):  # as in `self.abandon`
+    # A bound method, such as `self.abandon`, stands for its function.
+    if isinstance(message, MethodType) and not isinstance(message.__self__, type):
         message = message.__func__
     if isinstance(message, (FunctionType, MethodType)):
         return MethodCall(message, tuple(args), kwargs or {})
@@ -143,7 +144,8 @@ def _milliseconds(name: str, option: str, value: Duration, least: float) -> int:
             raise ValueError(f"give a time from {least:g} s to 30 years")
     except ValueError as error:
         raise InvalidRequest(f"the timer {name!r} has {option}={value!r:.80}: {error}") from None
-    return math.ceil(round(found * 1e6) / 1000)  # as a float, 700 ms may be slightly more
+    # Rounding to microseconds comes first, because 700 ms as a float may be slightly more than 700 ms.
+    return math.ceil(round(found * 1e6) / 1000)
 
 
 def _moment(name: str, value: object) -> int:

@@ -39,10 +39,10 @@ from coterie.state.messages import StateRead
 if TYPE_CHECKING:
     import asyncio
 
-READ_WAIT: Final = 5.0  # seconds that a read waits in the node
-RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster could not answer
-RUN: Final = Output("ask", "", b"")  # the outcome of a step's beginning, if the step has no result yet
-_STEP_BYTES: Final = size_of(Mail(b""))  # towards limits, a step counts like an empty message
+READ_WAIT: Final = 5.0  # A read of outcomes waits in the node for at most this many seconds.
+RETRY_PAUSE: Final = 0.2  # A read that the cluster could not answer is repeated after this many seconds.
+RUN: Final = Output("ask", "", b"")  # A step's beginning gets this outcome if no result is stored yet, so its function must run.
+_STEP_BYTES: Final = size_of(Mail(b""))  # For the size limits, a step counts as many bytes as an empty message.
 
 
 @pickled_as_in_0_10
@@ -65,13 +65,15 @@ class AttemptEnded(BaseException):
 class WaitPhase(Enum):
     """Where a wait stands. It may skip phases, and never reopens once it is HELD."""
 
-    NEW = auto()  # no turn has accepted it. One that a turn refuses gets an error, and stays NEW
-    UNMATCHED = auto()  # an ask without an id, so nothing is sent. Other tasks may yet use the stored asks of its method
-    POSTPONED = auto()  # an earlier attempt has cancelled it. It does nothing until that happens again, or fails to
-    PENDING = auto()  # it has an id, and lacks its outcome
-    EARLY = auto()  # it has its outcome, but the call must first get other ones. Only coroutines have this phase
-    HELD = auto()  # its outcome is due, but the call may need a slot or an admission to continue. No timeout replaces that outcome
-    ENDED = auto()  # the call has its outcome, or an error
+    NEW = auto()  # No turn has accepted the wait yet. A wait that a turn refuses gets an error, and stays NEW.
+    # The ask matches no stored ask, so it has no id and is not sent. Other tasks may yet use up the stored asks of its method.
+    UNMATCHED = auto()
+    # An earlier attempt has cancelled this wait. The wait does nothing until the call cancels it again, or the time for that has passed.
+    POSTPONED = auto()
+    PENDING = auto()  # The wait has an id, and lacks its outcome.
+    EARLY = auto()  # The wait has its outcome, but the call must get other outcomes first. Only coroutines have this phase.
+    HELD = auto()  # The outcome is due, but the call may need a free slot or permission to continue. No timeout replaces the outcome now.
+    ENDED = auto()  # The call has got the outcome, or an error.
 
 
 _OPEN: Final = (WaitPhase.UNMATCHED, WaitPhase.POSTPONED, WaitPhase.PENDING, WaitPhase.EARLY)
@@ -108,8 +110,8 @@ class Wait:
     """
 
     gate: OutcomeGate | None = None
-    _read_time = 0.0  # the gate's `busy_time` at the latest `take_read_time`
-    deferred_time = 0.0  # see `DeferredErrors.take_time`
+    _read_time = 0.0  # The gate's `busy_time`, in seconds, at the latest call of `take_read_time`.
+    deferred_time = 0.0  # The total seconds of deferred errors, as `DeferredErrors.take_time` last saw them for this wait.
     mark_id = b""
     error: BaseException | None = None
 
@@ -218,7 +220,7 @@ class Asked(_Beginning):
     """
 
     description: Final = "an actor's ask"
-    timeout: float | None = None  # the call keeps this time itself
+    timeout: float | None = None  # The ask's timeout in seconds. The call enforces it, not the turn.
 
     def __init__(self, ask: Ask, meaning: bytes = b"") -> None:
         super().__init__()
@@ -254,7 +256,7 @@ class StepStart(_Beginning):
     def __init__(self, name: str) -> None:
         super().__init__()
         self.name = name
-        self.step = Step(b"", "", 0, name)  # its turn fills in the id and the message
+        self.step = Step(b"", "", 0, name)  # The turn fills in the step's id, and the topic and `seq` of its message.
 
     @property
     def entry_id(self) -> bytes:
@@ -298,14 +300,15 @@ class StepFailed(NamedTuple):
     wait: StepResult
     error: BaseException
     text: str
-    outcome: Output | None  # None: the error is unexpected
+    outcome: Output | None  # The encoded error if the step has raised it deliberately, or None if the error is unexpected.
 
 
 class Cancelled(NamedTuple):
     """The call has cancelled the task that waits."""
 
     error: BaseException
-    has_ended_task: Callable[[], bool]  # False if that task has caught it, or has turned it into a timeout
+    # This function returns False if the task has caught the cancellation, or has turned it into a timeout.
+    has_ended_task: Callable[[], bool]
 
 
 class Uncancelled(NamedTuple):
@@ -334,8 +337,9 @@ class Answers:
     def __init__(self, actor: str, ports: HolderPorts) -> None:
         self._actor = actor
         self._ports = ports
-        self._new: list[tuple[str, Beginning]] = []  # with the key of the caller
-        self._failed: deque[tuple[float, list[tuple[str, Beginning]]]] = deque()  # to repeat at these times
+        self._new: list[tuple[str, Beginning]] = []  # The waits whose outcomes must be read next, each with its caller's key.
+        # The failed reads, each with the time at which to repeat it.
+        self._failed: deque[tuple[float, list[tuple[str, Beginning]]]] = deque()
 
     @property
     def wake_at(self) -> float:

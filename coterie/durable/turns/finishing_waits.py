@@ -38,9 +38,11 @@ from coterie.durable.turns.stored_failures import Failure, StoredFailures, error
 from coterie.durable.turns.waits import Waiter, Waits
 from coterie.state.durable.commands import CHANGED, Got, Identity, Mark, MarkKind, Output, Recorded, mark_of
 
-CANCEL_MARGIN: Final = 2.0  # seconds that a wait expects its stored cancellation, beyond the time for which that attempt had run
-LONGEST_GUESS: Final = 600.0  # seconds that stand for that time at most, if version 0.9.0 has stored none
-BLIND_GUESS: Final = 60.0  # likewise while nodes of 0.9.0 remain, which don't report the age of a journal
+# A replayed wait expects its stored cancellation for as long as the earlier attempt had run, plus this many seconds.
+CANCEL_MARGIN: Final = 2.0
+# Version 0.9.0 didn't store when a wait was cancelled. A replay then guesses the journal's age, but at most this many seconds.
+LONGEST_GUESS: Final = 600.0
+BLIND_GUESS: Final = 60.0  # A replay guesses this many seconds while nodes of 0.9.0 remain, because they don't report the age of a journal.
 
 
 class FinishingWaits(Waits):
@@ -68,17 +70,20 @@ class FinishingWaits(Waits):
         self._failures = StoredFailures(message, replay)
         self._deadlines = Deadlines(message, replay)
         self._deferred = DeferredErrors(replay, now)
-        self._effects: dict[bytes, str] = {}  # describes the steps and the asks that may have had an effect, by id
-        self._finished: set[bytes] = set()  # those of them that have succeeded
-        self._refused: list[bytes] = []  # the ids of the asks whose callees have refused
-        # The work that this attempt has begun, and that lacks an outcome. A step that awaits a coroutine has a way to interrupt it.
+        self._effects: dict[bytes, str] = {}  # A description of each step and ask that may have had an effect, by id.
+        self._finished: set[bytes] = set()  # The ids of the steps and asks that have succeeded.
+        self._refused: list[bytes] = []  # The ids of the asks that their callees have refused.
+        # The asks and steps that this attempt has begun, and that lack an outcome. A step that awaits a coroutine maps to a function that
+        # interrupts the coroutine.
         self._live: dict[Beginning, Callable[[], object] | None] = {}
-        self._interrupted: dict[Beginning, MarkKind] = {}  # until their coroutines have ended
+        # The steps that were interrupted, each with the reason. An entry stays until the step's coroutine has ended.
+        self._interrupted: dict[Beginning, MarkKind] = {}
         self._is_flushing = False
         stored = replay.stored.values()
         self._is_cancelled = MarkKind.REQUEST in map(mark_of, stored)
         self._has_deadlines = MarkKind.CLOCK in map(mark_of, stored)
-        self._is_too_late = any(each.is_final or (each.size and mark_of(each)) for each in stored)  # the call may be undoing its work
+        # Whether it is too late to cancel the call. After a failure, the call may already be undoing its work.
+        self._is_too_late = any(each.is_final or (each.size and mark_of(each)) for each in stored)
 
     @property
     def _is_ending(self) -> bool:
@@ -98,7 +103,7 @@ class FinishingWaits(Waits):
     @property
     def longest_pause(self) -> float:
         """The seconds after which a retry must begin, so that a wait can give up."""
-        # A deadline that had passed before this attempt would end each further pause too.
+        # Only deadlines after this attempt's start count. An earlier deadline would shorten every further pause to zero.
         return max(0.0, self._deadlines.first_after(self._began) - self._now())
 
     @property
@@ -147,7 +152,8 @@ class FinishingWaits(Waits):
     def _meet(self, wait: Beginning, mark: Recorded, is_closing: bool) -> None:
         kind = mark_of(mark)
         assert kind is not None
-        if not mark.size:  # see `_proceed` and `_forgetting_mark`
+        # A stored failure (mark) without an outcome was forgotten by `_proceed` or `_forgetting_mark`, so the wait begins anew.
+        if not mark.size:
             if kind is MarkKind.TIMED_OUT:
                 self._order.expect_skips()
             self._replay.unused.pop(mark.id, None)
@@ -158,7 +164,8 @@ class FinishingWaits(Waits):
             self._postpone(wait, mark.took, is_closing)
             return
         if (later := self._replay.stored.get(wait.id)) is not None and was_got(later) and not later.digest:
-            self._replay.unused[wait.id] = later  # a further use of the same name has got that outcome
+            # The stored outcome belongs to a later use of the same name, so it stays available for that use.
+            self._replay.unused[wait.id] = later
         self._replay.unused.pop(mark.id, None)
         self._take_id(wait, mark.id)
         self._turn.read_outcome(wait)
@@ -183,7 +190,7 @@ class FinishingWaits(Waits):
     def _postpone(self, wait: Beginning, seconds: float, is_closing: bool) -> None:
         """Wait, so that `asyncio.timeout` or a task group can raise its own error again."""
         self._table.move(wait, WaitPhase.POSTPONED)
-        if wait.on_postponed is None:  # a deploy has turned the coroutine into a plain method
+        if wait.on_postponed is None:  # A deploy has turned the coroutine into a plain method, so no cancellation can come.
             self._proceed(wait, is_closing)
         else:
             wait.on_postponed(seconds + CANCEL_MARGIN)
@@ -194,7 +201,8 @@ class FinishingWaits(Waits):
         failure = self._failures.remove(wait)
         self._replay.unused.pop(failure.id, None)
         self._replay.stored.pop(failure.id, None)
-        # An ask stays final, so a failed callee stays failed. It keeps a mark without an outcome, or `_was_left` would hold for it.
+        # An ask stays final, so a failed callee stays failed. The ask keeps a mark without an outcome, or `_was_left` would take it for an
+        # ask that an earlier attempt has stopped waiting for.
         mark = self._failures.mark_for(failure, None)
         self._note_marks([mark._replace(kind=MarkKind.INTERRUPTED) if isinstance(wait, Asked) else mark])
         self._table.move(wait, WaitPhase.PENDING)
@@ -272,7 +280,8 @@ class FinishingWaits(Waits):
         self._steps.store(wait, outcome._replace(target=failure.kind.value), self._failures.mark_for(failure, outcome, seconds))
 
     def _committed(self, wait: Wait, outcome: Output) -> None:
-        if isinstance(wait, Asked | Guard):  # the rules complete these outcomes
+        # The cluster completes the outcome of an ask's or a guard's mark, so that outcome must be read back.
+        if isinstance(wait, Asked | Guard):
             self._turn.read_outcome(wait)
         else:
             super()._committed(wait, outcome)
@@ -287,12 +296,14 @@ class FinishingWaits(Waits):
         if isinstance(wait, Asked) and wait.is_open and wait.id and not wait.is_cancelled:
             stored = self._replay.stored.get(wait.id)
             awaits_cancellation = failure is not None and failure.kind is MarkKind.INTERRUPTED
-            # A slow read or commit must not replace what an earlier attempt has got, or the next one will get.
+            # The timeout is ignored if the outcome is already decided. A slow read or commit must not replace what an earlier attempt has
+            # got, or what the next attempt will get.
             if wait.phase is not WaitPhase.EARLY and (wait.mark_id or awaits_cancellation or (stored is not None and was_got(stored))):
                 return
             if wait.phase is not WaitPhase.EARLY:
                 self._store_later(self._add(wait, MarkKind.TIMED_OUT, error), str(error), self._order.began(wait))
-        elif failure is None and not wait.is_cancelled:  # its stored outcome can't be decoded
+        elif failure is None and not wait.is_cancelled:
+            # The wait's stored outcome can't be decoded, which is a new failure and not a replayed failure.
             self._failures.has_only_replayed = False
         self._note_if_lasting(wait)
         super().give_up(wait, error)
@@ -346,11 +357,13 @@ class FinishingWaits(Waits):
             super().answered(wait, outcome)
 
     def _open(self, wait: Wait, phase: WaitPhase) -> None:
-        self._deferred.take_time(wait)  # earlier deferrals have not delayed it
+        # This resets the wait's count of deferred time, since errors that were deferred earlier have not delayed it.
+        self._deferred.take_time(wait)
         super()._open(wait, phase)
 
     def _take_read_time(self, wait: Wait) -> float:
-        # A task may catch its deferred error, and then make the next stored ask. An error waits for rows too, so the times overlap.
+        # Time spent on a deferred error counts too, because a task may catch that error and then make the next stored ask. A deferred error
+        # also waits for reads of rows, so the two times overlap, and are not added.
         return max(super()._take_read_time(wait), self._deferred.take_time(wait))
 
     def release(self) -> None:
@@ -360,7 +373,7 @@ class FinishingWaits(Waits):
 
     def end(self, error: BaseException) -> None:
         for wait in self._deferred.take_all():
-            if isinstance(wait, StepResult):  # it isn't open yet
+            if isinstance(wait, StepResult):  # A failed step's `StepResult` isn't open yet, so `Waits.end` would miss it.
                 wait.resolve(error)
         super().end(error)
 
@@ -395,8 +408,10 @@ class FinishingWaits(Waits):
             return
         if (kind := MarkKind.GAVE_UP if self._is_overdue else self._reason_to_end(wait)) is None:
             return
-        if wait in self._deferred:  # its error ends it, and the other errors must then wait for its mark
-            if self.failure is None:  # otherwise `_advance` delivers all errors, without a recursion for each
+        # The wait already has a deferred error, which ends it. The other deferred errors must then wait until that failure is stored.
+        if wait in self._deferred:
+            # If the attempt has failed, `_advance` delivers all deferred errors instead, without a recursion for each.
+            if self.failure is None:
                 self._deferred.deliver(wait)
         elif wait.phase is WaitPhase.PENDING and self.failure is None:
             self._end_for_good(wait, kind)
@@ -406,7 +421,7 @@ class FinishingWaits(Waits):
 
     def _end_for_good(self, wait: Wait, kind: MarkKind) -> None:
         start = beginning_of(wait)
-        self._note_marks(self._failures.bind())  # they have led the call to this place
+        self._note_marks(self._failures.bind())  # The earlier failures are stored too, because they have led the call to this wait.
         self.note_order(is_final=True)
         deadline = self._deadlines.of(start)
         text = deadline.mark.label if deadline is not None and kind is MarkKind.GAVE_UP else ""
@@ -418,7 +433,7 @@ class FinishingWaits(Waits):
         for wait in tuple(self._live) if self._must_cancel or self._is_overdue else ():
             self._enforce(wait)
         super()._advance()
-        if self._is_ending:  # no further outcome is read
+        if self._is_ending:  # An ending attempt reads no further outcome, so its deferred errors have nothing to wait for.
             self._deferred.deliver_all()
             self._end_attempt()
         self._deferred.advance()
@@ -432,7 +447,8 @@ class FinishingWaits(Waits):
         return math.inf if self.has_withheld_step else self._deadlines.wake_at
 
     def flush(self) -> None:
-        if self._is_flushing:  # each change makes a worker for keys flush again. With many deadlines, the stack would overflow
+        # A `KeyWorker` calls `flush` again after each change. With many deadlines, that recursion would overflow the stack.
+        if self._is_flushing:
             return
         due = self._deadlines.take_due(self._now())
         self._is_flushing = True
@@ -466,7 +482,8 @@ class FinishingWaits(Waits):
             return outcome
         failure.kind = MarkKind(outcome.target)
         error = error_of_mark(start, outcome) if failure.error is None else failure.error
-        if failure.kind is MarkKind.RAISED and not is_deliberate(error):  # this process lacks its class
+        # This process lacks the class of the stored error, so the attempt fails.
+        if failure.kind is MarkKind.RAISED and not is_deliberate(error):
             self.failure = self.failure or error
             return None
         if failure.kind in (MarkKind.GAVE_UP, MarkKind.CANCELLED):
@@ -490,8 +507,9 @@ class FinishingWaits(Waits):
             else:
                 self.failure = self.failure or error
             return None
-        # The call has acted on its own timeout, or on this error before its class had `finish`. It may have made up for the ask,
-        # so the callee never runs again. A call that asks again after its timeout gets the error itself, or it could ask for ever.
+        # The error is final: an earlier attempt has acted on its own timeout, or on this error before the class had `finish`. That attempt
+        # may have compensated for the ask, so the callee never runs again. A call that asks again after its timeout gets the callee's
+        # error, or it could ask for ever.
         stored = self._replay.stored.get(wait.id)
         if stored is None or not stored.is_final or was_got(stored) or self._failures.has_failed_before(wait):
             return outcome
@@ -514,7 +532,8 @@ class FinishingWaits(Waits):
         """Make the callees' refusals final, so that a retry gets them again."""
         if self._refused:
             self._turn.batch().notes().got.append(Got(*self._place, self._refused, True))
-            self._outcomes.forget_errors(self._refused)  # they are not why the message fails
+            # The refusals are not why the message fails, so its error text must not call them final.
+            self._outcomes.forget_errors(self._refused)
 
     def forget_failures(self, error: BaseException) -> str:
         """Let the next attempt try some waits again. Names them if that is a guess."""
@@ -522,7 +541,7 @@ class FinishingWaits(Waits):
         failures, is_guess = self._failures.forget(error)
         answered = [each for each in failures if is_guess and self._may_have_late_error(each.wait)]
         self._note_marks([self._failures.mark_for(each, None) for each in answered + self._failures.unbound()])
-        if answered:  # they stay final, so no callee runs again
+        if answered:  # The asks that may have got a late error stay final, so none of their callees runs again.
             self._turn.batch().notes().got.append(Got(*self._place, [each.wait.entry_id for each in answered], False))
         done = set(answered)
         self._try_again([each for each in failures if each not in done])
@@ -531,10 +550,12 @@ class FinishingWaits(Waits):
     def _may_have_late_error(self, wait: Beginning) -> bool:
         stored = self._replay.stored.get(wait.entry_id)
         has_answer = isinstance(wait, Asked) and stored is not None and stored.size > 0
-        return has_answer and (wait.entry_id in self._replay.late or self._replay.age is None)  # format 12 doesn't say which it is
+        # A journal of format 12 has no age, and doesn't say whether an answer is an error. So any answer may be an error there.
+        return has_answer and (wait.entry_id in self._replay.late or self._replay.age is None)
 
     def _forgetting_mark(self, failure: Failure) -> Mark:
-        # The order still has the steps that followed a timeout. If the wait for them has caused this one, it would in each attempt.
+        # The stored order still has the steps that followed an earlier timeout. If waiting for those steps has caused this failure, it
+        # would do so in each attempt. The kind TIMED_OUT tells the next attempt to skip them sooner.
         mark = self._failures.mark_for(failure, None)
         return mark._replace(kind=MarkKind.TIMED_OUT) if failure.was_delayed else mark
 

@@ -15,7 +15,7 @@ from coterie.durable.turns.asks import Asked, Beginning, StepStart, Wait, beginn
 from coterie.state.durable.commands import JournalPage, Output, Recorded, id_is_used, key_in, label_in, mark_of
 from coterie.state.tables import text_key
 
-_Kind = tuple[str, str, str]  # the callee of an ask, its key, and the method
+_Kind = tuple[str, str, str]  # The kind of an ask is its callee, the callee's key, and the method.
 
 
 class Replay:
@@ -45,15 +45,19 @@ class Replay:
         self._by_kind: defaultdict[bytes, list[Recorded]] = defaultdict(list)
         for each in journal:
             self._by_kind[each.kind].append(each)
-        self._equal: defaultdict[tuple[_Kind, bytes], deque[Recorded]] = defaultdict(deque)  # by meaning, and by digest
-        self._expected: dict[_Kind, set[bytes]] = {}  # the unused asks that may have had an effect
+        # The stored asks by kind and arguments. Each ask is listed under both hashes of its arguments, `meaning` and `digest`.
+        self._equal: defaultdict[tuple[_Kind, bytes], deque[Recorded]] = defaultdict(deque)
+        # For each kind, the ids of the stored asks that may have had an effect, and that this attempt has not made yet.
+        self._expected: dict[_Kind, set[bytes]] = {}
         self._counts: Counter[_Kind] = Counter()
-        self._labels: dict[bytes, str] = {}  # the method of each id that comes from a `message_id`
+        self._labels: dict[bytes, str] = {}  # The method's name for each ask id that is derived from a `message_id`.
 
     @classmethod
     def of_page(cls, call: tuple[str, ...], page: JournalPage, now: float) -> Replay:
         replay = cls(call, page.entries or ())
-        if page.age is None:  # format 12 doesn't say which callees have failed, so no late answer counts until the upgrade ends
+        # A page of format 12 doesn't say which callees have failed. So until the upgrade ends, no answer counts that came after its caller
+        # gave up.
+        if page.age is None:
             replay.late = {each.id: None for each in replay.stored.values() if each.is_final}
         else:
             replay.age = page.age
@@ -68,9 +72,9 @@ class Replay:
             False if an ask has no match, while one for the same method of that callee is unused. Its arguments may have changed.
         """
         if isinstance(wait, StepStart):
-            # The id depends only on the message and the step's name, so each attempt finds the same entry of the journal. If the
-            # token, a counter or the arguments were a part of it, a takeover or a deploy would give a finished step a new id.
-            # The step would then miss its stored result, and run again.
+            # The id depends only on the message and the step's name, so each attempt finds the same entry of the journal. If the id
+            # included the token, a counter or the arguments, a takeover or a deploy would give a finished step a new id. The step would
+            # then miss its stored result, and run again.
             wait.step = wait.step._replace(id=text_key(*self._call, "step", wait.name))
             self.unused.pop(wait.id, None)
             return True
@@ -82,9 +86,9 @@ class Replay:
             wait.ask = ask._replace(id=match.id, digest=match.digest)
             self._expected[kind].discard(match.id)
         elif self._expected[kind]:
-            # An earlier attempt has sent this method other arguments, such as another random order id. A new id would send
-            # a second message, and the stored id would return the answer to another question. So the ask stays without an id.
-            # It gets one if other tasks use up the stored asks, and fails otherwise.
+            # An earlier attempt has sent this method other arguments, such as another random order id. A new id would send a second
+            # message, and the stored id would return the answer to another question. So the ask stays without an id. The ask gets an id if
+            # other tasks use up the stored asks, and fails otherwise.
             return False
         else:
             wait.ask = ask._replace(id=self._new_id(kind))
@@ -96,7 +100,8 @@ class Replay:
         ask_id = text_key(*self._call, ticket.hex())
         stored = self.stored.get(ask_id)
         if (earlier := self._labels.setdefault(ask_id, stored.label if stored and stored.meaning else label)) != label:
-            raise InvalidRequest(id_is_used(actor, earlier, label))  # the cluster would see a repeat
+            # The call has used this `message_id` for another method, so the cluster would take this ask for a repeat.
+            raise InvalidRequest(id_is_used(actor, earlier, label))
         return ask_id
 
     def _match(self, kind: _Kind, arguments: bytes) -> Recorded | None:
@@ -108,10 +113,11 @@ class Replay:
         return equal[0] if equal else None
 
     def _index(self, kind: _Kind) -> None:
-        # The answers of format 10 don't name their callee, so only their ids can find them.
+        # The answers of format 10 don't name their callee, so they can be found only by their ids.
         numbered = takewhile(self.stored.__contains__, (self._id(kind, number) for number in count(1)))
         ids = dict.fromkeys([*numbered, *(each.id for each in self._by_kind.get(text_key(*kind), ()))])
-        asks = [self.stored[each] for each in ids if self.stored[each].digest]  # the others have a `message_id`
+        # An ask without a digest has a `message_id`, and is not matched by its arguments.
+        asks = [self.stored[each] for each in ids if self.stored[each].digest]
         self._expected[kind] = {each.id for each in asks if not each.had_no_effect}
         for each in asks:
             for arguments in filter(None, (each.meaning, each.digest)):

@@ -73,10 +73,13 @@ from coterie.state.durable.repairs import Cancels
 from coterie.state.durable.tombstones import PASSED, removed_at
 from coterie.state.messages import DeliveryRules, StateRead
 
-LEAVING_WAIT: Final = 2.0  # seconds for which a call still waits for other actors once its turn is closing. They may be stopping too
-# A step may begin without a commit of its own for so many seconds after the previous step's result was
-FRESH_AFTER_STORING: Final = 0.05  # confirmed, so that the call has done nothing slow since
-FRESH_AFTER_SENDING: Final = 1.0  # and sent, since the confirmation may have waited while this process was paused
+# Once its turn is closing, a call waits this many seconds for other actors. The wait is short, since those actors may be stopping too.
+LEAVING_WAIT: Final = 2.0
+# A step may begin without a commit of its own if the previous step's result was stored very recently. Both limits below must hold.
+# The commit of that result was confirmed at most this many seconds ago, so the call has done nothing slow since.
+FRESH_AFTER_STORING: Final = 0.05
+# That commit was sent at most this many seconds ago. This limit is needed because a confirmation can wait while the process is paused.
+FRESH_AFTER_SENDING: Final = 1.0
 _CALL_HAS_ENDED: Final = "the call that made this ask or step has ended, and it may or may not take effect; await it in the call"
 _IS_FINAL: Final = " (the error of an ask is final, also for a requeue, because the call began another ask or step after it)"
 
@@ -84,17 +87,17 @@ _IS_FINAL: Final = " (the error of an ask is final, also for a requeue, because 
 class Effects(NamedTuple):
     """The effects of one call of the actor."""
 
-    state: bytes | None = None  # None: unchanged
+    state: bytes | None = None  # The new encoded state, or None if the state is unchanged.
     outputs: Sequence[Output] = ()
     reply: Output | None = None
     timers: Sequence[TimerChange] = ()
-    deletes: bool = False  # its key
-    broadcasts: Sequence[Callable[[], object]] = ()  # each sends one, and never blocks
-    rows: Sequence[RowChanges] = ()  # of a key
+    deletes: bool = False  # Whether the call has deleted its key.
+    broadcasts: Sequence[Callable[[], object]] = ()  # Each function sends one broadcast, and never blocks.
+    rows: Sequence[RowChanges] = ()  # The call's changes to the rows of its key.
 
 
 def _broadcast(send: Callable[[], object], is_stored: bool) -> None:
-    if is_stored:  # otherwise the next turn may repeat the call
+    if is_stored:  # A broadcast needs a confirmed commit, since the next turn may otherwise repeat the call.
         send()
 
 
@@ -106,41 +109,49 @@ class Surroundings(NamedTuple):
     """All that the turns of one actor, or of one class's keys, have in common."""
 
     actor: str
-    node: str  # the name of this host, for dead letters
+    node: str  # The name of this host, which dead letters record.
     rules: DeliveryRules
     ports: HolderPorts
-    admit: Callable[[int], Admission] = at_once  # lets a message run that may have ended so many turns
-    has_format_11: Callable[[], bool] = lambda: True  # False: nodes of 0.7.0 may remain, which refuse newer fields
-    alert: Callable[[str, str], object] = lambda text, key: None  # logs the rest of a sentence about the actor as an error
-    retries: float | None = None  # the option of the class, which `rules` already has
-    timeout: float = 0.0  # of the class's calls, if it has one
-    limits_asks: bool = True  # False in the test helpers
-    finish: bool = False  # the option of the class
-    unfit: Unfit = "wait"  # likewise
-    has_format_12: Callable[[], bool] = lambda: False  # True: the rules know `Notes.started`
-    has_format_13: Callable[[], bool] = lambda: False  # True: no node of 0.9.0 remains
-    max_backoff: float | None = None  # the option of the class
-    row_budget: int = 0  # likewise. 0: it has no rows
-    history: int = 0  # this and the next one are as in `Checkpoint`
+    # This function requests permission to run a message that may have killed a process. Its argument is the number of such deaths.
+    admit: Callable[[int], Admission] = at_once
+    # This function returns False while nodes of 0.7.0 may remain, which refuse newer fields.
+    has_format_11: Callable[[], bool] = lambda: True
+    # This function logs an error about the actor and a key. The text continues a sentence that begins with the actor's name.
+    alert: Callable[[str, str], object] = lambda text, key: None
+    retries: float | None = None  # The class's `retries` option, which `rules` already reflects.
+    timeout: float = 0.0  # The class's time limit for a call, in seconds, or 0 for no limit.
+    limits_asks: bool = True  # Whether the number and size of a call's asks are limited. The test helpers set this to False.
+    finish: bool = False  # The class's `finish` option, which retries a call that has begun asks or steps.
+    unfit: Unfit = "wait"  # The class's `unfit` option: what happens to a message that doesn't fit the class's code.
+    # This function returns True once all nodes accept `Notes.started`, which reports steps that began without a commit.
+    has_format_12: Callable[[], bool] = lambda: False
+    has_format_13: Callable[[], bool] = lambda: False  # This function returns True once no node of 0.9.0 remains.
+    max_backoff: float | None = None  # The class's `max_backoff` option: the longest pause before a retry, in seconds.
+    row_budget: int = 0  # The class's limit for the bytes of all its rows, or 0 if the class has no rows.
+    # How long the cluster keeps the records of handled messages (see `Checkpoint.history`), or 0 if the class has no history.
+    history: int = 0
+    # The class's limit for the size of its history, in bytes.
     history_budget: int = 0
-    where_to_look: str = ""  # ends the log line of a finding that the cluster records
+    # This text ends the log line about a finding, such as an unused outcome, and says where the cluster has recorded that finding.
+    where_to_look: str = ""
 
 
 class CallPhase(Enum):
     """What the instance does. A turn has at most one call at a time."""
 
-    IDLE = auto()  # no call runs. `take` and `begin` lead to RUNNING
-    RUNNING = auto()  # a call runs, and none of its effects is in a batch. Its message is still the first one
-    WAITING = auto()  # likewise, but it lacks the outcome of an ask, and none of its steps runs
-    ABANDONED = auto()  # its asks and steps raise `Abandoned`. It has no effect however it ends, and the turn is then IDLE for good
+    IDLE = auto()  # No call runs. `take` and `begin` lead to RUNNING.
+    RUNNING = auto()  # A call runs, and none of its effects is in a batch yet. Its message is still the first in the queue.
+    WAITING = auto()  # This phase is like RUNNING, but the call waits for the outcome of an ask, and none of its steps runs.
+    ABANDONED = auto()  # The call's asks and steps raise `Abandoned`. The call has no effect however it ends, and the turn then stays IDLE.
 
 
 class TurnPhase(Enum):
     """What a turn may still do. It never returns to an earlier phase."""
 
-    OPEN = auto()  # calls begin, and their effects are stored
-    CLOSING = auto()  # no call begins. The current one may end, and all effects are still stored
-    LOST = auto()  # nothing further is stored, since another process may have the turn. The batch under way may or may not count
+    OPEN = auto()  # Calls may begin, and their effects are stored.
+    CLOSING = auto()  # No new call begins. The current call may end, and all effects are still stored.
+    # Nothing further is stored, since another process may have the turn. A batch that was already sent may or may not commit.
+    LOST = auto()
 
 
 class Turn:
@@ -160,6 +171,7 @@ class Turn:
 
     __slots__ = (
         "__dict__",
+        # `KeyTurn.__slots__` explains why some attributes are slots.
         "__weakref__",
         "_fresh_until",
         "_is_cancelled",
@@ -167,7 +179,7 @@ class Turn:
         "_runs",
         "_sent_at",
         "_taken_at",
-    )  # see `KeyTurn.__slots__`
+    )
 
     def __init__(self, around: Surroundings, answers: Answers, key: str, token: int, stored: ActorRecord | GrantedKey) -> None:
         self._around = around
@@ -177,36 +189,41 @@ class Turn:
         self.token = token
         self.phase = TurnPhase.OPEN
         self.lost = ""
-        self._closed_at = 0.0  # valid while it is CLOSING
+        self._closed_at = 0.0  # The time at which the turn began to close. It is valid only in the phase CLOSING.
 
-        self._messages: deque[Message] = deque()  # the first one stays until it is handled
-        self._removed: Container[int] = ()  # the seq of those that a cancel has removed since they were fetched
+        self._messages: deque[Message] = deque()  # The fetched messages. The first message stays here until it is handled.
+        # The `seq` of each message that a cancel has removed from the mailbox since this turn fetched it.
+        self._removed: Container[int] = ()
         self.attempt = 1
-        self._retry: StoredRetry | None = None  # the latest failure of the first message. It is stored, so it outlasts this turn
-        self._paused_until: float | None = None  # the end of the pause after that failure
-        self._suspicion: Suspicion | None = None  # only while the first message may have killed a process
+        # The latest failure of the first message. The cluster stores this failure, so it outlasts the turn.
+        self._retry: StoredRetry | None = None
+        # The time at which the pause before the first message's retry ends, or None without a pause.
+        self._paused_until: float | None = None
+        self._suspicion: Suspicion | None = None  # This is set only while the first message is suspected of having killed a process.
         if stored.fruitless >= SUSPICIOUS or stored.attempt is not None:
             self._suspicion = Suspicion(stored.fruitless, stored.attempt, around.ports, around.admit, self._when_stored, self.follow_waits)
-        self._begun: set[tuple[str, int]] = set()  # the topic and seq of the messages that may have a journal, unless a header says so
-        self._replay: Replay | None = None  # of the first message's journal, for one attempt
-        self._lacks_journal = False  # the first message waits until that is read
-        self._read_at = math.inf  # when to read it
-        self._is_cancelled = False  # the first message, perhaps since its journal was read
-        self._taken_at = 0.0  # when its latest attempt has begun
+        # The topic and `seq` of each message that may have a journal. A message whose header reports a journal needs no entry here.
+        self._begun: set[tuple[str, int]] = set()
+        self._replay: Replay | None = None  # The first message's journal, as the current attempt uses it.
+        self._lacks_journal = False  # Whether the first message must wait until its journal has been read.
+        self._read_at = math.inf  # The time at which to read the first message's journal.
+        self._is_cancelled = False  # Whether the first message was cancelled, perhaps after its journal was read.
+        self._taken_at = 0.0  # The time at which the latest attempt at the first message began.
 
         self.needs_state = False
         self.call = CallPhase.IDLE
         self.current: Message | None = None
-        self._waits: Waits | None = None  # of the current call, once it has asked
-        self._calls = 0  # that have asked
+        self._waits: Waits | None = None  # The asks and steps of the current call, or None until the call begins the first.
+        self._calls = 0  # The number of this turn's calls that have begun an ask or a step.
 
-        self._batch: Batch | None = None  # collects effects
-        self._storing: Batch | None = None  # is under way
-        self._sent_at = -math.inf  # when that batch first left
-        self._fresh_until = -math.inf  # until then, a step may rely on the latest commit
+        self._batch: Batch | None = None  # The batch that collects effects for the next commit.
+        self._storing: Batch | None = None  # The batch that was sent, and waits for the cluster's confirmation.
+        self._sent_at = -math.inf  # The time at which the batch in `_storing` was first sent.
+        self._fresh_until = -math.inf  # Until this time, a step may begin without a commit of its own.
         self._state_bytes = stored.state_bytes or 0
         self._timers = ChangedTimers()
-        self._runs = Runs(has_values=True) if around.history else None  # see `_reports`
+        # The reports about attempts, for the actor's history. Without a history, `_reports` creates this object on demand.
+        self._runs = Runs(has_values=True) if around.history else None
 
     # -- calls of the actor -----------------------------------------------------------------------------------------------------
 
@@ -230,7 +247,7 @@ class Turn:
     @property
     def failure(self) -> BaseException | None:
         """The hidden error with which the current attempt fails, however its call ends."""
-        waits = self._waits  # the call's thread reads this without the lock
+        waits = self._waits  # The attribute is read only once, because the call's thread runs this without the lock.
         return None if waits is None else waits.failure
 
     @property
@@ -281,9 +298,9 @@ class Turn:
         """End a call. `stored` gets True after the commit, or False if that is unknown."""
         if stored is not None:
             self._when_stored(stored)
-        # A call may catch `Abandoned`, or time out on a step that a stop has withheld, and then return normally. Its work is only
-        # half done. If that counted, the message and its journal would be gone, and nobody would do the other half.
-        # So the call has no effect, and the next turn runs its message again. The same holds in `failed`.
+        # A call may catch `Abandoned`, or time out on a step that a stop has withheld, and then return normally. Its work is only half
+        # done. If that return counted as a success, the message and its journal would be gone, and nobody would do the other half. So the
+        # call has no effect, and the next turn runs its message again. The same holds in `failed`.
         if self.must_drop_call:
             self.drop_call()
             return
@@ -316,7 +333,8 @@ class Turn:
 
     def drop_call(self) -> None:
         """Become IDLE. A message that the call has not ended stays the first one."""
-        if self._suspicion is not None and self.current is not None:  # its process has survived it
+        # The process has survived the call, so the message must not be blamed for a later death.
+        if self._suspicion is not None and self.current is not None:
             self._suspicion.retract()
         if self._messages and self._messages[0] is self.current and self._paused_until is None and self.has_begun_work:
             self._report_stop(self._messages[0])
@@ -343,7 +361,8 @@ class Turn:
         for change in effects.timers:
             batch = self.batch()
             before = batch.timers.get(change.name)
-            # The cluster sees only the last change of a batch, so that must say if an earlier one has ended the period.
+            # The cluster sees only a timer's last change in a batch. So that change must say whether an earlier change has ended the
+            # timer's period.
             batch.timers[change.name] = change._replace(anew=True) if before and (before.anew or before.period != change.period) else change
             batch.size += len(change.data or b"") - (len(before.data or b"") if before else -len(change.name))
             self._timers.note(change, batch.revision)
@@ -371,9 +390,9 @@ class Turn:
             self._move_past()
         if self._messages and self._replay is None and not self._lacks_journal and self._has_begun(self._messages[0]):
             self._lacks_journal = True
-            # The message must not run before its journal is read, or it would take each finished step for a new one. The read must
-            # also wait for this turn's own batches. They may have notes of the attempt that has just failed, such as the order
-            # of its outcomes, or the result of a step that the call had cancelled.
+            # The message must not run before its journal is read, or the call would repeat each finished step. The read must also wait for
+            # this turn's own batches. These batches may have notes of the attempt that has just failed, such as the order of its outcomes,
+            # or the result of a step that the call had cancelled.
             if self._batch is None and self._storing is None:
                 self._plan_read(True)
             else:
@@ -410,12 +429,15 @@ class Turn:
 
     def _needs_no_call(self, message: Message) -> bool:
         """Return whether a message is lost or removed, or its timer is gone."""
-        if message.headers and UNPLANNED_HEADER in message.headers:  # `_move_past` does its work
+        # This message only asks for the next time of a cron timer, which `_move_past` computes.
+        if message.headers and UNPLANNED_HEADER in message.headers:
             return True
-        if self._removed and self._is_removed(message) and not self._lacks_journal:  # a read under way needs its message
+        # A removed message stays while its journal is being read, because `_take_journal` needs the message.
+        if self._removed and self._is_removed(message) and not self._lacks_journal:
             return True
         is_replaced = bool(self._timers) and not message.topic and self._timers.has_replaced(message)
-        return message.data is None or (is_replaced and not self._has_begun(message))  # half of its work may be done
+        # The message of a replaced timer still runs if it has begun an ask or a step, since half of its work may be done.
+        return message.data is None or (is_replaced and not self._has_begun(message))
 
     def _move_past(self, reply: Output | None = None) -> Message:
         """Move past the first message, and return it."""
@@ -429,7 +451,8 @@ class Turn:
         self._begun.discard((message.topic, message.seq))
         if self._suspicion is not None:
             self._suspicion.clear()
-            if not self._messages:  # any message of the first page may have been the deadly one, but no later one
+            # Any message of the first fetch may have killed the process, but no later message. So the suspicion ends with that fetch.
+            if not self._messages:
                 self._suspicion = None
         if message.topic:
             batch.positions[message.topic] = message.seq + 1
@@ -494,8 +517,9 @@ class Turn:
                 self._plan_retry(message)
 
     def _reply_for(self, error: BaseException) -> Output:
-        # With `finish`, the call may have undone its work before it refused, as by releasing the goods. If its caller's retry ran
-        # it again, a failed step could succeed, and that undo would stay. The caller can't prevent that if it has already failed.
+        # With `finish`, the call may have undone its work before it refused, for example by releasing reserved goods. If its caller's retry
+        # ran the call again, a failed step could succeed while the goods stay released. A caller that has already failed can't prevent
+        # this, so the reply is marked as ENDED.
         has_ended = self._finishing is not None and self._finishing.describe_effects() and is_refusal(error)
         return reply_for(error)._replace(target=ENDED if has_ended else "")
 
@@ -504,15 +528,17 @@ class Turn:
         cap = math.inf if self._finishing is None else self._finishing.pause_cap
         pause = pause_after(self.attempt, rules, self._around.max_backoff, (self._around.actor, self.key, message.topic, message.seq), cap)
         if not rules.attempts and self._waits is not None and self._waits.unstorable is not None:
-            pause = UNTIL_RETRY / 1000  # each retry would repeat the effect of that step, and end in the same way
-            self.note(describe(self._waits.unstorable))  # the call may have raised another error
+            # The message waits for an operator, because each retry would repeat the step whose result can't be stored, and fail again.
+            pause = UNTIL_RETRY / 1000
+            self.note(describe(self._waits.unstorable))  # The step's error is reported, even if the call has raised another error.
         pause = min(pause, self.longest_pause)
         if self._runs is not None:
             if self._waits is not None and self._waits.unstorable is not None:
                 self._runs.findings += ("a step has run, but its result could not be stored, so each retry runs it again",)
             self._runs.event = "retried"
             self._end_run(message)
-        self._replay = None  # it lacks the steps of the attempt that has just failed, so the next one reads the journal again
+        # This copy of the journal lacks the steps of the attempt that has just failed, so the next attempt reads the journal again.
+        self._replay = None
         self._pause(StoredRetry(message.topic, message.seq, self.attempt, round(pause * 1000)), pause)
 
     def _pause(self, retry: StoredRetry, seconds: float) -> None:
@@ -537,7 +563,8 @@ class Turn:
             self._move_past(Output("error", "", reason.encode()))
             return
         around = self._around
-        if message.topic != around.rules.letters:  # otherwise each dead letter would cause another one
+        # A message from the dead-letter topic gets no dead letter, or each letter would cause another letter.
+        if message.topic != around.rules.letters:
             failed = Failed(around.actor, self.key, around.node, self.attempt, reason)
             self._send([letter_for(message, failed, around.rules.letters, around.has_format_11())])
         self._move_past()
@@ -551,9 +578,9 @@ class Turn:
     def _read_journal(self) -> None:
         self._read_at = math.inf
         identity = Identity.of(self._messages[0])
-        # This read needs a quorum's confirmation, so it must not be "local". A node that is behind would return a journal without
-        # the latest results of the previous turn, and those steps would run again. The previous turn can add none afterwards,
-        # because the cluster refuses its token. `Answers` may read locally, since it only waits longer for a missing outcome.
+        # This read needs a quorum's confirmation, so it must not be "local". A node that is behind would return a journal without the
+        # latest results of the previous turn, and those steps would run again. The previous turn can add no results after the read, because
+        # the cluster refuses its token. `Answers` may read locally, since a missing outcome only makes it wait longer.
         has_pages = self._around.has_format_13()
         read = StateRead(
             "journal_page" if has_pages else "journal", pack((self._around.actor, self.key, identity.topic, identity.seq)), TIMEOUT
@@ -571,15 +598,18 @@ class Turn:
             self._replay = Replay.of_page(self._call_of(identity), page, self._ports.now())
             if self._is_removed(self._messages[0]):
                 self._skip()
-            elif journal is None and not self._messages[0].topic and self._timers.has_replaced(self._messages[0]):  # a requeued tick
+            elif journal is None and not self._messages[0].topic and self._timers.has_replaced(self._messages[0]):
+                # This requeued message of a timer has begun no work, and its timer has been replaced, so the message is dropped.
                 self._move_past()
                 self._skip()
             elif journal is None and self._around.finish and self._suspicion is not None and self._suspicion.deaths:
-                self._blame(self._messages[0], self._suspicion.deaths)  # only now is it known that it has begun nothing
+                # Only the missing journal shows that the suspected message has begun no ask or step, so it may now fail for good.
+                self._blame(self._messages[0], self._suspicion.deaths)
                 self._skip()
         else:
             text = "has not run a requeued message, because it has already ended, or its outcomes have expired; send a new one if needed"
-            self._when_stored(lambda stored: stored and self._around.alert(text, self.key))  # after a pause, its successor may have run it
+            # The alert waits for the commit. If this process was paused, the next holder of the turn may have run the message.
+            self._when_stored(lambda stored: stored and self._around.alert(text, self.key))
             self.note(f"it {text}")
             self._lacks_journal = False
             self._reports.fail("failed", f"it {text}")
@@ -658,7 +688,8 @@ class Turn:
             self._check_marks("refuse_cancel" if isinstance(wait, Guard) else "give_up_after", has_message)
         self._waits = self._waits or self._new_waits(self.current if has_message else None, wait.blocks)
         self._waits.add(wait, is_closing=self.phase is TurnPhase.CLOSING, is_limited=self._around.limits_asks, is_fresh=self._is_fresh)
-        if self._suspicion is not None and self._waits.needs_callee(wait):  # a step or a replay runs here, so it can be blamed
+        # Only a wait for another actor lets other suspected messages run. A step or a replay runs in this process, and could kill it.
+        if self._suspicion is not None and self._waits.needs_callee(wait):
             self._suspicion.make_way(self._waits, self.current)
         self.follow_waits()
 
@@ -672,7 +703,7 @@ class Turn:
 
     @property
     def _is_fresh(self) -> bool:
-        """Whether it has just stored a step's result, and has nothing else to store."""
+        """Whether the turn has just stored a step's result, and has nothing else to store."""
         is_settled = self._batch is None and self._storing is None
         return is_settled and self._ports.now() < self._fresh_until and self._around.has_format_12()
 
@@ -684,7 +715,8 @@ class Turn:
             self._begun.add((message.topic, message.seq))
         identity = Identity.of(message)
         replay = self._replay or Replay(self._call_of(identity))
-        if not (self._around.finish or replay.has_marks):  # stored failures count even if a deploy has removed `finish`
+        # Stored failures are replayed even if a deploy has removed `finish` from the class.
+        if not (self._around.finish or replay.has_marks):
             return Waits(self, self._ports.now, identity, replay, blocks)
         waits = FinishingWaits(self, self._ports.now, identity, replay, blocks, self._taken_at, self._around.has_format_13)
         if self._is_cancelled:
@@ -693,7 +725,8 @@ class Turn:
 
     def cancel(self, topic: str, seq: int) -> None:
         """Note a stored request to cancel the message with this identity."""
-        if self._messages and Identity.of(self._messages[0])[:2] == (topic, seq):  # a later one has yet to read its journal
+        # Only the first message needs this notice. A later message finds the cancel when it reads its journal.
+        if self._messages and Identity.of(self._messages[0])[:2] == (topic, seq):
             self._is_cancelled = True
             if (waits := self._finishing) is not None:
                 waits.cancel()
@@ -749,7 +782,8 @@ class Turn:
         waits = self._waits
         is_waiting = False
         if waits is not None:
-            lacks_slot = self.call is CallPhase.WAITING and not (waits.open or waits.has_given_up)  # only the last answer waits for one
+            # A waiting call has given up its slot. Only the last of its answers must wait for a free slot.
+            lacks_slot = self.call is CallPhase.WAITING and not (waits.open or waits.has_given_up)
             if self.may_resume and not lacks_slot:
                 waits.release()
             is_waiting = not waits.runs_step and (waits.is_asking or bool(waits.held))
@@ -801,9 +835,10 @@ class Turn:
     @property
     def _abandon_at(self) -> float:
         waits = self._waits
-        if waits is None or self.current is None:  # no turn could repeat a call without a stored message
+        # A call without a stored message is never abandoned, because no later turn could repeat it.
+        if waits is None or self.current is None:
             return math.inf
-        if waits.runs_step:  # a step has the whole grace period, since it would otherwise run twice
+        if waits.runs_step:  # A running step gets the whole grace period, since it would otherwise run twice.
             return math.inf
         if waits.has_withheld_step:
             return -math.inf
@@ -833,7 +868,7 @@ class Turn:
             self.phase = TurnPhase.CLOSING
             self._closed_at = self._ports.now()
         if self._suspicion is not None and self._suspicion.has_applied and self.current is None:
-            self._suspicion.retract()  # an attempt that has not begun must not be blamed
+            self._suspicion.retract()  # An attempt that has not begun must not be blamed for the end of this process.
 
     def lose(self, why: str) -> None:
         """Store nothing further."""
@@ -890,11 +925,11 @@ class Turn:
         self._storing = None
         has_result = batch.noted is not None and batch.noted.results
         self._fresh_until = min(self._sent_at + FRESH_AFTER_SENDING, self._ports.now() + FRESH_AFTER_STORING) if has_result else -math.inf
-        # These steps may run only now that their beginning is stored. That commit shows that this process still had the turn, and it
-        # has the effects of all earlier messages. If a function ran before it, a crash could undo the state from which its arguments
-        # came. The next attempt would then call the outside service with other arguments, such as another idempotency key.
+        # The batch's steps may run only now that their beginning is stored. The commit shows that this process still had the turn, and it
+        # includes the effects of all earlier messages. If a step ran before the commit, a crash could undo the state from which its
+        # arguments came. The next attempt would then call the outside service with other arguments, such as another idempotency key.
         for wait in batch.begun:
-            if wait.mark_id:  # it has given up or was cancelled meanwhile
+            if wait.mark_id:  # The wait has given up or was cancelled during the commit, so it must not proceed.
                 if isinstance(wait, StepStart) and wait.is_open:
                     self._reports.skip_step(wait.entry_id)
                 continue

@@ -30,10 +30,11 @@ from coterie.durable.turns.replay import Replay
 from coterie.durable.turns.replay_order import ORDER_WAIT, ReplayOrder
 from coterie.state.durable.commands import CHANGED, MAX_ASKS, Got, Identity, Mark, Output, mark_of, size_of
 
-MAX_WAITING_BYTES: Final = 12 << 20  # of the asks for which one call waits. They must fit into one request
-MAX_RESULT_BYTES: Final = 64 << 20  # of the steps of one message
-_AWAITED: Final = (WaitPhase.PENDING, WaitPhase.EARLY)  # open, and with an id
-_DELAYED: Final = (WaitPhase.EARLY, WaitPhase.UNMATCHED)  # by a replay
+# The asks for which one call waits may have this many bytes in all, because they must fit into one request.
+MAX_WAITING_BYTES: Final = 12 << 20
+MAX_RESULT_BYTES: Final = 64 << 20  # The results of one message's steps may have this many bytes in all.
+_AWAITED: Final = (WaitPhase.PENDING, WaitPhase.EARLY)  # In these phases, a wait is open and has an id.
+_DELAYED: Final = (WaitPhase.EARLY, WaitPhase.UNMATCHED)  # In these phases, the replay of an earlier attempt delays a wait.
 _W = TypeVar("_W", bound=Wait)
 
 
@@ -49,13 +50,14 @@ class _WaitTable:
     """Finds the waits of a call by their phase. Only `move` changes a phase."""
 
     def __init__(self) -> None:
-        self.open: dict[Wait, None] = {}  # each of these three has the order of arrival
+        self.open: dict[Wait, None] = {}  # `open`, `unmatched` and `held` are ordered sets, which keep the waits in their order of arrival.
         self.unmatched: dict[Asked, None] = {}
         self.held: dict[Wait, None] = {}
         self.postponed = 0
         self.open_asks = 0
         self.open_bytes = 0
-        self._awaited: Counter[bytes] = Counter()  # by id. Asks with the same `message_id` share one
+        # The number of PENDING or EARLY waits for each id. Asks with the same `message_id` share an id.
+        self._awaited: Counter[bytes] = Counter()
 
     def is_awaited(self, wait_id: bytes) -> bool:
         return self._awaited[wait_id] > 0
@@ -86,9 +88,9 @@ class _Steps:
     """The steps of one call, and the storing of their results.
 
     Attributes:
-        started: By name, those that run or have a result.
-        running: The ids of those that have begun, and have neither failed nor a stored result.
-        result_bytes: Of all attempts at the message.
+        started: The steps that run or have a result, by name.
+        running: The ids of the steps that have begun, and have neither failed nor a stored result.
+        result_bytes: The size of the steps' results, over all attempts at the message.
     """
 
     def __init__(self, turn: Waiter, replay: Replay, stored: Callable[[Wait, Output], object]) -> None:
@@ -97,8 +99,9 @@ class _Steps:
         self.started: dict[str, StepStart] = {}
         self.running: set[bytes] = set()
         self.result_bytes = sum(each.size for each in replay.stored.values() if not each.callee)
-        self._unsent: deque[tuple[Wait, Output, Mark | None]] = deque()  # for which the batch has no room yet
-        self._filled: Batch | None = None  # the latest one that has got some
+        # The results and stored failures (marks) that have not fitted into a batch yet.
+        self._unsent: deque[tuple[Wait, Output, Mark | None]] = deque()
+        self._filled: Batch | None = None  # The latest batch to which `_fill_batch` has added an entry.
 
     def forget(self, start: StepStart) -> None:
         """Free the name of a step that has failed, so that the call can try again."""
@@ -117,7 +120,7 @@ class _Steps:
     def _fill_batch(self) -> None:
         while self._unsent:
             batch = self._turn.batch()
-            if batch is self._filled and batch.size >= BATCH_BYTES:  # the rest follows once these are stored
+            if batch is self._filled and batch.size >= BATCH_BYTES:  # The batch is full. The remaining results follow once it is stored.
                 return
             self._filled = batch
             wait, result, mark = self._unsent.popleft()
@@ -130,10 +133,10 @@ class _Steps:
             batch.waiters.append(partial(self._committed, wait, result))
 
     def _committed(self, wait: Wait, result: Output, is_stored: bool) -> None:
-        # The call gets a result only after its commit. Otherwise it could pass the result to its next step, and die. The next
-        # attempt would run this step again, and could get another result than the one on which that next step has acted.
-        # So only a step whose result is not stored yet can repeat, and no later code has seen that result.
-        if is_stored:  # otherwise the turn is lost, and has ended this wait
+        # The call gets a step's result only after that result is committed. Otherwise the call could pass the result to its next step, and
+        # die. The next attempt would run the first step again, and could get a result that differs from what the next step has used. So a
+        # step can repeat only while its result is not stored, and no later code has seen that result.
+        if is_stored:  # If the batch was not stored, the turn is lost, and has already ended this wait.
             self.running.discard(wait.id)
             self._fill_batch()
             self._stored(wait, result)
@@ -143,14 +146,14 @@ class _Outcomes:
     """Records which outcomes the call has got, for the journal of its message."""
 
     def __init__(self, replay: Replay) -> None:
-        self._got: list[bytes] = []  # the ids of the outcomes since the latest new ask or step
-        self._errors: deque[bytes] = deque()  # likewise, of the errors that a task has seen. Any thread appends
+        self._got: list[bytes] = []  # The ids of the outcomes that the call has got since its latest new ask or step.
+        # The ids of the errors that a task has seen since the latest new ask or step. Any thread may append.
+        self._errors: deque[bytes] = deque()
         self._final = {each.id for each in replay.stored.values() if each.is_final}
-        self._failed: set[bytes] = set()  # the ids of all errors that the call has got
-        self._missing = {
-            each.id for each in replay.stored.values() if not mark_of(each)
-        }  # the ids of the journal's entries whose outcome the call has not got
-        self.freed = 0  # bytes that leave the disks with the message
+        self._failed: set[bytes] = set()  # The ids of all errors that the call has got.
+        # The ids of the journal's entries whose outcome the call has not got yet.
+        self._missing = {each.id for each in replay.stored.values() if not mark_of(each)}
+        self.freed = 0  # The bytes of stored asks and steps that the cluster frees when the message ends.
 
     @property
     def has_final_error(self) -> bool:
@@ -185,15 +188,15 @@ class _Outcomes:
         self._errors.append(wait.id)
 
     def note_timeout(self, wait: Wait) -> None:
-        self._errors.append(wait.id)  # the call may make up for it, as it does after the callee's error
+        self._errors.append(wait.id)  # A timeout counts like a callee's error, because the call may compensate for either.
 
     def forget_errors(self, ids: Collection[bytes]) -> None:
         self._failed.difference_update(ids)
 
     def take_notes(self, message: Identity | None, is_final: bool) -> list[Got]:
-        # An ask or step that follows an error may make up for it, as a refund does for a failed deposit. If a requeue ran
-        # that deposit again, the customer would have both. So such an error becomes final, and each later attempt gets it again.
-        # The note commits in the same batch as the ask or step that follows, so a crash can't separate them.
+        # An ask or step that follows an error may compensate for the error, as a refund does for a failed deposit. If a requeue ran that
+        # deposit again, the customer would have both. So such an error becomes final: each later attempt gets the same error. The note
+        # commits in the same batch as the ask or step that follows, so a crash can't separate them.
         errors = [self._errors.popleft() for _ in range(len(self._errors))] if is_final else []
         self._final.update(errors)
         got = self._got
@@ -232,14 +235,15 @@ class Waits:
         self._order = ReplayOrder(replay, self._table.is_awaited)
         self._steps = _Steps(turn, replay, self._committed)
         self._outcomes = _Outcomes(replay)
-        self._number = sum(not mark_of(each) for each in replay.stored.values())  # of the message's asks and steps
+        # The number of asks and steps that the message has begun in all its attempts.
+        self._number = sum(not mark_of(each) for each in replay.stored.values())
         self.failure: BaseException | None = None
         self.unstorable: BaseException | None = None
         self.has_withheld_step = False
         self.has_given_up = False
         self.since = self.released_at = math.inf
-        self.extended_until = -math.inf  # see `_extend_by_reads`
-        self._extended: list[Wait] = []  # those that were delayed at the latest extension
+        self.extended_until = -math.inf  # `_extend_by_reads` lets a replay wait until this time, to make up for time spent reading rows.
+        self._extended: list[Wait] = []  # The waits that the replay was delaying when `extended_until` was last extended.
 
     @property
     def open(self) -> Collection[Wait]:
@@ -325,13 +329,14 @@ class Waits:
             self._start(wait, is_closing, is_fresh)
 
     def _start(self, wait: Beginning, is_closing: bool, is_fresh: bool) -> None:
-        # This is why a finished step doesn't repeat. The journal has an outcome under its id, so the wait reads that outcome, and
-        # joins no batch. It never gets `RUN`, and `StepRun` calls the function only after `RUN`.
-        # An entry without an outcome begins again: a step may have been cut off anywhere, and the cluster knows an ask by its id.
+        # This check keeps a finished step from repeating. If the journal has an outcome under the wait's id, the wait reads that outcome,
+        # and joins no batch. The wait never gets `RUN`, and `StepRun` calls the function only after `RUN`. An entry without an outcome
+        # begins again: a step may have been cut off anywhere, and the cluster recognizes a repeated ask by its id.
         if (stored := self._replay.stored.get(wait.id)) is not None and stored.size:
             self._turn.read_outcome(wait)
             return
-        if isinstance(wait, StepStart) and is_closing:  # the end of the grace period could cut it off, and it would run twice
+        # No step begins in a closing turn. The end of the grace period could cut the step off, and it would run twice.
+        if isinstance(wait, StepStart) and is_closing:
             self.has_withheld_step = True
         if not self.has_withheld_step:
             self._send(wait, is_fresh)
@@ -345,7 +350,8 @@ class Waits:
             self._steps.running.add(wait.id)
             batch.size += len(wait.name)
         if isinstance(wait, StepStart) and follows_result:
-            # The commit of that result has shown that this process has the turn, and has left nothing that must precede the function.
+            # The step may run at once. The commit of the previous step's result has shown that this process has the turn, and nothing else
+            # must be stored first.
             batch.notes().started.append(wait.step)
             batch.can_wait = True
             wait.answer(RUN)
@@ -401,7 +407,8 @@ class Waits:
 
     def _end_attempt(self) -> None:
         """After a `failure`, end all waits unless a step runs."""
-        if self.failure is None or self.runs_step:  # a task group would cancel that step, and it would run twice
+        # The waits stay open while a step runs. Otherwise a task group would cancel that step, and it would run twice.
+        if self.failure is None or self.runs_step:
             return
         self._order.clear()
         for wait in tuple(self.open):
@@ -418,7 +425,8 @@ class Waits:
             wait.outcome = error
             self._hold(wait)
             if isinstance(wait, Asked) and wait.id and not wait.mark_id and not self._table.is_awaited(wait.id):
-                self._turn.batch().withdrawn.append(wait.id)  # otherwise the cluster could see a circle where nobody waits
+                # The cluster must learn that the call has stopped waiting, or it could report a deadlock that doesn't exist.
+                self._turn.batch().withdrawn.append(wait.id)
                 self._outcomes.note_timeout(wait)
         self.has_given_up |= wait.phase is WaitPhase.HELD
         self._advance()
@@ -430,11 +438,13 @@ class Waits:
         unmatched = self._table.unmatched
         while unmatched and self._replay.identify(asked := next(iter(unmatched))):
             self._match(asked)
-        if unmatched and self.blocks:  # it has no other tasks
+        # A blocking call has no other task that could still make the stored asks, so an ask without a match fails at once.
+        if unmatched and self.blocks:
             self._refuse_unmatched()
         while self._extended and self._extended[-1].phase not in _DELAYED:
             self._extended.pop()
-        if not self._extended:  # a later wait must not inherit the rest, or its timeout could expire
+        # The extension ends with the waits that it was for. A later wait must not inherit the extra delay, or its timeout could expire.
+        if not self._extended:
             self.extended_until = -math.inf
         self._end_attempt()
 
@@ -454,10 +464,11 @@ class Waits:
         self._close(wait, WaitPhase.HELD)
 
     def _close(self, wait: Wait, phase: WaitPhase) -> None:
-        if wait.phase is WaitPhase.UNMATCHED:  # the call goes on without the stored ask, which must close no circle
+        # The call continues without its unanswered stored asks, so the cluster must not count them when it looks for deadlocks.
+        if wait.phase is WaitPhase.UNMATCHED:
             self._turn.batch().withdrawn += self._replay.take_unanswered()
         self._table.move(wait, phase)
-        if self._message is None:  # the call never runs again, so the cluster can drop the answer
+        if self._message is None:  # A call without a stored message never runs again, so the cluster can drop the answer.
             self._turn.batch().withdrawn.append(wait.id)
 
     @property
@@ -472,7 +483,7 @@ class Waits:
         return wait.take_read_time()
 
     def _extend_by_reads(self) -> bool:
-        """Give back the time that reads took. Return whether some is left."""
+        """Extend the replay's wait by the time of row reads. Return whether it lasts."""
         delayed = [wait for wait in self.open if wait.phase in _DELAYED]
         seconds = max(map(self._take_read_time, delayed), default=0.0)
         if seconds > 0:
@@ -487,7 +498,9 @@ class Waits:
             return
         is_reading = any(wait.gate is not None and wait.gate.is_busy for wait in self.open)
         if self.held or self._order.is_next_under_way or is_reading:
-            pass  # the delay is ours: the call lacks an admission, or the event loop or the node is slow
+            # Nothing is skipped, since the call didn't cause the delay. The call lacks permission to resume, or the event loop or the node
+            # is slow.
+            pass
         elif self._order.has_early:
             self._order.skip_missing()
         else:
@@ -534,7 +547,7 @@ class Waits:
             self._close(wait, WaitPhase.ENDED)
             wait.outcome = error
             wait.resolve(error)
-        if isinstance(error, Abandoned):  # the call must not continue, not even with an answer
+        if isinstance(error, Abandoned):  # An abandoned call must not continue, even where an answer has already arrived.
             for wait in self.held:
                 wait.outcome = error
         self.release()
