@@ -323,7 +323,7 @@ class ClassHost(HandlerActor):
         ask_for = partial(self._engine.locks.request, lock, None, TTL, object())
         # The request runs in an empty context, because this thread's context would collect the locks of all hosts.
         item = contextvars.Context().run(ask_for)
-        # With this flag off, a lock that is granted through an unfit node is released, and doesn't wait for the node's repair.
+        # The request doesn't wait for the repair of a node that can't serve, so that a lock granted through such a node is released.
         item.awaits_repair = False
         return item, item.keeper.ask(Take(item), block=False)
 

@@ -72,9 +72,10 @@ class _Address(Generic[M_contra, R_co, S_co]):
         self.key = check_key(key)
         self._link = link
         self._cls = cls
-        replies_of(pykka.Actor if cls is None else cls)  # so that a wrong annotation raises here
+        # The reply types are resolved now, so that a wrong annotation raises when the address is created.
+        replies_of(pykka.Actor if cls is None else cls)
         self._timeout = timeout
-        self._waits = True  # see `Call`
+        self._waits = True  # This flag is False if the caller gets a future instead of waiting. See `Call.waits`.
         self._message_id: str | UUID | None = None
         self._on_commit: bool | None = None
 
@@ -82,7 +83,7 @@ class _Address(Generic[M_contra, R_co, S_co]):
         return f"<{type(self).__name__} {self.name!r}>"
 
     if TYPE_CHECKING:
-        _first_parameter: M_contra  # see `AddressOf`
+        _first_parameter: M_contra  # This attribute exists only for type checkers, which read the actor's class from it. See `AddressOf`.
 
     else:
 
@@ -115,11 +116,13 @@ class _Address(Generic[M_contra, R_co, S_co]):
 
     def _begin(self, content: object, asks: bool, timeout: Any = None, message_id: object = None) -> LightFuture[Output]:
         seconds = check_timeout(to_seconds(timeout), self._timeout)
-        if not TRACING.on and get_current():  # an empty context has no span to pass on
+        # Only a caller with a non-empty tracing context can have a span to pass on, so only then is tracing checked again.
+        if not TRACING.on and get_current():
             TRACING.refresh()
         verb = "ask" if asks else "tell"
         warn_of_bypass(f"the cluster's own actor_named(…).{verb}", f"self.node.actor_named(…).{verb}")
-        keep = min(math.ceil(seconds), ID_TIME - 1) + ID_MARGIN  # a second more would count as a `message_id`
+        # The cluster remembers the message's ticket for this many seconds. With one second more, the ticket would count as a `message_id`.
+        keep = min(math.ceil(seconds), ID_TIME - 1) + ID_MARGIN
         message_id = self._message_id if message_id is None else message_id
         mail = mail_of(self.name, content, message_id, self._cls, self.key, keep, asks)
         if self._on_commit and not asks:
@@ -191,7 +194,7 @@ class _Address(Generic[M_contra, R_co, S_co]):
                 return
         read = _read(link, StateRead("key", pack((self.name, self.key, False)), self._timeout), block)
         yield gather([read])
-        if not self.key and isinstance(read.error, InvalidRequest):  # a node of 0.6.0, which has no keys
+        if not self.key and isinstance(read.error, InvalidRequest):  # A node of 0.6.0 refuses the query, because that version has no keys.
             found.append(None)
             return
         report = decode_key(read.get())
@@ -376,7 +379,8 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
     async def tell(self, /, *args: Any, **kwargs: Any) -> None:
         """Send a message or call a method. See `ActorAddress.tell`."""
         content, options = read_call(args, kwargs, ("timeout", "message_id"))
-        if self._on_commit:  # only the thread of the coroutine's connections sees their transaction
+        # The tell begins in the thread that holds the coroutine's database connections, since only that thread sees their transaction.
+        if self._on_commit:
             stored = await deferred.adefer(lambda: self._begin(content, False, **options), True)
         else:
             stored = self._begin(content, False, **options)

@@ -28,10 +28,10 @@ class _Follower(Generic[T_co]):
     def __init__(self, connect: Callable[[], Link], position: Position[T_co]) -> None:
         self._connect = connect
         self._position = position
-        self._link: Link | None = None  # kept until it ends
+        self._link: Link | None = None  # The follower keeps this link to the node until the link ends.
         self._read: LightFuture[Outcome] | None = None
         self._asked_at = 0.0
-        self._forks = forks.count  # when that read began
+        self._forks = forks.count  # This field holds the process's count of forks from when `_read` began.
         self._is_closed = False
 
     def close(self) -> None:
@@ -47,7 +47,8 @@ class _Follower(Generic[T_co]):
             if self._link is None:
                 self._link = first_call.within(self._position.timeout, self._connect)
             read = self._read
-            if read is None or self._forks != forks.count:  # only the parent gets the answer to an inherited read
+            # A forked child begins a new read, since only the parent gets the answer to an inherited read.
+            if read is None or self._forks != forks.count:
                 self._forks = forks.count
                 self._asked_at = clock.now()
                 self._read = reading.begin(self._link, self._position.next_read())
@@ -70,7 +71,7 @@ class _Follower(Generic[T_co]):
         """Return whether it can continue, as with another node of a `LocalCluster`."""
         if ended.ended.done and (failure := ended.ended.get()) is not None:
             raise failure
-        with contextlib.suppress(RuntimeError):  # no node is running
+        with contextlib.suppress(RuntimeError):  # `_connect` raises `RuntimeError` if no node is running.
             self._link = self._connect()
         return self._link is not ended
 
@@ -129,7 +130,7 @@ class Follower(_Follower[T_co]):
             try:
                 read.get(timeout=None if limit is None else began_at + limit - time.monotonic())
             except pykka.Timeout:
-                read.drop_callbacks()  # or a caller that polls would pile them up
+                read.drop_callbacks()  # The callbacks of the expired wait are dropped, or a caller that polls would pile them up.
                 raise _timed_out(timeout) from None
         return self._item()
 

@@ -18,7 +18,7 @@ from coterie.sdk.calls.actor_call import CURRENT_CALL
 from coterie.sdk.calls.run import CURRENT
 from coterie.transport.interruptions import is_interruption
 
-WINDOW: Final = 1024  # maximum number of messages in flight
+WINDOW: Final = 1024  # At most this many tells are in flight at a time.
 
 
 class HeldTell:
@@ -38,9 +38,10 @@ class HeldTell:
         self.wanted: Callable[[], bool] = lambda: False
         self.error: BaseException | None = None
         self.stored = False
-        self._unsent = [send]  # `pop` is atomic, so only one thread sends it
+        self._unsent = [send]  # The function is kept in a list because `pop` is atomic, so only one thread sends the tell.
         self._holds = 1
-        if CURRENT.get(None) is None and CURRENT_CALL.get() is None:  # a task or an actor ends its own transaction
+        # Tells of tasks and actors are not listed for the test helpers, since a task or an actor ends its own transaction.
+        if CURRENT.get(None) is None and CURRENT_CALL.get() is None:
             _pending[next(_numbers)] = self
 
     @property
@@ -59,8 +60,9 @@ class HeldTell:
 
 
 _numbers: Final = itertools.count()
-_pending: Final[weakref.WeakValueDictionary[int, HeldTell]] = weakref.WeakValueDictionary()  # oldest first
-forks.reset_after_fork(_pending.clear)  # the parent sends them
+# This dict lists the held tells for `send_all` and `drop_all`, with the oldest first.
+_pending: Final[weakref.WeakValueDictionary[int, HeldTell]] = weakref.WeakValueDictionary()
+forks.reset_after_fork(_pending.clear)  # A forked child forgets the held tells, since the parent sends them.
 
 
 def hold(tell: HeldTell) -> bool:
@@ -100,7 +102,8 @@ def _all_pending() -> list[HeldTell]:
 def _send(tells: Sequence[HeldTell]) -> None:
     """Send tells in order, and wait until each is stored or has its error."""
     taken = [(tell, send) for tell in tells if tell.wanted() and (send := tell._take()) is not None]
-    outage: BaseException | None = None  # the remaining tells get it too, or each would wait for its own timeout
+    # After an outage, the remaining tells get the same error unsent, or each would wait for its own timeout.
+    outage: BaseException | None = None
     for first in range(0, len(taken), WINDOW):
         replies: dict[HeldTell, LightFuture] = {}
         for tell, send in taken[first : first + WINDOW]:
@@ -117,5 +120,6 @@ def _send(tells: Sequence[HeldTell]) -> None:
             tell.error = reply.error
             tell.stored = reply.error is None
             is_full = isinstance(reply.error, Overloaded) and reply.error.reason in ("mailbox_full", "rows_full")
-            if not (is_full or isinstance(reply.error, InvalidRequest)):  # those concern only one actor
+            # A full actor or an invalid request concerns only one actor. Any other error counts as an outage.
+            if not (is_full or isinstance(reply.error, InvalidRequest)):
                 outage = outage or reply.error

@@ -60,20 +60,23 @@ from coterie.state.messages import StateRead, outcomes_of, request
 from coterie.transport.logs import Log
 
 _log: Final = Log("coterie.actors")
-ATTEMPT: Final = 5.0  # seconds for one request
-LAST_ATTEMPT: Final = 0.5  # seconds before its deadline at which a refused call gives up, so that its caller learns the cause
-INQUIRY: Final = 0.3  # seconds before the deadline of a stored call at which the mailer looks for the cause, or half of a short timeout
-CAUSE_TIME: Final = 1.0  # seconds for which it relies on the answer, for the calls that were sent by then
-MAX_CAUSES: Final = 256  # that it looks for at a time
-RETRY_PAUSE: Final = 0.1  # seconds
-TICK: Final = 0.02  # least seconds between two searches for late calls
-MAX_CALLS: Final = 65_536  # without an answer
+ATTEMPT: Final = 5.0  # One request to the node may take this many seconds.
+LAST_ATTEMPT: Final = 0.5  # A refused call gives up this many seconds before its deadline, so that its caller learns the cause.
+# This many seconds before the deadline of a stored call, the mailer reads why the actor doesn't answer. With a short timeout, the mailer
+# does so after half of that timeout.
+INQUIRY: Final = 0.3
+# The mailer reuses the cause of an actor's delay for this many seconds, but only for calls that were sent before it read the cause.
+CAUSE_TIME: Final = 1.0
+MAX_CAUSES: Final = 256  # The mailer looks for the causes of delays of at most this many actors and keys at a time.
+RETRY_PAUSE: Final = 0.1  # A failed request is repeated after this many seconds.
+TICK: Final = 0.02  # At least this many seconds pass between two searches for late calls.
+MAX_CALLS: Final = 65_536  # At most this many calls of a process may wait for their outcomes.
 MAX_BYTES: Final = 256 << 20
-MIN_GROUP: Final = 3  # callers that get their outcomes together, from which the next request waits for them
-MAX_GROUP: Final = 16  # with so many messages, a request waits for no others
-RETURN_TIME: Final = 0.0003  # seconds that it waits for each caller
-REPORT_TIME: Final = 1.0  # least seconds between two commands that only count timeouts
-QUORUM_TIME: Final = 1.0  # seconds after a stored command for which the mailer assumes a quorum
+MIN_GROUP: Final = 3  # If at least this many callers get their outcomes together, the next request waits for their next messages.
+MAX_GROUP: Final = 16  # A request with this many messages waits for no further callers.
+RETURN_TIME: Final = 0.0003  # A request waits this many seconds for each caller that it expects to send again.
+REPORT_TIME: Final = 1.0  # At least this many seconds pass between two commands that only report timeouts.
+QUORUM_TIME: Final = 1.0  # For this many seconds after a command was stored, the mailer assumes that the cluster has a quorum.
 PASSING: Final = (NoQuorum, Indeterminate, Overloaded, SessionExpired)
 _ENDS_PAUSE: Final = "after a repair, `coterie actors retry` ends the pause before its next attempt"
 _NEEDS_RETRY: Final = "waits for `coterie actors retry`"
@@ -87,14 +90,15 @@ class Call:
     mail: Mail
     deadline: float
     reply: LightFuture
-    waits: bool = True  # False: its caller has a future, so resolving `reply` runs code of the application
+    waits: bool = True  # If false, the caller holds a future instead of waiting, so resolving `reply` may run code of the application.
     size: int = 0
     began_at: float = 0.0
-    sent_at: float = math.inf  # when the earliest attempt began that may have stored it
-    inquire_at: float = math.inf  # see `INQUIRY`
-    watch_at: float = math.inf  # when an ask counts as slow. Infinity afterwards
+    # The earliest attempt that may have stored the message began at this time. The value is infinity if no such attempt exists.
+    sent_at: float = math.inf
+    inquire_at: float = math.inf  # At this time, the mailer reads why the actor has not answered. See `INQUIRY`.
+    watch_at: float = math.inf  # At this time, an unanswered ask counts as slow. The value is infinity afterwards, and for a tell.
     stored: bool = False
-    refusal: BaseException | None = None  # of the latest attempt
+    refusal: BaseException | None = None  # This field holds the error with which the latest attempt to send the message failed.
 
     @property
     def key(self) -> str:
@@ -118,9 +122,12 @@ class _Lane:
     actor: str
     has_keys: bool
     queue: deque[Call] = attrs.Factory(deque)
-    send_at: float = -math.inf  # infinity while a request is under way
-    awaited: int = 0  # answered callers that have not sent again. While there are any, the next request waits
-    awaited_until: float = -math.inf  # set once between two requests, so that further answers can't prolong the wait
+    send_at: float = -math.inf  # The next request may leave at this time. The value is infinity while a request is under way.
+    # This field counts the callers that have got an outcome and have not sent again. While there are any, the next request waits.
+    awaited: int = 0
+    # The next request waits for callers until this time. The time is set once between two requests, so that further answers can't prolong
+    # the wait.
+    awaited_until: float = -math.inf
 
 
 @attrs.define
@@ -131,7 +138,8 @@ class _Cause:
     text: str = ""
 
     def is_stale(self, call: Call, now: float) -> bool:
-        return now >= self.asked_at + CAUSE_TIME or self.asked_at < call.sent_at  # the call's own error is later
+        # A cause that was read before the call was sent is stale too, since it can't include that call's own error.
+        return now >= self.asked_at + CAUSE_TIME or self.asked_at < call.sent_at
 
 
 class Mailer:
@@ -152,13 +160,15 @@ class Mailer:
         self.expected: list[str] = []
         self.declared: dict[str, RegisterActor] = {}
         self.offers: dict[str, LightFuture[None]] = {}
-        self._causes: dict[tuple[str, str], _Cause] = {}  # by actor and key
-        self._overloads: dict[str, Overload] = {}  # by actor
-        self._confirmed_at = -math.inf  # when a quorum last applied a command of this mailer
+        self._causes: dict[tuple[str, str], _Cause] = {}  # This dict says why an actor doesn't answer, by (actor, key).
+        # This dict holds the measured queues of each actor that has slow asks, by the actor's name.
+        self._overloads: dict[str, Overload] = {}
+        self._confirmed_at = -math.inf  # A quorum last applied a command of this mailer at this time.
         self._calls: dict[Call, None] = {}
         self._size = 0
         self._lanes: dict[tuple[str, bool], _Lane] = {}
-        self._polls: deque[tuple[float, list[Call]]] = deque()  # to repeat at these times
+        # Each entry holds the time at which to repeat a failed read of outcomes, and the calls that wait for that read.
+        self._polls: deque[tuple[float, list[Call]]] = deque()
         self._expire_at = math.inf
         self.wake_at = math.inf
 
@@ -271,7 +281,8 @@ class Mailer:
 
     def _sampled(self, actor: str, overload: Overload, answer: LightFuture) -> None:
         now = self._ports.now()
-        # A node of 0.8.0 refuses the read, and a later one answers None until format 12. So neither gets a field that it can't apply.
+        # A node of 0.8.0 refuses the read, and a later node answers None until the cluster uses format 12. In both cases no limits or
+        # timeouts are sent, so no node gets a field that it can't apply.
         queues = ask_queues.decode_queues(answer.get()) if answer.error is None else None
         overload.sample(queues, now)
         if queues is not None and overload.unreported and now >= overload.report_at:
@@ -284,7 +295,8 @@ class Mailer:
             return None
         limits = {}
         for place, (call, before) in enumerate(calls.items()):
-            is_new_ask = call.mail.asks and before == math.inf  # an earlier attempt could still arrive after a refusal
+            # An ask that may have been sent before gets no limit, since the earlier attempt could still arrive after a refusal.
+            is_new_ask = call.mail.asks and before == math.inf
             if is_new_ask and (limit := overload.limit_for(call.key, call.deadline - now)) is not None:
                 limits[place] = limit
         return limits or None
@@ -304,12 +316,13 @@ class Mailer:
         lane.awaited = 0
         lane.awaited_until = -math.inf
         queue = lane.queue
-        calls: dict[Call, float] = {}  # with their earlier `sent_at`
+        calls: dict[Call, float] = {}  # This dict maps each call of the request to its previous `sent_at`.
         size = 0
-        left = 0.0  # until the latest deadline
+        left = 0.0  # This many seconds remain until the latest deadline of the request's calls.
         while queue and len(calls) < MAX_MAIL and size < MAX_DATA:
             call = queue.popleft()
-            if now >= min(call.deadline, call.sent_at + ID_TIME):  # the cluster may have forgotten the ticket
+            # A call is also not sent again after `ID_TIME`, since the cluster may have forgotten the ticket that makes a repeat harmless.
+            if now >= min(call.deadline, call.sent_at + ID_TIME):
                 self._time_out(call, now)
             elif call in self._calls:
                 calls[call] = call.sent_at
@@ -339,7 +352,7 @@ class Mailer:
             expected = True
         if isinstance(result, Refused):
             result = NoQuorum(f"the actor {actor!r} is not registered yet; nothing was sent") if expected else InvalidRequest(result.text)
-        if isinstance(result, NotLeader):  # a caller of an address can't choose another node
+        if isinstance(result, NotLeader):  # `NotLeader` becomes `NoQuorum`, because the caller of an address can't choose another node.
             result = NoQuorum("no leader is known, so the latest attempt was not sent; retry when one is elected")
         if isinstance(result, BaseException):
             self._not_stored(lane, calls, result)
@@ -350,7 +363,8 @@ class Mailer:
         reused = result.reused if isinstance(result, Declined) else {}
         for place, (call, before) in enumerate(calls.items()):
             call.stored = place not in declined
-            if place in reused and call.mail.asks:  # another method has its id, so no attempt has stored it
+            # A call of another method already has this `message_id`, so no attempt has stored this ask.
+            if place in reused and call.mail.asks:
                 self._end(call, InvalidRequest(reused[place]))
             elif place in reused:
                 _log.warning("%s", reused[place])
@@ -378,7 +392,8 @@ class Mailer:
     def _not_stored(self, lane: _Lane, calls: dict[Call, float], error: BaseException) -> None:
         now = self._ports.now()
         if isinstance(error, NoQuorum) and not isinstance(error, Overloaded):
-            self._confirmed_at = -math.inf  # the calls further back must not blame the load
+            # The quorum is gone, so the timeouts of the calls that are still queued must not be blamed on overload.
+            self._confirmed_at = -math.inf
         blames_some = isinstance(error, VersionMismatch) and any(is_of_format_10(call.mail) for call in calls)
         for call, before in reversed(calls.items()):
             call.refusal = error
@@ -408,10 +423,12 @@ class Mailer:
         for call in calls:
             if (output := outcomes.get(call.mail.ticket)) is not None:
                 self._end(call, output)
-            elif call.mail.ticket in outcomes and consistency != "local":  # otherwise the node may just be replaying its log
+            elif call.mail.ticket in outcomes and consistency != "local":
+                # Only a linearizable read proves that there is no reply. In a local read, the node may just be replaying its log.
                 text = "it was first sent with tell, or the reply has expired"
                 self._end(call, AlreadyApplied(f"the actor {call.actor!r} has handled the message, but there is no reply: {text}"))
-        # One thread may hold many futures, so they say nothing about further messages.
+        # Only callers that wait are expected to send again. One thread may hold many futures, so futures say nothing about further
+        # messages.
         self._await_callers([call for call in calls if call.waits and call.mail.ticket in outcomes])
         self._poll(calls, "linearizable" if None in outcomes.values() else "local")
 
@@ -424,7 +441,8 @@ def _explain(cause: _Cause, answer: LightFuture) -> None:
         cause.text = f": it can't start on {record.node}: {record.error}"
     elif record is not None and record.retry is not None and record.retry.pause >= UNTIL_RETRY:
         cause.text = f": it {_NEEDS_RETRY}: {record.error}"
-    elif record is not None and (record.condition == "retrying" or record.retry is not None):  # a slow attempt counts as hung
+    elif record is not None and (record.condition == "retrying" or record.retry is not None):
+        # `retry` is checked too, because the condition of an actor is "hung" instead of "retrying" during a slow attempt.
         cause.text = f": it keeps failing on this or an earlier message: {record.error}; {_ENDS_PAUSE}"
     else:
         cause.text = ""

@@ -34,7 +34,7 @@ class _Caller:
 class Naming(_Caller):
     """Gives addresses to threads."""
 
-    # The actor itself counts among the messages, so that `ActorAddress[Cart]` accepts the address.
+    # The message type of the result includes the actor's base class, so that the annotation `ActorAddress[Cart]` accepts the address.
     @overload
     def actor_named(
         self, name: str | int | UUID, cls: type[Keeps[M, Awaited[T], S]], *, key: Key | None = None

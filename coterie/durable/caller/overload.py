@@ -13,16 +13,22 @@ from typing import Final, NamedTuple
 from coterie.state.durable.ask_queues import MAX_KEYS, Queue, Queues
 from coterie.state.durable.commands import AskLimit
 
-SHARE: Final = 0.5  # of an ask's time that it may spend in a queue. The rest is for its own call, and for errors in the rate
-BURST_TIME: Final = 1.0  # seconds of a measurement in which a queue may grow, since that may be a single burst
-MIN_DRAIN: Final = 0.1  # of the asks that pass. A queue that shrinks by less would not recover soon, so it counts as growing
-HOLD: Final = 10.0  # seconds after the latest slow or refused ask at which a limit ends, or that ask's timeout if it is longer
-SAMPLE_TIME: Final = 0.25  # seconds between two reads of the queues
-MIN_STEPS: Final = 3  # moves of a queue that give a rate
+# An ask may spend this fraction of its timeout in a queue. The rest is for its own call, and for errors in the measured rate.
+SHARE: Final = 0.5
+BURST_TIME: Final = 1.0  # A queue may grow for this many seconds at the start of a measurement, since that growth may be a single burst.
+# A queue must shrink by this fraction of the asks that pass through it. A queue that shrinks by less would not recover soon, so it counts
+# as growing.
+MIN_DRAIN: Final = 0.1
+# A limit ends this many seconds after the latest slow or refused ask, or after that ask's timeout if the timeout is longer.
+HOLD: Final = 10.0
+SAMPLE_TIME: Final = 0.25  # This many seconds pass between two reads of the queues.
+MIN_STEPS: Final = 3  # A queue must have moved this many times before its measured rate counts.
 MAX_STEPS: Final = 8
-STALL: Final = 1.0  # seconds without a move after which a queue stands still, unless its calls are usually that slow
-STALL_FACTOR: Final = 3  # times its longest recent step
-MIN_KEYS: Final = 4  # with backlogs of their own, whose timeouts limit the line. So one hot or stuck key can't cause that
+STALL: Final = 1.0  # A queue that has not moved for this many seconds stands still, unless its calls are usually that slow.
+STALL_FACTOR: Final = 3  # A queue only stands still once its pause also exceeds this multiple of its longest recent pause.
+# If keys have backlogs of their own, this many keys must have timeouts before asks to all keys are limited. So one hot or stuck key can't
+# cause that limit.
+MIN_KEYS: Final = 4
 
 
 class _Step(NamedTuple):
@@ -42,25 +48,29 @@ class Gauge:
         self.is_limited = False
         self.ends_at = -math.inf
         self.waiting = 0
-        self._rate = 0.0  # a second. Only times with a backlog count, so this is the capacity, and not the load
+        # This many asks pass per second. Only times with a backlog count, so the rate is the queue's capacity, and not its load.
+        self._rate = 0.0
         self._passed = 0
         self._moved_at = math.inf
         self._steps: deque[_Step] = deque(maxlen=MAX_STEPS)
-        self._longest = 0.0  # seconds of a recent step, even of a standstill: if that repeats, the calls are just slow
-        self._began_at = math.inf  # since then, the queue has neither been empty nor stood still
-        self._bound = 0.0  # the backlog of a burst or a standstill stays below this length
-        self._has_grown = False  # beyond `_bound`
+        # This is the longest recent time between two moves, in seconds. A standstill counts too: if it repeats, the calls are just slow.
+        self._longest = 0.0
+        self._began_at = math.inf  # Since this time, the queue has neither been empty nor stood still.
+        self._bound = 0.0  # The backlog that a single burst or a standstill has left stays below this length.
+        self._has_grown = False  # This flag says whether the queue has grown beyond `_bound`.
 
     def limit(self, seconds: float) -> int:
         """Return the most that may be ahead of an ask with so much time, or 0."""
         return max(1, math.ceil(min(self._rate * seconds * SHARE, 1 << 32))) if self.is_limited else 0
 
     def hold(self, seconds: float, now: float) -> None:
-        self.ends_at = max(self.ends_at, now + max(HOLD, seconds))  # a process with one thread has one slow ask in each timeout
+        # The limit lasts for at least the ask's timeout, since a process with one thread has only one slow ask in each timeout.
+        self.ends_at = max(self.ends_at, now + max(HOLD, seconds))
 
     def timed_out(self, began_at: float, now: float) -> None:
         is_lasting = self._has_grown and len(self._steps) >= MIN_STEPS
-        if is_lasting and self.waiting > self._rate * (now - began_at) * SHARE:  # or else this queue is not the cause
+        # The limit begins only if this queue is long enough to be the cause of the timeout.
+        if is_lasting and self.waiting > self._rate * (now - began_at) * SHARE:
             self.is_limited = True
 
     def sample(self, queue: Queue, now: float, most: int) -> None:
@@ -81,7 +91,7 @@ class Gauge:
             self._begin(now)
         self._began_at = min(self._began_at, now)
         if now < self._began_at + BURST_TIME:
-            self._bound = max(self._bound, queue.waiting + 1)  # an arrival may just precede an answer
+            self._bound = max(self._bound, queue.waiting + 1)  # The bound allows one more ask, since an arrival may just precede an answer.
         else:
             self._bound -= MIN_DRAIN * max(0, passed)
             self._has_grown |= queue.waiting > self._bound
@@ -93,7 +103,8 @@ class Gauge:
         if not step.passed:
             return
         self._moved_at = now
-        self._longest = max(step.seconds, self._longest - step.seconds / STALL_FACTOR)  # it fades slowly, as slow calls end in waves
+        # The longest pause fades only slowly, because slow calls end in waves.
+        self._longest = max(step.seconds, self._longest - step.seconds / STALL_FACTOR)
         if not is_stalled and step.seconds > 0:
             self._steps.append(step)
             self._rate = sum(each.passed for each in self._steps) / sum(each.seconds for each in self._steps)
@@ -124,9 +135,9 @@ class Overload:
         self.unreported = 0
         self._whole = Gauge()
         self._keys: dict[str, Gauge] = {}
-        self._answered = 0  # by the whole actor
-        self._line = 0  # the keys in it
-        self._late_keys: set[str] = set()  # up to `MIN_KEYS`
+        self._answered = 0  # The whole actor had answered this many asks at the latest reading.
+        self._line = 0  # This many keys waited in line for a worker at the latest reading.
+        self._late_keys: set[str] = set()  # This set holds up to `MIN_KEYS` keys whose asks have timed out.
 
     @property
     def keys(self) -> list[str]:
@@ -141,7 +152,8 @@ class Overload:
         if not key:
             return AskLimit(mailbox=whole) if whole else None
         own = gauge.limit(seconds) if (gauge := self._keys.get(key)) is not None else 0
-        # A key counts once in the line, however many asks it has. The keys take turns, so each one gets its share of the rate.
+        # A key counts once in the line of keys that wait for a worker, however many asks it has. The keys take turns, so each key gets its
+        # share of the rate.
         share = max(1, round(whole / self._line)) if whole and self._line else 0
         mailbox = min(own, share) or own or share
         return AskLimit(mailbox, line=whole) if mailbox or whole else None
@@ -176,7 +188,8 @@ class Overload:
         queues = queues or Queues(Queue(), dict.fromkeys(self._keys, Queue()))
         if now >= self._whole.ends_at:
             self._whole = Gauge()
-        answered = queues.whole.passed - self._answered  # tells also move a key, but they must not count as its rate of asks
+        # The actor's answers cap each key's measured rate. Tells also move a key's queue, but they must not count toward its rate of asks.
+        answered = queues.whole.passed - self._answered
         self._answered = queues.whole.passed
         self._whole.sample(queues.whole, now, answered)
         self._line = queues.line
@@ -185,5 +198,6 @@ class Overload:
         for key, queue in queues.keys.items():
             gauge = self._keys[key]
             gauge.sample(queue, now, answered)
-            if now >= gauge.ends_at or (queue.waiting < 2 and not gauge.is_limited):  # it makes room for a hot key
+            # A key whose measurement has expired, or that has no backlog and no limit, is forgotten to make room for a hot key.
+            if now >= gauge.ends_at or (queue.waiting < 2 and not gauge.is_limited):
                 del self._keys[key]

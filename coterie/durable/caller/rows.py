@@ -41,7 +41,8 @@ class _RowReader(Generic[K, V]):
         actor = self._party.actor
         if page.refusal and not (page.refusal == unknown_actor(actor) and is_declared(link, actor)):
             raise InvalidRequest(page.refusal)
-        # Newer code may have added rows. But if ours are missing too, they may have been renamed.
+        # The key may have rows that only newer code declares. Those matter only if the requested rows are missing, since that may mean a
+        # rename.
         name = self._codec.name
         if why := why_unreadable({name: page.shelves[name]} if name in page.shelves else page.shelves, self._declared):
             raise UndecodablePayload(why)
@@ -63,7 +64,7 @@ class _RowReader(Generic[K, V]):
             page = yield from self._page(replace(wanted, most=min(PAGE_ROWS, limit - len(found))))
             before = space
             space = page.shelves[whole.name].space if whole.name in page.shelves else None
-            if found and space != before:  # the earlier pages have been cleared since
+            if found and space != before:  # The rows were cleared after the earlier pages were read, so the read starts again.
                 found = []
                 wanted = whole
                 continue

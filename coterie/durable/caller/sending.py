@@ -43,15 +43,16 @@ class Calls(Actor[Call | Callable[[], object]]):
     def __init__(self, link: Link) -> None:
         super().__init__()
         self._mailer = Mailer(HolderPorts(clock.now, prompt_asker(link), self._when_answered), self._settle)
-        # The threads of a node keep deadlines, so they are not borrowed.
+        # The threads of a node in this process keep deadlines, so they don't run the mailer's callbacks, and only send them to this actor.
         self._hand_over = self.ref.send if in_thread(link) else partial(self.ref.run, may_block=False)
-        self._unsettled: deque[tuple[Call, Output | BaseException | None]] = deque()  # for this actor's own thread
+        # These outcomes wait for this actor's own thread, which gives them to their callers.
+        self._unsettled: deque[tuple[Call, Output | BaseException | None]] = deque()
         self._timer_at = math.inf
         self._mailer.process = f"{os.getpid()}@{socket.gethostname()}".encode(errors="replace").decode()
         self._mailer.expected = _expected.setdefault(link, [])
         self._mailer.declared = _declared.setdefault(link, {})
         self._mailer.offers = _offers.setdefault(link, {})
-        self._origin = os.urandom(10)  # with a counter, so that the tickets of a process share pages on disk
+        self._origin = os.urandom(10)  # Each ticket is this prefix plus a counter, so that the tickets of a process share pages on disk.
         self._numbers = itertools.count()
 
     def _actor_registry_entry(self) -> None:
@@ -69,8 +70,10 @@ class Calls(Actor[Call | Callable[[], object]]):
         return LATER
 
     def _settle(self, call: Call, outcome: Output | BaseException | None) -> None:
-        builds_error = isinstance(outcome, Output) and outcome.kind == "error"  # its class may be the application's
-        if call.waits and not builds_error and not self._unsettled:  # the last keeps outcomes in order
+        # Building an error may run code of the application, since the error's class may be the application's.
+        builds_error = isinstance(outcome, Output) and outcome.kind == "error"
+        # An outcome also waits if earlier outcomes are still unsettled, so that callers get them in order.
+        if call.waits and not builds_error and not self._unsettled:
             settle(call, outcome)
         else:
             self._unsettled.append((call, outcome))
@@ -79,7 +82,9 @@ class Calls(Actor[Call | Callable[[], object]]):
         self._mailer.flush()
         if self._unsettled:
             self._settle_the_rest() if self.may_block else self.finish_later()
-        if self._mailer.wake_at != self._timer_at:  # each conversion differs a little, and an earlier time wakes this actor's thread
+        # The timer is set only if the time has changed. Each conversion by `for_timer` differs a little, and an earlier time wakes this
+        # actor's thread.
+        if self._mailer.wake_at != self._timer_at:
             self._timer_at = self._mailer.wake_at
             self.wake_at(clock.for_timer(self._timer_at))
 
@@ -101,7 +106,7 @@ def submit(link: Link, call: Call) -> None:
     if ref is None or ref.started_before_fork or ref.actor_stopped.happened:
         with _starting():
             if _actors.get(link) is ref:
-                if not link.process or link.ended.done:  # reading `process` gives a forked child its own session
+                if not link.process or link.ended.done:  # Reading `link.process` also gives a forked child its own session with the node.
                     raise pykka.ActorDeadError(f"the node {link.node} is stopped")
                 _actors[link] = Calls.start(link)
                 link.ended.on_done(partial(_actors[link].stop, block=False))

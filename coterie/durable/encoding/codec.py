@@ -18,11 +18,14 @@ from coterie.sdk.payloads.unknown_fields import unknown_fields
 from coterie.sdk.payloads.writing import write
 from coterie.state.durable.commands import MAX_DATA
 
-BYTES: Final = "bytes"  # the class of bytes in a mailbox. On a topic they have none, because Go and HTTP send JSON as bytes
+# A mailbox labels raw bytes with this class name. On a topic, bytes have no class, because Go and HTTP clients send JSON as bytes.
+BYTES: Final = "bytes"
 _BINARY: Final = (bytes, bytearray, memoryview)
 _SCALARS: Final = (bool, int, float, str)
-EXACT_HEADER: Final = "coterie-exact"  # of a reply: its JSON with tags, or "" if its data is that
-_ONLY_EXACT: Final = "a reply of coterie 0.7.0"  # in place of a class; a caller of 0.6.0 quotes it in its error
+# This header of a reply holds the reply's JSON with type tags. The header is "" if the reply's data already is that JSON.
+EXACT_HEADER: Final = "coterie-exact"
+# This text replaces the class name of a reply that only has the form with type tags. A caller of 0.6.0 quotes the text in its error.
+_ONLY_EXACT: Final = "a reply of coterie 0.7.0"
 ANY_JSON: Final = payloads.decoder()
 
 
@@ -59,7 +62,8 @@ def encode_message(value: object) -> Encoded:
 def _names_of(cls: object) -> set[str]:
     if not isinstance(cls, type):
         return set()
-    former = vars(cls).get("__former_names__", ())  # a subclass doesn't inherit them
+    # The lookup uses `vars`, so that a subclass doesn't inherit the former names of its base.
+    former = vars(cls).get("__former_names__", ())
     return {BYTES if cls is bytes else payloads.class_name(cls), *([former] if isinstance(former, str) else former)}
 
 
@@ -68,7 +72,7 @@ class _Member:
 
     def __init__(self, shape: Shape) -> None:
         self.shape = shape
-        # Each replaces itself on first use, because a model may name classes that are defined later.
+        # `decode` and `encode` replace themselves on first use, because a model may name classes that are defined later.
         self.decode: Callable[[bytes], object] = self._first_decode
         self.encode: Callable[[object], bytes] = self._first_encode
 
@@ -105,7 +109,8 @@ class Classes:
 
     def __init__(self, hint: object, method: str = "on_receive") -> None:
         self._method = method
-        self._exact = cache(partial(ExactCodec, hint, "reply", MAX_DATA))  # on first use. It raises InvalidRequest
+        # The exact codec is created on first use, which can raise `InvalidRequest`.
+        self._exact = cache(partial(ExactCodec, hint, "reply", MAX_DATA))
         self._shape = shape = Shape(hint)
         self._members = [] if shape.cls is object else [_Member(each) for each in shape.members]
         self._by_name: dict[str, list[_Member]] = {}
@@ -127,10 +132,11 @@ class Classes:
         name = headers.get(CLASS_HEADER, "") if headers else ""
         if not self._members and name in ("", BYTES):
             return data if name or from_topic else ANY_JSON(data)
-        if not name and not from_topic and "" in self._by_name:  # in a mailbox, only plain data has no class
+        # In a mailbox, only plain data has no class name, so the plain types are tried first.
+        if not name and not from_topic and "" in self._by_name:
             try:
                 return self._only_fitting(self._by_name[""], data)
-            except UndecodablePayload:  # `suppress` takes longer than the decoding
+            except UndecodablePayload:  # This path avoids `contextlib.suppress`, which takes longer than the decoding.
                 pass
         if not name:
             return self._only_fitting([each for each in self._members if from_topic or each.shape.cls is not bytes], data)
@@ -156,9 +162,11 @@ class Classes:
         for member in members:
             with contextlib.suppress(UndecodablePayload):
                 values.append(member.decode(data))
-        if sum(has_fields(member.shape.cls) for member in members) > 1:  # otherwise a class without fields would fit everything
+        # A class that would drop fields of the data is ruled out. Otherwise a class without fields would fit everything.
+        if sum(has_fields(member.shape.cls) for member in members) > 1:
             values = [value for value in values if not (has_fields(type(value)) and lost_paths(data, write(value)))]
-        if len(values) > 1 and all(type(value) in _SCALARS for value in values):  # JSON tells 1 from 1.0
+        # If several scalar types fit, the type in the JSON decides, since JSON tells 1 from 1.0.
+        if len(values) > 1 and all(type(value) in _SCALARS for value in values):
             values = [value for value in values if type(value) is type(read_json(data))][:1]
         if not values or any(value != values[0] for value in values[1:]):
             raise UndecodablePayload(f"it has no class, and fits {len(values) or 'none'} of the types {self}; send an instance of one")
@@ -186,9 +194,9 @@ class Classes:
             except InvalidRequest as error:
                 raise self._misfit(value, str(error)) from None
             return Encoded(limited("reply", data), {CLASS_HEADER: _ONLY_EXACT, EXACT_HEADER: ""})
-        with contextlib.suppress(InvalidRequest):  # the reply is then converted, with a warning
+        with contextlib.suppress(InvalidRequest):  # If the reply has no exact form, the caller gets it converted, with a warning.
             data = self._exact().write(value, outlasts_code=False).data
-            if data != released.data or self._exact().uses_defaults:  # callers of 0.6.0 ignore the header
+            if data != released.data or self._exact().uses_defaults:  # The exact form travels in a header, which callers of 0.6.0 ignore.
                 exact = "" if data == released.data else limited("reply", data).decode()
                 return Encoded(released.data, (released.headers or {}) | {EXACT_HEADER: exact})
         return released
@@ -201,7 +209,8 @@ class Classes:
 
     def _released_reply(self, value: object) -> Encoded:
         """Encode a reply that a caller of 0.6.0 gets back equal."""
-        name = _name_of(value).partition("[")[0]  # its own annotation checks the items of a container
+        # The name omits the classes of a container's items, since the reply's own annotation checks the items.
+        name = _name_of(value).partition("[")[0]
         headers = {CLASS_HEADER: name} if name else None
         if not self._members and name in ("", BYTES):
             data = payloads.encode(value)
@@ -211,7 +220,8 @@ class Classes:
         for member in self._by_name.get(name, ()):
             try:
                 data = limited("reply", member.encode(value))
-                if len(self._members) > 1:  # the caller must be able to choose one
+                # With several reply types, a trial decoding checks that the caller will be able to choose one type.
+                if len(self._members) > 1:
                     self.decode(data, headers)
                 return Encoded(data, headers)
             except (InvalidRequest, UndecodablePayload) as error:

@@ -52,7 +52,8 @@ def is_constant(state: object) -> bool:
     cls: type = type(state)
     for name, default in defaults_of(cls).items():
         value = getattr(state, name, None)
-        # Any other factory may give another value tomorrow, even if it gives the same one twice today.
+        # Only a factory that is a class can count as constant. Any other factory may give another value tomorrow, even if it gives the same
+        # value twice today.
         if not (is_constant(value) if isinstance(default.factory, type) else value is default.value or value == default.value):
             return False
     return True

@@ -32,7 +32,7 @@ def digest_of(content: object, data: bytes) -> bytes:
         in_order = _in_order((content.args, content.kwargs) if isinstance(content, MethodCall) else content)
     except RecursionError:
         in_order = data
-    # Only `data` has all details, such as the name of a time zone.
+    # The digest also covers the sorted bytes of `data`, because only `data` has all details, such as the name of a time zone.
     return blake2b(in_order + bytes(sorted(data)), digest_size=16).digest()
 
 
@@ -47,7 +47,7 @@ def _in_order(value: object) -> bytes:
         return pack(sorted(map(_in_order, value)))
     if isinstance(value, (list, tuple, deque)):
         return pack(list(map(_in_order, value)))
-    with contextlib.suppress(TypeError, ValueError):  # only its own serializer can write it
+    with contextlib.suppress(TypeError, ValueError):  # A value that only its own serializer can write adds nothing here.
         return write(value)
     return b""
 
@@ -79,10 +79,10 @@ def _of_fields(values: Mapping[str, object], defaults: Mapping[str, Default]) ->
 
 
 def _of_default(default: Default, value: object) -> bytes:
-    with ignoring_errors():  # it has no default, or its factory needs arguments
+    with ignoring_errors():  # An error here means that the field has no default, or that its factory needs arguments.
         if default.factory is None:
             return _of_value(default.value) if type(default.value) is type(value) or type(default.value) in _SCALARS else b""
-        # A factory of ids or times may count its calls, and its values belong to the meaning.
+        # A factory of ids or times is not called: it may count its calls, and its values are part of what the message means.
         if not (value and isinstance(value, (int, str, UUID, date))) or isinstance(value, (bool, Enum)):
             return _of_value(default.factory())
     return b""
@@ -100,6 +100,6 @@ def _of_value(value: object) -> bytes:
         return pack(dict(sorted((_of_value(key), _of_value(each)) for key, each in value.items())))
     if isinstance(value, CONTAINERS):
         return pack((sorted if isinstance(value, (set, frozenset)) else list)(map(_of_value, value)))
-    with contextlib.suppress(TypeError, ValueError):  # only its own serializer can write it
+    with contextlib.suppress(TypeError, ValueError):  # A value that only its own serializer can write is pickled below instead.
         return write(value) + str(getattr(getattr(value, "tzinfo", None), "key", "")).encode()
-    return pickle.dumps(value, 4)  # it is never loaded
+    return pickle.dumps(value, 4)  # The pickle is only hashed, and never loaded.

@@ -16,10 +16,12 @@ from coterie.moved import pickled_as_in_0_10
 from coterie.sdk.calls.actor_call import warn_once
 from coterie.transport.interruptions import ignoring_errors
 
-ARGS: Final = "*args"  # stands among the names of the attributes
-DELIBERATE: Final = "_coterie_deliberate"  # marks a plain `HandlerFailed` that stands for a callee's deliberate error
-ROOM: Final = 256 << 10  # bytes of an error with all its members. Past them, a group keeps one bare error of each further class
-MAX_DEPTH: Final = 32  # of groups in groups. Deeper ones are flattened
+ARGS: Final = "*args"  # An error's `args` are stored among its attributes, under this name.
+# This attribute marks a plain `HandlerFailed` that stands for an error that the callee has raised on purpose.
+DELIBERATE: Final = "_coterie_deliberate"
+# An error may take this many bytes, with all errors in its group. Past this size, a group keeps one bare error of each further class.
+ROOM: Final = 256 << 10
+MAX_DEPTH: Final = 32  # Exception groups may be nested this deep. Deeper groups are flattened.
 _TEXT: Final = "_coterie_text"
 
 E = TypeVar("E", bound=BaseException)
@@ -28,12 +30,12 @@ E = TypeVar("E", bound=BaseException)
 class ErrorForm(msgspec.Struct, omit_defaults=True):
     """One error. Journals store this, so its fields can't change."""
 
-    path: tuple[str, str]  # the module and the name of its class
-    text: str = ""  # of a group: its message
+    path: tuple[str, str]  # The path holds the module and the name of the error's class.
+    text: str = ""  # This field holds the error's text, or the `message` of an exception group.
     values: dict[str, object] = {}
-    lost: str = ""  # the names of the attributes that can't travel
-    members: list[ErrorForm] = []  # of a group
-    is_marked: bool = False  # with `DELIBERATE`
+    lost: str = ""  # This text lists the names of the attributes that could not be encoded.
+    members: list[ErrorForm] = []  # If the error is an exception group, this list holds the errors in the group.
+    is_marked: bool = False  # This flag says whether the error has the attribute `DELIBERATE`.
 
 
 class ErrorWriter:
@@ -87,8 +89,9 @@ def values_of(error: BaseException) -> dict[str, object]:
     """Return the application's attributes, and the arguments."""
     values = dict(vars(error))
     for name, slot in _slots_of(type(error)).items():
-        with contextlib.suppress(AttributeError):  # it is empty
-            if (value := slot.__get__(error)) is not None or slot.__objclass__ is not OSError:  # whose empty slots give None
+        with contextlib.suppress(AttributeError):  # An empty slot raises `AttributeError`, and is left out.
+            # The empty slots of `OSError` give None instead of raising, and are left out too.
+            if (value := slot.__get__(error)) is not None or slot.__objclass__ is not OSError:
                 values[name] = value
     if not isinstance(error, BaseExceptionGroup):
         values[ARGS] = error.args
@@ -114,17 +117,18 @@ def read_error(form: ErrorForm) -> BaseException:
 def build(cls: type[E], text: str, values: dict[str, object], members: Sequence[BaseException]) -> E:
     """Return an instance. If it can't make its text, one of a subclass has `text`."""
     error = _filled(cls, text, values, members)
-    with ignoring_errors():  # it may need an attribute that has not travelled
+    with ignoring_errors():  # The error's `__str__` may need an attribute that was not stored.
         str(error)
         return error
-    with ignoring_errors():  # a class that refuses subclasses still keeps its `except` clauses
+    # If the class refuses subclasses, the plain instance is returned, which still matches the same `except` clauses.
+    with ignoring_errors():
         stand_in: type[E] = _with_stored_text(cast(type, cls))
         return _filled(stand_in, text, values | {_TEXT: text}, members)
     return error
 
 
 def _filled(cls: type[E], text: str, values: dict[str, object], members: Sequence[BaseException]) -> E:
-    # The application's `__new__` and `__init__` may take other arguments than they pass on.
+    # Only the built-in base's `__new__` runs, since the application's `__new__` and `__init__` may take other arguments than they pass on.
     native: Any = cls
     while isinstance(native.__new__, FunctionType):
         native = native.__base__
@@ -134,7 +138,8 @@ def _filled(cls: type[E], text: str, values: dict[str, object], members: Sequenc
     slots = _slots_of(cls)
     for name, value in {ARGS: error.args or (text,), **values}.items():
         if name == ARGS:
-            BaseException.__setattr__(error, "args", value)  # its class may be frozen
+            # This call bypasses the `__setattr__` of the error's class, which may be frozen.
+            BaseException.__setattr__(error, "args", value)
         elif name in slots:
             slots[name].__set__(error, value)
         else:

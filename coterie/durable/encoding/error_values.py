@@ -21,8 +21,9 @@ from coterie.sdk.payloads.exact import ExactCodec
 from coterie.sdk.payloads.shapes import has_fields
 from coterie.transport.interruptions import ignoring_errors
 
-MAX_VALUE: Final = 64 << 10  # bytes of one attribute
-STAND_IN: Final = "_coterie_stand_in"  # marks our subclass that has the name of its base
+MAX_VALUE: Final = 64 << 10  # One attribute of an error may take this many bytes.
+# This attribute marks a subclass that coterie has generated to stand in for an error's class, under the same name.
+STAND_IN: Final = "_coterie_stand_in"
 _AS_JSON: Final = (type(None), bool, int, str)
 _CONTAINERS: Final[dict[str, type]] = {each.__name__: each for each in (list, tuple, set, frozenset)}
 _AS_TEXT: Final[dict[type, tuple[Callable[[Any], str], Callable[[str], object]]]] = {
@@ -44,15 +45,15 @@ class Forms(enum.IntEnum):
     """The forms that a reader knows. Each includes the earlier ones."""
 
     PLAIN = enum.auto()
-    ZONED = enum.auto()  # times with their zones, since 0.8.0
-    TYPED = enum.auto()  # enums and instances with fields, since 0.10.0
+    ZONED = enum.auto()  # This form adds times with their zones. Readers know it since 0.8.0.
+    TYPED = enum.auto()  # This form adds enums and instances with fields. Readers know it since 0.10.0.
 
 
 def write_values(values: dict[str, object], forms: Forms, room: int = sys.maxsize) -> dict[str, object]:
     """Return the form for JSON of each value that can travel, within `room` bytes."""
     result = {}
     for name, value in values.items():
-        with ignoring_errors():  # the caller reports what is missing
+        with ignoring_errors():  # A value that can't be encoded is left out, and the caller reports what is missing.
             size = len(msgspec.json.encode(written := _write(value, forms)))
             total = size + len(msgspec.json.encode(name)) + len(":,")
             if size <= MAX_VALUE and total <= room:
@@ -72,7 +73,8 @@ def _write(value: Any, forms: Forms) -> object:
     if kind in _CONTAINERS.values():
         return [kind.__name__, [_write(each, forms) for each in value]]
     if forms >= Forms.TYPED and isinstance(value, enum.Enum):
-        # A name outlasts a deploy that renumbers `auto()`. Combined flags have none.
+        # An enum member is stored by name, which outlasts a deploy that renumbers `auto()`. Combined flags have no name, so their value is
+        # stored.
         is_named = kind.__members__.get(value._name_) is value
         return ["member" if is_named else "enum", [*path_of(kind), value._name_ if is_named else _write(value._value_, forms)]]
     if forms >= Forms.TYPED and has_fields(kind):
@@ -120,12 +122,14 @@ def imported(base: type[T], module: str, name: str) -> type[T] | None:
     """Return a module's class with this name, or else the latest such class."""
     found: object = sys.modules.get(module)
     for part in name.split("."):
-        found = getattr(found, "__dict__", {}).get(part)  # a module's `__getattr__` could import
+        # The lookup uses `__dict__`, because a module's `__getattr__` could import something.
+        found = getattr(found, "__dict__", {}).get(part)
     if isinstance(found, type) and issubclass(found, base):
         return found
     same = [each for each in _subclasses(base, set()) if each.__qualname__ == name and STAND_IN not in vars(each)]
     exact = [each for each in same if each.__module__ == module]
-    of_program = [each for each in same if {"__main__", "__mp_main__"} & {module, each.__module__}]  # that module has two names
+    # The program's main module has two names: it is `__mp_main__` in a child of `multiprocessing`.
+    of_program = [each for each in same if {"__main__", "__mp_main__"} & {module, each.__module__}]
     return next(reversed(exact or of_program), None)
 
 

@@ -38,13 +38,14 @@ from coterie.sdk.calls.actor_call import warn_once
 from coterie.state.durable.commands import ERROR_DETAILS, Output
 from coterie.transport.interruptions import ignoring_errors
 
-DETAILS: Final = ERROR_DETAILS  # the header of a reply with `_Details`
-MAX_TRACEBACK: Final = 16_000  # characters
-MAX_ATTRIBUTES: Final = 16  # that callers before 0.10.0 get
+DETAILS: Final = ERROR_DETAILS  # This header of an error reply holds the encoded `_Details`.
+MAX_TRACEBACK: Final = 16_000  # A stored traceback keeps this many characters.
+MAX_ATTRIBUTES: Final = 16  # Callers before 0.10.0 get at most this many attributes of an error.
 _UNSTORABLE: Final = "_coterie_unstorable"
 _OVERTIME: Final = "_coterie_overtime"
 _UNFIT: Final = "_coterie_unfit"
-# Replies of 0.8.0 say only in their text that the callee has raised `RejectRecord`, and whether that came from `unfit`.
+# Replies of 0.8.0 say only in their text that the callee has raised `RejectRecord`. This pattern matches that text, unless the error came
+# from `unfit`.
 _REJECTED_BY_0_8: Final = re.compile(rb"RejectRecord: (?!the message doesn't fit |\S+ takes no messages; )")
 
 
@@ -55,14 +56,19 @@ class ActorTraceback(Exception):
 
 class _Details(msgspec.Struct, omit_defaults=True):
     traceback: str = ""
-    classes: list[tuple[str, str]] = []  # the module and the name of each class below `HandlerFailed`, the error's own first
+    # This list holds the (module, name) of the error's class, and then of each of its bases that derives from `HandlerFailed`.
+    classes: list[tuple[str, str]] = []
     text: str = ""
     args: object = None
     attributes: dict[str, object] = {}
-    # The attributes with times once more, with their zones. Callers of 0.7.0 ignore this field, and can't read its forms.
+    # This dict repeats the attributes that contain times, with their time zones. Callers of 0.7.0 can't read that form, and ignore this
+    # field.
     zoned: dict[str, object] = {}
-    deliberate: bool | None = None  # None: the callee has version 0.8.0 or earlier, or has not raised the error
-    form: ErrorForm | None = None  # with all that the fields above lack. Callers before 0.10.0 ignore it
+    # This field says whether the callee raised the error on purpose. It is None if the callee has version 0.8.0 or earlier, or has not
+    # raised the error itself.
+    deliberate: bool | None = None
+    # The form holds all parts of the error that the fields above lack. Callers before 0.10.0 ignore this field.
+    form: ErrorForm | None = None
 
 
 def is_answer(error: BaseException) -> bool:
@@ -94,7 +100,7 @@ def _is_deliberate(error: BaseException) -> bool:
 
 def unstorable(error: CoterieError) -> CoterieError:
     """Mark the error of a state, a reply or a result that can't be stored."""
-    vars(error)[_UNSTORABLE] = True  # a subclass would change the name in the error's text
+    vars(error)[_UNSTORABLE] = True  # The mark is an attribute, because a subclass would change the class name in the error's text.
     return error
 
 
@@ -147,7 +153,7 @@ def reply_for(error: BaseException) -> Output:
         below = [each for each in type(error).__mro__ if issubclass(each, HandlerFailed) and each is not HandlerFailed]
         details.classes = [path_of(each) for each in below]
         details.text = text_of(error)
-        with ignoring_errors():  # the application's class may misbehave
+        with ignoring_errors():  # The application's error class may raise while its attributes are read.
             _add_values(details, error)
     return Output("error", "", describe(error).encode(), {DETAILS: msgspec.json.encode(details).decode()})
 
@@ -167,7 +173,7 @@ def error_of(actor: str, reply: Output) -> HandlerFailed:
     """Return the error that the caller raises."""
     error = HandlerFailed(f"the actor {actor!r} failed: {reply.data.decode(errors='replace')}")
     details = _Details()
-    with ignoring_errors():  # a class that can't be rebuilt leaves the plain error
+    with ignoring_errors():  # If the error's class can't be rebuilt, the caller gets the plain `HandlerFailed`.
         details = msgspec.json.decode((reply.headers or {}).get(DETAILS, "{}"), type=_Details)
         error = _rebuilt(details) or error
     if details.classes and not isinstance(error, imported(HandlerFailed, *details.classes[0]) or ()):
@@ -184,7 +190,7 @@ def error_of(actor: str, reply: Output) -> HandlerFailed:
 
 
 def traceback_of(error: BaseException) -> str:
-    with ignoring_errors():  # the application's class may misbehave
+    with ignoring_errors():  # The application's error class may raise while it is formatted.
         return _shortened("".join(traceback.format_exception(error)))
     return ""
 
@@ -208,7 +214,8 @@ def _rebuilt(details: _Details) -> HandlerFailed | None:
         with ignoring_errors():
             values[name] = read_value(each)
             continue
-        what = "the time zone in " if name in values else ""  # the offset stays
+        # If the attribute has also arrived in its plain form, it keeps its UTC offset and loses only the time zone.
+        what = "the time zone in " if name in values else ""
         warn_once(
             f"the error {cls.__qualname__} arrives without {what}{name.removeprefix('*')}, because this process can't rebuild that; "
             "import the same classes as the actor, and install tzdata for time zones"

@@ -56,7 +56,7 @@ class Method:
             raise InvalidRequest(f"{self._label} is a hook, or a name of pykka or coterie; call a method of your own, or send a message")
         if issubclass(owner, pykka.Actor):
             check_handler(owner, function)
-        self._bound = MethodType(function, owner)  # only for its parameters
+        self._bound = MethodType(function, owner)  # The method is bound only so that its parameters can be inspected without `self`.
         self.arguments = _Arguments(self._label, self._bound, {}, noun="method")
 
     @cached_property
@@ -90,7 +90,8 @@ def never_awaited(cls: type, what: str) -> str:
 
 
 def _is_function(value: object) -> bool:
-    # A decorator's proxy may pose as a function. A lazy object has no `__get__`, and `isinstance` would evaluate it.
+    # `isinstance` also accepts a decorator's proxy that poses as a function. The test for `__get__` first excludes lazy objects, which
+    # `isinstance` would evaluate.
     return hasattr(type(value), "__get__") and isinstance(value, FunctionType)
 
 
@@ -123,7 +124,8 @@ def method_of(cls: type | None, function: Callable[..., object]) -> Method:
             raise InvalidRequest(f"{function.__qualname__} is no method; pass one of the actor's class, as in Class.method")
         return Method(object, name, function)
     names = [each for base in cls.__mro__ for each, value in vars(base).items() if value is function]
-    if names or any(base.__qualname__ == owner for base in cls.__mro__):  # a notebook may have defined the class again
+    # A matching class name is enough, since a notebook may have defined the class again.
+    if names or any(base.__qualname__ == owner for base in cls.__mro__):
         return method_named(cls, name if name in names or not names else names[0])
     raise InvalidRequest(f"{function.__qualname__} is no method of {cls.__name__}; use the address of its own class")
 

@@ -24,6 +24,7 @@ def check_key(given: object) -> str:
         return ""
     key: object = given if type(given) is str else as_actor_name(given)  # type: ignore[arg-type]
     if not (isinstance(key, str) and 0 < len(encoded := key.encode(errors="replace")) <= MAX_KEY and encoded.decode() == key):
-        shown = f"has {len(key):,} characters" if isinstance(key, str) else f"is a {type(key).__name__}"  # it may be personal data
+        # The error doesn't quote the key, which may be personal data.
+        shown = f"has {len(key):,} characters" if isinstance(key, str) else f"is a {type(key).__name__}"
         raise InvalidRequest(f"the key {shown}; give text of 1 to {MAX_KEY} bytes of UTF-8, a whole number or a UUID")
     return key

@@ -19,7 +19,8 @@ from coterie.state.durable.commands import Output
 from coterie.transport.logs import Log
 
 _log: Final = Log("coterie.payloads")
-_warned: Final[dict[str, object]] = {}  # by unknown field. A class has few such names
+# This dict lists the unknown fields that this process has warned about. It needs no limit, since a class has few such fields.
+_warned: Final[dict[str, object]] = {}
 
 
 def replies_of(cls: object) -> Classes:
@@ -29,7 +30,7 @@ def replies_of(cls: object) -> Classes:
     return _replies_of(cls)
 
 
-@lru_cache(maxsize=1024)  # callers may look an address up for each message
+@lru_cache(maxsize=1024)  # The result is cached, because callers may look an address up for each message.
 def _replies_of(cls: type[pykka.Actor]) -> Classes:
     return Classes(receive_annotation(cls, "return"))
 
@@ -51,7 +52,7 @@ def _decode_reply(actor: str, replies: Classes, reply: Output) -> object:
 
 def warn_of_unknown_fields(what: str, replies: Classes, reply: Output, value: object) -> None:
     for field in replies.unknown_fields(reply.data, reply.headers, value):
-        if _warned.setdefault(field, mark := object()) is mark:  # atomic, so one of several threads warns
+        if _warned.setdefault(field, mark := object()) is mark:  # `setdefault` is atomic, so only one of several threads warns.
             _log.warning("%s has the field %s, which this process lacks and drops; add it to the class", what, field)
 
 
@@ -64,7 +65,7 @@ def results_of(function: Callable[..., object], hint: object, step: str) -> Clas
         hint = _returned_by(function) if hint is ... else hint
         try:
             results = _results_for(hint)
-        except TypeError:  # it has no hash
+        except TypeError:  # A hint that is not hashable can't be cached.
             results = Classes(hint, "its function")
         results.check_replies()
     except InvalidRequest as error:
@@ -86,7 +87,7 @@ def _returned_by(function: Callable[..., object]) -> object:
         hint = Annotations(function, {}).resolve(RESULT)
     except InvalidRequest:
         raise
-    except (ValueError, TypeError):  # some built-in functions have no signature
+    except (ValueError, TypeError):  # Some built-in functions have no signature.
         return object
     while isinstance(origin := get_origin(hint), type) and issubclass(origin, Awaitable):
         hint = get_args(hint)[-1]
@@ -98,7 +99,8 @@ def receive_annotation(cls: type[pykka.Actor], name: str) -> object:
     nested = {key: each for base in reversed(cls.__mro__) for key, each in vars(base).items() if isinstance(each, type)}
     method = inspect.unwrap(cls.on_receive)
     try:
-        one = SimpleNamespace(__annotations__={name: written_annotations(method).get(name, Any)})  # `type=` may replace the other
+        # Only the requested annotation is resolved, since the option `type=` may replace the other annotation.
+        one = SimpleNamespace(__annotations__={name: written_annotations(method).get(name, Any)})
         return get_type_hints(one, getattr(method, "__globals__", {}), nested, include_extras=True)[name]
     except (NameError, AttributeError, TypeError, SyntaxError) as error:
         raise InvalidRequest(

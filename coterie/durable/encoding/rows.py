@@ -70,7 +70,7 @@ class RowCodec:
         """Raises UndecodablePayload. See `StateCodec.load`."""
         try:
             return self._values.load(data, self._migrate, only_reads)
-        except Exception as error:  # `migrate` can raise anything
+        except Exception as error:  # The application's `migrate` function can raise any error.
             raise_if_interrupted(error)
             cause = str(error) if isinstance(error, UndecodablePayload) else f"migrate has raised {describe(error)}"
             raise UndecodablePayload(f"the row {read_id(row)!r:.100} of {self.name!r} can't be read: {cause}") from error

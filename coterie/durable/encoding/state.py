@@ -47,7 +47,7 @@ class StateMemory:
 
     def __init__(self, cluster: KnowsFormat | None = None) -> None:
         self.cluster = cluster
-        # While the state matches the snapshot, `data` is its checked JSON.
+        # While the state matches this snapshot, `data` is the state's checked JSON, so the state needn't be encoded again.
         self.snapshot: Snapshot | None = None
         self.data = b""
         self.for_0_6 = False
@@ -107,7 +107,8 @@ class StateCodec:
     @cached_property
     def constant_first(self) -> bytes | None:
         """The JSON of the type's first state, if it has one without generated values."""
-        with ignoring_errors():  # a class whose constructor sets the state needs no type that works without arguments
+        # Calling the state's type without arguments may fail, which is allowed if the actor's constructor sets the state.
+        with ignoring_errors():
             if is_constant(first := self.first()):
                 return self.encode(first)[0]
         return None
@@ -122,7 +123,7 @@ class StateCodec:
     def differs(self, state: object, data: bytes, memory: StateMemory) -> bool:
         """Return whether a state has changed since it was encoded as `data`."""
         with contextlib.suppress(InvalidRequest):
-            # A set that a rollback has restored may have another order.
+            # Different JSON alone proves no change, since a set that a rollback has restored may have another order.
             return self.encode(state, memory, max(len(data), MAX_DATA))[0] != data and bool(Differences(state, self.decode(data), "").loss)
         return True
 
@@ -141,12 +142,12 @@ class StateCodec:
     def _exact_or_plain(self, state: object) -> bytes:
         with contextlib.suppress(InvalidRequest):
             return self._exact.write(state, room=MAX_GROWN_STATE).data
-        return payloads.encode(state)  # it may be an instance of an earlier class
+        return payloads.encode(state)  # The state may be an instance of an earlier class, so it is encoded as plain JSON.
 
     def _encode_keeping_key(self, migrated: object) -> bytes:
         """Encode the migration of a state that had the key of tags as data."""
         plain = self._exact.untagged(migrated)
-        if plain and not is_unmarked(plain):  # the key is gone
+        if plain and not is_unmarked(plain):  # The migration has removed `TAG_KEY` from the data, so the usual encoding is safe.
             return self.encode_unloaded(migrated)
         try:
             return self._exact_or_plain(migrated)
@@ -167,7 +168,7 @@ class StateCodec:
             plain = ANY_JSON(data)
         try:
             return self._migrated(data, migrate(plain), only_reads)
-        except Exception as error:  # a migration for older states can fail in any way on a newer one
+        except Exception as error:  # A migration that was written for older states can fail in any way on a newer state.
             raise_if_interrupted(error)
             with contextlib.suppress(UndecodablePayload):
                 return self._whole(data, only_reads)
@@ -192,17 +193,19 @@ class StateCodec:
     def _whole(self, data: bytes, ignores_new: bool = False) -> object:
         state = self.decode(data)
         lost = self._exact.lost_paths(data, state)
-        # If the data also lacks a field of this type, that may have been renamed, and its default would be wrong.
+        # Even a reader that ignores new fields fails if the data also lacks a field of this type. That field may have been renamed, and its
+        # default would be wrong.
         if lost and (not ignores_new or lost_paths(self._exact.write(state, room=MAX_GROWN_STATE).data, data)):
             raise UndecodablePayload(f"it would lose the field {lost[0].removeprefix('.')!r:.200}")
-        if self._noun == "row":  # a state stores its generated defaults, but a read of a row stores nothing
+        if self._noun == "row":  # Only rows need this check: a state stores its generated defaults, but a read of a row stores nothing.
             self._check_repeatable(data, state)
         return state
 
     def _check_repeatable(self, data: bytes, value: object) -> None:
         """Raise UndecodablePayload if defaults give each read another value."""
         latest = self.glimpse(value)
-        for _ in range(2):  # a coarse clock may tick between two reads, and no key should stop by chance
+        # The comparison gets two tries, since a coarse clock may tick between two reads, and no key should stop by chance.
+        for _ in range(2):
             earlier = latest
             if earlier == data or (latest := self.glimpse(self.decode(data))) == earlier:
                 return

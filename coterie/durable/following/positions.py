@@ -37,11 +37,13 @@ from coterie.state.tables import pack, text_key
 
 T_co = TypeVar("T_co", covariant=True)
 
-WAIT: Final = 10.0  # seconds that a read waits for news. The next read shows whether its node still has a quorum
-ATTEMPT: Final = 5.0  # further seconds for a read
-PATIENCE: Final = 30.0  # least seconds for which a follower that has begun repeats failed reads
-PASSING: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, Unreachable, pykka.ActorDeadError)  # the last: while a link ends
-_CURSOR: Final = re.compile(rf"([0-9a-f]{{8}})\.([0-9a-f]{{{2 * MARK_BYTES}}})\.(-?[0-9]{{1,19}})")  # subject, mark and id
+WAIT: Final = 10.0  # A read waits up to this many seconds for changes. The next read then shows whether the node still has a quorum.
+ATTEMPT: Final = 5.0  # A read times out this many seconds after the end of its wait.
+PATIENCE: Final = 30.0  # A follower that has had its first answer repeats failed reads for at least this many seconds.
+# A read is repeated after these errors. `ActorDeadError` occurs while the link to a node ends.
+PASSING: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, Unreachable, pykka.ActorDeadError)
+# A cursor has three parts: a hash of the actor, key and rows' name; a mark that changes when the rows are reset; and the row's id.
+_CURSOR: Final = re.compile(rf"([0-9a-f]{{8}})\.([0-9a-f]{{{2 * MARK_BYTES}}})\.(-?[0-9]{{1,19}})")
 
 
 @pickled_as_in_0_10
@@ -60,7 +62,8 @@ class FollowedRow(Generic[T_co]):
     cursor: str
 
 
-_Prepared = dict[int, tuple[Callable[[], Any], str]]  # by id: what copies the value, and the cursor
+# This type maps a row's id to a function that copies the row's value, and to the row's cursor.
+_Prepared = dict[int, tuple[Callable[[], Any], str]]
 
 
 class SharedNews(News, dict=True):
@@ -76,7 +79,7 @@ class NextRead(NamedTuple):
 
     query: NewsQuery
     timeout: float
-    is_fresh: bool  # a read that was sent earlier won't do
+    is_fresh: bool  # If true, the follower needs a new read, and can't join a read that was sent earlier.
 
     @property
     def request(self) -> StateRead:
@@ -93,7 +96,7 @@ class Position(ABC, Generic[T_co]):
         self._name = name
         self._mark = ""
         self._after: int | None = None
-        self._revision: int | None = None  # of the latest news
+        self._revision: int | None = None  # This field holds the revision of the latest accepted answer, or None before the first answer.
         self._needs_fresh = True
         self._is_behind = False
         self._give_up_at = math.inf
@@ -112,13 +115,15 @@ class Position(ABC, Generic[T_co]):
         Raises:
             InvalidRequest, RowsReset, UndecodablePayload: The follower can't continue.
         """
-        is_stale = not self._needs_fresh and news.revision < (self._revision or 0)  # a shared read, which our previous one has overtaken
+        # The answer to a shared read can be older than this follower's previous answer, and is then ignored.
+        is_stale = not self._needs_fresh and news.revision < (self._revision or 0)
         self._give_up_at = math.inf
         self._needs_fresh = True
         if is_stale:
             return
         is_unknown = news.refusal == unknown_actor(self.party.actor)
-        has_cursor = bool(self._name and self._mark)  # then the class was deleted, with its rows
+        # If a follower of rows has a cursor, an unknown class means that the class was deleted with its rows.
+        has_cursor = bool(self._name and self._mark)
         if news.refusal and not (is_unknown and (is_declared or has_cursor)):
             raise InvalidRequest(news.refusal)
         if news.damage:
@@ -131,7 +136,7 @@ class Position(ABC, Generic[T_co]):
 
     def failed(self, error: BaseException, asked_at: float, now: float) -> None:
         """Return if the read is worth repeating, and raise otherwise."""
-        if isinstance(error, InvalidRequest):  # the query is valid, so the node doesn't know it
+        if isinstance(error, InvalidRequest):  # The query is valid, so a refusal means that the node is too old to know the query.
             raise VersionMismatch("follow and watch need a node of version 0.10.0 or later; upgrade the nodes first") from None
         limit = asked_at + self.timeout if self._revision is None else now + max(self.timeout, PATIENCE)
         self._give_up_at = min(self._give_up_at, limit)
@@ -160,7 +165,7 @@ class StatePosition(Position[T_co]):
     def pop(self) -> T_co:
         stored = self._stored
         self._stored = None
-        self.has_item = False  # even if this state is unreadable, since a watch may skip
+        self.has_item = False  # The item counts as taken even if this state is unreadable, since a watch may skip states.
         return self._decode(stored)
 
 
@@ -174,10 +179,11 @@ class RowPosition(Position[FollowedRow[Any]]):
         self._codec = codec
         self._declared = declared
         self._subject = text_key(*party, codec.name)[:4].hex()
-        self._rows: list[tuple[int, bytes]] = []  # the next one is last
+        # This list holds the (id, data) of the fetched rows in reverse order, so the next row is the last.
+        self._rows: list[tuple[int, bytes]] = []
         self._prepared: _Prepared = {}
         if isinstance(after, int) and not isinstance(after, bool):
-            codec.encode_id(after)  # checks its range
+            codec.encode_id(after)  # This call only checks that the id is in range.
             self._after = int(after)
         elif after is not None:
             self._resume(after)
@@ -193,7 +199,8 @@ class RowPosition(Position[FollowedRow[Any]]):
 
     def _accept(self, news: News) -> None:
         shelf = news.shelves.get(self._name)
-        # Newer code may have added rows. But if ours are missing too, they may have been renamed.
+        # The key may have rows that only newer code declares. Those matter only if the followed rows are missing, since that may mean a
+        # rename.
         if why := why_unreadable(news.shelves if shelf is None else {self._name: shelf}, self._declared):
             raise UndecodablePayload(why)
         remedy = "drop the rows that you have, and follow again without `after`"
@@ -211,9 +218,9 @@ class RowPosition(Position[FollowedRow[Any]]):
             if number not in self._prepared:
                 self._prepared[number] = self._codec.copier(number_id(number), data), f"{self._subject}.{self._mark}.{number}"
             copy, cursor = self._prepared[number]
-            value = copy()  # first, so that an unreadable row is never skipped
+            value = copy()  # The value is decoded before the position advances, so that an unreadable row is never skipped.
         except UndecodablePayload:
-            self.has_item = False  # the next attempt reads it again, since the key may have repaired or deleted it
+            self.has_item = False  # The next attempt reads the row again, since the key may have repaired or deleted the row.
             self._needs_fresh = True
             raise
         self._rows.pop()

@@ -23,7 +23,7 @@ _starting: Final = forks.ProcessLock()
 
 class _Reply(LightFuture[Outcome]):
     def fail(self, error: BaseException) -> None:
-        resolve(self, error)  # the actor has stopped, and the follower decides what that means
+        resolve(self, error)  # The `Following` actor has stopped. The follower gets the error as a value, and decides what it means.
 
 
 class Following(Actor[NextRead]):
@@ -62,7 +62,7 @@ class Following(Actor[NextRead]):
 
 def _has_ended(link: Link) -> bool:
     try:
-        return not link.process or link.ended.done  # reading `process` gives a forked child its own session
+        return not link.process or link.ended.done  # Reading `link.process` also gives a forked child its own session with the node.
     except pykka.ActorDeadError:
         return True
 

@@ -21,11 +21,12 @@ from coterie.durable.following.positions import NextRead, SharedNews
 from coterie.sdk.holder import HolderPorts
 from coterie.state.durable.news import News
 
-PAUSE: Final = 0.001  # seconds for each follower that has got an answer
-MAX_PAUSE: Final = 0.25  # seconds, also after an error
+# After an answer, the next read of the same state or rows waits this many seconds for each follower that has got the answer.
+PAUSE: Final = 0.001
+MAX_PAUSE: Final = 0.25  # A pause between reads lasts at most this many seconds. The pause after an error always lasts this long.
 _decode: Final = msgspec.msgpack.Decoder(SharedNews).decode
 
-Outcome = News | BaseException | None  # None: the follower or its link has ended
+Outcome = News | BaseException | None  # The outcome of a read is None if the follower or its link has ended.
 _Subject = tuple[str, str, str]
 _Reads = dict[NextRead, list[LightFuture[Outcome]]]
 
@@ -33,8 +34,9 @@ _Reads = dict[NextRead, list[LightFuture[Outcome]]]
 @attrs.define
 class _Pause:
     since: float
-    seconds: float = 0.0  # grows with each answer, so that many small groups pause like one large group
-    holds_all: bool = False  # after an error. Otherwise it holds only the reads that wait for news
+    # The pause lasts this many seconds. It grows with each answer, so that many small groups of followers pause like one large group.
+    seconds: float = 0.0
+    holds_all: bool = False  # After an error, the pause holds back all reads. Otherwise it holds back only the reads that wait for changes.
     reads: _Reads = attrs.Factory(dict)
 
 
@@ -62,10 +64,12 @@ class SharedReads:
     def __init__(self, ports: HolderPorts) -> None:
         self._ports = ports
         self._unsent: _Reads = {}
-        self._joinable: _Reads = {}  # sent
-        self._sent: dict[LightFuture, list[LightFuture[Outcome]]] = {}  # by answer
+        self._joinable: _Reads = {}  # These reads have been sent, and further followers may still join them.
+        # This dict lists the followers that wait for each sent read, by the future of the read's answer.
+        self._sent: dict[LightFuture, list[LightFuture[Outcome]]] = {}
         self._paused: dict[_Subject, _Pause] = {}
-        self._pause_ends: list[tuple[float, _Subject]] = []  # a heap, with one entry for each paused subject
+        # This heap has one entry for each paused subject, which is an (actor, key, name of rows).
+        self._pause_ends: list[tuple[float, _Subject]] = []
 
     @property
     def wake_at(self) -> float:
