@@ -48,7 +48,7 @@ def _plan(schedule: str, after: int, now: int, previous: str) -> Plan:
         from coterie.state.jobs import schedules
 
     zone = schedules.zone(schedule.rpartition(" ")[2])
-    if previous:  # by this host's data, the local time of that tick may still lie ahead. It must not come twice
+    if previous:  # By this host's zone data, the local time of the previous tick may still lie ahead. That tick must not come twice.
         after = max(after, round(datetime.fromisoformat(previous).replace(tzinfo=zone).timestamp()) * 1000)
     due = schedules.parse(schedule).after(after)
     return Plan(due, f"{now} {datetime.fromtimestamp(due // 1000, zone):%Y-%m-%dT%H:%M}")

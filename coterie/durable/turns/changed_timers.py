@@ -13,9 +13,9 @@ from coterie.state.durable.commands import Message, Tick, TimerChange
 
 
 class Revision:
-    """That of a batch.
+    """The revision number of a batch.
 
-    It is above those of all earlier batches, and once the batch is sent, at most the real one.
+    The number is above those of all earlier batches. Once the batch is sent, it is at most the revision that the cluster assigns.
     """
 
     number: float = math.inf
@@ -23,7 +23,8 @@ class Revision:
 
 class _Change(NamedTuple):
     digest: str
-    replaced: Revision | None  # when the timer last became another one. None: it was only set again
+    # The revision at which the timer was last replaced or cancelled, or None if it was only set again with the same message.
+    replaced: Revision | None
     latest: Revision
 
 

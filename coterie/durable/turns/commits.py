@@ -32,36 +32,40 @@ from coterie.state.durable.commands import (
 )
 from coterie.state.messages import outcomes_of, request
 
-BATCH_TIME: Final = 0.05  # seconds for which effects wait for those of further messages
-BATCH_BYTES: Final = 1 << 20  # of outputs and replies. With so many unsent, the actor pauses
-BATCH_ROWS: Final = 1000  # outputs, timers and rows, likewise. A node answers nothing about leases while it stores them
-TIMEOUT: Final = 10.0  # seconds for one request
-OVERDRAFT: Final = 64 << 10  # bytes that commands may add to a full disk beyond those that they free, so that an actor can begin
+BATCH_TIME: Final = 0.05  # Effects wait at most this many seconds for the effects of further messages, so that they can share a commit.
+BATCH_BYTES: Final = 1 << 20  # The actor pauses once its unsent batch has this many bytes of outputs and replies.
+# The actor also pauses once its unsent batch has this many outputs, timers and rows. A node answers no request about leases while it stores
+# them.
+BATCH_ROWS: Final = 1000
+TIMEOUT: Final = 10.0  # The timeout of one request to the node, in seconds.
+OVERDRAFT: Final = 64 << 10  # On a full disk, commands may add this many bytes more than they free, so that an actor can begin its work.
 
 
 class Batch(msgspec.Struct, eq=False):
     """The effects of one turn that the cluster stores together, or not at all."""
 
     since: float
-    state: bytes | None = None  # None: unchanged
-    handled: int = 0  # messages of the mailbox
+    state: bytes | None = None  # The new encoded state, or None if the state is unchanged.
+    handled: int = 0  # The number of mailbox messages that the batch ends.
     timers: dict[str, TimerChange] = {}
     rows: dict[str, RowChanges] = {}
-    row_count: int = 0  # of changes
+    row_count: int = 0  # The number of changes to rows.
     revision: Revision = msgspec.field(default_factory=Revision)
-    positions: dict[str, int] = {}  # {topic: next record}
-    replies: dict[int, Output] = {}  # by the number of their message
+    positions: dict[str, int] = {}  # The `seq` of the next record to handle, by topic.
+    replies: dict[int, Output] = {}  # The replies, by the `seq` of the message that each answers.
     outputs: list[Output] = []
-    withdrawn: list[bytes] = []  # the ids of asks for which nobody waits any longer
-    begun: list[Beginning] = []  # the asks and steps that it begins
+    withdrawn: list[bytes] = []  # The ids of the asks for which the call no longer waits.
+    begun: list[Beginning] = []  # The asks and steps that begin with this batch.
     noted: Notes | None = None
-    can_wait: bool = False  # it has only the beginning of a step that already runs, so the result may still join it
-    size: int = 0  # bytes of all but the state
-    growth: int = 0  # bytes by which the state grows, less those of the messages that leave a mailbox and of deleted rows
+    # Whether the batch has only the beginning of a step that already runs. Such a batch waits briefly for the step's result.
+    can_wait: bool = False
+    size: int = 0  # The bytes of all effects except the state.
+    growth: int = 0  # The bytes by which the state grows, minus the bytes of handled mailbox messages and of deleted rows.
     error: str = ""
-    missed: int = 0  # records that retention has removed
-    gap: str = ""  # describes them
-    waiters: list[Callable[[bool], object]] = []  # each gets True after the commit, or False if that is unknown
+    missed: int = 0  # The number of topic records that retention has removed before the actor could handle them.
+    gap: str = ""  # A description of the latest range of missed records.
+    # Each callback gets True after the commit, or False if it is unknown whether the batch was stored.
+    waiters: list[Callable[[bool], object]] = []
 
     @property
     def is_full(self) -> bool:
@@ -80,9 +84,9 @@ class Batch(msgspec.Struct, eq=False):
         """Complete the notes, and return the asks. Call it once, when the batch leaves."""
         if not self.begun:
             return ()
-        # A call can time out on an ask and end while the ask still waits in this batch. The end of a message frees its journal,
-        # by which the cluster recognizes the asks of earlier attempts. An ask that is stored after that would be sent a second
-        # time. So only the waits that are still open leave.
+        # A call can time out on an ask and end while the ask still waits in this batch. The end of a message frees its journal, by which
+        # the cluster recognizes the asks of earlier attempts. An ask that is stored after the message's end would be sent a second time. So
+        # the batch sends only the waits that are still open.
         self.begun = [wait for wait in self.begun if wait.is_open and not wait.mark_id]
         asks = [wait for wait in self.begun if isinstance(wait, Asked)]
         self.notes().steps = [wait.step for wait in self.begun if isinstance(wait, StepStart)]
@@ -121,7 +125,7 @@ class Committer:
         If `then` gets None, the command may or may not have taken effect. Send its effects again, since the cluster recognizes a repeat.
         """
         message = request(command._replace(lacks_space=True) if self.is_full and command.reads else command, TIMEOUT)
-        message.continues = True  # it is accepted work, which may use half of the reserve
+        message.continues = True  # The command continues work that the cluster has accepted, so it may use half of the disks' reserve.
         message.frees = self.is_full and growth <= self.room
         self.ready_at = None
         overdraft = self.overdraft + growth if message.frees else 0
@@ -135,7 +139,8 @@ class Committer:
     def _sent(self, overdraft: int, then: Callable[[Result | None], object], answer: LightFuture) -> None:
         (outcome,) = outcomes_of(answer, 1)
         self.ready_at = -math.inf
-        self.is_full = isinstance(outcome, DiskFull) and not self.is_full  # every other attempt checks whether the disks have room again
+        # After a refusal, attempts alternate: one uses the disks' reserve, and the next checks whether the disks have room again.
+        self.is_full = isinstance(outcome, DiskFull) and not self.is_full
         if isinstance(outcome, bytes):
             self.overdraft = overdraft
             self.obstacle = ""

@@ -15,15 +15,19 @@ from coterie.durable.turns.replay import Replay
 from coterie.state.durable.commands import Identity, Mark, MarkKind
 from coterie.state.tables import text_key
 
-PAUSE_SHARE: Final = 0.1  # of `give_up_after`, which one pause takes at most. Earlier failures of the message may have made it long
+# A pause before a retry takes at most this share of `give_up_after`. Without this cap, earlier failures of the message could make the pause
+# too long.
+PAUSE_SHARE: Final = 0.1
 
 
 class Deadline(msgspec.Struct):
-    mark: Mark  # its label is the last error. The rules keep the time at which they first got it
+    # The deadline's journal entry. Its label is the wait's last error, and the cluster keeps the time at which it first got the entry.
+    mark: Mark
     at: float
     is_stored: bool
     seconds: float
-    has_failed: bool = False  # the call has gone on after a failure, so this time only concerns another try
+    # Whether the call has gone on after a failure of this wait. The deadline then matters only if the call tries again.
+    has_failed: bool = False
 
 
 class Deadlines:
@@ -32,8 +36,9 @@ class Deadlines:
     def __init__(self, message: Identity, replay: Replay) -> None:
         self._message = message
         self._replay = replay
-        self._by_id: dict[bytes, Deadline] = {}  # of the ask or step
-        self._rounds: Counter[bytes] = Counter()  # likewise. A loop that goes on after `GaveUp` gets a new deadline
+        self._by_id: dict[bytes, Deadline] = {}  # The deadlines, by the id of their ask or step.
+        # How often each ask or step has given up, by id. A loop that goes on after `GaveUp` gets a new deadline.
+        self._rounds: Counter[bytes] = Counter()
         self._heap: list[tuple[float, int, Beginning]] = []
         self._numbers = itertools.count()
 

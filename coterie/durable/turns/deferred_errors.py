@@ -19,11 +19,14 @@ class DeferredErrors:
         self._replay = replay
         self._now = now
         self._deliveries: dict[Beginning, tuple[Wait, Callable[[], object]]] = {}
-        self._awaited: Wait | None = None  # its stored outcome is on the way to the call
-        self._reporter: Beginning | None = None  # will report `Calm`. It is deferred, so its event loop still runs
-        self._is_disturbed = False  # the call has got a stored outcome since that request
-        self._seconds = 0.0  # for which any error was deferred
-        self._counted_at: float | None = None  # None while no error is deferred
+        # A wait whose stored outcome is on its way to the call. The errors stay deferred until that outcome has arrived.
+        self._awaited: Wait | None = None
+        # The wait that will report `Calm` once the call's tasks have had time to react. Its error is deferred, so its event loop still
+        # runs.
+        self._reporter: Beginning | None = None
+        self._is_disturbed = False  # Whether the call has got a stored outcome since `Calm` was last requested.
+        self._seconds = 0.0  # The total seconds during which any error was deferred.
+        self._counted_at: float | None = None  # The time up to which `_seconds` is counted, or None while no error is deferred.
 
     def __contains__(self, start: Beginning) -> bool:
         return start in self._deliveries
@@ -71,13 +74,14 @@ class DeferredErrors:
             return
         self._reporter = next(reversed(self._deliveries))
         self._is_disturbed = False
-        if (request_calm := self._reporter.request_calm) is not None:  # otherwise its task has just left, and `deliver` follows
+        # Without `request_calm`, the task has just left its wait, and a call of `deliver` follows.
+        if (request_calm := self._reporter.request_calm) is not None:
             request_calm()
 
     def note_releasing(self, held: Collection[Wait]) -> None:
         self._is_disturbed |= self._reporter is not None and any(map(self._is_coming, held))
         for wait in held if self._deliveries else ():
-            if isinstance(wait, Asked):  # it may have timed out, which drops its error
+            if isinstance(wait, Asked):  # The ask may have timed out, and `deliver` then drops its deferred error.
                 self.deliver(wait)
 
     def note_calm(self, reporter: Beginning, waits: Iterable[Wait]) -> None:
@@ -90,7 +94,8 @@ class DeferredErrors:
             self.deliver_all()
 
     def _is_coming(self, wait: Wait) -> bool:
-        if wait.phase not in (WaitPhase.PENDING, WaitPhase.HELD):  # an EARLY one may wait for work that follows a deferred error
+        # An EARLY outcome doesn't count as coming, because it may wait for work that follows a deferred error.
+        if wait.phase not in (WaitPhase.PENDING, WaitPhase.HELD):
             return False
         stored = self._replay.stored.get(wait.id)
         return bool(wait.mark_id) or (stored is not None and stored.size > 0 and wait not in self._deliveries)

@@ -19,8 +19,8 @@ from coterie.sdk.holder import HolderPorts
 from coterie.state.durable import stuck_callees
 from coterie.state.messages import StateRead
 
-MAX_HELD_UP: Final = 4096  # calls of one class in one process
-READ_PAUSE: Final = 0.25  # seconds after a read that has found none
+MAX_HELD_UP: Final = 4096  # At most this many calls of one class in one process count as held up by a stuck callee.
+READ_PAUSE: Final = 0.25  # After a read that has found no stuck callee, the next read waits this many seconds.
 
 
 class HeldUpCalls:
@@ -30,9 +30,10 @@ class HeldUpCalls:
         self._actor = actor
         self._ports = ports
         self._limit = limit
-        self._held_up: set[KeyTurn] = set()  # at most `_limit`. Each stays until its wait ends, so none is read twice
-        self._others: OrderedDict[KeyTurn, None] = OrderedDict()  # the other waiting calls, the next to read first
-        self._read_at = -math.inf  # infinite while a read is under way
+        # The turns whose callee is stuck, at most `_limit` of them. A turn stays here until its wait ends, so it is not checked again.
+        self._held_up: set[KeyTurn] = set()
+        self._others: OrderedDict[KeyTurn, None] = OrderedDict()  # The other waiting turns, in the order in which they will be checked.
+        self._read_at = -math.inf  # The time of the next read. It is infinite while a read is under way.
 
     def __len__(self) -> int:
         return len(self._held_up)

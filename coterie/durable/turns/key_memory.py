@@ -22,22 +22,28 @@ from coterie.proto.packing import pack
 from coterie.state.durable import awaited_keys
 from coterie.state.messages import StateRead
 
-MIN_LOADED: Final = 16 << 20  # bytes of one class in one process. As many may wait for actors, and half as many may be deferred
-LOADED_PER_CALL: Final = 16 << 10  # the same for each call of its concurrency, if that is more
-SMALL_TURN: Final = 4096  # bytes up to which only the limits on the number of calls apply
-RETURN_AFTER: Final = 10.0  # seconds after which a deferred key goes back. Another worker may have room, and the status reports old grants
-READ_PAUSE: Final = 0.1  # seconds between two reads for the awaited keys
-OVERDRAFT: Final = 256 << 10  # bytes of awaited keys that load without room after each read. They end with the key that exceeds this
-MAKING_WAY: Final = 2  # deferred keys that go back after each read while an ask lacks a slot. Asks get every other grant
-NEWEST_SHARE: Final = 0.125  # of the latest grant in the average size of messages
+# One class in one process may load at least this many bytes of states and messages. Calls that wait for actors may hold as many bytes
+# again, and deferred keys half as many.
+MIN_LOADED: Final = 16 << 20
+LOADED_PER_CALL: Final = 16 << 10  # The limit of loaded bytes is this number times the concurrency, if that is more than MIN_LOADED.
+SMALL_TURN: Final = 4096  # A turn of up to this many bytes is not counted here. Only the limits on the number of calls apply to it.
+# A deferred key goes back to the cluster after this many seconds. Another worker may have room, and the status reports old grants.
+RETURN_AFTER: Final = 10.0
+READ_PAUSE: Final = 0.1  # This many seconds pass between two reads that ask the node for which keys other actors wait.
+# Keys for which an actor waits may load even without room, up to this many bytes after each read. The key that exceeds this amount still
+# loads.
+OVERDRAFT: Final = 256 << 10
+# While a key with an ask lacks a slot, this many deferred keys go back after each read. Two are needed, since asks get every other grant.
+MAKING_WAY: Final = 2
+NEWEST_SHARE: Final = 0.125  # The latest grant has this weight in the moving average of message sizes.
 
 
 class Use(IntEnum):
     """Why a turn needs memory."""
 
-    DEFERRED = auto()  # only for its messages
+    DEFERRED = auto()  # The turn holds only its messages, and its state stays in the node.
     ACTIVE = auto()
-    WAITING = auto()  # for other actors, also if it is held up
+    WAITING = auto()  # The turn's call waits for other actors, even if those are stuck.
     STORING = auto()
 
 
@@ -61,16 +67,17 @@ class KeyMemory:
         self._lock = lock
         self._owner = owner
         self._limit = max(MIN_LOADED, LOADED_PER_CALL * concurrency)
-        self._counted: dict[KeyTurn, tuple[Use, int]] = {}  # the large turns
-        self._bytes = dict.fromkeys(Use, 0)  # the sums of `_counted`
-        self._usual_messages = 0.0  # bytes that have lately come with a grant
+        self._counted: dict[KeyTurn, tuple[Use, int]] = {}  # The use and the bytes of each turn that is larger than SMALL_TURN.
+        self._bytes = dict.fromkeys(Use, 0)  # The total bytes in `_counted` for each use.
+        self._usual_messages = 0.0  # A moving average of the bytes of messages that come with a grant.
         self._trim_at = math.inf
 
-        self._deferred: OrderedDict[KeyTurn, float] = OrderedDict()  # when each goes back, earliest first
-        self._asked: OrderedDict[KeyTurn, None] = OrderedDict()  # those of them for which any caller waits
-        self._awaited: set[KeyTurn] = set()  # those of them for which an actor waits
-        self._prefers_ask = False  # at every other load, so that neither asks nor other messages starve
-        self._read_at = -math.inf  # infinite while a read is under way
+        # The time at which each deferred key goes back to the cluster, earliest first.
+        self._deferred: OrderedDict[KeyTurn, float] = OrderedDict()
+        self._asked: OrderedDict[KeyTurn, None] = OrderedDict()  # The deferred turns for which any caller waits.
+        self._awaited: set[KeyTurn] = set()  # The deferred turns for which another actor waits.
+        self._prefers_ask = False  # Every other load prefers a turn with an ask, so that neither asks nor other messages starve.
+        self._read_at = -math.inf  # The time of the next read of awaited keys. It is infinite while a read is under way.
 
     def count(self, turn: KeyTurn, use: Use | None) -> None:
         """Note what a turn needs from now on. None: nothing."""
@@ -94,7 +101,7 @@ class KeyMemory:
 
     def admit(self, turn: KeyTurn) -> None:
         """Load, defer or refuse the turn of a new grant."""
-        # Earlier nodes can't say which keys are awaited, so a limit could stall a chain of asks.
+        # Nodes before format 13 can't say for which keys other actors wait. With such nodes, a limit could stall a chain of asks.
         is_limited = turn.loaded_bytes > SMALL_TURN and self._around.has_format_13()
         self._usual_messages += NEWEST_SHARE * ((turn.message_bytes if is_limited else 0) - self._usual_messages)
         if not is_limited or (self._has_room and not self._deferred and not self._avoids(turn)):
@@ -124,7 +131,8 @@ class KeyMemory:
 
     @property
     def _has_room(self) -> bool:
-        storing = 0 if self._owner.lacks_space else self._bytes[Use.STORING]  # only a further key may be able to free the disks
+        # Turns that wait for disk space don't count, since only a further key may be able to free the disks.
+        storing = 0 if self._owner.lacks_space else self._bytes[Use.STORING]
         return self._bytes[Use.ACTIVE] + storing < self._limit
 
     def _avoids(self, turn: KeyTurn) -> bool:
@@ -167,13 +175,14 @@ class KeyMemory:
         keys = set(demand.awaited)
         overdraft = OVERDRAFT
         for turn in filter(self._deferred.__contains__, turns):
-            if turn.key in keys and overdraft > 0:  # the running calls may need a lock that its caller holds
+            # An awaited key loads even without room, because the running calls may need a lock that its caller holds.
+            if turn.key in keys and overdraft > 0:
                 overdraft -= turn.loaded_bytes
                 self._owner.load(turn)
             elif turn.key in keys:
                 self._awaited.add(turn)
                 self._asked[turn] = None
-            elif self._avoids(turn):  # a callee may need its slot
+            elif self._avoids(turn):  # This key can't load while so many calls wait, and a callee may need its slot.
                 self._owner.refuse(turn)
         if demand.has_awaited_in_line or demand.has_asked_in_line:
             self._make_way(self._awaited if demand.has_awaited_in_line else self._asked)
@@ -181,5 +190,5 @@ class KeyMemory:
     def _make_way(self, urgent: Container[KeyTurn]) -> None:
         """Give back the latest deferred keys, since a key in line may need no room."""
         others = [turn for turn in self._deferred if turn not in urgent]
-        for turn in others[1:][-MAKING_WAY:]:  # the earliest stays, so that asks starve no other messages
+        for turn in others[1:][-MAKING_WAY:]:  # The earliest deferred key stays, so that asks don't starve other messages.
             self._owner.refuse(turn)

@@ -18,9 +18,9 @@ from coterie.state.messages import StateRead
 from coterie.state.tables import pack
 
 READ_AFTER_CALL: Final = "the call that began this read of rows has ended; await it in the call"
-READ_PAUSE: Final = 1000  # milliseconds before a message runs again whose rows could not be read
+READ_PAUSE: Final = 1000  # If a call's rows could not be read, its message runs again after this many milliseconds.
 
-RowRead = LightFuture[RowPage | BaseException]  # the call must raise such an error
+RowRead = LightFuture[RowPage | BaseException]  # A read of rows yields a page, or an error that the call must raise.
 
 
 class Obstacle(NamedTuple):
@@ -53,7 +53,7 @@ class KeyTurn(Turn):
         confirmed: Whether the cluster has stored that batch.
     """
 
-    # Python's quick layout of an object holds 29 attributes, and `Turn` uses most of them.
+    # CPython's fast layout of an object holds 29 attributes, and `Turn` uses most of them. So further attributes are slots.
     __slots__ = (
         "_batches",
         "_obstacle",
@@ -80,16 +80,16 @@ class KeyTurn(Turn):
         self.version = granted.version
         self.shelves = granted.shelves or {}
         self.row_changes: dict[str, RowChanges] = {}
-        self._reads: set[RowRead] = set()  # for which the current call waits
+        self._reads: set[RowRead] = set()  # The reads of rows for which the current call waits.
         self._obstacle: Obstacle | None = None
         self.is_last_resort = granted.last
         self.is_suspect = self._suspicion is not None
         self.ending: Ending = ""
         self.confirmed = False
-        self.waits_in = ""  # the method under which its worker counts it as waiting
+        self.waits_in = ""  # The method under which the worker counts this turn as waiting.
         self.attempt = granted.failures + 1
         self._owner = owner
-        self._batches = 0  # that have left
+        self._batches = 0  # The number of batches that this turn has begun to store.
         self._yield_at = math.inf
         self._take_page(granted.messages[:1] if self.is_suspect else granted.messages)
         if not self._messages:
@@ -175,11 +175,11 @@ class KeyTurn(Turn):
             batch.growth -= sum(freed_by(each, self.shelves) for each in effects.rows)
 
     def _move_past(self, reply: Output | None = None) -> Message:
-        self.is_last_resort = False  # no other worker has seen the next message
+        self.is_last_resort = False  # No other worker has declined the next message yet.
         return super()._move_past(reply)
 
     def _end_call(self) -> None:
-        if self._retry is not None:  # the cluster keeps the time of the pause, so that it needs no slot
+        if self._retry is not None:  # A retry ends the turn. The cluster keeps the time of the pause, so the key needs no slot meanwhile.
             self.ending = "retry"
         if not self.ending:
             super()._end_call()
@@ -190,7 +190,8 @@ class KeyTurn(Turn):
         return self.accepts and self.has_message and self._ports.now() < self._yield_at and self._owner.has_room_for(self._messages[0])
 
     def _waits_changed(self) -> None:
-        if self.call is CallPhase.IDLE and not self._messages and self.phase is TurnPhase.OPEN:  # its journal has shown that it had ended
+        # The journal has shown that the last message needs no call, so the turn has nothing left to do.
+        if self.call is CallPhase.IDLE and not self._messages and self.phase is TurnPhase.OPEN:
             self.give_back()
         self._owner.follow(self)
 
@@ -222,9 +223,10 @@ class KeyTurn(Turn):
         """Abandon the call at this read. It could catch an error, and assume no row."""
         self._obstacle = self._obstacle or obstacle
         self._reads.add(read)
-        self.version = -1  # the call may swallow even this, so no later turn may use its instance
+        self.version = -1  # The call may swallow even `Abandoned`, so an invalid version keeps later turns from using this instance.
         self.close()
-        if self._waits is not None and self._waits.runs_step:  # that step would run twice, so `flush` abandons the call after it
+        # A running step would run twice if it were cut off, so `flush` abandons the call after that step.
+        if self._waits is not None and self._waits.runs_step:
             self._waits.withhold_steps()
         else:
             self._abandon()

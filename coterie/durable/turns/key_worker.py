@@ -41,15 +41,17 @@ from coterie.state.durable.key_queries import decode_key
 from coterie.state.durable.repairs import Cancels, Orders
 from coterie.state.messages import StateRead
 
-GRANT_WAIT: Final = 2.0  # seconds that a read waits in the node
-MAX_RETURNS: Final = 3  # times that keys go back while no call ends, after which the worker takes none
-MAX_DELAYED: Final = 1024  # keys that wait for neither a slot nor an actor, and in whose place the worker takes others
-MIN_ASKING: Final = 256  # calls that may wait for other actors before the worker avoids further ones
-ASKING_PER_CALL: Final = 8  # the same for each call of its concurrency, if that is more
-RESUME_AFTER: Final = 5.0  # seconds after which an answered call exceeds the concurrency. The others may need a lock that it holds
-SCAN_PAUSE: Final = 0.05  # least seconds between two searches for turns whose `wake_at` has come
-FIRST_STEP: Final = 128  # keys that a command may get or store, until the worker knows the speed of its node
-ROWS_PER_KEY: Final = 4  # messages, timers, asks and rows that cost the node about as much as a further key
+GRANT_WAIT: Final = 2.0  # A read of new grants waits in the node for at most this many seconds.
+MAX_RETURNS: Final = 3  # The worker takes no further keys once it has given its queued keys back this many times while no call has ended.
+# The worker takes other keys in place of at most this many delayed keys, such as keys that wait for their journal or for disk space.
+MAX_DELAYED: Final = 1024
+MIN_ASKING: Final = 256  # At least this many calls may wait for other actors before the worker avoids further calls of the same methods.
+ASKING_PER_CALL: Final = 8  # The limit of waiting calls is this number times the concurrency, if that is more than MIN_ASKING.
+# An answered call resumes after this many seconds even without a free slot, because the running calls may need a lock that it holds.
+RESUME_AFTER: Final = 5.0
+SCAN_PAUSE: Final = 0.05  # At least this many seconds pass between two searches for turns whose `wake_at` has come.
+FIRST_STEP: Final = 128  # One command gets or stores at most this many keys, until the worker has measured the speed of its node.
+ROWS_PER_KEY: Final = 4  # This many messages, timers, asks or rows cost the node about as much work as one further key.
 TAKEN: Final = "the cluster has ended its grant"
 
 
@@ -60,18 +62,21 @@ class KeyPhase(IntEnum):
     The first four phases lead straight to STORING if the worker gives the key back.
     """
 
-    DEFERRED = auto()  # it has a grant, and waits for room in `KeyMemory`. Next: LOADING, PREPARING or READY
-    LOADING = auto()  # it has a grant, and a read for its state is under way. Next: PREPARING or READY
-    PREPARING = auto()  # its message runs again. It waits for its journal, or as a suspect until its attempt is stored. Next: READY
-    READY = auto()  # it has its state and a message, and waits for a slot. Next: RUNNING
-    RUNNING = auto()  # it has a thread or a task, and uses a slot. Next: WAITING or STORING
-    WAITING = auto()  # its call waits for other actors. It keeps its grant and its thread, but uses no slot. Next: ANSWERED or RUNNING
-    ANSWERED = auto()  # likewise, but it lacks only a slot, which it gets before any READY key. Next: RUNNING
-    DETACHED = auto()  # an operator has skipped its message, and its call may never return. It uses no slot. Next: STORING
-    STORING = auto()  # no call runs or will begin. The worker forgets it once its last batch is confirmed, or the turn is lost
+    DEFERRED = auto()  # The key has a grant, and waits for room in `KeyMemory`. LOADING, PREPARING or READY follows.
+    LOADING = auto()  # The key has a grant, and the worker is reading its state. PREPARING or READY follows.
+    # The key's message runs again, and waits for its journal. A message that may have killed a process also waits here until its attempt is
+    # stored. READY follows.
+    PREPARING = auto()
+    READY = auto()  # The key has its state and a message, and waits for a slot. RUNNING follows.
+    RUNNING = auto()  # The key has a thread or a task, and uses a slot. WAITING or STORING follows.
+    # The key's call waits for other actors. The key keeps its grant and its thread, but uses no slot. ANSWERED or RUNNING follows.
+    WAITING = auto()
+    ANSWERED = auto()  # The waiting call has its answers, and lacks only a slot, which it gets before any READY key. RUNNING follows.
+    DETACHED = auto()  # An operator has skipped the key's message, and the call may never return. The key uses no slot. STORING follows.
+    STORING = auto()  # No call runs or will begin. The worker forgets the turn once its last batch is confirmed, or once the turn is lost.
 
 
-_IN_CALL: Final = (KeyPhase.RUNNING, KeyPhase.WAITING, KeyPhase.ANSWERED)  # from `take` until `done`
+_IN_CALL: Final = (KeyPhase.RUNNING, KeyPhase.WAITING, KeyPhase.ANSWERED)  # A turn is in one of these phases from `take` until `done`.
 _UNLOADED: Final = (None, KeyPhase.DEFERRED, KeyPhase.LOADING)
 _USES: Final[dict[KeyPhase | None, Use]] = {
     KeyPhase.DEFERRED: Use.DEFERRED,
@@ -93,8 +98,10 @@ class Terms(NamedTuple):
 class _Capacity(NamedTuple):
     """The keys that a worker offers to take. See `KeyCommits`."""
 
-    slots: int  # grants, so also for keys that use no slot here
-    avoided: tuple[str, ...] | None = None  # the methods that it takes only for awaited keys. Empty: all. None: none
+    slots: int  # The number of keys that the cluster may grant to the worker at a time. This includes keys that run no call at present.
+    # The worker takes a message for these methods only if another actor waits for its key. An empty tuple means all methods, and None means
+    # no restriction.
+    avoided: tuple[str, ...] | None = None
     keeps_outcomes: bool = False
     reads: int = 0
     held_up_limit: int = 0
@@ -103,8 +110,8 @@ class _Capacity(NamedTuple):
 class _Unsent(msgspec.Struct):
     turn: KeyTurn
     commit: KeyCommit
-    size: int  # in a command
-    growth: int  # on the disks
+    size: int  # The bytes that the commit takes in a command.
+    growth: int  # The bytes that the commit adds to the disks.
     work: int
 
 
@@ -144,28 +151,29 @@ class KeyWorker:
 
         self.turns: dict[str, KeyTurn] = {}
         self._phases: dict[KeyTurn, KeyPhase] = {}
-        # The turns in each phase, oldest first. A READY or ANSWERED one has the time at which it stops waiting for a slot.
+        # The turns in each phase, oldest first. A READY or ANSWERED turn maps to the time at which it stops waiting for a slot.
         self._in: dict[KeyPhase, OrderedDict[KeyTurn, float]] = {phase: OrderedDict() for phase in KeyPhase}
-        self._asked: OrderedDict[KeyTurn, None] = OrderedDict()  # the READY turns for which a caller waits
-        self._prefers_ask = False  # at every other `take`, so that neither asks nor other messages starve
-        self._waiting_methods: Counter[str] = Counter()  # of the WAITING turns. None has the count 0
-        self._held_up = HeldUpCalls(around.actor, around.ports, terms.most_held_up)  # among the WAITING turns
+        self._asked: OrderedDict[KeyTurn, None] = OrderedDict()  # The READY turns for which a caller waits.
+        self._prefers_ask = False  # Every other `take` prefers a turn with an ask, so that neither asks nor other messages starve.
+        self._waiting_methods: Counter[str] = Counter()  # The number of WAITING turns for each method. A method without any has no entry.
+        self._held_up = HeldUpCalls(around.actor, around.ports, terms.most_held_up)  # The WAITING turns whose callee is stuck.
         self.memory = KeyMemory(around, terms.lock, terms.concurrency, self)
-        self._scan_at = math.inf  # no turn needs a `flush` earlier
+        self._scan_at = math.inf  # No turn needs a `flush` before this time.
 
-        self._poll_at: float | None = -math.inf  # None while a read for grants is under way
-        self._after = 0  # the number of the latest grant
-        self._later: dict[str, GrantedKey] = {}  # grants that wait for the end of their key's earlier turn
+        self._poll_at: float | None = -math.inf  # The time of the next read of grants, or None while a read is under way.
+        self._after = 0  # The number of the latest grant that the worker has read.
+        self._later: dict[str, GrantedKey] = {}  # The grants that wait for the end of their key's earlier turn, by key.
 
         self.committer = Committer(around.ports)
-        self._collecting: dict[KeyTurn, None] = {}  # they have a batch that has not left yet, in any phase
-        self._unsent: list[_Unsent] = []  # batches that a command had no room for, or may not have stored
+        self._collecting: dict[KeyTurn, None] = {}  # The turns, in any phase, that have a batch that was not sent yet.
+        self._unsent: list[_Unsent] = []  # The batches that a command had no room for, or may not have stored.
 
-        self._offered: _Capacity | None = _Capacity(0)  # as the cluster knows it. None: unknown
-        self._rests = False  # its node is slow
-        self._returns = 0  # since a call has ended or begun to wait
+        # The worker's capacity as the cluster knows it, or None if the last command's outcome is unknown.
+        self._offered: _Capacity | None = _Capacity(0)
+        self._rests = False  # Whether the worker takes no keys because its node is slow.
+        self._returns = 0  # How often the worker has given its queued keys back since a call last ended or began to wait.
         self._reserve = Reserve(around.ports.now)
-        self._ahead = 0  # its size at the latest command
+        self._ahead = 0  # The number of keys that the worker takes beyond its concurrency, as of the latest command.
         self._pace = Pace(FIRST_STEP, begins_idle=True)
 
     def _move(self, turn: KeyTurn, phase: KeyPhase | None, until: float = math.inf) -> None:
@@ -226,7 +234,7 @@ class KeyWorker:
     def close(self) -> None:
         """Begin no further call, and give each key back once its call has ended."""
         self._closing = True
-        self._scan_at = -math.inf  # so that `Turn.flush` abandons the calls that still wait after `LEAVING_WAIT`
+        self._scan_at = -math.inf  # A scan is due at once, so that `Turn.flush` abandons the calls that still wait after `LEAVING_WAIT`.
         for turn in self.turns.values():
             if self._phases[turn] in _IN_CALL:
                 turn.close()
@@ -252,7 +260,7 @@ class KeyWorker:
             return
         if self._phases[turn] in _IN_CALL:
             turn.take_cancels(cancels)
-        else:  # its next grant has the tombstones, and reads the journal again
+        else:  # The key goes back to the cluster. Its next grant marks the removed messages, and reads the journal again.
             self._give_back(turn)
 
     def lose(self, why: str) -> None:
@@ -286,7 +294,8 @@ class KeyWorker:
 
     def follow(self, turn: KeyTurn) -> None:
         """Let a turn do what is due, and then update its phase."""
-        if self._phases.get(turn) in _UNLOADED:  # it prepares only once it could run
+        # A turn doesn't prepare its message until its state is loaded, since it could not run before that.
+        if self._phases.get(turn) in _UNLOADED:
             return
         if turn.wake_at <= self._ports.now():
             turn.flush()
@@ -297,7 +306,9 @@ class KeyWorker:
         elif before is KeyPhase.PREPARING and turn.has_message and not turn.is_suspect:
             self._queue(turn)
         elif before is KeyPhase.PREPARING and turn.has_message:
-            self._move(turn, KeyPhase.READY)  # without a limit, since going back would withdraw its attempt
+            # A message suspected of killing a process waits for a slot without a time limit, since giving its key back would withdraw its
+            # stored attempt.
+            self._move(turn, KeyPhase.READY)
             self._in[KeyPhase.READY].move_to_end(turn, last=False)
         elif before not in _IN_CALL:
             return
@@ -397,7 +408,8 @@ class KeyWorker:
 
     @property
     def _find_held_up_at(self) -> float:
-        is_needed = self._in[KeyPhase.WAITING] and self._waiting_share >= 0.5  # early, so that new calls rarely wait for the read
+        # The search for stuck callees begins at half of the limit of waiting calls, so that new calls rarely wait for its result.
+        is_needed = self._in[KeyPhase.WAITING] and self._waiting_share >= 0.5
         return self._held_up.read_at if is_needed and self._around.has_format_13() else math.inf
 
     def flush(self) -> None:
@@ -433,7 +445,8 @@ class KeyWorker:
         ready = self._in[KeyPhase.READY]
         for turn in tuple(ready) if self._is_paused else ():
             self._give_back(turn)
-        if ready and now >= next(iter(ready.values())):  # calls have become slow here, so other workers should have these keys
+        # A key has waited too long for a slot. Calls have become slow here, so other workers should get the queued keys.
+        if ready and now >= next(iter(ready.values())):
             for turn in [turn for turn in ready if not turn.is_suspect]:
                 self._give_back(turn)
             self._reserve.forget_turns()
@@ -448,14 +461,17 @@ class KeyWorker:
         self._poll_at = -math.inf
         page = decode_grants(answer.get())
         self._rests = page.rests
-        if not page.slots and self.committer.ready_at is not None:  # its node may have recalled them
+        # The node shows no slots for this worker, and may have recalled them, so the worker must offer them again.
+        if not page.slots and self.committer.ready_at is not None:
             self._offered = _Capacity(0)
         for granted in page.grants:
             self._after = granted.grant
             if (before := self.turns.get(granted.key)) is None:
                 self._begin(granted)
                 continue
-            self._later[granted.key] = granted  # a grant can overtake the answer to the command that has ended the earlier one
+            # The new grant waits for the key's earlier turn. A grant can overtake the answer to the command that has ended the earlier
+            # grant.
+            self._later[granted.key] = granted
             if not before.ending:
                 self._lose_turn(before, TAKEN)
 
@@ -487,7 +503,7 @@ class KeyWorker:
 
     @property
     def _is_at_limit(self) -> bool:
-        """Whether it has no room for further calls that wait, and may keep a thread."""
+        """Whether no further call may wait for actors. Each such call may keep a thread."""
         return self._waiting_share >= 1 or self.memory.is_full_of_waiting
 
     @property
@@ -498,25 +514,26 @@ class KeyWorker:
 
     @property
     def _staying(self) -> int:
-        """The grants that it is not giving back."""
+        """The number of grants that the worker is not giving back."""
         return len(self._phases) - len(self._in[KeyPhase.STORING]) + len(self._later)
 
     @property
     def _capacity(self) -> _Capacity:
-        # The cluster sees a free slot where a call hangs whose key an operator has deleted. So keys would keep coming back.
+        # The worker offers no slots after MAX_RETURNS. If a call hangs and an operator has deleted its key, the cluster sees a free slot
+        # there, and would keep granting keys that can't run.
         if self._closing or self._rests or self._returns >= MAX_RETURNS:
             return _Capacity(0)
-        lacks_space = self.lacks_space  # other keys may free some
+        lacks_space = self.lacks_space  # Batches that wait for disk space don't use up slots, because other keys may free some space.
         delayed = len(self._in[KeyPhase.PREPARING]) + len(self._later) + (len(self._unsent) if lacks_space else 0)
         slots = self._terms.concurrency + self._ahead + len(self._in[KeyPhase.WAITING]) + min(delayed, MAX_DELAYED)
         slots = min(slots, self._staying + (len(self._unsent) if lacks_space else 0) + self.memory.further_grants)
-        if not lacks_space:  # one command fills all free slots, so it offers only a step beyond the keys that stay
+        if not lacks_space:  # One command fills all free slots. So the worker offers only `_pace.step` slots beyond the keys that it keeps.
             slots = min(slots, self._staying + self._pace.step)
         has_format_11 = self._around.has_format_11()
         reads = NEWEST_FORMAT if self._around.has_format_13() else 0
         if not self._is_at_limit:
             return _Capacity(slots, None, has_format_11, reads)
-        # It still takes any key that another actor waits for, or else a chain of asks could stall.
+        # Even at its limit, the worker takes any key that another actor waits for, or else a chain of asks could stall.
         can_name_them = has_format_11 and len(self._waiting_methods) <= MAX_METHODS
         held_up_limit = len(self._held_up) if self._held_up.is_full else 0
         return _Capacity(slots, tuple(sorted(self._waiting_methods)) if can_name_them else (), has_format_11, reads, held_up_limit)
@@ -528,7 +545,8 @@ class KeyWorker:
         slots, *terms = self._capacity
         if offered is None or terms != list(offered[1:]) or bool(slots) != bool(offered.slots):
             return True
-        return offered.slots < min(slots, len(self.turns) + len(self._later) + 1)  # more slots matter only once all are used
+        # More slots need a command of their own only once all offered slots are used.
+        return offered.slots < min(slots, len(self.turns) + len(self._later) + 1)
 
     def _send(self, now: float) -> None:
         for turn in [turn for turn in self._collecting if turn.lost or turn.store_at <= now]:
@@ -569,7 +587,7 @@ class KeyWorker:
     def _choose(self) -> tuple[list[_Unsent], int]:
         """Take the batches for one command. Returns them and their growth."""
         unsent = [each for each in self._unsent if not each.turn.lost]
-        if self.committer.is_full:  # those that free space go first
+        if self.committer.is_full:  # On full disks, the batches that free space go first.
             unsent.sort(key=lambda each: each.growth)
         count = size = growth = work = 0
         room = self.committer.room
@@ -586,7 +604,7 @@ class KeyWorker:
     def _sent(self, sent: list[_Unsent], capacity: _Capacity, sent_at: float, result: Result | None) -> None:
         if result is None:
             self._unsent[:0] = sent
-            self._offered = None  # the command may have taken effect
+            self._offered = None  # The failed command may have taken effect, so the worker doesn't know which offer the cluster has.
             return
         if not isinstance(result, Done | Declined):
             self.lose(result.text if isinstance(result, Refused) else "its lease has ended, or the actor was deleted")
@@ -594,11 +612,12 @@ class KeyWorker:
         self._offered = capacity
         self._pace.took(self._ports.now() - sent_at, sum([each.work for each in sent]))
         self._reserve.committed(self._ports.now() - sent_at, len(sent))
-        if self._unsent and not sent:  # the disks have room for none of them
+        if self._unsent and not sent:  # The disks have room for none of the waiting batches.
             self.committer.back_off()
         refused = set(result.places) if isinstance(result, Declined) else ()
         for place, each in enumerate(sent):
-            if place in refused:  # or it is a repeat of the grant's last batch, which no longer matters
+            # The key's grant has ended. The cluster also refuses a repeat of a grant's last batch, but that turn is over anyway.
+            if place in refused:
                 self._lose_turn(each.turn, TAKEN)
             else:
                 each.turn.stored(each.commit)

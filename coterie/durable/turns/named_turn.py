@@ -31,9 +31,9 @@ from coterie.state.durable.commands import (
 from coterie.state.durable.repairs import Cancels
 from coterie.state.messages import FetchMessages, StateRead
 
-MAIL_WAIT: Final = 5.0  # seconds that a fetch waits in the node
-HUNG: Final = 10.0  # seconds after which the status reports a call
-MANY_TIMERS: Final = 1024  # changed ones, from which on the turn finds out which it may forget
+MAIL_WAIT: Final = 5.0  # A fetch of messages waits in the node for at most this many seconds.
+HUNG: Final = 10.0  # The status reports a call as hung once it has run this many seconds beyond its class's timeout, if any.
+MANY_TIMERS: Final = 1024  # Once a turn has changed more than this many timers, it finds out which of those changes it may forget.
 
 
 class NamedTurn(Turn):
@@ -47,31 +47,37 @@ class NamedTurn(Turn):
 
     def __init__(self, around: Surroundings, record: ActorRecord, token: int, topics: str = "", wall: float = 0.0) -> None:
         super().__init__(around, Answers(record.name, around.ports), "", token, record)
-        if record.retry is not None:  # a wrong clock must not prolong the pause
+        # The turn continues the stored pause before a retry. The pause's full length is the limit, so a wrong clock can't prolong it.
+        if record.retry is not None:
             self._pause(record.retry, min(record.retry_at - wall, record.retry.pause / 1000))
         self._begun.update(record.begun)
-        self._paused_at = 0.0  # as in its record
-        self._rests = 0.0  # the same, once a batch says that no call runs
+        self._paused_at = 0.0  # The time at which an operator paused the actor, or 0 if it is not paused.
+        self._rests = 0.0  # The value of `_paused_at` for which a batch has already reported that no call runs.
         self._skips_before = record.skips_before
         self._name = record.name
         self._topics = topics
         self._since = record.since
-        self._starting = True  # until the first call has ended
-        self._condition: Condition | None = None  # None until the first call has ended or hangs
-        self._running_since = 0.0  # valid while a call is RUNNING
-        self._alone: list[Output] = []  # sent outside the current call, and after it
+        self._starting = True  # This is True until the first call, `on_start`, has ended.
+        self._condition: Condition | None = None  # The condition that the status shows. It is None until the first call has ended or hangs.
+        self._running_since = 0.0  # The time from which a hang is measured. It is valid only while a call is RUNNING.
+        self._alone: list[Output] = []  # The outputs that were sent outside any call. They wait here until the current call has ended.
 
-        self._last = record.handled  # the latest handled message of the mailbox
-        self._fetch_at: float | None = -math.inf  # None while a fetch is under way
+        self._last = record.handled  # The `seq` of the latest handled message of the mailbox.
+        self._fetch_at: float | None = -math.inf  # The time of the next fetch, or None while a fetch is under way.
 
         self.committer = Committer(around.ports)
-        self._sent: Checkpoint | None = None  # that of `_storing`. A repeat must be the same command
-        self._is_known_as_new = True  # False: the latest checkpoint looked like one of 0.7.0, so the node withholds some messages
-        self._has_named_format = True  # False: it looked like one of 0.9.0
-        self._began = record.revision  # earlier turns have set the timers up to this generation
-        self._revision = record.revision  # of the last stored checkpoint
-        self._moved = 0  # the revision of the last one that changed the map of positions. The first one does, with its token
-        # Once the first message is handled, none is left of the timers that were changed up to the second, a revision.
+        # The command for the batch in `_storing`. It is kept because a repeat must be the same command.
+        self._sent: Checkpoint | None = None
+        # This is False if the latest checkpoint looked like a checkpoint of 0.7.0. The node then withholds some messages.
+        self._is_known_as_new = True
+        self._has_named_format = True  # This is False if the latest checkpoint named no format, like a checkpoint of 0.9.0.
+        self._began = record.revision  # The actor's revision when this turn began. Timers up to this generation were set by earlier turns.
+        self._revision = record.revision  # The revision of the last stored checkpoint.
+        # The revision of the last checkpoint that changed the stored topic positions. The turn's first checkpoint counts too, since it
+        # stores the turn's token with them.
+        self._moved = 0
+        # This pair is a mailbox `seq` and a revision. Once the message with that `seq` is handled, no outdated message remains of the
+        # timers that were changed up to that revision.
         self._outdated: tuple[float, int] | None = None
 
     # -- calls ------------------------------------------------------------------------------------------------------------------
@@ -113,7 +119,7 @@ class NamedTurn(Turn):
         super().ask(wait, has_message, state)
 
     def _waits_changed(self) -> None:
-        self._running_since = self._ports.now()  # waiting for another actor is no hang
+        self._running_since = self._ports.now()  # The time until a hang starts again, because waiting for another actor is no hang.
         if self._condition == "hung" and self._waits is not None:
             self.report("running")
         super()._waits_changed()
@@ -174,7 +180,9 @@ class NamedTurn(Turn):
         message = super()._move_past(reply)
         if not message.topic:
             self._last = message.seq
-        elif has_identity(message) and not self._needs_no_call(message):  # the rules don't see the headers of records
+        elif has_identity(message) and not self._needs_no_call(message):
+            # The cluster's rules don't see the headers of a topic's records, so the commit must name the identity of the message that has
+            # ended.
             self.batch().notes().ended.append(Identity.of(message)[:2])
         if message.missed and not self._predates_actor(message):
             self.batch().missed += message.missed
@@ -202,9 +210,9 @@ class NamedTurn(Turn):
     def _next_fetch(self) -> float:
         if self._messages or self._fetch_at is None or self.phase is not TurnPhase.OPEN:
             return math.inf
-        if self._starting:  # the first message would be blamed if `on_start` killed the process
+        if self._starting:  # No fetch precedes the end of `on_start`. The first message would be blamed if `on_start` killed the process.
             return math.inf
-        # The node continues after the stored positions.
+        # The node continues after the stored topic positions, so a fetch waits until all new positions are stored.
         are_stored = self._moved and not any(batch and batch.positions for batch in (self._batch, self._storing))
         return self._fetch_at if are_stored else math.inf
 
@@ -245,7 +253,8 @@ class NamedTurn(Turn):
 
     def _commit(self) -> None:
         batch = self._storing or self._begin_storing()
-        batch.revision.number = self._revision + 1  # its timers may arrive before its answer does
+        # The revision is set in advance, because messages of the batch's timers may arrive before the commit's answer.
+        batch.revision.number = self._revision + 1
         self._sent = self._sent or self._checkpoint(batch)
         self.committer.send(self._sent, batch.size + batch.growth, partial(self._stored, batch))
 
@@ -316,7 +325,7 @@ class NamedTurn(Turn):
 
     def _fetch(self, consistency: Consistency) -> None:
         message: Request[bytes]
-        if self._topics:  # the node waits until it has this turn's first checkpoint
+        if self._topics:  # The node answers this fetch only once it has applied this turn's first checkpoint.
             message = FetchMessages(self._name, self._topics, self._last, self._moved, TIMEOUT, keeps_outcomes=self._is_known_as_new)
         else:
             message = StateRead("mail", pack((self._name, self._last, MAIL_WAIT)), TIMEOUT, consistency)
@@ -334,8 +343,10 @@ class NamedTurn(Turn):
         elif self.phase is TurnPhase.OPEN:
             messages = decode_page(answer.get()).messages
             if may_be_stale and any(map(self._is_inherited, messages)):
-                self._fetch("linearizable")  # a node that has restarted may not know yet that an earlier turn cancelled the timer
+                # A timer's message needs a confirmed read, since a restarted node may not know yet that an earlier turn cancelled the
+                # timer.
+                self._fetch("linearizable")
                 return
             if self._retry is not None and messages and (messages[0].topic, messages[0].seq) != (self._retry.topic, self._retry.seq):
-                self._forget_failures()  # an earlier turn has failed on another message
+                self._forget_failures()  # The stored failure of an earlier turn belongs to another message.
             self._take_page(messages)

@@ -8,7 +8,7 @@ from typing import Final
 from coterie.state.messages import DeliveryRules
 from coterie.state.tables import text_key
 
-LONGEST_RETRY: Final = 600.0  # seconds up to which the pause doubles, unless the class has a `max_backoff`
+LONGEST_RETRY: Final = 600.0  # The pause before a retry doubles up to this many seconds, unless the class has a `max_backoff`.
 
 
 def pause_after(attempt: int, rules: DeliveryRules, max_backoff: float | None, seed: tuple[str | int, ...], cap: float = math.inf) -> float:
@@ -23,6 +23,7 @@ def pause_after(attempt: int, rules: DeliveryRules, max_backoff: float | None, s
     jitter = int.from_bytes(text_key(*map(str, seed), str(attempt))[:4]) / (1 << 32)
     if not rules.attempts:
         return full * (1 - jitter / 2)
-    # Limited attempts must outlast the outage for which they were chosen, so only `max_backoff` may shorten their pauses.
+    # A limited number of attempts must outlast the outage for which it was chosen. So the jitter may shorten a pause only if the class has
+    # a `max_backoff`.
     pause = min(1.5 * full, longest) * (1 - jitter / 3)
     return max(pause, full) if max_backoff is None else pause

@@ -14,10 +14,11 @@ from coterie.durable.turns.replay import Replay, describe_wait, was_got
 if TYPE_CHECKING:
     import asyncio
 
-ORDER_WAIT: Final = 2.0  # seconds for which a coroutine that runs again may take to make its next stored ask
-# But an outcome waits no longer than it took the first time, or a timeout of the call could fire that didn't then.
-LEAST_ORDER_WAIT: Final = 0.25  # seconds that it may wait anyway
-SKIPPING_WAIT: Final = 0.01  # the same, once the call has skipped an outcome. It may skip a whole loop
+ORDER_WAIT: Final = 2.0  # A coroutine that runs again may take this many seconds to make its next stored ask, while early outcomes wait.
+# An early outcome waits no longer than it took in the first attempt, or a timeout of the call could fire that didn't fire then.
+LEAST_ORDER_WAIT: Final = 0.25  # However fast its first attempt was, an early outcome may wait this many seconds.
+# These seconds replace LEAST_ORDER_WAIT once the call has skipped an outcome, because the call may skip a whole loop.
+SKIPPING_WAIT: Final = 0.01
 
 
 class ReplayOrder:
@@ -43,16 +44,19 @@ class ReplayOrder:
         self._replay = replay
         self._is_awaited = is_awaited
         got = sorted((each for each in replay.stored.values() if each.order), key=lambda each: each.order)
-        self._order = OrderedDict.fromkeys(each.id for each in got)  # the stored outcomes that this attempt has yet to get
-        self._early: dict[bytes, dict[Wait, None]] = {}  # by id, exactly the waits that are EARLY
-        self._limits: list[tuple[float, bytes]] = []  # a heap of the times until which they wait. It may have other ids too
-        self._began: dict[bytes, float] = {}  # by id, when the call has asked
+        # The ids of the stored outcomes that this attempt has yet to get, in their first order.
+        self._order = OrderedDict.fromkeys(each.id for each in got)
+        self._early: dict[bytes, dict[Wait, None]] = {}  # The waits in the phase EARLY, by id.
+        # A heap of the times until which the early outcomes wait, each with its id. Entries of ended waits may remain.
+        self._limits: list[tuple[float, bytes]] = []
+        self._began: dict[bytes, float] = {}  # The time at which the call began each ask or step, by id.
         self._least_wait = LEAST_ORDER_WAIT
-        self._moved_at = 0.0  # when the call last asked, or an outcome last came
-        self._got_at = 0.0  # when it last got an outcome. Its next stored ask may be about to follow
-        self._waking: asyncio.Future[None] | None = None  # wakes the task that has got the latest outcome
-        self._got: set[bytes] = set()  # the ids of the outcomes that this attempt has got
-        self._furthest: tuple[float, Wait] | None = None  # the one of them that is the last in the first order, with its place
+        self._moved_at = 0.0  # The time at which the call last began an ask or a step, or an outcome last came.
+        self._got_at = 0.0  # The time at which the call last got an outcome. The call's next stored ask may be about to follow.
+        self._waking: asyncio.Future[None] | None = None  # The future that wakes the task that has got the latest outcome.
+        self._got: set[bytes] = set()  # The ids of the outcomes that this attempt has got.
+        # Of the outcomes that this attempt has got, this is the last in the first order, as a pair of its place and its wait.
+        self._furthest: tuple[float, Wait] | None = None
 
     # -- what the call does -----------------------------------------------------------------------------------------------------
 
@@ -74,7 +78,7 @@ class ReplayOrder:
 
         Within one task there is no race, so a deploy may reorder its steps, and a step that has failed may now succeed.
         """
-        if wait.id in self._got:  # asks with the same `message_id` share an outcome
+        if wait.id in self._got:  # Asks with the same `message_id` share an outcome, which counts only once.
             return
         self._got.add(wait.id)
         stored = self._replay.stored.get(wait.id)
@@ -130,7 +134,8 @@ class ReplayOrder:
         """Return when the call has had enough time to make its next stored ask."""
         while self._limits and self._limits[0][1] not in self._early:
             heapq.heappop(self._limits)
-        still_at = math.inf if has_postponed else self._moved_at + ORDER_WAIT  # a task that expects its cancellation will go on
+        # A call with a postponed wait has not stalled, since that wait's task will go on after its expected cancellation.
+        still_at = math.inf if has_postponed else self._moved_at + ORDER_WAIT
         if self._limits:
             return max(self._got_at + self._least_wait, min(self._limits[0][0], still_at))
         return still_at if has_unmatched else math.inf

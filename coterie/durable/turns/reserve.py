@@ -9,15 +9,18 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-AHEAD_COMMITS: Final = 3  # the reserve lasts for so many commits, within the next two limits
-MIN_AHEAD_TIME: Final = 0.1  # seconds
+AHEAD_COMMITS: Final = 3  # The reserve holds enough keys to keep the worker busy for this many commits.
+MIN_AHEAD_TIME: Final = 0.1  # The reserve covers a time between MIN_AHEAD_TIME and MAX_AHEAD_TIME, both in seconds.
 MAX_AHEAD_TIME: Final = 2.0
-MAX_AHEAD: Final = 2048  # keys
-MAX_RATE: Final = 5120  # keys for each second of that time. An ask waits for the commits of those before it
-GROWTH: Final = 8  # the reserve has at most so many keys for each turn that has just ended
-RETURN_AFTER: Final = 0.25  # least seconds after which a key that waits for a slot goes back to the cluster
-SAMPLES: Final = 3  # commits, of which the fastest counts. So one stall changes nothing
-SMALL_COMMAND: Final = 32  # keys. A larger command may be slow because of its size, which a larger reserve would only increase
+MAX_AHEAD: Final = 2048  # The reserve holds at most this many keys.
+# The reserve holds at most this many keys for each second that it covers, because an ask waits for the commits of the keys before it.
+MAX_RATE: Final = 5120
+GROWTH: Final = 8  # The reserve holds at most this many keys for each turn that has just ended.
+RETURN_AFTER: Final = 0.25  # A key waits at least this many seconds for a slot before it goes back to the cluster.
+SAMPLES: Final = 3  # The commit time is the fastest of this many recent commits, so a single stall changes nothing.
+# Only a command with at most this many keys can raise the measured commit time. A larger command may be slow because of its size, which a
+# larger reserve would only increase.
+SMALL_COMMAND: Final = 32
 
 
 class Reserve:
@@ -25,11 +28,13 @@ class Reserve:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._commits = deque([0.0], maxlen=SAMPLES)  # seconds
-        self._commit_time = 0.0  # seconds that `AHEAD_COMMITS` take
-        self._fixed_share = 1.0  # of the time of the latest command. Larger commands save only this part
-        self._ended: deque[tuple[float, float]] = deque(maxlen=MAX_AHEAD)  # (when a turn ended, `_busy` at the end of the one before)
-        self._busy = 0.0  # seconds in which any call ran, up to `_busy_since`
+        self._commits = deque([0.0], maxlen=SAMPLES)  # The durations of the latest measured commits, in seconds.
+        self._commit_time = 0.0  # The seconds that `AHEAD_COMMITS` commits take.
+        # The share of the latest command's time that doesn't depend on its size. Larger commands save only this part.
+        self._fixed_share = 1.0
+        # Each recent turn has a pair here: the time of its end, and the value of `_busy` when the previous turn ended.
+        self._ended: deque[tuple[float, float]] = deque(maxlen=MAX_AHEAD)
+        self._busy = 0.0  # The total seconds in which any call ran, up to `_busy_since`.
         self._busy_since: float | None = None
         self._busy_at_end = 0.0
 
@@ -73,7 +78,7 @@ class Reserve:
             ended.popleft()
         if not ended:
             return 0
-        # Idle time doesn't count. Otherwise a worker that lacks keys would look slow, and take few.
+        # Idle time doesn't count. Otherwise a worker that lacks keys would look slow, and would take too few keys.
         busy = max(self._busy_at_end - ended[0][1], 1e-6)
         seconds = max(min(busy, MIN_AHEAD_TIME), self._commit_time)
         growth = max(1.0, GROWTH * self._fixed_share)

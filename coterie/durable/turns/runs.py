@@ -22,9 +22,9 @@ from coterie.state.durable.history_tables import class_of
 from coterie.state.tables import pack
 
 KEPT_TIMERS: Final = 20
-KEPT_FRAMES: Final = 8  # the first half of them, and the last
-KEPT_TRACEBACK: Final = 2000  # characters
-# The frames of these folders would push out those of the application.
+KEPT_FRAMES: Final = 8  # A stored traceback keeps its first four and its last four frames.
+KEPT_TRACEBACK: Final = 2000  # A stored traceback keeps at most this many characters.
+# Tracebacks omit the frames from these folders, which would push out the application's frames.
 _OWN_FILES: Final = tuple(f"{Path(coterie.__file__).with_name(name)}/" for name in INTERNAL_PACKAGES)
 
 
@@ -47,7 +47,7 @@ class Runs:
     def _clear(self) -> None:
         self.event: RunEvent = "passed"
         self.findings: tuple[str, ...] = ()
-        self.has_cut_step = False  # something other than its own error has ended a running step
+        self.has_cut_step = False  # Whether a running step was cut off from outside, and not ended by its own error.
         self._error = ""
         self.traceback = ""
         self._timers: tuple[tuple[str, bool], ...] = ()
@@ -82,7 +82,7 @@ class Runs:
             self._effects = None, rows, deletes, outputs
         elif self._has_values:
             self._effects = cut(state), rows, deletes, outputs
-        else:  # a number of rows would say that the state is unchanged
+        else:  # The number of rows is left out, because a number without a state would say that the state is unchanged.
             self._effects = None, None, deletes, outputs
 
     def note_timers(self, changes: Iterable[TimerChange]) -> None:
@@ -104,8 +104,8 @@ class Runs:
         self._unsent.append(run)
         self._clear()
         size = len(pack(run))
-        batch.size += size  # so that the command stays within its limit
-        batch.growth -= size  # a history doesn't grow on a full disk
+        batch.size += size  # The report counts towards the batch's size, so that the command stays within its limit.
+        batch.growth -= size  # The report doesn't count as growth, because a history doesn't grow on a full disk.
 
     def _excerpt(self, message: Message) -> Message:
         given = message.headers or {}

@@ -20,21 +20,23 @@ from coterie.durable.turns.replay import Replay, describe_wait
 from coterie.state.durable.commands import Identity, Mark, MarkedAsk, MarkKind, Output, Recorded, key_in, mark_of
 from coterie.state.tables import text_key
 
-FINAL: Final = (MarkKind.GAVE_UP, MarkKind.CANCELLED)  # no ending of an attempt forgets these
+FINAL: Final = (MarkKind.GAVE_UP, MarkKind.CANCELLED)  # Failures of these kinds stay stored, however an attempt ends.
 _OLDER: Final = (MarkKind.RAISED, MarkKind.TIMED_OUT, MarkKind.INTERRUPTED)
 
 
 class Failure(msgspec.Struct, eq=False):
     """One failure of a wait in the current attempt."""
 
-    id: bytes  # of its mark
+    id: bytes  # The id of the failure's journal entry, which is called its mark.
     wait: Beginning
     kind: MarkKind
-    is_binding: bool  # an ask or a step may have followed it
-    error: BaseException | None = None  # the object that the call has got
-    stand_in: BaseException | None = None  # the error that the cancellation of a parent task has become
-    has_ended_task: bool = False  # it is a cancellation, perhaps by a task group after the failure of another wait
-    was_delayed: bool = False  # it is a cancellation that came while `ReplayOrder` kept an outcome back
+    is_binding: bool  # Whether an ask or a step may have followed the failure, so that later attempts must meet the failure again.
+    error: BaseException | None = None  # The error object that the call has got.
+    # If the wait's task was cancelled through a parent task, this is the error that the parent has got, which stands for this failure.
+    stand_in: BaseException | None = None
+    # Whether the failure is a cancellation that has ended its task, perhaps by a task group after another wait has failed.
+    has_ended_task: bool = False
+    was_delayed: bool = False  # Whether the failure is a cancellation that came while `ReplayOrder` kept an outcome back.
 
 
 class StoredFailures:
@@ -47,11 +49,12 @@ class StoredFailures:
     def __init__(self, message: Identity, replay: Replay) -> None:
         self._message = message
         self._replay = replay
-        self._counts: Counter[bytes] = Counter()  # by the id of the ask or step, since a loop may use that again
+        self._counts: Counter[bytes] = Counter()  # The number of failures for each id of an ask or step. A loop may use the same id again.
         self._met: dict[Beginning, Failure] = {}
-        self._recent: dict[Failure, Mark | None] = {}  # no work has followed them. A mark here has yet to be stored
-        self._cancelled: dict[Failure, Cancelled] = {}  # since the call last went on
-        self._claimed: dict[int, Failure] = {}  # those with a `stand_in`, by the identity of their own error
+        # The failures that no ask or step has followed yet. Each maps to its journal entry if that entry has yet to be stored.
+        self._recent: dict[Failure, Mark | None] = {}
+        self._cancelled: dict[Failure, Cancelled] = {}  # The cancellations since the latest call of `note_going_on`.
+        self._claimed: dict[int, Failure] = {}  # The failures that may have a `stand_in`, by the `id()` of their own error.
         self._beside_lasting: set[Wait] = set()
         self.has_only_replayed = True
 
@@ -125,7 +128,7 @@ class StoredFailures:
         if not (self._cancelled or self._claimed):
             return
         causes = list(causes_of(handled))
-        for cause in causes:  # a wait with its own timeout doesn't belong to that of another task
+        for cause in causes:  # A wait with its own timeout must not be attributed to the timeout of another task.
             if (claimed := self._claimed.pop(id(cause), None)) is not None:
                 claimed.stand_in = None
         for failure, event in self._cancelled.items():
@@ -156,10 +159,12 @@ class StoredFailures:
         older = [each for each in self._met.values() if each.kind in _OLDER and each.error is not None]
         causes = set(map(id, causes_of(error)))
         if passed_on := [each for each in older if id(each.error) in causes or id(each.stand_in) in causes]:
-            # The class's timeout may cancel a wait that expects its stored cancellation. The call has not passed that one on.
+            # The class's timeout may cancel a wait that expects its stored cancellation. The call has not passed that cancellation on, so
+            # it stays stored.
             return [each for each in passed_on if not (each.is_binding and is_overtime(error))], False
-        # Each further attempt would end in the same way. The call may have put its own error in the place of a failure, or it may have
-        # a bug after its refund. No program of an earlier version has a final failure.
+        # If the attempt has only replayed, each further attempt would end in the same way. The call may have raised its own error in place
+        # of a stored failure, or it may have a bug after its refund. So forgetting the failures is a guess, on which programs of earlier
+        # versions rely. Those programs never have a FINAL failure, so such a failure rules the guess out.
         has_final = any(mark_of(each) in FINAL for each in self._replay.stored.values())
         if self.has_only_replayed and not (has_final or is_deliberate(error) or is_unstorable(error)):
             return self._worth_another_try(older), True
@@ -188,7 +193,8 @@ class StoredFailures:
 
 def is_seen_by_caller(error: BaseException) -> bool:
     """Return whether a call with `finish` gets this error of its ask."""
-    return is_deliberate(error) or isinstance(error, AlreadyApplied)  # the latter says that the callee has handled the message
+    # `AlreadyApplied` counts too, because it says that the callee has handled the message.
+    return is_deliberate(error) or isinstance(error, AlreadyApplied)
 
 
 def causes_of(error: BaseException | None) -> Iterator[BaseException]:

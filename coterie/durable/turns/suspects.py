@@ -17,11 +17,14 @@ from coterie.durable.turns.waits import Waits
 from coterie.sdk.holder import HolderPorts
 from coterie.state.durable.commands import SUSPICIOUS, Attempt, Message
 
-AT_ONCE: Final = (4096, 64, 8, 1)  # suspects that may run together, by the deaths that have counted against them
-LONGEST_RUN: Final = 600.0  # seconds after which a suspect that hangs no longer holds up the others
-UNCOUNTED: Final = 0  # the number of an attempt whose coroutine waits for another actor. Its other tasks may still run
-LONGEST_PAUSE: Final = 30.0  # seconds before a message runs again whose process has died in such a wait
-RUN_TIME: Final = 2.0  # seconds for which a suspect runs with some of its outcomes, before it makes way for another
+AT_ONCE: Final = (4096, 64, 8, 1)  # This many suspects may run together after 0, 1, 2, and 3 or more deaths have counted against them.
+LONGEST_RUN: Final = 600.0  # After this many seconds, a suspect that hangs no longer holds up the other suspects.
+# An attempt is stored with this number while its coroutine waits for another actor, so a death doesn't count against it. The coroutine's
+# other tasks may still run.
+UNCOUNTED: Final = 0
+# If a process has died while a message waited for another actor, the message runs again after at most this many seconds.
+LONGEST_PAUSE: Final = 30.0
+RUN_TIME: Final = 2.0  # A suspect that has got some of its outcomes runs for this many seconds before it makes way for another suspect.
 
 
 class Admission:
@@ -78,8 +81,8 @@ class Suspicion:
         self.may_run = False
         self.announced = earlier
         self.deaths = 0
-        self._not_before = -math.inf  # it asks for no admission before this time
-        self._admission: Admission | None = None  # for the next attempt, or the current one
+        self._not_before = -math.inf  # The suspect doesn't request permission to run before this time.
+        self._admission: Admission | None = None  # The request for permission to run the next attempt, or the current attempt.
 
     @property
     def has_applied(self) -> bool:
@@ -92,7 +95,8 @@ class Suspicion:
         if earlier is None or self.has_applied or (earlier.topic, earlier.seq) != (message.topic, message.seq):
             return False
         self.deaths = earlier.number
-        if earlier.number == UNCOUNTED:  # the callee may as well be the cause, so it gets time to run without its caller
+        # The process died while the call waited. The callee may as well be the cause, so it gets time to run without its caller.
+        if earlier.number == UNCOUNTED:
             doublings = min(self._fruitless - SUSPICIOUS, 64)
             self._not_before = self._ports.now() + min(2.0**doublings, LONGEST_PAUSE)
         return True
@@ -101,10 +105,10 @@ class Suspicion:
         """Return when to call `flush`, given the asks of the current call."""
         if waits is None or not waits.open:
             return math.inf if self.has_applied else self._not_before
-        if self.has_applied:  # it has continued with some outcomes, or is about to
+        if self.has_applied:  # The call has continued with some of its outcomes, or is about to.
             return math.inf if waits.held else waits.released_at + RUN_TIME
-        # A suspect that waits can't be blamed, so it gets its outcomes only with a new attempt.
-        # It applies with the first one, since a wait for the others could let a timeout of the call expire.
+        # A suspect that waits can't be blamed for a death, so it gets its outcomes only after a new attempt is stored. The suspect requests
+        # that with its first outcome, since waiting for the others could let a timeout of the call expire.
         return -math.inf if waits.held else math.inf
 
     def flush(self, waits: Waits | None, message: Message) -> None:
@@ -116,8 +120,10 @@ class Suspicion:
             attempt = Attempt(message.topic, message.seq, self.deaths + 1)
             self._ports.when_done(admission.granted, partial(self._admitted, admission, attempt))
         elif waits is not None:
-            waits.released_at = self._ports.now()  # so that it looks again later
-            if self._admission.others_wait():  # otherwise a death should count, since the call may need no further answer
+            waits.released_at = self._ports.now()  # This restarts RUN_TIME, so that the suspect checks again later.
+            # The suspect makes way only if another suspect waits. Otherwise a death should count, since the call may need no further
+            # answer.
+            if self._admission.others_wait():
                 self.make_way(waits, message)
 
     def make_way(self, waits: Waits, message: Message | None) -> None:
@@ -159,8 +165,9 @@ class Suspects:
 
     def __init__(self) -> None:
         self._waiting: deque[Admission] = deque()
-        self._left: set[Admission] = set()  # those of `_waiting` that no longer wait
-        self._running: dict[Admission, float] = {}  # with the end of their `LONGEST_RUN`, in that order
+        self._left: set[Admission] = set()  # The requests in `_waiting` that were withdrawn.
+        # The admitted requests, each with the time at which its `LONGEST_RUN` ends, earliest first.
+        self._running: dict[Admission, float] = {}
         self._weight = 0
 
     @property

@@ -128,9 +128,9 @@ class Surroundings(NamedTuple):
     has_format_13: Callable[[], bool] = lambda: False  # This function returns True once no node of 0.9.0 remains.
     max_backoff: float | None = None  # The class's `max_backoff` option: the longest pause before a retry, in seconds.
     row_budget: int = 0  # The class's limit for the bytes of all its rows, or 0 if the class has no rows.
-    # How long the cluster keeps the records of handled messages (see `Checkpoint.history`), or 0 if the class has no history.
+    # The milliseconds for which the cluster keeps the records of handled messages, or 0 if the class has no history.
     history: int = 0
-    # The class's limit for the size of its history, in bytes.
+    # The class's limit for the size of its history, in bytes. 0 selects the default, `HISTORY_BUDGET`.
     history_budget: int = 0
     # This text ends the log line about a finding, such as an unused outcome, and says where the cluster has recorded that finding.
     where_to_look: str = ""
@@ -169,9 +169,9 @@ class Turn:
         needs_state: Whether the instance can't start before an operator gives it a state.
     """
 
+    # `KeyTurn.__slots__` explains why some attributes are slots.
     __slots__ = (
         "__dict__",
-        # `KeyTurn.__slots__` explains why some attributes are slots.
         "__weakref__",
         "_fresh_until",
         "_is_cancelled",

@@ -10,26 +10,27 @@ from coterie.actors.errors import Deadlock, RejectRecord, meaning
 from coterie.actors.messages.fields import Unfit
 from coterie.durable.encoding.failures import is_answer, is_deliberate, is_over_limit, is_unfit, is_unstorable
 
-DEATHS: Final = 5  # turns that must end at one message before it fails. Fewer could be bad luck
+DEATHS: Final = 5  # A message fails for good only after this many turns have died while running it. Fewer deaths could be bad luck.
 
 
 class Verdict(Enum):
     """What becomes of a message after a failed attempt."""
 
-    RETRY = auto()  # it keeps its place, and runs again with the outcomes of its journal
-    RETRY_WITH_CALLEES = auto()  # likewise, but its failed asks run again, unless their errors are final
-    ANSWER = auto()  # its caller gets the error, and the next message runs
-    SET_ASIDE = auto()  # it becomes a dead letter, and the next message runs
+    RETRY = auto()  # The message keeps its place, and runs again with the outcomes of its journal.
+    RETRY_WITH_CALLEES = auto()  # The message is retried, and its failed asks run again too, unless their errors are final.
+    ANSWER = auto()  # The message's caller gets the error, and the next message runs.
+    SET_ASIDE = auto()  # The message becomes a dead letter, and the next message runs.
 
 
 class FailedAttempt(NamedTuple):
     """The facts on which a verdict depends."""
 
-    error: BaseException | None  # None: its process has died, or has lost the turn
-    number: int  # of the attempt, from 1. Without an error, the deaths in a row that count against the message
+    error: BaseException | None  # The attempt's error, or None if its process has died or has lost the turn.
+    # The number of the attempt, from 1. Without an error, this is the number of deaths in a row that count against the message.
+    number: int
     is_ask: bool = False
-    is_record: bool = False  # it comes from a topic
-    has_begun: bool = False  # this attempt or an earlier one may have begun an ask or a step
+    is_record: bool = False  # Whether the message comes from a topic.
+    has_begun: bool = False  # Whether this attempt or an earlier attempt may have begun an ask or a step.
 
 
 def verdict_for(failed: FailedAttempt, attempts: int, retries: float | None, finish: bool = False, unfit: Unfit = "wait") -> Verdict:
@@ -53,11 +54,11 @@ def _rows_with_finish(failed: FailedAttempt) -> list[tuple[bool, Verdict]]:
         return [(failed.is_ask and not failed.has_begun and failed.number >= DEATHS, end), (True, Verdict.RETRY)]
     return [
         (is_deliberate(error), end),
-        # Half of its work may be done, so no other message may run in its place.
+        # Half of the message's work may be done, so no other message may run in its place.
         (failed.has_begun, Verdict.RETRY_WITH_CALLEES),
-        # The bad input of one caller must not block the others.
+        # A failed ask is answered, because the bad input of one caller must not block the other callers.
         (failed.is_ask, end),
-        # A later message may be the cure, and endless retries would block that one.
+        # A later message may bring the actor back under the limit, and endless retries would block that message.
         (is_over_limit(error), end),
         (True, Verdict.RETRY),
     ]
@@ -77,19 +78,19 @@ def _rows(failed: FailedAttempt, attempts: int, retries: float | None) -> list[t
         ]
     else:
         rows = [
-            # The caller decides whether to try again.
+            # The caller of an ask gets the error, and decides whether to try again.
             (failed.is_ask, Verdict.ANSWER),
-            # The sender had another version of the class, which a deploy may bring here too.
+            # The sender had another version of the class. The message waits, since a deploy may bring that version here too.
             (is_endless and is_unfit(error) and not failed.is_record, retry),
-            # The program has refused the message, or can't take it.
+            # The application has refused the message, or can't take it.
             (isinstance(meaning(error), RejectRecord), Verdict.SET_ASIDE),
-            # A retry would get the same error, while the rest of the circle waits.
+            # A retry would meet the same deadlock, while the other actors in the circle of asks wait.
             (isinstance(meaning(error), Deadlock), Verdict.SET_ASIDE),
-            # It has used all its attempts.
+            # The message has used all its attempts.
             (is_limited and failed.number >= attempts, Verdict.SET_ASIDE),
-            # A later message may be the cure, and endless retries would block that one.
+            # A later message may remove the cause of the error, and endless retries would block that message.
             (is_endless and (is_answer(error) or is_over_limit(error)), Verdict.SET_ASIDE),
-            # A retry would repeat the outside calls, and end in the same way.
+            # A result can't be stored. A retry would repeat the calls to outside services, and end in the same way.
             (is_limited and retries is None and is_unstorable(error), Verdict.SET_ASIDE),
             (True, retry),
         ]
