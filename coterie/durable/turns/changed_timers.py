@@ -23,7 +23,7 @@ class Revision:
 
 class _Change(NamedTuple):
     digest: str
-    # The revision at which the timer was last replaced or cancelled, or None if it was only set again with the same message.
+    # The revision at which the timer was last replaced or cancelled, or None if a repeating timer was only set again unchanged.
     replaced: Revision | None
     latest: Revision
 
