@@ -14,21 +14,22 @@ from coterie.state.durable.key_tables import Head
 from coterie.state.durable.table import ActorTable
 
 QUERY: Final = "ask_queues"
-MAX_KEYS: Final = 512  # in one read
+MAX_KEYS: Final = 512  # One read can ask about at most this many keys.
 
 
 class Queue(NamedTuple):
     """The asks in one mailbox, or in all mailboxes of a class."""
 
     waiting: int = 0
-    passed: int = 0  # asks that have left. For one key, it counts all messages, and may begin again once none waits
-    works: bool = False  # False: it is paused, stuck, or without a process
+    # The number of asks that have left the mailbox. For one key, it counts all messages, and may restart from 0 once none waits.
+    passed: int = 0
+    works: bool = False  # This is false if the actor or key is paused, stuck, or without a process.
 
 
 class Queues(NamedTuple):
-    whole: Queue  # a class with keys has a queue only while keys with asks wait for a worker
+    whole: Queue  # The asks of the whole actor. For a class with keys, they count as waiting only while keys with asks wait for a worker.
     keys: dict[str, Queue]
-    line: int = 0  # the number of those keys
+    line: int = 0  # The number of keys with asks that wait for a worker.
 
 
 _REQUEST: Final = msgspec.msgpack.Decoder(tuple[str, Annotated[list[str], msgspec.Meta(max_length=MAX_KEYS)]])

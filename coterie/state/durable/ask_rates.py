@@ -10,10 +10,13 @@ from typing import Final, NamedTuple
 
 from coterie.state.durable.commands import ActorRecord
 
-INTERVAL: Final = 4.0  # least seconds between two samples. A node makes a report every five seconds, and one for each status
-INTERVALS: Final = 4  # that count
-OVERLOADED: Final = 3  # of those. A burst or a takeover touches at most two, and the warning outlasts one good interval
-GROWTH: Final = 1.1  # times the answers, from which accepted asks count as piling up
+# At least this many seconds pass between two samples. A node makes a report every five seconds, and for each status request.
+INTERVAL: Final = 4.0
+INTERVALS: Final = 4  # Only this many recent intervals count.
+# An actor is overloaded if it fell behind in this many of the recent intervals. A burst or a takeover touches at most two intervals, and
+# the warning outlasts one good interval.
+OVERLOADED: Final = 3
+GROWTH: Final = 1.1  # Asks count as piling up once an actor gets this many times as many asks as it answers.
 
 
 class Sample(NamedTuple):
@@ -21,20 +24,20 @@ class Sample(NamedTuple):
 
     time: float
     record: ActorRecord
-    in_line: int = 0  # keys with asks that wait for a free slot
-    grants: frozenset[object] = frozenset()  # the oldest of each worker
-    is_held_up: bool = False  # a key is stuck, or has waited long for another actor
+    in_line: int = 0  # The number of keys with asks that wait for a free slot.
+    grants: frozenset[object] = frozenset()  # The oldest grants of each worker.
+    is_held_up: bool = False  # This is true if a key is stuck, or has waited long for another actor.
 
 
 class Rates(NamedTuple):
     """The asks of one interval, by the second."""
 
-    offered: float  # accepted or refused
+    offered: float  # The asks per second that arrived, whether accepted or refused.
     answered: float
     refused: float
     timed_out: float
-    waiting: int  # at its end
-    lacks_slots: bool  # they have waited for a worker, and not just for their own key
+    waiting: int  # The number of asks that waited at the end of the interval.
+    lacks_slots: bool  # This is true if the asks have waited for a worker, and not just for their own key.
 
 
 def _excess(before: Sample, after: Sample) -> Rates | None:
@@ -46,10 +49,11 @@ def _excess(before: Sample, after: Sample) -> Rates | None:
     refused = new.asks_refused - old.asks_refused + refused_in_line
     offered = new.asks_accepted - old.asks_accepted + refused
     lacks_slots = bool(before.in_line and after.in_line) or 2 * refused_in_line > refused
-    # Asks also pile up behind one slow call, or on the keys of a dead process, while other keys answer.
+    # Asks also pile up behind one slow call, or on the keys of a dead process, while other keys answer. That is not an overload.
     is_held_up = not lacks_slots and (after.is_held_up or not before.grants.isdisjoint(after.grants))
     piles_up = answered > 0 and offered >= GROWTH * answered and not is_held_up
-    if not piles_up and not (refused > 0 and offered > answered):  # a backlog that shrinks needs no remedy
+    # Refusals alone are no overload, because a backlog that shrinks needs no remedy.
+    if not piles_up and not (refused > 0 and offered > answered):
         return None
     seconds = after.time - before.time
     timed_out = new.asks_timed_out - old.asks_timed_out
@@ -65,7 +69,8 @@ class AskRates:
 
     def add(self, sample: Sample) -> None:
         last = self._last
-        if last is None or sample.record.paused_at or sample.record.asks_accepted < last.record.asks_accepted:  # or a new actor
+        # We start over after a pause, and if the counter has fallen, which means that the actor was created anew.
+        if last is None or sample.record.paused_at or sample.record.asks_accepted < last.record.asks_accepted:
             self._intervals.clear()
         elif sample.time < last.time + INTERVAL:
             return
@@ -97,7 +102,7 @@ def why_overloaded(rates: Rates, has_keys: bool, callee: str) -> str:
     if callee:
         remedy = f"its calls wait for the actor {callee!r}, so check that one first; otherwise, {remedy}"
     parts = [f"it gets {_rate(rates.offered)} asks a second, and answers {_rate(rates.answered)}", f"{rates.waiting:,} wait"]
-    if rates.refused or rates.timed_out:  # senders of 0.8.0 report no timeouts, so a 0 would mislead
+    if rates.refused or rates.timed_out:  # Senders of 0.8.0 report no timeouts, so we omit these rates if both are 0, which would mislead.
         parts.append(f"{_rate(rates.refused)} a second are refused, and {_rate(rates.timed_out)} time out")
     return f"is overloaded: {'; '.join(parts)}; {remedy}"
 

@@ -32,8 +32,8 @@ from coterie.state.durable.receipts import Receipts, Settled
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, Tables, number_key, pack, text_key
 
-NAMED_IN_CIRCLE: Final = 16  # actors that the text of a deadlock names
-KEY_IN_CIRCLE: Final = 80  # characters of each key
+NAMED_IN_CIRCLE: Final = 16  # The error text of a deadlock names at most this many actors.
+KEY_IN_CIRCLE: Final = 80  # An error text shows at most this many characters of each key.
 
 
 class Party(NamedTuple):
@@ -51,7 +51,7 @@ class Origin(NamedTuple):
 
     topic: str
     seq: int
-    token: int  # of its turn
+    token: int  # The fencing token of the turn in which the call has asked.
 
 
 class OpenAsk(msgspec.Struct, array_like=True, eq=False):
@@ -60,13 +60,15 @@ class OpenAsk(msgspec.Struct, array_like=True, eq=False):
     origin: Origin
     digest: bytes
     callee: Party
-    method: str  # "": a message for `on_receive`
+    method: str  # The name of the called method, or "" if the message is for `on_receive`.
     ticket: bytes
     since: float
-    handled: bool = False  # its reply is still in the outbox
-    waits: bool = False  # it is an edge. That outlasts the caller's turn, because the message will wait again
-    starts: bool = False  # as in `Ask`
-    label: str | None = None  # of its message. None before format 11
+    handled: bool = False  # This is true if the callee has handled the message, but the reply is still in the outbox.
+    # This is true while the caller waits, which makes the ask an edge in the search for deadlocks. The edge outlasts the caller's turn,
+    # because the caller's message will wait again.
+    waits: bool = False
+    starts: bool = False  # This is true if the ask comes from `on_start` of a named actor.
+    label: str | None = None  # The method or class of the ask's message (see `label_in`), or None before format 11.
 
 
 class Answer(NamedTuple):
@@ -75,9 +77,9 @@ class Answer(NamedTuple):
     reply: Output
 
 
-# By key and id
+# This table holds the answers to an actor's asks, each under the caller's key plus the ask's id.
 ANSWERS: Final = Kind[Answer](b"Q", pack, msgspec.msgpack.Decoder(Answer).decode, scope=Scope.ACTOR, salvage=REBUILT)
-# Likewise. From format 11 on, the outcomes of stored messages are here instead
+# From format 11 on, this table takes the place of `ANSWERS` for calls that handle a stored message. Its rows have the same layout.
 KEPT: Final = Kind[Answer](b"Z", pack, ANSWERS.decode, scope=Scope.ACTOR, salvage=REBUILT)
 _decode_open: Final = msgspec.msgpack.Decoder(list[OpenAsk]).decode
 
@@ -86,8 +88,9 @@ class Waiters:
     """An index of the edges that leave one actor, for the status. No rule reads it."""
 
     def __init__(self) -> None:
-        self.keys: Counter[str] = Counter()  # the edges of each key that has some
-        self.by_callee: dict[str, dict[OpenAsk, None]] = {}  # by its name, oldest first. No inner dictionary is empty
+        self.keys: Counter[str] = Counter()  # This counts, for each key that waits, the asks for which it waits.
+        # This maps a callee's name to the asks that wait for it, oldest first. No inner dictionary is empty.
+        self.by_callee: dict[str, dict[OpenAsk, None]] = {}
 
     def add(self, ask: OpenAsk) -> None:
         self.keys[ask.caller.key] += 1
@@ -132,8 +135,9 @@ class Asks:
         self.kept: dict[str, Table[Answer]] = {}
         self.on_answer: Callable[[OpenAsk, Output], object] = lambda ask, reply: None
         self.waiters: dict[str, Waiters] = {}
-        self._by_ticket: dict[bytes, list[OpenAsk]] = {}  # callers share a ticket if they give the same `message_id`
-        self._awaited: Counter[Party] = Counter()  # the edges that lead to each callee
+        # One ticket can have several open asks, because callers share a ticket if they give the same `message_id`.
+        self._by_ticket: dict[bytes, list[OpenAsk]] = {}
+        self._awaited: Counter[Party] = Counter()  # This counts the asks that wait for each callee.
 
     def add_actor(self, name: str) -> None:
         self.answers[name] = self._tables.open(ANSWERS, text_key(name))
@@ -190,7 +194,8 @@ class Asks:
 
     def ask(self, caller: Party, token: int, ask: Ask) -> Output | None:
         """Begin to wait. Returns the message to send, if this is the first time."""
-        self._changed(Settled(ask.id))  # the reader may have an answer, also if nothing changes
+        # We wake a process that waits for this answer even if nothing changes, because the answer may be stored already.
+        self._changed(Settled(ask.id))
         if (known := self.open.get(caller, {}).get(ask.id)) is not None:
             self._wait(known, is_sent=True) if known.digest == ask.digest else self._stop_waiting(known)
             return None
@@ -224,7 +229,8 @@ class Asks:
         if ask.waits or ask.handled:
             return True
         while circle := self._path(ask.callee, ask.caller):
-            # A failed start would close the same circle in each new turn, while the others wait for ever.
+            # If the ask of an `on_start` failed, each new turn would close the same circle while the other actors wait for ever. So we try
+            # to fail another ask in the circle instead.
             if not (ask.starts and self._break_elsewhere(circle)):
                 self._answer(ask, Output("error", DEADLOCK_AFTER_SENDING if is_sent else DEADLOCK, describe_circle(circle).encode()))
                 return False

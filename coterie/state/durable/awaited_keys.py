@@ -16,9 +16,9 @@ QUERY: Final = "awaited_keys"
 class Demand(NamedTuple):
     """The keys of a class for which callers wait."""
 
-    awaited: list[str]  # among the grants of one worker
-    has_awaited_in_line: bool = False  # whether an actor waits for a key that lacks a slot
-    has_asked_in_line: bool = False  # the same for other callers
+    awaited: list[str]  # The keys granted to this worker for which another actor waits.
+    has_awaited_in_line: bool = False  # This is true if an actor waits for a key that has no slot yet.
+    has_asked_in_line: bool = False  # This is true if a caller that is not an actor waits for a key that has no slot yet.
 
 
 _REQUEST: Final = msgspec.msgpack.Decoder(tuple[str, str])

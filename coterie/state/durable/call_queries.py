@@ -38,44 +38,44 @@ from coterie.state.durable.table import ActorTable
 CALLS: Final = "open_calls"
 METHODS: Final = "method_totals"
 QUERIES: Final = (CALLS, METHODS)
-MAX_CALLS: Final = 100  # running ones in an answer, and as many stuck ones
-MAX_STEPS: Final = 20  # of one call in an answer
+MAX_CALLS: Final = 100  # An answer lists at most this many running calls, and as many stuck calls.
+MAX_STEPS: Final = 20  # An answer lists at most this many steps of one call.
 # These limits bound the work of one read.
 STUCK_KEYS: Final = 1000
 SEARCHED_MESSAGES: Final = 1000
-ENTRIES: Final = 4000  # of journals
+ENTRIES: Final = 4000  # One read visits at most this many journal entries.
 MESSAGE_BYTES: Final = 16 << 20
 
 
 class CallQuery(NamedTuple):
     actor: str
-    key: str = ""  # "": all
+    key: str = ""  # The key whose call is wanted, or "" for all keys.
     most: Annotated[int, msgspec.Meta(ge=1, le=MAX_CALLS)] = 20
-    contains: str = ""  # selects the mailboxes in which a message has this text
+    contains: str = ""  # If this is set, the read selects the mailboxes in which a message contains this text.
 
 
 class OpenCall(msgspec.Struct, array_like=True):
     """The first message of a key or a named actor. Times are Unix seconds."""
 
     key: str
-    since: float  # when it became the first one
+    since: float  # The time at which the message became the first in its mailbox.
     waiting: int
-    node: str = ""  # "": no attempt runs
+    node: str = ""  # The node on which an attempt runs, or "" if no attempt runs.
     error: str = ""
     retry_at: float = 0.0
     needs_retry: bool = False
-    message: str = ""  # this and the rest are unknown if the actor may be handling a topic's record
+    message: str = ""  # The id of the message. This field and all later fields stay empty if the actor may be handling a topic's record.
     label: str = ""
     arguments: Cut | None = None
     draft: Draft = Draft()
-    steps: list[Outcome] | None = None  # None also if they are too many to read
+    steps: list[Outcome] | None = None  # The call's steps and asks. This is None if they are unknown, or too many to read.
     unlisted_steps: int = 0
 
 
 class OpenCalls(msgspec.Struct, array_like=True):
     calls: list[OpenCall] = []
     has_more: bool = False
-    is_sample: bool = False  # older stuck calls may be missing, or a search has left out messages
+    is_sample: bool = False  # This is true if older stuck calls may be missing, or if a search has left out messages.
     can_cancel: bool = False
     refusal: str = ""
 
@@ -123,7 +123,7 @@ def _of_keys(keys: Keys, query: CallQuery) -> OpenCalls:
     if query.key:
         head = rows.find(query.key)
         return OpenCalls([_call_of(keys, head)] if head is not None and head.waiting else [])
-    # Each kind has its own limit, so that many stuck keys can't hide one that hangs.
+    # Running and stuck calls each have their own limit, so that many stuck keys can't hide a key that hangs.
     grants = heapq.merge(*(held.values() for held in keys.grants.held.values()), key=lambda grant: grant.since)
     running = [rows.head(grant.key) for grant in islice(grants, query.most)]
     stuck = heapq.nsmallest(query.most, map(rows.head, islice(rows.stuck, STUCK_KEYS)), key=lambda head: head.since)
@@ -200,7 +200,7 @@ def _add_message(table: ActorTable, party: Party, call: OpenCall, message: Messa
     if (journal := table.journals.find(party, *place)) is None:
         call.steps = []
         return 0
-    if journal.count > most_entries:  # each entry has raised that count
+    if journal.count > most_entries:  # Each entry has raised `journal.count`, so that count is an upper bound for the number of entries.
         return 0
     steps = list(outcomes_of(table, party, row, journal))
     shown = heapq.nlargest(MAX_STEPS, steps, key=lambda step: (not step.size and not step.failure, step.begun))

@@ -21,7 +21,7 @@ from coterie.state.durable.table import ActorTable
 from coterie.state.durable.tombstones import removed_at, tombstone_for
 
 _TEXT: Final = "the message was cancelled before it had begun a step or an ask"
-# The bytes of this reply are part of the protocol. From its header, a caller's `error_of` builds the error.
+# The bytes of this reply are part of the protocol. The caller's `error_of` builds the exception from the reply's header.
 REMOVAL: Final = Output(
     "error",
     ENDED,
@@ -46,7 +46,8 @@ def cancel_message(table: ActorTable, command: CancelMessage, index: int) -> Res
         size += size_of(waiting.message)
         if seen == command.most or size >= PAGE_BYTES:
             return Stepped({}, position)
-    return _answer(CancelOutcome.TOO_LATE if command.ticket else CancelOutcome.UNKNOWN)  # such a ticket's reply is in the outbox
+    # If a ticket still waits but its message is not in the mailbox, the message has ended, and its reply is in the outbox.
+    return _answer(CancelOutcome.TOO_LATE if command.ticket else CancelOutcome.UNKNOWN)
 
 
 def _answer(outcome: CancelOutcome) -> Stepped:
@@ -54,7 +55,7 @@ def _answer(outcome: CancelOutcome) -> Stepped:
 
 
 def _why_unable(table: ActorTable, actor: ActorRecord) -> str:
-    if not actor.stored_at:  # no process has told its options yet, and none of its messages has begun
+    if not actor.stored_at:  # No process has reported the class's options yet, and no message has begun, so a cancel is allowed.
         return ""
     workers = table.keyed[actor.name].grants.workers.values() if actor.name in table.keyed else ()
     if max((worker.reads for worker in workers), default=actor.reads) < FORMAT_13:
@@ -72,7 +73,7 @@ def _outcome_of_ended(table: ActorTable, ticket: bytes) -> CancelOutcome:
 
 
 def mailbox_of(table: ActorTable, party: Party, after: int = 0) -> Iterator[tuple[int, Waiting]]:
-    """Yield the rows of a mailbox whose positions are above `after`, with those."""
+    """Yield the position and the row of each message after the position `after`."""
     if not party.key:
         return table.mailboxes[party.actor].after(after)
     rows = table.keyed[party.actor].rows
@@ -93,7 +94,8 @@ def _cancel(table: ActorTable, party: Party, position: int, waiting: Waiting) ->
         return Refused(f"this key of the actor {party.actor!r} runs in a process of 0.9.0 or earlier; {_UPGRADE}")
     if not table.journals.request_cancel(party, identity):
         return _answer(CancelOutcome.TOO_LATE)
-    if table.journals.is_cancel_pending(party, identity):  # a later repeat must not end the pauses of a refund
+    # Once the cancel has taken effect, a repeat must not end the pauses between retries of the cleanup, such as a refund.
+    if table.journals.is_cancel_pending(party, identity):
         _alert_turn(table, party, position)
     return _answer(CancelOutcome.REQUESTED)
 
@@ -147,7 +149,8 @@ def cancels_for(table: ActorTable, name: str, lock: str, after: int) -> list[Can
     if (keys := table.keyed.get(name)) is not None:
         grants = [grant for grant in keys.grants.held.get(lock, {}).values() if grant.cancelled_at > after]
         return [_cancels_in(table, Party(name, grant.key), grant.number, GRANT_MESSAGES) for grant in grants]
-    count = min(actor.last_cancelled - actor.handled, 2 * PAGE_MESSAGES)  # it fetches a page before the previous one is stored
+    # We look at two pages, because the process fetches the next page before the previous page is stored.
+    count = min(actor.last_cancelled - actor.handled, 2 * PAGE_MESSAGES)
     return [_cancels_in(table, Party(name, ""), 0, count)] if count > 0 else []
 
 
@@ -159,6 +162,6 @@ def _cancels_in(table: ActorTable, party: Party, grant: int, count: int) -> Canc
         size += size_of(waiting.message)
         if size >= 2 * PAGE_BYTES:
             break
-    # A message with a journal runs only once the end of all earlier ones is stored.
+    # Only the first message matters here: a message with a journal runs only once the end of all earlier messages is stored.
     requested = [each[:2] for each in map(Identity.of, messages[:1]) if table.journals.is_cancel_pending(party, each)]
     return Cancels(party.key, grant, [each.seq for each in messages if removed_at(each)], requested)

@@ -21,50 +21,53 @@ from coterie.state.declarations import Effect, declare
 from coterie.transport.escaping import as_argument
 from coterie.transport.tokens import Role
 
-METHOD: Final = "()"  # follows the name of a called method, in place of a message's class
+METHOD: Final = "()"  # This suffix follows the name of a called method, in the header that otherwise names the class of a message.
 MAILBOX: Final = dead_letter.MAILBOX
-TICKS: Final = "coterie.tick/"  # begins the topic in the `Identity` of a tick, from format 12 on
-KEYS: Final = "coterie.keys/"  # begins the lock with which a process offers slots for keys
+TICKS: Final = "coterie.tick/"  # From format 12 on, the topic in the `Identity` of a tick (the message of a timer) begins with this prefix.
+KEYS: Final = "coterie.keys/"  # A process offers to run keys under a lock whose name begins with this prefix.
 
 # These limits are part of the protocol, since nodes with other limits would give other results.
-MAX_DATA: Final = 1 << 20  # bytes of a state, a message or a reply
-# Bytes of a state that a deploy has enlarged, from format 11 on. It must fit into one request with all the asks of a call.
+MAX_DATA: Final = 1 << 20  # A state, a message or a reply has at most this many bytes.
+# From format 11 on, a state that a deploy has enlarged may have this many bytes. Such a state must still fit into one request, together
+# with all the asks of a call.
 MAX_GROWN_STATE: Final = 2 << 20
-LARGE_STATE: Final = MAX_DATA * 4 // 5  # bytes above which the status warns
-MAX_MAIL: Final = 256  # messages in one command
-MAX_OUTPUTS: Final = 1 << 17  # in one command
-MAX_KEY: Final = 1024  # bytes of a key in UTF-8
-MAX_ROW_ID: Final = 400  # bytes of the id of a row in UTF-8
-MAX_SHELVES: Final = 64  # declarations of rows in a class
-MAX_COMMITS: Final = 4096  # in one command
-MAX_ASKS: Final = 20_000  # asks and steps of one message
-MAX_METHODS: Final = 256  # in `KeyCommits.waiting_methods`
-SUSPICIOUS: Final = 2  # turns without progress, after which a message may be what ends them
-KEPT_BYTES: Final = 1024  # of each value in a history
-KEPT_TEXT: Final = 500  # characters of each error there
-KEPT_STEPS: Final = 100  # steps, asks and tells in one record: the first half of them, and the last
-HISTORY_BUDGET: Final = 256 << 20  # bytes of an actor's history, unless its class gives a size
-OVERHEAD: Final = 128  # bytes that a message or an output counts besides its data and headers
+LARGE_STATE: Final = MAX_DATA * 4 // 5  # The status warns of a state with more bytes than this.
+MAX_MAIL: Final = 256  # One command carries at most this many messages.
+MAX_OUTPUTS: Final = 1 << 17  # One checkpoint, or one commit of a key, carries at most this many outputs.
+MAX_KEY: Final = 1024  # A key has at most this many bytes in UTF-8.
+MAX_ROW_ID: Final = 400  # The id of a row has at most this many bytes in UTF-8.
+MAX_SHELVES: Final = 64  # A class can declare at most this many collections of rows.
+MAX_COMMITS: Final = 4096  # One command carries at most this many commits of keys.
+MAX_ASKS: Final = 20_000  # One message can make at most this many asks and steps.
+MAX_METHODS: Final = 256  # `KeyCommits.waiting_methods` lists at most this many methods.
+SUSPICIOUS: Final = 2  # After this many turns without progress, a message is suspected of killing the processes that run it.
+KEPT_BYTES: Final = 1024  # A history keeps this many bytes from the start of each value.
+KEPT_TEXT: Final = 500  # A history keeps this many characters of each error.
+# A history record lists at most this many steps, asks and tells. Of a longer list, it keeps the first 50 and the last 50.
+KEPT_STEPS: Final = 100
+HISTORY_BUDGET: Final = 256 << 20  # An actor's history may take this many bytes, unless its class sets another size.
+OVERHEAD: Final = 128  # A message or an output counts this many bytes towards limits, besides its data and headers.
 
-NO_STATE: Final = b"\0lost"  # `coterie recover` stores this for a lost state. It is no JSON, so no class can read it
+NO_STATE: Final = b"\0lost"  # `coterie recover` stores these bytes in place of a lost state. They are not JSON, so no class can read them.
 STATE_IS_LOST: Final = "damage on a disk has destroyed the state; replace or delete this key"
-ERROR_DETAILS: Final = "\x1fe"  # the header of an error with its JSON
+ERROR_DETAILS: Final = "\x1fe"  # This header of an error reply holds the error's details as JSON.
 SKIPPED: Final = "an operator has skipped the message"
 SAME_NAMES: Final = "keep the keys, the methods and the names of steps the same in each attempt, as with self.node.uuid"
 
-# An error that answers an ask has one of these as its `target`, unless the callee has raised it.
+# An error that answers an ask has one of the following values as its `target`. An ordinary error of the callee has none.
 DEADLOCK: Final = "deadlock"
 DEADLOCK_AFTER_SENDING: Final = "deadlock after sending"
 REFUSED: Final = "refused"
-CHANGED: Final = "changed"  # the arguments differ from those of the first time
+CHANGED: Final = "changed"  # The ask was repeated with other arguments than the first time.
 NO_OUTCOME: Final = "no outcome"
-ENDED: Final = "ended"  # the callee has raised it, but its message must never run again
+ENDED: Final = "ended"  # The callee has raised the error, but the callee's message must never run again.
 
-# The pause of a message that waits for an operator's retry, because the result of its step can't be stored. A century in milliseconds.
+# A message whose step has a result that can't be stored pauses until an operator retries it. That pause is a century in milliseconds.
 UNTIL_RETRY: Final = 36_500 * 86_400_000
 
-ID_TIME: Final = 600  # seconds for which a repeat with the same id is safe
-ID_MARGIN: Final = 60  # further seconds, for a repeat that is under way and for clocks that step
+ID_TIME: Final = 600  # A message can safely be sent again with the same id for this many seconds.
+# The cluster remembers an id for this many further seconds, to allow for a repeat in transit and for clocks that jump.
+ID_MARGIN: Final = 60
 
 Name = Annotated[str, Meta(min_length=1, max_length=MAX_NAME)]
 Key = Annotated[str, Meta(min_length=1, max_length=MAX_KEY)]
@@ -73,13 +76,17 @@ Data = Annotated[bytes, Meta(max_length=MAX_DATA)]
 State = Annotated[bytes, Meta(max_length=MAX_GROWN_STATE)]
 Number = Annotated[int, Meta(ge=0, le=1 << 62)]
 Seconds = Annotated[int, Meta(ge=0, le=1 << 20)]
-Ticket = Annotated[bytes, Meta(max_length=16)]  # identifies a message for repeats and for its reply. Empty: nothing does
-Id = Annotated[bytes, Meta(min_length=16, max_length=16)]  # of an ask or a step
-Timeout = Annotated[float, Meta(ge=0, le=1 << 40)]  # seconds that a call of the class may take. 0: it has no limit
+# A ticket identifies a message, so that the cluster can drop repeats and find the reply. A message with an empty ticket has no such id.
+Ticket = Annotated[bytes, Meta(max_length=16)]
+Id = Annotated[bytes, Meta(min_length=16, max_length=16)]  # An `Id` identifies an ask or a step.
+# A `Timeout` is the number of seconds that a call of the class may take, or 0 for no limit.
+Timeout = Annotated[float, Meta(ge=0, le=1 << 40)]
 Headers = Annotated[dict[str, str], Meta(max_length=128)] | None
-# "retrying": a message fails. "hung": a call doesn't return. "failed": the instance could not start. "stopped": it has stopped itself.
+# A named actor is "retrying" while a message fails, and "hung" while a call doesn't return. It is "failed" if its instance could not start,
+# and "stopped" if the instance has stopped itself.
 Condition = Literal["running", "retrying", "hung", "failed", "stopped"]
-# How a commit ends its grant. "": it doesn't. "retry": after a pause. "decline": another worker must try. "park": none can read the state.
+# An `Ending` says how a commit ends its grant, which is a worker's right to run a key. With "", the grant goes on. With "retry", the key
+# runs again after a pause. With "decline", another worker must try. With "park", the key waits because no worker can read its state.
 Ending = Literal["", "done", "delete", "retry", "decline", "park"]
 
 
@@ -89,7 +96,7 @@ class Mail(NamedTuple):
     data: Data
     headers: Headers = None
     ticket: Ticket = b""
-    keep: Seconds = 0  # for how long the cluster remembers the ticket after the actor has handled the message
+    keep: Seconds = 0  # The cluster remembers the ticket for this many seconds after the actor has handled the message.
     asks: bool = False
 
 
@@ -97,26 +104,27 @@ class Ask(NamedTuple):
     """A message for whose reply an actor waits. The same `id` sends it only once."""
 
     id: Id
-    topic: Text  # this and `seq` are those of the `Identity` of the caller's message
-    seq: Number  # 0: the call has no stored message
-    digest: Ticket  # of the arguments
+    topic: Text  # `topic` and `seq` come from the `Identity` of the message that the caller is handling.
+    seq: Number  # This is 0 if the asking call handles no stored message.
+    digest: Ticket  # A hash of the ask's arguments.
     actor: Name
     mail: Mail
-    starts: bool = False  # it comes from `on_start` of a named actor
+    starts: bool = False  # This is true if the ask comes from `on_start` of a named actor.
 
 
 class Message(NamedTuple):
     """A message on its way to an actor. Messages sort in the order of the log."""
 
-    entry: int  # the Raft index
-    order: int  # its place in that entry
-    topic: str  # "": the mailbox
+    entry: int  # The Raft index of the log entry that brought the message.
+    order: int  # The position of the message within its log entry.
+    topic: str  # The topic of the message, or "" if the message comes from the mailbox.
     seq: int
     time: float
-    data: bytes | None  # None: the topic has no records up to `seq`, or this message of the mailbox is lost
+    data: bytes | None  # The payload. None means that the topic has no records up to `seq`, or that this message of the mailbox is lost.
     headers: dict[str, str] | None = None
     asks: bool = False
-    missed: int = 0  # how many of those missing records the actor should have got
+    # If the topic lacks the records up to `seq`, this is the number of missing records that the actor should have received.
+    missed: int = 0
 
 
 _IDENTITY: Final = re.compile(r"([01]) ([0-9]{1,18}) ([0-9]{1,18}\.[0-9]{1,20}) (.*)", re.DOTALL)
@@ -130,8 +138,9 @@ class Identity(NamedTuple):
 
     topic: str
     seq: int
-    time: float  # so that its `uuid` differs from that of another cluster, or of one before a restore
-    is_kept: bool = False  # it had a journal when it failed. If that is gone, it must not run
+    time: float  # The Unix time of the arrival. It makes the call's `uuid` differ from that in another cluster, or before a restore.
+    # This is true if the message had a journal when it failed. If that journal is gone, the message must not run again.
+    is_kept: bool = False
 
     def __str__(self) -> str:
         return f"{self.is_kept:d} {self.seq} {self.time:.3f} {self.topic}"
@@ -179,13 +188,13 @@ class TimerChange(NamedTuple):
     """
 
     name: Name
-    data: Data | None = None  # None: cancel it
+    data: Data | None = None  # The payload of the timer's message, or None to cancel the timer.
     headers: Annotated[dict[str, str], Meta(max_length=8)] | None = None
     after: Number = 0
-    at: Number = 0  # since the epoch
+    at: Number = 0  # The due time, in milliseconds since the Unix epoch.
     every: Number = 0
-    digest: Annotated[str, Meta(pattern="^[0-9a-f]{0,32}$")] = ""  # of `every` and the message
-    anew: bool = False  # an earlier change in the same checkpoint has ended its period
+    digest: Annotated[str, Meta(pattern="^[0-9a-f]{0,32}$")] = ""  # A hash of `every` and the timer's message.
+    anew: bool = False  # This is true if an earlier change in the same checkpoint has ended the timer's period, so the period starts again.
 
     @property
     def period(self) -> int | str:
@@ -196,25 +205,26 @@ class Plan(NamedTuple):
     """The next tick of a timer with `cron`."""
 
     due: Number
-    note: Text  # the milliseconds at which it was planned, a space, and its local time
+    note: Text  # The Unix time in milliseconds at which the tick was planned, then a space, then the tick's local time.
 
 
 class Page(NamedTuple):
     """The next messages of an actor."""
 
     messages: list[Message]
-    more: bool = False  # further ones did not fit
+    more: bool = False  # This is true if further messages wait that are not on this page.
 
 
 class Output(NamedTuple):
     """A record, a message, a task or a reply that an actor sends."""
 
-    kind: Literal["publish", "tell", "reply", "error", "enqueue", "ask"]  # only the cluster makes an "ask" from an `Ask`
-    target: Text  # the topic, the actor or the task
-    data: bytes  # for a task, its encoded `Enqueue`
+    # A process never sends the kind "ask". Only the cluster makes such an output, from an `Ask`.
+    kind: Literal["publish", "tell", "reply", "error", "enqueue", "ask"]
+    target: Text  # The name of the topic, the actor or the task that gets the output.
+    data: bytes  # The payload. For a task, it is the encoded `Enqueue` command.
     headers: Headers = None
     message_id: Name | None = None
-    ticket: Ticket = b""  # this and `keep` are those of a `Mail`
+    ticket: Ticket = b""  # `ticket` and `keep` become the fields of the same names in the `Mail` that this output sends.
     keep: Seconds = 0
 
 
@@ -233,21 +243,23 @@ class Got(NamedTuple):
     topic: Text
     seq: Number
     ids: list[Id]
-    is_final: bool  # they are errors and timeouts, after which the call has begun another ask or step. Their order doesn't count
+    # This is true if `ids` names errors and timeouts after which the call has begun another ask or step. The order of such ids doesn't
+    # matter.
+    is_final: bool
 
 
 class MarkKind(StrEnum):
     """What a mark says. The values are stored."""
 
-    RAISED = "raised"  # a step has raised a deliberate error
-    TIMED_OUT = "timed out"  # the `timeout` of an ask has passed
-    INTERRUPTED = "interrupted"  # the call has cancelled its own wait
+    RAISED = "raised"  # A step has raised a deliberate error.
+    TIMED_OUT = "timed out"  # The `timeout` of an ask has passed.
+    INTERRUPTED = "interrupted"  # The call has cancelled its own wait.
     GAVE_UP = "gave up"
-    CANCELLED = "cancelled"  # `CallCancelled` has landed on this wait
-    GUARD = "guard"  # the call refuses `cancel` from here on
-    # These have no outcome:
-    CLOCK = "clock"  # when a wait with `give_up_after` has first begun. Its label is the last error
-    REQUEST = "request"  # somebody has cancelled the message
+    CANCELLED = "cancelled"  # This wait has raised `CallCancelled`.
+    GUARD = "guard"  # The call refuses `cancel` from here on.
+    # Marks of the following kinds have no outcome.
+    CLOCK = "clock"  # The mark records when a wait with `give_up_after` first began. Its label is the last error.
+    REQUEST = "request"  # Somebody has asked to cancel the message.
 
 
 class MarkedAsk(NamedTuple):
@@ -258,16 +270,16 @@ class MarkedAsk(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """A fact about a wait, such as its failure. It replaces one with its id."""
+    """A fact about a wait, such as its failure. It replaces a mark with the same id."""
 
     id: Id
     topic: Text
     seq: Number
-    kind: MarkKind | None  # None: remove it
-    wait: Id  # of that ask or step
+    kind: MarkKind | None  # None removes the stored mark with this id.
+    wait: Id  # The id of the ask or step that the mark is about.
     label: Text = ""
     outcome: Output | None = None
-    seconds: Timeout = 0.0  # that the wait has taken. For INTERRUPTED, that its whole attempt has taken
+    seconds: Timeout = 0.0  # The duration of the wait in seconds. For INTERRUPTED, it is the duration of the whole attempt.
     ask: MarkedAsk | None = None
 
 
@@ -276,16 +288,20 @@ class Notes(msgspec.Struct, array_like=True):
 
     results: list[tuple[Step, Output]] = []
     got: list[Got] = []
-    ended: list[tuple[Text, Number]] = []  # the identities of the requeued records that the commit moves past
-    unused: Text = ""  # describes outcomes that the last attempt at a message has not asked for
-    steps: list[Step] = []  # those that begin. Like the asks, they belong to the call that follows the handled messages
-    meanings: dict[Id, Ticket] = {}  # of the asks
-    retried: list[tuple[Text, Number]] = []  # the identities of the failed messages whose next attempt is like a requeue
-    plans: dict[Number, Plan] = {}  # by the number of the tick that the commit ends
-    rests: float = 0.0  # the `paused_at` of a named actor, once its last call has ended
-    given_up: list[Got] = []  # from format 12 on, the waits whose timeout or cancellation has ended an attempt with `finish`
-    started: list[Step] = []  # from format 12 on, those that have begun without waiting. They precede all else in the commit
-    marks: list[Mark] = []  # from format 13 on
+    ended: list[tuple[Text, Number]] = []  # The identities (topic and seq) of the requeued topic records that this commit moves past.
+    unused: Text = ""  # A text for the status that describes stored outcomes which the last attempt at a message has not asked for.
+    # The steps that begin with this commit. Like the asks, they belong to the call that follows the handled messages.
+    steps: list[Step] = []
+    meanings: dict[Id, Ticket] = {}  # This maps the id of each ask in the commit to the `meaning` that its journal entry stores.
+    # The identities of the failed messages whose next attempt may repeat failed asks, as after a requeue.
+    retried: list[tuple[Text, Number]] = []
+    plans: dict[Number, Plan] = {}  # This maps the number of each `cron` tick that the commit ends to the next tick of the same timer.
+    rests: float = 0.0  # A paused named actor reports its `paused_at` here once its last call has ended.
+    # From format 12 on, this lists the waits whose timeout or cancellation has ended an attempt in a class with `finish`.
+    given_up: list[Got] = []
+    # From format 12 on, this lists the steps that began without waiting for a commit. The rules apply them before all else in the commit.
+    started: list[Step] = []
+    marks: list[Mark] = []  # From format 13 on, this lists the marks to store or remove.
 
 
 class Recorded(NamedTuple):
@@ -294,23 +310,28 @@ class Recorded(NamedTuple):
     id: bytes
     digest: bytes
     meaning: bytes
-    kind: bytes  # a digest of an ask's callee, key and label
-    callee: str  # "": a step, or an answer of format 10
+    kind: bytes  # A digest of an ask's callee, key and label.
+    callee: str  # The name of the asked actor. It is "" for a step, and for an answer from format 10.
     label: str
-    size: int = 0  # of its outcome. 0: it has none
-    order: int = 0  # sorts the outcomes as the call has first got them. 0: unknown
-    had_no_effect: bool = False  # it has left no effect in the cluster, so the attempt is free to do something else
-    took: float = 0.0  # seconds until the cluster had its outcome. Infinite if no attempt has got that, like the loser of a race
-    is_final: bool = False  # an attempt has gone on after its error or its timeout
+    size: int = 0  # The size of the outcome in bytes, or 0 if there is no outcome.
+    order: int = 0  # This number sorts the outcomes in the order in which the call first received them. It is 0 if that is unknown.
+    # This is true if the ask or step has left no effect in the cluster, so the next attempt is free to do something else.
+    had_no_effect: bool = False
+    # The seconds until the cluster had the outcome. The value is infinite if no attempt has received the outcome, as for the loser of a
+    # race.
+    took: float = 0.0
+    is_final: bool = False  # This is true if an attempt has gone on after this entry's error or timeout.
 
 
 class JournalPage(msgspec.Struct, array_like=True):
     """A journal as a process reads it from format 13 on. Ages are seconds."""
 
-    entries: list[Recorded] | None  # None: the message has no journal
-    age: float | None = None  # of its oldest entry. None: an earlier format has answered
-    ages: dict[bytes, float] = {}  # of the marks of the kind CLOCK
-    late: dict[bytes, Output | None] = {}  # the errors of the final asks, and None for those whose callee has yet to answer
+    entries: list[Recorded] | None  # This is None if the message has no journal.
+    age: float | None = None  # The age of the oldest entry, or None if the answer came in an earlier format.
+    ages: dict[bytes, float] = {}  # This maps the id of each mark of the kind CLOCK to the mark's age.
+    # This maps the id of each final ask (see `Recorded.is_final`) to its error. The value is None if the callee has yet to answer, or if
+    # the page has no room for the error.
+    late: dict[bytes, Output | None] = {}
 
 
 class _Entry(Protocol):
@@ -333,7 +354,8 @@ class Attempt(NamedTuple):
 
     topic: Text
     seq: Number
-    number: Number  # of turns in a row that have reached this message. 0: its coroutine waits for another actor
+    # The number of turns in a row that have reached this message. It is 0 while the call's coroutine waits for another actor.
+    number: Number
 
 
 class StoredRetry(NamedTuple):
@@ -342,19 +364,19 @@ class StoredRetry(NamedTuple):
     topic: Text
     seq: Number
     failures: Number
-    pause: Number  # milliseconds
+    pause: Number  # The message runs again after this many milliseconds.
 
 
 class Shelf(NamedTuple):
     """The rows of one name in one key. See `user_rows`."""
 
     space: bytes
-    is_text: bool = False  # its ids
-    last: int = 0  # the highest number that it has ever had
+    is_text: bool = False  # This is true if the ids of the rows are strings, and false if they are numbers.
+    last: int = 0  # The highest number that a row of this shelf has ever had as its id.
     rows: int = 0
     size: int = 0
-    is_damaged: bool = False  # `coterie recover` has lost some of its rows, so the key must not run
-    edits: int = 0  # its changes other than appends, by which an export knows that its pages belong together
+    is_damaged: bool = False  # This is true if `coterie recover` has lost some of these rows, so the key must not run.
+    edits: int = 0  # The number of changes other than appends. An export compares this number to know that its pages belong together.
 
 
 class RowChanges(msgspec.Struct, array_like=True):
@@ -362,9 +384,10 @@ class RowChanges(msgspec.Struct, array_like=True):
 
     name: Name
     is_text: bool
-    rows: dict[Annotated[bytes, Meta(max_length=MAX_ROW_ID + 1)], Data | None]  # None: delete it
-    last: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0  # no id among these changes is higher
-    clears: bool = False  # before these changes
+    # This maps the id of each changed row to its new value, or to None to delete the row.
+    rows: dict[Annotated[bytes, Meta(max_length=MAX_ROW_ID + 1)], Data | None]
+    last: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0  # No numeric id among these changes is higher than this number.
+    clears: bool = False  # If this is true, all earlier rows are removed before these changes apply.
 
 
 class Cut(NamedTuple):
@@ -378,7 +401,8 @@ def cut(data: bytes) -> Cut:
     return Cut(data[:KEPT_BYTES], len(data))
 
 
-# "resumed": an attempt begins with a journal. "retried" and "stopped" end an attempt, and the others its message. "passed": it needs no call.
+# "resumed" means that an attempt begins with a journal. "retried" and "stopped" end an attempt, and the other events end its message.
+# "passed" means that the message needed no call.
 RunEvent = Literal["resumed", "retried", "stopped", "passed", "succeeded", "failed", "letter", "skipped", "cancelled", "unknown"]
 
 
@@ -386,24 +410,25 @@ class Run(msgspec.Struct, array_like=True, gc=False):
     """The facts about an attempt that only its process knows. See `history`."""
 
     event: RunEvent
-    topic: Text  # this and `seq` are those of the message's `Identity`
+    topic: Text  # `topic` and `seq` come from the `Identity` of the message.
     seq: Number
-    mail: Number = 0  # its number in the mailbox. 0: it is a topic's record
+    mail: Number = 0  # The message's number in the mailbox, or 0 if the message is a topic's record.
     attempt: Number = 0
-    seconds: Timeout | None = None  # None: no call has ended
+    seconds: Timeout | None = None  # The duration of the call in seconds, or None if no call has ended.
     error: Text = ""
-    state: Cut | None = None  # None: unchanged
-    rows: Number | None = None  # that it has changed. None: its effects are unknown
+    state: Cut | None = None  # The beginning of the new state, or None if the state is unchanged.
+    rows: Number | None = None  # The number of rows that the attempt has changed, or None if its effects are unknown.
     deletes: bool = False
-    outputs: tuple[Number, Number] = (0, 0)  # its range among those of the commit
-    errors: tuple[tuple[Ticket, Text], ...] = ()  # the id and the latest error of each step that has raised
-    findings: tuple[Text, ...] = ()  # as in `Notes.unused`
-    message: Message | None = None  # its beginning, where the rules may lack it
-    size: Number = 0  # of that message's whole data
-    traceback: Text = ""  # of its unexpected error, without values
-    lacks_journal: bool = False  # no attempt has begun an ask or a step, so the next one won't report "resumed"
-    timers: tuple[tuple[Text, bool], ...] = ()  # the names of those that it has set (True) or cancelled
-    unrun: tuple[Ticket, ...] = ()  # the steps that gave up or were cancelled after their start was stored, but before their function
+    outputs: tuple[Number, Number] = (0, 0)  # The range of the commit's outputs that this attempt has produced.
+    errors: tuple[tuple[Ticket, Text], ...] = ()  # The id and the latest error of each step that has raised.
+    findings: tuple[Text, ...] = ()  # Notes on how the attempt departed from its journal, in the same form as `Notes.unused`.
+    message: Message | None = None  # The beginning of the message. The process sends it only if the replicated rules may lack the message.
+    size: Number = 0  # The size in bytes of the whole data of `message`.
+    traceback: Text = ""  # The traceback of the attempt's unexpected error, without values.
+    lacks_journal: bool = False  # This is true if no attempt has begun an ask or a step, so the next attempt won't report "resumed".
+    timers: tuple[tuple[Text, bool], ...] = ()  # The name of each timer that the attempt has set (True) or cancelled (False).
+    # The ids of the steps that gave up or were cancelled after their start was stored, but before their function ran.
+    unrun: tuple[Ticket, ...] = ()
 
 
 class GrantedKey(NamedTuple):
@@ -414,21 +439,22 @@ class GrantedKey(NamedTuple):
     token: int
     version: int
     state_bytes: int
-    state: bytes | None  # None also if it is large
+    state: bytes | None  # This is None if the key has no state, or if the state is too large to come with the grant.
     messages: list[Message]
     failures: int = 0
     fruitless: int = 0
     attempt: Attempt | None = None
     last: bool = True
-    shelves: dict[str, Shelf] | None = None  # a page omits None, since a worker of 0.9.0 would refuse the field
+    # The key's collections of rows, by name. A page omits this field if it is None, since a worker of 0.9.0 would refuse the field.
+    shelves: dict[str, Shelf] | None = None
 
 
 class GrantPage(NamedTuple):
     """The next grants of a worker."""
 
     grants: list[GrantedKey]
-    slots: int  # as the cluster knows them
-    rests: bool = False  # its node is slow, and other workers should get the keys
+    slots: int  # The number of slots that the worker offers, as far as the cluster knows.
+    rests: bool = False  # This is true if the worker's node is slow, so other workers should get the keys.
 
 
 class EndedInstance(NamedTuple):
@@ -444,69 +470,74 @@ class ActorRecord(msgspec.Struct, array_like=True):
     """All about an actor that each node has in memory. Times are Unix seconds."""
 
     name: str
-    revision: int  # of the latest checkpoint, or else of the command that created or replaced the state
-    since: int = 0  # the actor skips the records of earlier log entries
-    token: int = 0  # of the latest checkpoint
-    follows: int = 0  # likewise
-    node: str = ""  # likewise
-    stored_at: float = 0.0  # likewise
+    revision: int  # The revision of the latest checkpoint, or else of the command that created or replaced the state.
+    since: int = 0  # The actor skips topic records whose Raft index is below this number.
+    token: int = 0  # The fencing token of the latest checkpoint.
+    follows: int = 0  # The revision on which the latest checkpoint was built.
+    node: str = ""  # The node whose process sent the latest checkpoint.
+    stored_at: float = 0.0  # The time at which the latest checkpoint was stored.
     topics: str = ""
-    state_bytes: int | None = None  # None: it has no state
-    received: int = 0  # the mailbox has the messages after `handled`, up to this one
+    state_bytes: int | None = None  # The size of the state in bytes, or None if the actor has no state.
+    received: int = 0  # The number of the newest message. The mailbox holds the messages from `handled` + 1 to `received`.
     handled: int = 0
     mail_bytes: int = 0
-    waiting_since: float = 0.0  # when the mailbox last moved on, or got its first message
-    last_output: int = 0  # its latest row in the outbox
+    waiting_since: float = 0.0  # The time at which a message last left the mailbox, or arrived in the empty mailbox.
+    last_output: int = 0  # The number of the actor's latest row in the outbox.
     condition: Condition = "running"
-    error: str = ""  # the latest one. It may quote the application's data
+    error: str = ""  # The actor's latest error. The text may quote the application's data.
     error_at: float = 0.0
-    missed: int = 0  # records that retention has removed before the actor got them
-    gap: str = ""  # describes the latest of those
+    missed: int = 0  # The number of topic records that retention removed before the actor got them.
+    gap: str = ""  # A description of the records that the actor has most recently missed.
     gap_at: float = 0.0
-    gave_up: EndedInstance | None = None  # the latest one
-    refused_on: str = ""  # the node of a function with this name whose positions were refused after the latest checkpoint
+    gave_up: EndedInstance | None = None  # The latest instance that could not start, or has stopped itself.
+    # The node on which a function with the actor's name tried in vain to store its positions, since the latest checkpoint.
+    refused_on: str = ""
     refused_at: float = 0.0
-    fruitless: int = 0  # turns that have begun since a message was last handled
+    fruitless: int = 0  # The number of turns that have begun since a message was last handled.
     attempt: Attempt | None = None
-    lost: str = ""  # what damage on a disk has destroyed. No instance runs until an operator replaces the state
-    # From format 11 on. Processes of 0.7.0 skip further fields of a `Struct`, but refuse those of a `NamedTuple`.
+    lost: str = ""  # This names what damage on a disk has destroyed, or is "". No instance runs until an operator replaces the state.
+    # The following fields exist from format 11 on. Processes of 0.7.0 skip extra fields of a `Struct`, but refuse those of a `NamedTuple`.
     retry: StoredRetry | None = None
-    retry_at: float = 0.0  # when its pause ends. After a wrong clock, that may be further away than the whole pause
-    needs_state: bool = False  # as in the latest `Checkpoint` or `KeyCommits`
-    dropped: str = ""  # describes the latest tell whose `message_id` another method had used
+    # The time at which the pause before the retry ends. After a wrong clock, that time may be further away than the whole pause.
+    retry_at: float = 0.0
+    needs_state: bool = False  # This is true if the class can have a state but has no initial state, according to the latest commit.
+    dropped: str = ""  # A description of the latest tell that was dropped because another method had used its `message_id`.
     dropped_at: float = 0.0
-    keeps_outcomes: bool = False  # as in the latest `Checkpoint` or `KeyCommits`
-    timeout: float = 0.0  # likewise
-    begun: tuple[tuple[str, int], ...] = ()  # the topic and seq of a named actor's waiting messages that have a journal
-    unused: str = ""  # the latest `Notes.unused`. It may quote the application's data
+    keeps_outcomes: bool = False  # This is true if the process that sent the latest commit reads journals, unlike a process of 0.7.0.
+    timeout: float = 0.0  # The seconds that a call may take according to the latest commit, or 0 for no limit.
+    begun: tuple[tuple[str, int], ...] = ()  # The topic and seq of each waiting message of a named actor that has a journal.
+    # The latest `Notes.unused`, which describes outcomes that an attempt left unused. The text may quote the application's data.
+    unused: str = ""
     unused_at: float = 0.0
-    letters: str = "dead-letters"  # the topic, as in the latest commit
-    letter_bytes: int = 0  # of its open letters
-    error_of: str = ""  # the `owner_of` the key that has caused `error`
-    paused_at: float = 0.0  # 0: it is not paused
-    rests: float = 0.0  # the latest `Notes.rests`
-    ordered: int = 0  # the revision of the latest command of an operator that its processes must know of
-    fenced: int = 0  # that of the latest one that has ended a named actor's turn
-    skips_before: int = 0  # the next turn sets its first message aside if that has an earlier log entry
-    # From format 12 on. They include the asks of other actors, and those to all keys of a class.
+    letters: str = "dead-letters"  # The topic for the actor's dead letters, according to the latest commit.
+    letter_bytes: int = 0  # The total size in bytes of the actor's dead letters that are still open.
+    error_of: str = ""  # This identifies the key that has caused `error`, in the form that `owner_of` returns.
+    paused_at: float = 0.0  # The time at which an operator paused the actor, or 0 if it is not paused.
+    rests: float = 0.0  # This equals `paused_at` once the paused actor has reported that its last call has ended.
+    ordered: int = 0  # The revision of the latest operator's command that the actor's processes must learn of.
+    fenced: int = 0  # The revision of the latest operator's command that has ended a named actor's turn, or skipped a key's message.
+    skips_before: int = 0  # The next turn skips its first message if that message's Raft index is below this number.
+    # The following counters exist from format 12 on. They include asks from other actors, and the asks to all keys of a class.
     asks_accepted: int = 0
     asks_answered: int = 0
-    asks_waiting: int = 0  # it lacks those that have arrived in an earlier format, until the mailboxes have been empty
-    asks_refused: int = 0  # because one mailbox was slow
-    asks_refused_in_line: int = 0  # because keys waited for workers
-    asks_timed_out: int = 0  # the sum of `SendMail.timed_out`
-    # From format 13 on, as in the latest `Checkpoint` or `KeyCommits`:
+    # The number of asks in the mailboxes. It omits asks that arrived in an earlier format, until the mailboxes have been empty.
+    asks_waiting: int = 0
+    asks_refused: int = 0  # The number of asks that were refused because one mailbox was slow.
+    asks_refused_in_line: int = 0  # The number of asks that were refused because keys waited for workers.
+    asks_timed_out: int = 0  # The number of asks that have timed out, as senders report in `SendMail.timed_out`.
+    # From format 13 on, `reads` and `finish` are copied from the latest `Checkpoint` or `KeyCommits`.
     reads: int = 0
     finish: bool = False
-    # From format 13 on, for a named actor:
-    last_cancelled: int = 0  # no later message of its mailbox is cancelled
-    spares_pause: bool = False  # a cancel has come since its latest pause began, so the current attempt may not know of it
-    # From format 13 on. The first three are as in its commits:
+    # The next two fields exist from format 13 on, and only a named actor uses them.
+    last_cancelled: int = 0  # No message in the mailbox with a higher number than this is cancelled.
+    # This is true if a cancel has arrived since the latest pause before a retry began. The current attempt may not know of that cancel.
+    spares_pause: bool = False
+    # The following fields exist from format 13 on. `history`, `history_budget` and `lacks_space` come from the actor's commits.
     history: int = 0
     history_budget: int = 0
     lacks_space: bool = False
     history_bytes: int = 0
-    recorded: int = 0  # the number of its latest record
+    recorded: int = 0  # The number of the latest record in the actor's history.
 
 
 @declare("register_actor", since=FORMAT_9, role=Role.OPERATE, effect=Effect.MAINTAINS)
@@ -514,16 +545,17 @@ class RegisterActor(NamedTuple):
     """Create an actor's mailbox, unless it exists. Returns Done or Refused."""
 
     actor: Name
-    oldest: bool = False  # `start_at`. It matters here only if an actor of this name was deleted
-    most: Number = 1000  # actors
-    keyed: bool = False  # it has an actor for each key
+    # This is true if `start_at` asks for the oldest records. It matters here only if an actor of this name was deleted.
+    oldest: bool = False
+    most: Number = 1000  # The command is refused if the cluster already has this many actors.
+    keyed: bool = False  # This is true if the class has an actor for each key.
 
 
 class AskLimit(NamedTuple):
     """An ask is refused if so many asks are ahead of it. 0: there is no limit."""
 
-    mailbox: Number = 0  # of its named actor or its key
-    line: Number = 0  # of the keys that wait for a worker
+    mailbox: Number = 0  # This limit counts the asks in the mailbox of the named actor or the key.
+    line: Number = 0  # This limit counts the keys with asks that wait for a worker.
 
 
 @declare("send_mail", since=FORMAT_9, role=Role.OPERATE, effect=Effect.ADDS)
@@ -532,16 +564,17 @@ class SendMail(NamedTuple):
 
     actor: Name
     mail: Annotated[list[Mail], Meta(max_length=MAX_MAIL)]
-    most: Number = 100_000  # messages in the mailbox
+    most: Number = 100_000  # A mailbox with this many messages declines further messages.
     most_bytes: Number = 256 << 20
-    # Of all keys of the class together:
+    # The next four limits apply to all keys of the class together.
     class_most: Number = 1_000_000_000
     class_bytes: Number = 1 << 40
     most_keys: Number = 10_000_000_000
     most_timers: Number = 10_000_000_000
-    # From format 12 on:
-    ask_limits: Annotated[dict[Number, AskLimit], Meta(max_length=MAX_MAIL)] | None = None  # by the place in `mail`
-    timed_out: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  # asks of this sender, since it last said so
+    # The following fields exist from format 12 on.
+    # This maps the index of an ask in `mail` to the limits for that ask.
+    ask_limits: Annotated[dict[Number, AskLimit], Meta(max_length=MAX_MAIL)] | None = None
+    timed_out: Annotated[int, Meta(ge=0, le=1 << 32)] = 0  # The number of this sender's asks that have timed out since its last report.
 
 
 @declare("checkpoint", since=FORMAT_9, role=Role.OPERATE, effect=Effect.COMMITS)
@@ -553,36 +586,37 @@ class Checkpoint(NamedTuple):
 
     actor: Name
     token: Number
-    follows: Number  # the actor's revision before these messages
-    state: State | None  # None: unchanged
-    handled: Number  # the last message of the mailbox
-    positions: dict[Name, Number]  # {topic: next record}
-    replies: dict[Number, Output]  # by the number of the message
+    follows: Number  # The actor's revision before these messages were handled.
+    state: State | None  # The new state, or None if the state is unchanged.
+    handled: Number  # The number of the last mailbox message that the actor has handled.
+    positions: dict[Name, Number]  # This maps a topic to the number of the next record to handle.
+    replies: dict[Number, Output]  # This maps the number of a message to its reply.
     outputs: Annotated[list[Output], Meta(max_length=MAX_OUTPUTS)]
-    letters: Name  # the topic of dead letters
+    letters: Name  # The topic that gets the actor's dead letters.
     topics: Text = ""
     condition: Condition = "running"
     error: Text = ""
     missed: Number = 0
     gap: Text = ""
-    reply_bytes: Number = 256 << 20  # of all actors. Beyond it, the oldest replies are dropped
+    reply_bytes: Number = 256 << 20  # The stored replies of all actors may take this many bytes. Beyond that, the oldest are dropped.
     attempt: Attempt | None = None
     timers: tuple[TimerChange, ...] = ()
     most_timers: Number = 100_000
-    withdrawn: tuple[Ticket, ...] = ()  # the ids of asks for which it has stopped waiting
-    asks: tuple[Ask, ...] = ()  # of the call that follows these messages
-    # From format 11 on:
-    retry: StoredRetry | None = None  # each checkpoint repeats it while that message is the first
-    needs_state: bool = False  # the class can have a state, but has no first one
-    keeps_outcomes: bool = False  # the process reads journals, unlike one of 0.7.0
+    withdrawn: tuple[Ticket, ...] = ()  # The ids of the asks for which the actor has stopped waiting.
+    asks: tuple[Ask, ...] = ()  # The new asks of the running call, which follows the handled messages.
+    # The following fields exist from format 11 on.
+    # The planned retry of a failed message. Each checkpoint repeats it while that message is first in line.
+    retry: StoredRetry | None = None
+    needs_state: bool = False  # This is true if the class can have a state, but has no initial state.
+    keeps_outcomes: bool = False  # This is true if the process reads journals, unlike a process of 0.7.0.
     timeout: Timeout = 0.0
     notes: Notes | None = None
-    # From format 13 on:
-    reads: Number = 0  # the newest format that the process knows. 0: it has version 0.9.0 or earlier
-    finish: bool = False  # the option of the class
-    history: Number = 0  # likewise, in milliseconds
-    history_budget: Number = 0  # likewise, in bytes. 0: `HISTORY_BUDGET`
-    lacks_space: bool = False  # the disks have refused this command, so the history must not grow
+    # The following fields exist from format 13 on.
+    reads: Number = 0  # The newest format that the process knows, or 0 if the process has version 0.9.0 or earlier.
+    finish: bool = False  # The value of the class's option `finish`.
+    history: Number = 0  # The class keeps its history for this many milliseconds.
+    history_budget: Number = 0  # The class's history may take this many bytes. 0 stands for `HISTORY_BUDGET`.
+    lacks_space: bool = False  # This is true if the command was refused before for lack of disk space, so the history must not grow.
     runs: tuple[Run, ...] = ()
 
 
@@ -591,22 +625,22 @@ class KeyCommit(NamedTuple):
 
     key: Key
     grant: Number
-    number: Number  # among the commits of that grant, from 1. It makes a repeat harmless
-    handled: Number  # how many messages
+    number: Number  # The commits of one grant are numbered from 1, so that the rules can ignore a repeat.
+    handled: Number  # The number of messages that this commit removes from the front of the key's mailbox.
     state: State | None
     replies: dict[Number, Output]
     outputs: Annotated[list[Output], Meta(max_length=MAX_OUTPUTS)]
     timers: tuple[TimerChange, ...] = ()
     ending: Ending = "done"
     error: Text = ""
-    failures: Number = 0  # of the next message
-    pause: Number = 0  # milliseconds before its retry
+    failures: Number = 0  # The number of times that the key's next message has failed.
+    pause: Number = 0  # The failed message runs again after this many milliseconds.
     attempt: Attempt | None = None
     withdrawn: tuple[Ticket, ...] = ()
     asks: tuple[Ask, ...] = ()
-    notes: Notes | None = None  # from format 11 on
-    rows: Annotated[tuple[RowChanges, ...], Meta(max_length=MAX_SHELVES)] = ()  # from format 13 on
-    runs: tuple[Run, ...] = ()  # likewise
+    notes: Notes | None = None  # The changes to journals, from format 11 on.
+    rows: Annotated[tuple[RowChanges, ...], Meta(max_length=MAX_SHELVES)] = ()  # The changes to the key's rows, from format 13 on.
+    runs: tuple[Run, ...] = ()  # The facts about attempts for the history, from format 13 on.
 
 
 @declare("key_steps", since=FORMAT_10, role=Role.OPERATE, effect=Effect.COMMITS)
@@ -618,25 +652,25 @@ class KeyCommits(NamedTuple):
 
     actor: Name
     lock: Name
-    token: Number  # of that lock
+    token: Number  # The fencing token with which the worker holds `lock`.
     slots: Annotated[int, Meta(ge=0, le=1 << 20)]
     commits: Annotated[list[KeyCommit], Meta(max_length=MAX_COMMITS)]
     letters: Name
     reply_bytes: Number = 256 << 20
-    most_timers: Number = 100_000  # of one key
-    only_awaited: bool = False  # the slots are for keys that another actor waits for
-    # From format 11 on:
-    # Values of `CLASS_HEADER`, or "" for plain data. If there are any, the slots are also for keys whose first message is none of them.
+    most_timers: Number = 100_000  # One key can have at most this many timers.
+    only_awaited: bool = False  # If this is true, the slots are reserved for keys that another actor waits for.
+    # The following fields exist from format 11 on. `waiting_methods` has values of `CLASS_HEADER`, or "" for plain data. If it has any,
+    # reserved slots also take keys whose first message is of none of these methods.
     waiting_methods: Annotated[tuple[str, ...], Meta(max_length=MAX_METHODS)] = ()
-    needs_state: bool = False  # this and the next two are as in `Checkpoint`
+    needs_state: bool = False  # This is true if the class has no initial state. `Checkpoint` has this field and the next two as well.
     keeps_outcomes: bool = False
     timeout: Timeout = 0.0
-    # From format 13 on:
-    reads: Number = 0  # this and the next one are as in `Checkpoint`
+    # The following fields exist from format 13 on.
+    reads: Number = 0  # The newest format that the worker knows, or 0 if the worker has version 0.9.0 or earlier.
     finish: bool = False
-    held_up_limit: Number = 0  # its limit of calls whose callee is stuck, while that is a cause of `only_awaited`
-    row_budget: Number = 0  # the option of the class, in bytes. 0: it declares no rows
-    history: Number = 0  # this and the next two are as in `Checkpoint`
+    held_up_limit: Number = 0  # The worker's limit for calls whose callee is stuck. It is 0 unless that limit is a cause of `only_awaited`.
+    row_budget: Number = 0  # The rows of the class may take this many bytes. It is 0 if the class declares no rows.
+    history: Number = 0  # The class keeps its history for this many milliseconds. `Checkpoint` explains the next two fields.
     history_budget: Number = 0
     lacks_space: bool = False
 
@@ -664,7 +698,7 @@ class ReviewActors(NamedTuple):
     That is to correct timers after a wrong clock, to count the large states of format 10, to sweep rows, and to look for keys that workers can take.
     """
 
-    most: Annotated[int, Meta(ge=1, le=1 << 16)] = 1024  # rows
+    most: Annotated[int, Meta(ge=1, le=1 << 16)] = 1024  # Each kind of work looks at no more than this many rows.
 
 
 @declare("expire_rows", since=FORMAT_12, role=Role.NODE, effect=Effect.MAINTAINS)
@@ -674,7 +708,7 @@ class ExpireRows(NamedTuple):
     Only the leader proposes this, so that clock follows one host.
     """
 
-    most: Annotated[int, Meta(ge=1, le=1 << 16)] = 256  # tickets
+    most: Annotated[int, Meta(ge=1, le=1 << 16)] = 256  # One command removes at most this many tickets.
 
 
 @declare("change_key", since=FORMAT_10, role=Role.OPERATE, effect=Effect.MAINTAINS)
@@ -708,7 +742,8 @@ class SentOutbox(NamedTuple):
     through: Number
     term: Number
     number: Number
-    tells: tuple[SentTell, ...] = ()  # only for `coterie recover`, which must number later messages although a row is lost
+    # Only `coterie recover` reads these tells. It needs them to number later messages correctly if a row of the outbox is lost.
+    tells: tuple[SentTell, ...] = ()
 
 
 @declare("replace_state", since=FORMAT_9, role=Role.OPERATE, effect=Effect.MAINTAINS)

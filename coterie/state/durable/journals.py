@@ -47,18 +47,18 @@ from coterie.state.durable.grants import Clock
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, Tables, number_key, pack, text_key
 
-SWEEP_STEP: Final = 256  # rows after which a command frees no further journal that has lost its owner
-DISMISSED_TIME: Final = 30 * 86_400_000  # milliseconds for which a dismissed letter keeps its outcomes
-REQUEST_ID: Final = text_key("cancel")  # of the mark of the kind REQUEST
-MAX_LATE_BYTES: Final = 8 << 20  # of `JournalPage.late`
-_LAST: Final = b"\xff" * 41  # follows all rows with a prefix
+SWEEP_STEP: Final = 256  # A command stops freeing journals that have lost their owner once it has removed this many rows.
+DISMISSED_TIME: Final = 30 * 86_400_000  # A dismissed dead letter keeps its journal for this many milliseconds.
+REQUEST_ID: Final = text_key("cancel")  # This is the id of the journal entry that records a request to cancel the message.
+MAX_LATE_BYTES: Final = 8 << 20  # The errors in `JournalPage.late` take at most this many bytes together.
+_LAST: Final = b"\xff" * 41  # A prefix plus these bytes sorts after every row with that prefix, so the sum ends a range scan.
 
 
 class Failure(NamedTuple):
     """The message of an ask has had no effect of its own, so it could run again."""
 
-    ticket: bytes = b""  # of its latest run. Empty: it was never sent
-    identity: Identity | None = None  # None: it would be a new message
+    ticket: bytes = b""  # The ticket of the message's latest run, or empty if the message was never sent.
+    identity: Identity | None = None  # The identity under which the message runs again, or None if it would run as a new message.
 
 
 class Entry(msgspec.Struct, array_like=True):
@@ -70,33 +70,37 @@ class Entry(msgspec.Struct, array_like=True):
 
     id: bytes
     digest: bytes = b""
-    meaning: bytes = b""  # empty if a process of 0.7.0 has asked
-    callee: Party | None = None  # None: a step, or an answer of format 10
-    label: str = ""  # of the ask's message, or the name of the step
+    meaning: bytes = b""  # A second digest by which a later attempt recognizes the ask. It is empty if a process of 0.7.0 has asked.
+    callee: Party | None = None  # The actor that was asked. It is None for a step, and for an answer from format 10.
+    label: str = ""  # The method or class of the ask's message, or the name of the step.
     begun: int = 0
-    arrived: int = 0  # when its outcome was stored
-    got: int = 0  # when the call got that. A crash may lose this, but only if nothing has followed
-    size: int = 0  # of the outcome. 0: it has none
-    round: int = 0  # that of the journal when the call last asked
-    is_final: bool = False  # the call has begun another ask or step after its error or its timeout
+    arrived: int = 0  # The value of `Journal.count` when the outcome was stored.
+    # The value of `Journal.count` when the call received the outcome. A crash can lose this value, but only if nothing has followed.
+    got: int = 0
+    size: int = 0  # The size of the outcome in bytes, or 0 if there is no outcome yet.
+    round: int = 0  # The value of `Journal.round` when the call last made this ask.
+    is_final: bool = False  # This is true once the call has begun another ask or step after this entry's error or timeout.
     failure: Failure | None = None
-    since: float = 0.0  # when it last began, in Unix seconds
-    took: float = 0.0  # seconds from then until its outcome
+    since: float = 0.0  # The Unix time at which the ask or step last began, in seconds.
+    took: float = 0.0  # The number of seconds from `since` until the outcome was stored.
 
 
 class Journal(msgspec.Struct, array_like=True):
-    """Its owner is its waiting message, its dead letter, or its `holders`."""
+    """A journal, which its waiting message, dead letter or `holders` keep alive."""
 
     topic: str
     seq: int
     count: int = 0
-    round: int = 0  # how often the message has failed for good, or with endless retries
-    waits: bool = True  # its message is in a mailbox or a topic
-    letter_at: int = 0  # when its dead letter was dismissed, in milliseconds. 0: it has no such letter
-    holders: list[bytes] = []  # stand for the entries that have its error, and could run it again
-    is_new: bool = False  # a process of 0.8.0 or later has written to it
+    round: int = 0  # The number of times that the message has failed for good, or has failed under endless retries.
+    waits: bool = True  # This is true while the journal's message waits in a mailbox or a topic.
+    # The Unix time in milliseconds at which the message's dead letter was dismissed, or 0 if it has no dismissed letter.
+    letter_at: int = 0
+    # Each item names an entry in a caller's journal that has this message's error. Such a caller could run the message again.
+    holders: list[bytes] = []
+    is_new: bool = False  # This is true if a process of 0.8.0 or later has written to the journal.
     has_steps: bool = False
-    key: str | None = None  # None: it has only answers of format 10, and no open ask
+    # The key that got the message, or "" for a named actor. It is None if the journal has only answers from format 10, and no open ask.
+    key: str | None = None
 
     def may_retry(self, entry: Entry) -> bool:
         """Return whether an error no longer counts, since the message was requeued."""
@@ -106,13 +110,13 @@ class Journal(msgspec.Struct, array_like=True):
         return entry.failure is not None and entry.size > 0 and not entry.is_final and entry.round < self.round
 
 
-# By `journal_key`
+# This table holds an actor's journals, each under its `journal_key`.
 JOURNALS: Final = Kind[Journal](b"U", pack, msgspec.msgpack.Decoder(Journal).decode, scope=Scope.ACTOR, salvage=REBUILT)
-# By that and their id
+# This table holds the entries of an actor's journals, each under the `journal_key` plus the entry's id.
 ENTRIES: Final = Kind[Entry](b"V", pack, msgspec.msgpack.Decoder(Entry).decode, scope=Scope.ACTOR, salvage=REBUILT)
-# {`letter_at` and `journal_key`: the latter}
+# This table lists the journals of dismissed letters, oldest first. It maps `letter_at` plus the `journal_key` to the `journal_key`.
 LETTERS: Final = Kind[bytes](b"W", scope=Scope.ACTOR, salvage=REBUILT)
-# {actor and `journal_key`: both}, of the journals that have lost their last holder
+# This table lists the journals that no caller holds any longer, until `sweep` frees them. A row has the actor and the `journal_key`.
 ORPHANS: Final = Kind[tuple[str, bytes]](b"Y", scope=Scope.ALL_ACTORS, salvage=REBUILT)
 
 
@@ -207,7 +211,7 @@ class Journals(dict[str, JournalRows]):
             entry.size = entry.arrived = entry.got = 0
             ask = _again(ask, entry.failure)
         entry.since = self._clock.time
-        entry.round = journal.round  # so that the retries of this round get the same outcome
+        entry.round = journal.round  # Further retries in this round then get the same outcome.
         rows.entries.replace(row + ask.id, entry)
         return ask
 
@@ -234,7 +238,8 @@ class Journals(dict[str, JournalRows]):
         entry = self[name].entries[row + ask.id]
         if reply.kind == "error" and reply.target in (REFUSED, DEADLOCK):
             entry.failure = entry.failure or Failure()
-        elif reply.kind != "error" or reply.target:  # the callee has succeeded, or still may
+        elif reply.kind != "error" or reply.target:
+            # The callee has succeeded or still may, so the caller need not keep the callee's journal for another run.
             self._let_go(name, row, entry)
         self._note_outcome(name, row, entry, reply)
 
@@ -251,14 +256,15 @@ class Journals(dict[str, JournalRows]):
         return journal.count
 
     def _is_used(self, party: Party, entry_id: bytes) -> bool:
-        # All journals of a key share `kept`, so an id that another one uses must not get a second outcome.
+        # All journals of a key share the table `kept`, so an id that another journal uses must not get a second outcome.
         return entry_id in self._asks.open.get(party, ()) or self._asks.outcome(party, entry_id, b"") is not None
 
     def take_notes(self, party: Party, notes: Notes) -> None:
         """Store the results of steps, and the order in which calls have got outcomes."""
         name = party.actor
         entries = self[name].entries
-        if self._clock.format >= FORMAT_12:  # the same commit may have their results, and may end their message
+        # The steps in `started` are recorded first, because the same commit may have their results, and may end their message.
+        if self._clock.format >= FORMAT_12:
             self.begin_steps(party, notes.started)
         for step, result in notes.results:
             row = journal_key(party.key, step.topic, step.seq)
@@ -279,7 +285,7 @@ class Journals(dict[str, JournalRows]):
             row = journal_key(party.key, got.topic, got.seq)
             for entry in filter(None, (entries.get(row + each) for each in got.ids)):
                 entry.is_final = False
-                if entry.size:  # the next attempt gets it without delay
+                if entry.size:  # The next attempt gets a stored outcome without delay.
                     entry.got = entry.got or self._next_count(name, row)
                     entry.took = 0.0
                 entries.replace(row + entry.id, entry)
@@ -364,13 +370,14 @@ class Journals(dict[str, JournalRows]):
         outcome = mark.outcome._replace(target=mark.kind.value)
         if (ask := mark.ask) is not None:
             callee = Party(ask.actor, ask.key)
-            # The ask may have failed before it was sent. Without an entry, the next attempt would take a later ask for it.
+            # The ask may have failed before it was sent. Without an entry, the next attempt would mistake a later ask for the failed ask.
             if (asked := rows.entries.get(row + mark.wait)) is None:
                 asked = Entry(mark.wait, ask.digest, ask.meaning, callee, mark.label, journal.count, since=since)
                 rows.entries.add(row + mark.wait, asked)
             asked.is_final = True
             rows.entries.replace(row + mark.wait, asked)
-            if mark.kind is MarkKind.GAVE_UP:  # a callee that retries in place sends no error
+            # A callee that keeps retrying sends no error reply, so we take the callee's latest stored error.
+            if mark.kind is MarkKind.GAVE_UP:
                 outcome = outcome._replace(data=self._error_of(callee).encode() or outcome.data)
         self._asks.kept[party.actor].add(row[:16] + mark.id, Answer(Origin(mark.topic, mark.seq, 0), b"", outcome))
         entry.since = self._clock.time - mark.seconds
@@ -419,7 +426,8 @@ class Journals(dict[str, JournalRows]):
         identity = Identity.of(waiting.message)
         journal = self.find(party, identity.topic, identity.seq)
         is_new |= journal is not None and journal.is_new
-        if journal is not None and not is_new:  # version 0.7.0 would repeat the asks of this message, so its error is final
+        # A process of 0.7.0 would repeat the asks of this message, so the message must not run again, and its error is final.
+        if journal is not None and not is_new:
             return False
         failure = Failure(waiting.ticket, identity._replace(is_kept=identity.is_kept or journal is not None) if is_new else None)
         holders = set() if journal is None else set(journal.holders)
@@ -438,7 +446,7 @@ class Journals(dict[str, JournalRows]):
         headers = letter.headers or {}
         identity = _identity_in_letter(party.actor, headers)
         journal = None if identity is None else self.find(party, identity.topic, identity.seq)
-        # An application that still runs 0.7.0 could not handle the requeue.
+        # If only 0.7.0 has run the message, its letter keeps no journal: that version could not handle the requeue of such a letter.
         if identity is None or journal is None or not (journal.is_new or IDENTITY_HEADER in headers):
             return letter
         row = journal_key(party.key, identity.topic, identity.seq)
@@ -455,7 +463,7 @@ class Journals(dict[str, JournalRows]):
         self[party.actor].journals.replace(row, journal)
         self._unlist(party.actor, journal)
         for entry in self.entries(party.actor, row):
-            if not entry.size:  # nobody waits, but its answer is still stored when it comes
+            if not entry.size:  # The call stops waiting for its unanswered asks, but their answers are still stored when they arrive.
                 self._asks.withdraw(party, entry.id)
 
     def requeued(self, party: Party, header: str) -> None:
@@ -527,7 +535,8 @@ class Journals(dict[str, JournalRows]):
         held_row = journal_key(callee.key, *identity[:2])
         self[callee.actor].journals.replace(held_row, held)
         if not held.holders and self.orphans.get(orphan := text_key(callee.actor) + held_row) is None:
-            self.orphans.add(orphan, (callee.actor, held_row))  # a whole tree could be too much for one command
+            # `sweep` frees the callee's journal later, because a whole tree of journals could be too much work for one command.
+            self.orphans.add(orphan, (callee.actor, held_row))
 
     def sweep(self, most: int) -> None:
         """Free journals of failed callees that no caller holds."""
@@ -565,7 +574,8 @@ class Journals(dict[str, JournalRows]):
                 answers.remove(key)
                 self._asks.kept[name].add(key, answer)
                 topic, seq, _ = answer.origin
-                row = key[:16] + journal_key("", topic, seq)[16:]  # the answer has only a digest of its caller's key
+                # The answer stores only a digest of its caller's key, so we can't pass that key to `journal_key`.
+                row = key[:16] + journal_key("", topic, seq)[16:]
                 self._created(name, row, topic, seq)
                 self[name].entries.add(row + key[16:], Entry(key[16:], answer.digest, size=size_of(answer.reply)))
         for ask in [ask for asks in self._asks.open.values() for ask in asks.values() if ask.origin.seq]:
@@ -591,7 +601,9 @@ def _recorded(journal: Journal, entry: Entry) -> Recorded:
 def _again(ask: Ask, failure: Failure) -> Ask:
     """Return the ask that lets a failed message run again."""
     mail = ask.mail
-    if failure.ticket:  # other callers with the old one keep the error. Those that run the message again share the new one
+    # The new run gets a ticket derived from the old ticket. So callers that use the old ticket keep the error, and all callers that run the
+    # message again share one new run.
+    if failure.ticket:
         mail = mail._replace(ticket=text_key(failure.ticket.hex()))
     if failure.identity is not None:
         mail = mail._replace(headers=(mail.headers or {}) | {IDENTITY_HEADER: str(failure.identity)})

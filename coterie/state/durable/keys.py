@@ -47,10 +47,10 @@ from coterie.state.durable.tombstones import has_run_removed, removed_at
 from coterie.state.locks import LockRequest
 from coterie.state.tables import Tables, pack, text_key
 
-GRANT_MESSAGES: Final = 128  # that a worker gets with one grant
-GRANT_BYTES: Final = 256 << 10  # they end with the message that exceeds this
-SMALL_STATE: Final = 2048  # bytes of a state that comes with each grant. A worker asks for a larger one if it lacks it
-DELETE_STEP: Final = 1024  # rows that one command removes from a class that is being deleted
+GRANT_MESSAGES: Final = 128  # A worker gets at most this many messages with one grant.
+GRANT_BYTES: Final = 256 << 10  # The messages of a grant end with the message that takes their total above this many bytes.
+SMALL_STATE: Final = 2048  # A state of up to this many bytes comes with each grant. A worker fetches a larger state if it has no copy.
+DELETE_STEP: Final = 1024  # One command removes about this many rows from a class that is being deleted.
 
 
 class Post(Protocol):
@@ -132,9 +132,9 @@ class Keys:
         journals = self._post.journals
         if not journals[self.record.name].journals or journals.find(Party(self.record.name, head.key), *Identity.of(message)[:2]) is None:
             return self._checked(head, message)
-        # It has arrived, even if its timer is gone. The header lets the worker read the journal.
+        # A message with a journal has begun, so it counts even if its timer is gone. The identity header lets the worker read the journal.
         identity = Identity.of(message)
-        if is_new_tick(message):  # it has had the header from the start
+        if is_new_tick(message):  # A tick has had the identity header from the start, so only `is_kept` shows that there is a journal.
             identity = identity._replace(is_kept=True)
         return message._replace(headers=(message.headers or {}) | {IDENTITY_HEADER: str(identity)}) if is_new else message
 
@@ -163,7 +163,7 @@ class Keys:
             head.asks += 1
             self.grants.note_ask(head)
         if head.waiting == 1 and key not in self.grants:
-            if mail.asks and has_identity(message):  # it has failed, and its caller runs it again
+            if mail.asks and has_identity(message):  # An ask with an identity has failed before, and its caller is running it again.
                 self.grants.assume_failures(head, self._failures_of_caller(mail))
             self.grants.place(head)
         self.rows.save(head)
@@ -171,14 +171,14 @@ class Keys:
 
     def _failures_of_caller(self, mail: Mail) -> int:
         counts = [self._post.failures_of(ask.caller) for ask in self._post.asks.waiting_for(mail.ticket)]
-        # In the middle of a chain, the caller has no count either. An arbitrary one still varies the worker.
+        # In the middle of a chain of asks, the caller has no count of failures either. An arbitrary count still varies the chosen worker.
         return max(counts, default=0) or int.from_bytes(text_key(str(self._clock.revision))[:4])
 
     def _has_room(self, head: Head | None, limits: SendMail) -> bool:
         rows = self.rows
         if len(rows.mail) >= limits.class_most or rows.counters.mail_bytes >= limits.class_bytes:
             return False
-        if head is None:  # a stored key must get the message that deletes it
+        if head is None:  # These limits refuse only new keys, because a stored key must still get the message that deletes it.
             return len(rows.heads) < limits.most_keys and len(self.timers.rows) < limits.most_timers
         return head.waiting < limits.most and head.mail_bytes < limits.most_bytes
 
@@ -221,11 +221,11 @@ class Keys:
         if command.reads > worker.reads:
             grants.unpark()
         worker.reads = self.record.reads = command.reads
-        if command.reads:  # a worker of 0.9.0 doesn't say, and may run beside newer ones
+        if command.reads:  # A worker of 0.9.0 doesn't send `finish`, and must not reset the value from newer workers.
             self.record.finish = command.finish
         self.record.timeout = command.timeout
         self.record.keeps_outcomes = command.keeps_outcomes
-        if self._clock.format >= FORMAT_11:  # earlier snapshots lack it
+        if self._clock.format >= FORMAT_11:  # Snapshots before format 11 lack the field `letters`.
             self.record.letters = command.letters
         worker.held_up_limit = command.held_up_limit
         if worker.row_budget != command.row_budget:
@@ -251,13 +251,13 @@ class Keys:
                 refused.append(place)
                 grants.end(commit.key)
                 self._release(self.rows.head(commit.key))
-            elif commit.number > grant.commit:  # otherwise it is a repeat
+            elif commit.number > grant.commit:  # A commit without a higher number is a repeat, and is ignored.
                 grant.commit = commit.number
                 self._commit(worker, grant, commit, command)
         return refused
 
     def _choose_budget(self) -> None:
-        """Use the largest one, or the last commit of a leaving worker could undo a raise."""
+        """Use the largest row budget, so that a leaving worker can't undo an increase."""
         counters = self.rows.counters
         counters.row_budget = max((each.row_budget for each in self.grants.workers.values()), default=0) or counters.row_budget
 
@@ -299,21 +299,23 @@ class Keys:
             rows.set_state(head, commit.state, grant.token)
         for place, changes in enumerate(commit.rows):
             rows.change_rows(head, changes, f"{self._clock.revision} {self._clock.milliseconds} {grant.number} {commit.number} {place}")
-            head.version = head.version and grant.token  # an idle instance elsewhere may have kept something that it has read
+            # A change of rows counts as a new version, since an idle instance on another worker may have kept rows that it has read.
+            head.version = head.version and grant.token
         for change in commit.timers:
             head.timers += self._post.change_timer(self.record, head.key, change, head.timers < command.most_timers, command.letters)
-        if commit.ending or not head.waiting:  # a grant must not outlast its key's head
+        # An empty mailbox ends the grant too, because the key's head may then be removed, and a grant must not outlast it.
+        if commit.ending or not head.waiting:
             self._end(worker, head, commit)
         else:
             rows.save(head)
         caller = Party(self.record.name, commit.key)
-        # Only now, because a key may send to itself.
+        # The effects are sent only after the head is saved, because a key may send a message to itself.
         self._post.outputs.send_effects(caller, commit, handled, command.letters, worker.keeps_outcomes)
         if commit.asks or commit.notes is not None or self._post.asks.has_any(self.record.name):
             if handled or commit.number == 1:
                 self._post.forget_asks(caller, handled[-1].message.seq if handled else 0, {})
             self._post.change_asks(caller, commit, command.letters)
-        if grant.cancelled_at:  # the next grant lacks this mark, so a method that keeps failing pauses again
+        if grant.cancelled_at:  # The next grant has no `cancelled_at`, so a method that keeps failing pauses again.
             self._spare_pause(caller)
 
     def _pop(self, head: Head, commit: KeyCommit, letters: str) -> list[Waiting]:
@@ -341,7 +343,8 @@ class Keys:
         if commit.ending in ("decline", "park") and head.waiting:
             present = {each.line for each in self.grants.workers.values()}
             head.declined = sorted(present.intersection(head.declined) | {worker.line})
-        # A worker may have come since the grant, and only a later one would end the parking.
+        # We park the key only if all workers have declined it. A worker may have joined since the grant, and a parked key would not be
+        # offered to that worker.
         parks = commit.ending == "park" and head.waiting and all(each.line in head.declined for each in self.grants.fit_for(head))
         if not (parks or (commit.ending == "retry" and head.waiting)):
             self._release(head)
@@ -373,14 +376,14 @@ class Keys:
                 head.fruitless += 1
                 if self._is_to_blame(head, died) and not head.error:
                     self.rows.set_error(head, "its process has ended, or stopped responding, several times in a row")
-                self.grants.line_up(head)  # `place` could choose a worker that this command ends too
+                self.grants.line_up(head)  # We don't call `place`, which could choose a worker that the same command removes too.
             self.rows.save(head)
 
     def _is_to_blame(self, head: Head, died: bool) -> bool:
         """Return whether a key that has just lost its worker counts as stuck."""
         if died or self._clock.format < FORMAT_13:
             return head.fruitless >= SUSPICIOUS
-        # A slow node or network ends leases too. So only attempts that have kept failing beside few others say something about the key.
+        # A slow node or network ends leases too. So we blame the key only if its attempts kept failing while few other keys ran beside it.
         return head.attempt is not None and head.attempt.number > SUSPICIOUS
 
     def dismiss(self, lock: str, died: bool) -> None:
@@ -388,7 +391,7 @@ class Keys:
         self.grants.remove_worker(lock)
         self._merge_histories()
         self._choose_budget()
-        if self._clock.format >= FORMAT_11:  # the others may have declined a key only to leave it to this one
+        if self._clock.format >= FORMAT_11:  # The other workers may have declined a key only to leave it to the worker that has now gone.
             self.grants.unpark()
 
     # -- operators --------------------------------------------------------------------------------------------------------------
@@ -403,7 +406,7 @@ class Keys:
         self._release(head)
 
     def overwrite(self, head: Head, state: bytes | None, timers: Sequence[TimerChange], shelves: Mapping[str, Shelf]) -> None:
-        """Replace the state, the timers and the rows, likewise."""
+        """Replace a key's state, timers and rows. Its current call can store nothing."""
         self._stop(head)
         self._erase(head)
         self.rows.set_state(head, state, self._clock.revision)
@@ -448,7 +451,8 @@ class Keys:
         """Remove some keys of a class without workers. Returns how many are left."""
         budget = DELETE_STEP
         user = self.rows.user
-        while budget > 0 and (staged := user.staged.first()) is not None:  # no import may finish with rows that a later step removes
+        # Rows staged for an import go first, so that no import finishes with rows that a later delete command removes.
+        while budget > 0 and (staged := user.staged.first()) is not None:
             user.discard(staged)
             budget -= 1
         while budget > 0 and (first := self.rows.heads.first()) is not None:

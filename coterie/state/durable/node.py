@@ -54,8 +54,8 @@ _WAITING_QUERIES: Final = ("mail", "outcomes", "answers", "grants", "orders")
 _OWN_QUERIES: Final = ("actor", "journal", "journal_page", news.QUERY, history_queries.QUERY, *call_queries.QUERIES, *_WAITING_QUERIES)
 QUERIES: Final = (*_OWN_QUERIES, *key_queries.QUERIES, *letter_queries.QUERIES, *pending.QUERIES, row_queries.QUERY)
 MAX_WAITERS: Final = 65_536
-MAX_WARNINGS: Final = 1000  # different ones about dropped tells
-TICK: Final = 0.25  # least seconds between two searches for callers whose time has passed
+MAX_WARNINGS: Final = 1000  # A node logs at most this many different warnings about dropped tells.
+TICK: Final = 0.25  # At least this many seconds pass between two searches for reads whose deadline has passed.
 
 _Wait = Annotated[float, msgspec.Meta(ge=0, le=60)]
 _MAIL: Final = msgspec.msgpack.Decoder(tuple[str, Number, _Wait])
@@ -67,9 +67,10 @@ _ANSWERS: Final = msgspec.msgpack.Decoder(tuple[str, Annotated[list[tuple[str, T
 
 @attrs.define(eq=False)
 class _Waiter:
-    subjects: list[str] | list[bytes]  # an actor, tickets, or the ids of asks
-    query: Callable[[], tuple[object, bool]]  # returns the answer, and whether it has content
-    needs: int  # the command that must be applied first
+    # A change to one of these subjects wakes the read. They name an actor, a worker's lock, tickets, or asks.
+    subjects: list[str] | list[bytes]
+    query: Callable[[], tuple[object, bool]]  # This function returns the answer, and whether the answer has content.
+    needs: int  # The read is answered only after the node has applied the command with this number.
     deadline: float
     reply: LightFuture
     answered: Callable[[float], object] = lambda now: None
@@ -89,7 +90,7 @@ class ActorReads:
         self._silent = SilentWorkers(propose)
         self._waiters: dict[_Waiter, None] = {}
         self._by_subject: dict[str | bytes, dict[_Waiter, None]] = {}
-        self._due: dict[_Waiter, None] = {}  # they may have an answer
+        self._due: dict[_Waiter, None] = {}  # These waiting reads must be checked, because they may have an answer now.
         self._expire_at = math.inf
         self._news = news.NewsReads(state)
         self._letters = LetterLog(ports)
@@ -121,7 +122,8 @@ class ActorReads:
                 self._due.update(self._by_subject.get(change[0], {}))
             elif isinstance(change, SentOutbox):
                 self.sender.applied(change)
-            elif isinstance(change, LetterMade) and self._topology.leader_id in (self._node, ""):  # we may lead before we hear of it
+            elif isinstance(change, LetterMade) and self._topology.leader_id in (self._node, ""):
+                # A node that knows no leader logs the letter too, because it may be the leader before it hears so.
                 self._letters.add(change)
             elif isinstance(change, TellDropped) and change.text not in self._warned and len(self._warned) < MAX_WARNINGS:
                 self._warned.add(change.text)
@@ -140,7 +142,7 @@ class ActorReads:
             self._expire_at = max(now + TICK, min((waiter.deadline for waiter in self._waiters), default=math.inf))
         for waiter in tuple(self._due):
             self._serve(waiter, now)
-        if now >= self._news.wake_at:  # last, so that grants and replies never wait for followers
+        if now >= self._news.wake_at:  # Reads of news come last, so that grants and replies never wait for clients that follow changes.
             self._news.check(now)
 
     def read(self, op: str, data: bytes, reply: LightFuture) -> None:
@@ -208,7 +210,8 @@ class ActorReads:
         journals = self._state.actors.journals
         if op == "journal_page":
             reply.set(pack(journals.page(Party(name, key), topic, seq, self._ports.wall())))
-        elif journals.has_marks(Party(name, key), topic, seq):  # the process tries again until it is replaced
+        elif journals.has_marks(Party(name, key), topic, seq):
+            # A process of 0.9.0 would misread the marks. It repeats this read until a newer process replaces it.
             reply.fail(InvalidRequest("this message has stored failures, which need version 0.10.0; upgrade this process"))
         else:
             reply.set(pack(journals.read(Party(name, key), topic, seq)))

@@ -42,10 +42,13 @@ from coterie.state.durable.receipts import owner_of
 from coterie.state.durable.row_imports import misaddressed
 from coterie.state.durable.table import ActorTable
 
-AWAITS_OUTBOX: Final = 1 << 52  # `EraseTraces.after` is this plus a row of the outbox while that row is not published
-MAX_NAMES: Final = 50  # in each list of a `Progress`, since sessions store results
+# While an erasure waits for a row of the outbox to be published, `EraseTraces.after` is this offset plus that row's number.
+AWAITS_OUTBOX: Final = 1 << 52
+# Each list of a `Progress` has at most this many names, since the cluster stores a command's result in the client's session.
+MAX_NAMES: Final = 50
 DELETED: Final = "an operator has deleted the key while this message was half done"
-# After an unexpected error, an asking actor would retry, and so run the message again on the first state.
+# The error is marked as deliberate. After an unexpected error, an asking actor would retry, and so run the message again on the key's
+# initial state.
 _DELETED_REPLY: Final = Output("error", ENDED, DELETED.encode(), {ERROR_DETAILS: '{"deliberate":true}'})
 ERASED: Final = "an operator has erased the key that this error was about"
 
@@ -68,7 +71,7 @@ def _may_be_in_call(table: ActorTable, actor: ActorRecord) -> bool:
 
 
 def _replace_named(table: ActorTable, actor: ActorRecord, state: bytes, index: int) -> Result:
-    # A class that is no ClusterActor could never start again.
+    # A class that is not a ClusterActor could never start again if we gave it a state.
     if table.format >= FORMAT_10 and actor.state_bytes is None and not actor.needs_state:
         return Refused(f"the actor {actor.name!r} has no state to replace; only a ClusterActor that has started has one")
     table.store(actor, state)
@@ -85,7 +88,8 @@ def change_key(table: ActorTable, command: ChangeKey, index: int) -> Result:
         return Refused(refusal)
     keys = table.keyed[name]
     head = keys.rows.find(command.key)
-    if command.state is not None and keys.record.needs_state:  # no message can give it one
+    # The class has no initial state, so no message can give a new key a state. Only an operator can.
+    if command.state is not None and keys.record.needs_state:
         head = head or keys.rows.create(command.key)
     elif command.state is not None and (head is None or not head.version):
         return Refused(f"this key of the actor {name!r} has no state; check the key, or send it a message")
@@ -148,7 +152,7 @@ def _is_half_done(table: ActorTable, party: Party) -> bool:
     actor = table[party.actor]
     if party.key:
         runs = party.key in table.keyed[actor.name].grants
-    else:  # only its process knows whether a retry has begun
+    else:  # Only a named actor's process knows whether a retry has begun, so we assume that a call runs.
         runs = _may_be_in_call(table, actor)
     first = table.first_mail(party)
     return runs and bool(actor.begun or (first is not None and table.journals.find(party, *Identity.of(first)[:2])))
@@ -188,12 +192,13 @@ def erase_traces(table: ActorTable, command: repairs.EraseTraces, index: int) ->
     if refusal := misaddressed(table, name, key):
         return Refused(refusal)
     if command.after > AWAITS_OUTBOX:
-        # This comes last, so that no record decides which step adds to the outbox. A salvage may have lost some.
+        # The history is erased last, so that its records don't decide which command adds to the outbox. A recovery from disk damage may
+        # have lost some records.
         if table.histories.erase(Party(name, key), lambda text: _quotes(text, key), command.most):
             return Stepped({}, command.after)
         return Stepped({}, command.after if table.sent < command.after - AWAITS_OUTBOX else None)
     owner = owner_of(name, key)
-    for actor in table.values():  # a caller's error quotes that of its callee
+    for actor in table.values():  # We check all actors, because a caller's error quotes the error of its callee.
         if actor.error_of == owner or _quotes(actor.error, key):
             actor.error = ERASED
         if _quotes(actor.unused, key):
@@ -202,7 +207,7 @@ def erase_traces(table: ActorTable, command: repairs.EraseTraces, index: int) ->
         return Stepped({}, command.after)
     count, after = table.receipts.erase(owner, command.after, command.most)
     if after is None:
-        # In the outbox, this record follows all copies that are not on the topic yet.
+        # In the outbox, the erasure record follows all copies of dead letters that are not on the topic yet.
         topic = command.letters if is_topic(command.letters) else table[name].letters
         table.outputs.publish(name, Output("publish", topic, b"", erasure_headers(name, key)))
         after = AWAITS_OUTBOX + table.sent + len(table.outbox)
@@ -267,12 +272,14 @@ def skip_message(table: ActorTable, command: repairs.SkipMessage, index: int) ->
     first = table.first_mail(party)
     if command.message and (refusal := _why_not_first(actor, first, command.message)):
         return Refused(refusal)
-    progress = progress_of_first(table, party) if table.format >= FORMAT_12 else None  # the skip may free the journal
+    # We read the progress first, because the skip may free the journal.
+    progress = progress_of_first(table, party) if table.format >= FORMAT_12 else None
     if actor.topics:
         return _plan_skip(table, actor, progress)
-    if first is None:  # a loop's next message may still be in the outbox
+    if first is None:  # The mailbox is empty, but a message that the actor has sent to itself may still be in the outbox.
         return Stepped({"sending": 1} if actor.last_output > table.sent else {})
-    if UNPLANNED_HEADER in (first.headers or ()):  # it calls nothing
+    # This message only asks for a timer's next time and calls no method, so it needs no dead letter.
+    if UNPLANNED_HEADER in (first.headers or ()):
         first = first._replace(data=None)
     effects = _skipping(table, party, first)
     if (keys := table.keyed.get(actor.name)) is not None:
@@ -283,7 +290,8 @@ def skip_message(table: ActorTable, command: repairs.SkipMessage, index: int) ->
     else:
         _end_turn(table, actor)
         table.end_mail(actor, effects, 1, actor.letters, actor.keeps_outcomes)
-    if first.data is None:  # its timer is gone, so the operator means the next one
+    # The message called nothing, as when its timer is gone. The operator means the next message, and must try again.
+    if first.data is None:
         return Stepped({"sending": 1})
     return Stepped({"ask" if first.asks else "letter": 1}, None, label_in(first.headers), progress)
 
@@ -306,22 +314,23 @@ def progress_of_first(table: ActorTable, party: Party) -> Progress | None:
         if first is None:
             return Progress()
         place = Identity.of(first)[:2]
-    elif len(actor.begun) == 1:  # the actor handles no other message before this one ends
+    elif len(actor.begun) == 1:  # The one begun message is the first, since the actor handles no other message before that message ends.
         place = actor.begun[0]
-    else:  # a requeued record may have a journal, but these rules don't see whether it is the first
+    else:  # A requeued topic record may have a journal, but these rules can't see whether that record is the first message.
         return None if table.journals[actor.name].journals else Progress()
     finished: list[str] = []
     unfinished: list[str] = []
     for entry in sorted(table.journals.entries(actor.name, journal_key(party.key, *place)), key=lambda entry: entry.begun):
         if mark_of(entry):
             continue
-        # The callee's key stays out, since the audit line has these names.
+        # The name omits the callee's key, because these names appear in the audit log.
         name = (entry.label or "an ask") if entry.callee is None else f"{entry.callee.actor}.{entry.label or 'on_receive()'}"
         if not entry.size:
             unfinished.append(name)
         elif entry.failure is None:
             finished.append(name)
-        elif entry.failure.identity is not None and entry.failure.identity.is_kept:  # the callee has failed after its own ask or step
+        elif entry.failure.identity is not None and entry.failure.identity.is_kept:
+            # The callee has failed after an ask or a step of its own, so its work is half done.
             unfinished.append(name)
     unlisted = len(finished[MAX_NAMES:]) + len(unfinished[MAX_NAMES:])
     return Progress(tuple(finished[:MAX_NAMES]), tuple(unfinished[:MAX_NAMES]), unlisted)
@@ -337,14 +346,14 @@ def _skipping(table: ActorTable, party: Party, message: Message, reason: str = S
     if message.asks:
         effects.replies[message.seq] = Output("error", "", reason.encode())
     elif message.data is not None:
-        # Without outcomes, a process of 0.7.0 should be able to handle the requeue.
+        # If the message has no stored outcomes, its letter may omit the identity, so that a process of 0.7.0 can handle the requeue.
         with_identity = actor.keeps_outcomes or table.journals.find(party, *Identity.of(message)[:2]) is not None
         effects.outputs.append(letter_for(message, Failed(*party, actor.node, 1, reason), actor.letters, with_identity))
     return effects
 
 
 def _plan_skip(table: ActorTable, actor: ActorRecord, progress: Progress | None) -> Result:
-    """Leave it to the next turn, since these rules don't see the records of topics."""
+    """Leave the skip to the next turn, since these rules don't see topic records."""
     if actor.skips_before and actor.paused_at:
         return Refused(f"the actor {actor.name!r} has topics, so an earlier skip takes effect only when it runs; resume it first")
     _end_turn(table, actor)
@@ -358,7 +367,7 @@ def _end_turn(table: ActorTable, actor: ActorRecord) -> None:
     actor.attempt = None
 
 
-# Each takes the table, the command and its revision.
+# Each function takes the table, the command and the command's revision.
 OPERATIONS: Final[dict[type, Callable[[ActorTable, Any, int], Result]]] = {
     ReplaceState: replace_state,
     ChangeKey: change_key,

@@ -30,7 +30,7 @@ from coterie.state.durable.commands import (
 )
 from coterie.transport.tokens import Role
 
-MAX_STEP: Final = 4096  # rows that one command may look at
+MAX_STEP: Final = 4096  # One command may look at no more than this many rows.
 
 AnyKey = Annotated[str, Meta(max_length=MAX_KEY)]
 Rows = Annotated[int, Meta(ge=1, le=MAX_STEP)]
@@ -45,10 +45,10 @@ class ChangeLetters(NamedTuple):
 
     actor: Name
     action: Literal["requeue", "afresh", "dismiss", "erase"]
-    through: Number  # the last id. Without it, a letter that fails again would be requeued for ever
+    through: Number  # The id of the last letter to change. Without this bound, a letter that fails again would be requeued for ever.
     after: Number = 0
-    key: AnyKey = ""  # "": any
-    method: Text = ""  # or the class of a message. "": any
+    key: AnyKey = ""  # Only letters of this key match. "" matches any key.
+    method: Text = ""  # Only letters for this method or message class match. "" matches any letter.
     most: Rows = 256
 
 
@@ -61,15 +61,18 @@ class RequeueLetter(NamedTuple):
 
     number: Number
     data: bytes = b""
-    headers: dict[str, str] | None = None  # those of the copy. None: retention has removed it
-    most: Number = 100_000  # as in `SendMail`. An open letter is accepted work, and ignores it
+    headers: dict[str, str] | None = None  # The headers of the letter's copy on the topic, or None if retention has removed that copy.
+    # A mailbox with this many messages refuses the requeue. An open letter ignores the limit, since the cluster has already accepted that
+    # work.
+    most: Number = 100_000
 
 
 @declare("number_letters", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
 class NumberLetters(NamedTuple):
     """Note the numbers that the copies of letters have got on their topic."""
 
-    numbers: Annotated[dict[Number, Text], Meta(max_length=MAX_STEP)]  # {number: its `LETTER_ID`}
+    # This maps the number of each copy on the topic to its `LETTER_ID` header.
+    numbers: Annotated[dict[Number, Text], Meta(max_length=MAX_STEP)]
 
 
 @declare("retry_actor", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
@@ -77,7 +80,7 @@ class RetryActor(NamedTuple):
     """End the pauses of failed messages. Returns Stepped ("retried") or Refused."""
 
     actor: Name
-    key: AnyKey = ""  # "": all
+    key: AnyKey = ""  # The key to retry, or "" for all keys.
     after: AnyKey = ""
     most: Rows = 256
 
@@ -91,7 +94,7 @@ class SkipMessage(NamedTuple):
 
     actor: Name
     key: AnyKey = ""
-    message: Text = ""  # from format 12 on: refuse unless this is the `id_of_message` of the first one
+    message: Text = ""  # From format 12 on, a value here must equal the `id_of_message` of the first message, or the skip is refused.
 
 
 @pickled_as_in_0_10
@@ -121,8 +124,8 @@ class CancelMessage(NamedTuple):
     actor: Name
     key: AnyKey = ""
     ticket: Ticket = b""
-    message: Text = ""  # its `id_of_message`, in place of a ticket
-    after: Number = 0  # a position in the mailbox
+    message: Text = ""  # The `id_of_message` of the message to cancel. It is given in place of a ticket.
+    after: Number = 0  # The search continues after this position in the mailbox.
     most: Rows = 1024
 
 
@@ -141,13 +144,13 @@ class CorrectState(NamedTuple):
     actor: Name
     key: AnyKey
     state: State
-    if_revision: Number  # see `revision_of_state`
+    if_revision: Number  # The state is replaced only if its `revision_of_state` still equals this number.
 
 
 class ImportedKey(NamedTuple):
     key: Key
     state: State | None
-    timers: tuple[TimerChange, ...] = ()  # a periodic one has both `at` and `every`
+    timers: tuple[TimerChange, ...] = ()  # A periodic timer has both `at` and `every` here.
 
 
 class ImportedShelf(NamedTuple):
@@ -173,7 +176,8 @@ class ImportKeys(NamedTuple):
     actor: Name
     keys: Annotated[list[ImportedKey], Meta(max_length=MAX_STEP)]
     overwrites: bool = False
-    # From format 13 on, by key. A key that is missing here knows nothing of rows, and replaces no key that has some.
+    # From format 13 on, this maps each key to its collections of rows. A key that is missing here was exported without knowledge of rows,
+    # so it never replaces a stored key that has rows.
     shelves: dict[Key, dict[Name, ImportedShelf]] | None = None
     stamp: Text = ""
 
@@ -195,7 +199,7 @@ class EraseTraces(NamedTuple):
     key: Key
     after: Number = 0
     most: Rows = 1024
-    letters: Text = ""  # the topic of the copies. "": that of the latest commit
+    letters: Text = ""  # The topic with the copies of dead letters. "" stands for the topic that the latest commit named.
 
 
 @declare("ring_timers", since=FORMAT_11, role=Role.OPERATE, effect=Effect.MAINTAINS)
@@ -203,24 +207,24 @@ class RingTimers(NamedTuple):
     """Fire timers before they are due, for a test. Returns Counted or Refused."""
 
     actor: Name
-    timers: Annotated[list[tuple[AnyKey, Name]], Meta(max_length=MAX_STEP)]  # the key and the name of each
+    timers: Annotated[list[tuple[AnyKey, Name]], Meta(max_length=MAX_STEP)]  # Each pair has the key and the name of a timer.
 
 
 class Cancels(msgspec.Struct, array_like=True):
     """The cancelled messages that one turn may have fetched."""
 
     key: str
-    grant: int  # its number. 0: the actor has no keys
-    removed: list[int]  # the seq of each tombstone
-    requested: list[tuple[str, int]]  # identities
+    grant: int  # The number of the key's grant, or 0 if the actor has no keys.
+    removed: list[int]  # The seq of each message that was cancelled before it had begun a step or an ask.
+    requested: list[tuple[str, int]]  # The identity (topic and seq) of each begun message that is asked to end.
 
 
 class Orders(msgspec.Struct, array_like=True):
     """The answer to the read with which a process follows operators' commands."""
 
     record: ActorRecord | None
-    granted: int = 0  # the number of its worker's latest grant
-    held: list[int] = []  # the numbers of those that have not ended
+    granted: int = 0  # The number of the latest grant to the reading worker.
+    held: list[int] = []  # The numbers of the worker's grants that have not ended.
     cancels: list[Cancels] = []
 
 
@@ -229,7 +233,7 @@ decode_orders: Final = msgspec.msgpack.Decoder(Orders).decode
 
 def id_of_message(message: Message) -> str:
     """Return the id of a waiting message. A requeue gives it another one."""
-    return f"{message.seq}-{message.entry}"  # a restored cluster may use the number again
+    return f"{message.seq}-{message.entry}"  # The id includes the Raft index, because a restored cluster may use a `seq` again.
 
 
 def revision_of_state(state: bytes | None) -> int:

@@ -36,19 +36,22 @@ from coterie.state.positions import BEGUN, NEXT, PREFIX, TOKEN, number
 from coterie.state.state import SharedState
 from coterie.transport.escaping import as_argument
 
-STALLED_AFTER: Final = 30.0  # seconds for which messages may wait without progress. A deploy or a takeover takes less
-GAVE_UP_FOR: Final = 60.0  # seconds of the warning, since the next instance may start at once
-REFUSED_FOR: Final = 10.0  # seconds. A refused function tries again several times a second
-GAP_FOR: Final = 900.0  # seconds of the warning
-DROPPED_FOR: Final = 900.0  # likewise
-UNUSED_FOR: Final = 900.0  # likewise
-LONG_WAIT: Final = 300.0  # seconds for which a message may wait although its actor works, as for tasks
-ON_TIME: Final = 1.0  # seconds by which timers may be late on a busy cluster
-SAMPLE: Final = 8  # keys of each line, of each worker and of the stuck ones, among which we look for the oldest message
-MOST_HUNG: Final = 16  # keys of each worker that can count as hung
+STALLED_AFTER: Final = 30.0  # Messages may wait this many seconds without progress before a warning. A deploy or a takeover takes less.
+# The warning about a failed or stopped instance lasts this many seconds, since the next instance may start at once.
+GAVE_UP_FOR: Final = 60.0
+# An actor counts as blocked for this many seconds after a function of its name was refused. Such a function tries again several times a
+# second.
+REFUSED_FOR: Final = 10.0
+GAP_FOR: Final = 900.0  # The warning about missed records lasts this many seconds.
+DROPPED_FOR: Final = 900.0  # The warning about a dropped tell lasts this many seconds.
+UNUSED_FOR: Final = 900.0  # The warning about unused outcomes lasts this many seconds.
+LONG_WAIT: Final = 300.0  # A message may wait this many seconds for a working actor before a warning. Tasks have the same limit.
+ON_TIME: Final = 1.0  # Timers count as on time if they are at most this many seconds late, as on a busy cluster.
+SAMPLE: Final = 8  # To find the oldest message, we sample this many keys from each line, from each worker, and from the stuck keys.
+MOST_HUNG: Final = 16  # At most this many keys of each worker can count as hung.
 MOST_WARNINGS: Final = 20
-MAX_ERROR: Final = 500  # characters, so that the status of many actors stays small
-ACTOR_ERROR: Final = "; its error: "  # in a warning, before its private detail
+MAX_ERROR: Final = 500  # An error is cut to this many characters, so that the status of many actors stays small.
+ACTOR_ERROR: Final = "; its error: "  # In a warning, this text comes before the error, which may contain private data.
 _NEEDS_RETRY: Final = "waits for an operator, because the result of a step can't be stored, and each retry would run that step again"
 _LIMITS: Final = SendMail("", [])
 
@@ -70,13 +73,13 @@ class KeyFacts(NamedTuple):
     waiting: int = 0
     state_bytes: int = 0
     is_full: bool = False
-    error: str = ""  # of one stuck key
+    error: str = ""  # The error of one of the stuck keys.
     grants: tuple[OldestGrant, ...] = ()
-    large: int = 0  # states
-    at_limit: int = 0  # workers in which as many calls wait as may
-    held_up_limit: int = 0  # of calls whose callee is stuck, if one of those workers has reached it
-    needs_retry: bool = False  # the key with `error` waits for an operator
-    asks_in_line: int = 0  # keys
+    large: int = 0  # The number of keys whose state is larger than `LARGE_STATE`.
+    at_limit: int = 0  # The number of workers that have reached their limit of waiting calls.
+    held_up_limit: int = 0  # The limit for calls whose callee is stuck, if a worker has reached that limit, or else 0.
+    needs_retry: bool = False  # This is true if the key that `error` comes from waits for an operator's retry.
+    asks_in_line: int = 0  # The number of keys with asks that wait for a worker.
     rows: int = 0
     row_bytes: int = 0
     row_budget: int = 0
@@ -85,32 +88,32 @@ class KeyFacts(NamedTuple):
 class AskFacts(NamedTuple):
     """The asks for which a named actor waits, or the keys of a class."""
 
-    callees: tuple[str, ...] = ()  # the longest wait first
-    since: float | None = None  # of that wait
+    callees: tuple[str, ...] = ()  # The names of the asked actors, with the longest wait first.
+    since: float | None = None  # The Unix time at which the longest wait began.
     callers: int = 0
-    busiest: str = ""  # the callee with the most asks
+    busiest: str = ""  # The name of the callee with the most waiting asks.
 
 
 class ActorFacts(NamedTuple):
     """A copy of what the shared state knows about a name. Any thread may read it."""
 
     name: str
-    record: ActorRecord | None  # None: a function or a running instance
+    record: ActorRecord | None  # This is None if the name belongs to a function or a running instance, and not to a class.
     holder: LockRequest | None
     processes: int
     positions: Mapping[str, StoredValue]
     keys: KeyFacts | None = None
-    oldest_mail: float | None = None  # when its oldest waiting message has arrived
+    oldest_mail: float | None = None  # The Unix time at which the actor's oldest waiting message arrived.
     timers: int = 0
-    next_due: int = NEVER  # milliseconds
+    next_due: int = NEVER  # The Unix time in milliseconds at which the next timer is due.
     letters: int = 0
     asks: AskFacts = AskFacts()
-    patience: float = 0.0  # see `patience_for`
-    is_outdated: bool = False  # a named actor runs in a process that can't read journals
-    is_withheld: bool = False  # so that process doesn't get the next message of the mailbox
-    unkept: int = 0  # those of `letters` that only the topic has
-    calls: Mapping[str, Tally] = {}  # by method
-    missing: Mapping[str, int] = {}  # see `missing_methods`
+    patience: float = 0.0  # Warnings about long waits come this many seconds later. See `patience_for`.
+    is_outdated: bool = False  # This is true if a named actor runs in a process that can't read journals.
+    is_withheld: bool = False  # This is true if the next message is withheld, because the actor's process can't read journals.
+    unkept: int = 0  # The number of dead letters among `letters` that exist only on the topic.
+    calls: Mapping[str, Tally] = {}  # This maps each method to the totals of its calls.
+    missing: Mapping[str, int] = {}  # This maps each method that no running process has to the number of its timers.
 
     def stored(self, key: str) -> int:
         return number(self.positions[key].value) if key in self.positions else 0
@@ -170,7 +173,7 @@ def _facts(state: SharedState, name: str) -> ActorFacts:
     if name not in table:
         return ActorFacts(name, None, table.holder(name), processes, {})
     waiters = table.asks.waiters[name]
-    # An edge outlasts its caller's process. Without one, the callee is not what holds the actor up.
+    # A waiting ask outlasts its caller's process. If the caller has no process, the callee is not the cause of the delay.
     runs = table.runs(table[name]) if keys is None else bool(processes)
     is_outdated = keys is None and runs and table.format >= FORMAT_11 and not table[name].keeps_outcomes
     unkept = table.unkept[name].number if name in table.unkept else 0
@@ -241,7 +244,7 @@ def _oldest_key_mail(keys: Keys) -> float | None:
     ]
     if not (heads := [head for head in map(rows.head, sample) if head.waiting]):
         return None
-    # Messages may be large, so read only those of the two likeliest keys.
+    # Messages may be large, so we read only the first message of the two keys that most likely have the oldest.
     likeliest = min(heads, key=lambda head: head.since), max(heads, key=lambda head: head.waiting)
     return min(next(rows.messages(head)).message.time for head in likeliest)
 
@@ -273,9 +276,9 @@ class ActorMonitor:
     """Compares successive facts, because a frozen process can't report itself."""
 
     def __init__(self) -> None:
-        self._since: dict[tuple[object, ...], float] = {}  # when we first saw each situation that still lasts
-        self._before: dict[tuple[object, ...], float] = {}  # the same, as of the previous report
-        self._rates: dict[str, AskRates] = {}  # by actor
+        self._since: dict[tuple[object, ...], float] = {}  # This maps each situation that still lasts to the time at which we first saw it.
+        self._before: dict[tuple[object, ...], float] = {}  # This is `_since` as it was after the previous report.
+        self._rates: dict[str, AskRates] = {}  # This maps the name of each actor to its recent rates of asks.
 
     def forget(self) -> None:
         """Don't count the time so far against any actor."""
@@ -294,7 +297,7 @@ class ActorMonitor:
                 rows.append(ActorStatus(facts.name, "function", _host(facts), "running", facts.processes))
                 continue
             row = _row(facts, record, wall)
-            if record.paused_at:  # its timers are meant to wait
+            if record.paused_at:  # The timers of a paused actor are meant to wait, so they don't count as late.
                 row = attrs.evolve(row, timer_delay=0.0)
             if facts.keys is None:
                 row, problems = self._of_named(row, facts, record, backlog, now, wall, hosts)
@@ -307,7 +310,7 @@ class ActorMonitor:
             if record.paused_at:
                 problems = {"paused": warning_kinds.ACTOR_PAUSED(_why_paused(record, wall)), **problems}
             problems |= _by_problem(self._overload(facts, record, row, now))
-            # After an outage, timers are late for a moment.
+            # After an outage, timers are late for a moment, so we warn only if the delay lasts.
             is_late = (
                 row.timer_delay > ON_TIME and self._lasted(now, "late", row.name) >= STALLED_AFTER and row.timer_delay >= STALLED_AFTER
             )
@@ -343,7 +346,8 @@ class ActorMonitor:
         token = facts.holder.token if facts.holder is not None else 0
         progress = record.handled + backlog.passed[facts.name]
         could_go_on = bool(waiting) and not facts.asks.callees and not record.paused_at
-        limit = STALLED_AFTER + (record.timeout if token else 0.0)  # without a process, no call takes time
+        # The timeout of a call extends the limit only while a process has the turn, since no call runs otherwise.
+        limit = STALLED_AFTER + (record.timeout if token else 0.0)
         stalled = could_go_on and self._lasted(now, "waiting", facts.name, token, progress) >= limit
         row = attrs.evolve(
             row,
@@ -422,7 +426,8 @@ def _condition(facts: ActorFacts, record: ActorRecord, stalled: bool, wall: floa
     if facts.is_function:
         return "running"
     began = facts.holder.token == record.token
-    if stalled and not (began and record.condition == "retrying"):  # the pause between attempts may be long
+    # A retrying actor doesn't count as hung, because the pause between attempts may be long.
+    if stalled and not (began and record.condition == "retrying"):
         return "hung"
     return record.condition if began or record.condition in ("failed", "stopped") else "starting"
 
@@ -541,7 +546,7 @@ def _missing_methods(missing: Mapping[str, int]) -> Iterator[StatusWarning]:
 
 
 def _risks(record: ActorRecord, keys: KeyFacts | None, wall: float) -> Iterator[StatusWarning]:
-    """Like `_problems`, for what holds no message up."""
+    """Yield the warnings about risks that delay no message."""
     limit = f"over {LARGE_STATE / MAX_DATA * 100:.0f} % of the limit of {MAX_DATA:,} bytes"
     remedy = "remove old data, or divide it among more keys"
     if keys is not None and keys.large:
@@ -600,7 +605,8 @@ def _why_hung(actor: ActorStatus, record: ActorRecord, hosts: Hosts, is_outdated
         remedy = (
             f"if the log of its process says that it waits for an upgrade, upgrade {', '.join(sorted(hosts.outdated))}; otherwise {remedy}"
         )
-    if is_outdated and actor.topics:  # only the node that reads the records knows whether it holds one back
+    # The remedy is only a guess, because only the node that reads the topics knows whether it withholds a record.
+    if is_outdated and actor.topics:
         remedy = f"if a requeued record waits, upgrade that process, since version 0.7.0 can't read its outcomes; otherwise {remedy}"
     limit = STALLED_AFTER + record.timeout
     return f"hangs on {actor.host}: it has handled no waiting message for {limit:g} s, so its process may be frozen; {remedy}"

@@ -70,7 +70,7 @@ from coterie.state.positions import NEXT, PREFIX
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Tables, text_key
 
-DELETED: Final = "deleted"  # a key in the map of positions
+DELETED: Final = "deleted"  # This key in an actor's map of positions says that the actor was deleted.
 
 
 class MailArrived(NamedTuple):
@@ -80,14 +80,14 @@ class MailArrived(NamedTuple):
 class Ordered(NamedTuple):
     """An operator has changed something that the processes of an actor must know."""
 
-    subject: bytes  # the `text_key` of the actor
+    subject: bytes  # The `text_key` of the actor's name.
 
 
 ActorChange = OutputChange | Ordered | MailArrived | KeysGranted
 
-# A row for each format from 10 on, by which the storage knows it
+# This table has a row for each format from 10 on that has begun. The storage learns its format from these rows.
 _MARK: Final = Kind[int](b"A", scope=Scope.ALL_ACTORS, salvage=REBUILT)
-# {actor: its state, or b""}
+# This table maps the name of each actor to its state, or to b"" if it has none.
 NAMED_STATES: Final = Kind[bytes](b"S", scope=Scope.ALL_ACTORS, salvage=REBUILT)
 
 
@@ -111,21 +111,22 @@ class ActorTable(dict[str, ActorRecord]):
         self.mailboxes: dict[str, Mailbox] = {}
         self.asks = Asks(tables, self, changed)
         self.outbox = tables.open(OUTBOX)
-        self.sent = 0  # the outbox has the rows after this one, without holes
-        self.clock = Clock()  # the caller sets it
+        self.sent = 0  # The number of the last outbox row that was sent. The outbox holds all later rows, without gaps.
+        self.clock = Clock()  # The code that applies a command sets this clock first.
         self.receipts = Receipts(tables, self.clock)
         self.journals = Journals(tables, self, self.asks, self.clock, self._error_of)
         self.histories = Histories(tables, self.journals, self.asks, self.clock)
         self.open_letters = OpenLetters(tables, self, self.clock)
-        self.keyed: dict[str, Keys] = {}  # the classes with keys. Their own mailbox and state stay empty
+        self.keyed: dict[str, Keys] = {}  # This has the classes with keys, by name. Such a class leaves its own mailbox and state empty.
         self.timers: dict[str, Timers] = {}
         self.calls: dict[str, Calls] = {}
-        self.uncounted: set[str] = set()  # the actors whose `TimerCounts` a review must complete
-        self.unkept: dict[str, Unkept] = {}  # from format 10 on
-        self.stirred: dict[str, None] = {}  # the classes for which the caller must call `assign`
-        self.numbered = 0  # the highest number of a key's message, or of one in a deleted mailbox
+        self.uncounted: set[str] = set()  # The names of the actors whose `TimerCounts` a `ReviewActors` command has yet to complete.
+        self.unkept: dict[str, Unkept] = {}  # From format 10 on, this counts each actor's dead letters that exist only on the topic.
+        # The names of the classes whose keys or slots have changed. The code that applies commands must call `assign` for them.
+        self.stirred: dict[str, None] = {}
+        self.numbered = 0  # The highest number that any key's message has had, or any message in a deleted mailbox.
         self.schedule = Schedule(self.timers, self.clock)
-        self.unreviewed: set[str] = set()  # the classes with `needs_review`
+        self.unreviewed: set[str] = set()  # The names of the classes whose `Keys.needs_review` is true.
         self.followed = Followed()
         self.outputs = Outputs(self, changed, enqueue)
 
@@ -226,11 +227,11 @@ class ActorTable(dict[str, ActorRecord]):
         if (actor := self.get(name)) is None:
             return Page([])
         if actor.paused_at:
-            return Page([], more=True)  # so the records of its topics wait too
+            return Page([], more=True)  # With `more`, the records of the paused actor's topics wait too.
         page = self.mailboxes[name].page(after)
         if actor.keeps_outcomes or self.format < FORMAT_11:
             return page
-        # A process of 0.7.0 would miss some outcomes, so the actor waits for a newer one.
+        # A process of 0.7.0 would miss some stored outcomes, so the actor waits for a newer process.
         if any(journal and journal.has_steps for journal in (self.journals.find(Party(name, ""), *each) for each in actor.begun)):
             return Page([], more=True)
         messages = list(takewhile(lambda message: not is_of_format_11(message), page.messages))
@@ -248,11 +249,11 @@ class ActorTable(dict[str, ActorRecord]):
         self.clock.format = form
         self.mark_formats(before)
         if before < FORMAT_10 and any(name.startswith(PREFIX) and DELETED in entries for name, entries in self._maps.items()):
-            self.numbered = 1 << 32  # format 9 has not counted the messages of deleted actors
+            self.numbered = 1 << 32  # Format 9 did not count the messages of deleted actors, so new numbers start far above theirs.
         if before < FORMAT_11 <= form:
             self.journals.adopt()
             self.recount_timers()
-            self.schedule.begin_review()  # no earlier format has noticed a wrong clock
+            self.schedule.begin_review()  # No earlier format corrected timers after a wrong clock, so all timers need a check.
             for name, keys in self.keyed.items():
                 keys.rows.count_large(0)
                 keys.grants.unpark()
@@ -283,7 +284,8 @@ class ActorTable(dict[str, ActorRecord]):
         self.states.add(text_key(name), b"")
         if command.keyed:
             self.add_keys(name, key_rows.Counters(uncounted=None if self.format >= FORMAT_11 else b""))
-        if self._maps.delete(Delete(PREFIX + name, DELETED), index) != NOTHING:  # the positions are those of a deleted actor
+        # If the marker was there, the stored positions belong to a deleted actor of this name.
+        if self._maps.delete(Delete(PREFIX + name, DELETED), index) != NOTHING:
             self[name].received = self[name].handled = self.numbered
             if command.oldest:
                 for key in [key for key in self._maps.get(PREFIX + name, ()) if key.startswith(NEXT)]:
@@ -346,7 +348,7 @@ class ActorTable(dict[str, ActorRecord]):
             ahead = actor.asks_waiting if keys is None else (keys.rows.find(key) or key_rows.Head(key)).asks
             if not 0 < limit.mailbox <= ahead:
                 return None
-        if line:  # the key has to share the workers, so more of them would help
+        if line:  # The key has to share the workers with other waiting keys, so more workers would help.
             actor.asks_refused_in_line += 1
             return "line"
         actor.asks_refused += 1
@@ -357,7 +359,7 @@ class ActorTable(dict[str, ActorRecord]):
         label = label_in(mail.headers)
         if (earlier := self.receipts.other_label(mail.ticket, label)) is None:
             return ""
-        if not mail.asks:  # nobody gets an error, so the status must tell
+        if not mail.asks:  # The sender of a tell gets no error, so the status must report the dropped message.
             actor.dropped = f"{label or 'plain data'}, because {earlier or 'plain data'} had used its message_id"
             actor.dropped_at = self.time
         return id_is_used(actor.name, earlier, label)
@@ -395,7 +397,8 @@ class ActorTable(dict[str, ActorRecord]):
     def checkpoint(self, command: Checkpoint, index: int) -> Result:
         if (actor := self.get(command.actor)) is None or actor.name in self.keyed:
             return Taken()
-        if actor.token and (command.token, command.follows) == (actor.token, actor.follows):  # a repeat
+        # A repeat of the latest checkpoint gets the same answer, and changes nothing.
+        if actor.token and (command.token, command.follows) == (actor.token, actor.follows):
             return Done(actor.revision)
         if not self._may_store(actor, command):
             return Taken()
@@ -413,7 +416,8 @@ class ActorTable(dict[str, ActorRecord]):
         if command.state is not None:
             self.store(actor, command.state)
         self.receipts.counters.budget = command.reply_bytes
-        self.receipts.note_commit(16 + 2 * max(0, command.handled - actor.handled))  # so tickets go faster than they come
+        # A checkpoint may expire more tickets than it has handled messages, so old tickets go faster than new tickets come.
+        self.receipts.note_commit(16 + 2 * max(0, command.handled - actor.handled))
         recorded = actor.recorded
         self.end_mail(actor, command, command.handled - actor.handled, command.letters, command.keeps_outcomes)
         self.histories.trim(actor, recorded)
@@ -429,7 +433,8 @@ class ActorTable(dict[str, ActorRecord]):
     def _must_pass_on(self, actor: ActorRecord) -> bool:
         """Return whether a standby of 0.9.0 must leave its new turn to the next process."""
         holder = self.holder(actor.name)
-        # Its next request for the lock is later than the last checkpoint. So older processes don't pass the turn around for ever.
+        # A process that has passed the turn on asks for the lock again after the last checkpoint. Such a process may keep the turn, so that
+        # older processes don't pass it around for ever.
         is_first_try = holder is not None and holder.revision < actor.revision
         return is_first_try and any(self.journals.has_marks(Party(actor.name, ""), *each) for each in actor.begun)
 
@@ -443,12 +448,13 @@ class ActorTable(dict[str, ActorRecord]):
         first = self.first_mail(party)
         if first is None or actor.retry is None or actor.retry[:2] != ("", first.seq):
             return
-        if removed_at(first) and not actor.reads:  # a process of 0.9.0 would keep trying the message that it has fetched
+        # A process of 0.9.0 would keep retrying the cancelled message that it has fetched, so we end its turn.
+        if removed_at(first) and not actor.reads:
             self.fence(actor)
         elif removed_at(first) or (actor.spares_pause and self.journals.is_cancel_pending(party, Identity.of(first))):
             actor.retry_at = 0.0
             self.notify(actor)
-        actor.spares_pause = False  # so a method that keeps failing pauses again
+        actor.spares_pause = False  # A cancel ends only one pause, so a method that keeps failing pauses again.
 
     def end_mail(self, actor: ActorRecord, effects: Checkpoint | KeyCommit, count: int, letters: str, is_new: bool) -> None:
         """Remove the first messages of a named actor, and send their effects."""
@@ -475,19 +481,20 @@ class ActorTable(dict[str, ActorRecord]):
             actor.rests = command.notes.rests
         if moved:
             actor.skips_before = 0
-        if self.format >= FORMAT_11:  # earlier snapshots lack it
+        if self.format >= FORMAT_11:  # Snapshots before format 11 lack the field `letters`.
             actor.letters = command.letters
         actor.needs_state = command.needs_state
         actor.keeps_outcomes = command.keeps_outcomes
         actor.timeout = command.timeout
         actor.reads = command.reads
         actor.finish = command.finish
-        if command.reads:  # a process of 0.9.0 doesn't say
+        if command.reads:  # A process of 0.9.0 doesn't send these options, so its checkpoint must not reset them.
             actor.history = command.history
             actor.history_budget = command.history_budget
             actor.lacks_space = command.lacks_space
-        if command.retry != actor.retry:  # a new turn repeats it, which must not prolong the pause
-            if self.format >= FORMAT_13 and command.finish:  # its process has survived the attempt, and may pass the turn on
+        if command.retry != actor.retry:  # A new turn sends the same `retry` again, and that must not prolong the pause.
+            # The process has survived the attempt, and may pass the turn on. So the message is not suspected of killing processes.
+            if self.format >= FORMAT_13 and command.finish:
                 actor.fruitless = 0
             actor.retry = command.retry
             actor.retry_at = self.time + command.retry.pause / 1000 if command.retry else 0.0
@@ -520,7 +527,7 @@ class ActorTable(dict[str, ActorRecord]):
             if (holder := self.holder(actor.name)) is not None and holder.token == command.token:
                 actor.refused_on = holder.node
                 actor.refused_at = self.time
-            return Taken()  # the state would lack these records
+            return Taken()  # If a function moved the positions, the actor's state would miss the records in between.
         return positions.move(self._maps, self._locks, command, index)
 
     # -- keys -------------------------------------------------------------------------------------------------------------------
@@ -647,7 +654,7 @@ class ActorTable(dict[str, ActorRecord]):
         def has_ended(origin: Origin) -> bool:
             if not origin.seq:
                 return origin.token != self.token_of(caller)
-            if self.format >= FORMAT_11:  # its journal decides
+            if self.format >= FORMAT_11:  # From format 11 on, the ask is dropped together with its message's journal.
                 return False
             return origin.seq < moved.get(origin.topic, 0) if origin.topic else origin.seq <= handled
 
@@ -696,12 +703,14 @@ class ActorTable(dict[str, ActorRecord]):
 
     def lose_state(self, name: str) -> None:
         """Stop an actor for lack of its state. Only `coterie recover` calls this."""
-        self.store(self[name], b"")  # unlike no state, this keeps a function of that name from moving its positions
+        # An empty state, unlike a missing state, keeps a function of the same name from moving the actor's positions.
+        self.store(self[name], b"")
         self[name].lost = "its state"
 
     def lose_mail(self, name: str, data: bytes) -> None:
         """Empty the messages with this data. Only `coterie recover` calls this."""
-        for ticket in self.mailboxes[name].lose(data):  # a repeat must arrive
+        # We forget the ticket of each lost message, so that the message is accepted if it is sent again.
+        for ticket in self.mailboxes[name].lose(data):
             self.receipts.tickets.remove(ticket)
 
     def _drop_other_rows(self, name: str, most_bytes: int) -> int:
@@ -727,7 +736,7 @@ class ActorTable(dict[str, ActorRecord]):
             return Refused(f"a process on {holder.node!r} has the actor {name!r}; stop the processes that have it, and then delete it")
         if keys is not None:
             left = keys.drop_some()
-            if keys.rows.user.retired:  # the next step may never come
+            if keys.rows.user.retired:  # The next delete command may never come, so a review must sweep the deleted rows.
                 self.unreviewed.add(name)
             if left:
                 return Counted(left)
@@ -747,7 +756,8 @@ class ActorTable(dict[str, ActorRecord]):
         self.followed.note_change(name, "")
         self.timers.pop(name).clear("")
         self.asks.forget(Party(name, ""), lambda origin: True)
-        if self.format >= FORMAT_11:  # a key may have asked with the commit that removed its head
+        # A key may have asked in the commit that removed its head, so the removal of the heads has missed that ask.
+        if self.format >= FORMAT_11:
             for caller in [caller for caller in self.asks.open if caller.actor == name]:
                 self.asks.forget(caller, lambda origin: True)
         del self.asks.answers[name], self.asks.kept[name], self.asks.waiters[name], self.journals[name], self.open_letters[name]
@@ -760,6 +770,6 @@ class ActorTable(dict[str, ActorRecord]):
         if self.format >= FORMAT_10:
             self.numbered = max(self.numbered, actor.received)
         del self[name], self.mailboxes[name]
-        # The positions stay, because a node that follows them would store them again.
+        # The deleted actor's positions stay, because a node that follows them would store them again.
         self._maps.put(PutKey(PREFIX + name, DELETED, b"1"), index, limited=False)
         return Done(index)
