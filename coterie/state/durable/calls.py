@@ -19,10 +19,11 @@ from coterie.transport.tokens import Role
 # These values are part of the protocol.
 OUTCOMES: Final = ("succeeded", "refused", "failed", "failed_again")
 SUCCEEDED, REFUSED, FAILED, FAILED_AGAIN = range(len(OUTCOMES))
-BOUNDS: Final = (0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0, 600.0)  # seconds. A last bucket has the longer calls
-MAX_COUNTED: Final = 128  # methods of one actor that have their own totals
-MAX_LISTED: Final = 1024  # methods of one process
-MAX_METHOD: Final = 200  # characters
+# These are the upper bounds, in seconds, of the buckets for call durations. A last bucket counts all longer calls.
+BOUNDS: Final = (0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0, 600.0)
+MAX_COUNTED: Final = 128  # At most this many methods of one actor have their own totals.
+MAX_LISTED: Final = 1024  # One process can list at most this many methods.
+MAX_METHOD: Final = 200  # The name of a method has at most this many characters.
 OTHERS: Final = "(other)"
 
 MethodName = Annotated[str, Meta(max_length=MAX_METHOD)]
@@ -54,9 +55,10 @@ class ReportCalls(NamedTuple):
 
     actor: Name
     lock: Name
-    token: Number  # of that lock
+    token: Number  # The fencing token with which the process holds `lock`.
     tallies: Annotated[dict[MethodName, Tally], Meta(max_length=MAX_LISTED + 2)]
-    methods: Annotated[list[MethodName], Meta(max_length=MAX_LISTED)] | None = None  # all of its class. None: as before
+    # All methods of the process's class, or None if the list is unchanged.
+    methods: Annotated[list[MethodName], Meta(max_length=MAX_LISTED)] | None = None
 
 
 class Listed(NamedTuple):
@@ -69,15 +71,17 @@ class Listed(NamedTuple):
 class Calls(msgspec.Struct, array_like=True):
     """All reports about one actor."""
 
-    tallies: dict[str, Tally] = {}  # each is replaced and never changed, because other threads read them
-    listed: dict[str, Listed] = {}  # by lock
+    # This maps each method to its totals. A `Tally` is replaced and never changed in place, because other threads read it.
+    tallies: dict[str, Tally] = {}
+    listed: dict[str, Listed] = {}  # This maps each lock to the methods that its holder has reported.
 
     def add(self, report: ReportCalls, token_at: Callable[[str], int | None]) -> None:
         """Take a report. `token_at` returns the token of a lock's holder."""
         if report.methods is not None and token_at(report.lock) == report.token:
             self.listed = {lock: each for lock, each in self.listed.items() if token_at(lock) == each.token}
             self.listed[report.lock] = Listed(report.token, report.methods)
-            for method in report.methods:  # Prometheus misses the first calls unless a series begins at 0
+            # Each method starts with empty totals, because Prometheus misses the first calls unless a series begins at 0.
+            for method in report.methods:
                 if len(self.tallies) < MAX_COUNTED // 2:
                     self.tallies.setdefault(method, Tally.empty())
         for method, tally in report.tallies.items():

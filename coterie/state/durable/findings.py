@@ -28,7 +28,8 @@ def where_to_look(actor: str) -> str:
 
 def explain(note: str) -> str:
     """Return the risk and the remedy, as the rest of a sentence about the actor."""
-    marker = min(_MARKERS, key=lambda each: (note + each).index(each))  # a step's name may quote another one
+    # The earliest marker in the note counts, because a step's name may contain another marker.
+    marker = min(_MARKERS, key=lambda each: (note + each).index(each))
     if marker == REORDERED:
         return f"may have decided a race anew: {note}; check its state, and move the waits of its tasks into steps"
     if marker == DEADLOCKED:

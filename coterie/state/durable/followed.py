@@ -7,8 +7,9 @@ from collections.abc import Container
 
 class Followed:
     def __init__(self) -> None:
-        self.parties: Container[tuple[str, str]] = ()  # the actors and keys for which reads wait on this node
-        self.changed: dict[tuple[str, str], None] = {}  # the node empties it
+        self.parties: Container[tuple[str, str]] = ()  # The (actor, key) pairs for whose changes reads wait on this node.
+        # The followed pairs that have changed. The node clears this after it has woken their reads.
+        self.changed: dict[tuple[str, str], None] = {}
 
     def note_change(self, actor: str, key: str) -> None:
         if (actor, key) in self.parties:

@@ -17,41 +17,45 @@ from coterie.state.durable.commands import ActorRecord, label_in
 from coterie.state.durable.key_tables import ASKED, AWAITED, COMMON, Head, KeyRows, SideLine
 from coterie.state.tables import text_key
 
-MAX_PASSED: Final = 256  # keys that one command moves from one line to those of workers, and likewise to side lines
-MAX_FAILED_ON: Final = 16  # workers that a key remembers
+# One command moves at most this many keys from one waiting line to the lines of single workers, and as many to side lines.
+MAX_PASSED: Final = 256
+MAX_FAILED_ON: Final = 16  # A key remembers at most this many workers on which its message has failed.
 
 
 class Worker(msgspec.Struct, array_like=True):
     lock: str
     node: str
     process: str
-    line: int  # for the keys that only it may be able to handle
-    slots: int = 0  # the most grants that it holds. 0: it takes none for now, but keys that only it may handle wait for it
-    granted: int = 0  # the number of its latest grant
-    only_awaited: bool = False  # so many of its calls wait that it takes only keys that another actor waits for
-    waiting_methods: tuple[str, ...] = ()  # unless this is empty, it then also takes messages with other labels. From format 11 on
-    keeps_outcomes: bool = False  # likewise. False: its process has version 0.7.0
-    reads: int = 0  # from format 13 on, as in `KeyCommits`
-    held_up_limit: int = 0  # likewise. Only the status reads it
-    row_budget: int = 0  # likewise
+    line: int  # The number of the worker's own waiting line, for keys that perhaps only this worker can handle.
+    # The worker holds at most this many grants. With 0, it takes no keys for now, but keys that only it may handle wait for it.
+    slots: int = 0
+    granted: int = 0  # The number of the worker's latest grant.
+    only_awaited: bool = False  # This is true if so many of the worker's calls wait that it takes only keys that another actor waits for.
+    # From format 11 on, this lists the methods that have waiting calls. If it has any, a worker with `only_awaited` also takes messages for
+    # all other methods.
+    waiting_methods: tuple[str, ...] = ()
+    keeps_outcomes: bool = False  # From format 11 on, this is true if the worker reads journals, unlike a process of 0.7.0.
+    reads: int = 0  # From format 13 on, this is the newest format that the worker knows, or 0 for 0.9.0 and earlier.
+    held_up_limit: int = 0  # A copy of `KeyCommits.held_up_limit`, from format 13 on. Only the status reads it.
+    row_budget: int = 0  # From format 13 on, this is the worker's limit in bytes for the rows of the class.
 
     def takes(self, label: str | None) -> bool:
-        """Return whether it takes a message that no actor waits for. None: any such one."""
+        """Return whether the worker takes an unawaited message. None stands for any label."""
         return not self.only_awaited or (bool(self.waiting_methods) and label not in self.waiting_methods)
 
-    history: int = 0  # this and the next one are as in `KeyCommits`
+    history: int = 0  # The worker's class keeps its history for `history` milliseconds, and within `history_budget` bytes.
     history_budget: int = 0
 
 
 class Grant(msgspec.Struct, array_like=True):
     key: str
-    lock: str  # of its worker
-    number: int  # among those of that worker
+    lock: str  # The lock of the worker that has the grant.
+    number: int  # The grants of each worker are numbered from 1.
     token: int
     since: float
-    last: bool  # all other workers have declined the key
-    commit: int = 0  # the number of the latest one
-    cancelled_at: int = 0  # from format 13 on, the revision of the latest cancel in its key's mailbox
+    last: bool  # This is true if all other workers have declined the key.
+    commit: int = 0  # The number of the latest commit under this grant.
+    cancelled_at: int = 0  # From format 13 on, this is the revision of the latest cancel in the key's mailbox, or 0.
 
 
 class KeysGranted(NamedTuple):
@@ -63,11 +67,11 @@ class KeysGranted(NamedTuple):
 class Clock(msgspec.Struct):
     """The current command. The shared state sets it."""
 
-    entry: int = 0  # the Raft index
-    time: float = 0.0  # of that entry
+    entry: int = 0  # The Raft index of the command's log entry.
+    time: float = 0.0  # The Unix time of the command, in seconds.
     revision: int = 0
-    skipped: int = 0  # revisions, because of restores
-    format: int = FORMAT_9  # of the log
+    skipped: int = 0  # The number of revisions that restores from a backup have skipped.
+    format: int = FORMAT_9  # The current format of the log.
 
     @property
     def milliseconds(self) -> int:
@@ -95,10 +99,10 @@ class Grants(dict[str, Grant]):
         self._rows = rows
         self._clock = clock
         self._changed = changed
-        self.workers: dict[str, Worker] = {}  # by lock
-        self.held: dict[str, dict[str, Grant]] = {}  # {lock: {key: grant}}, oldest first
-        self._weights: dict[str, int] = {}  # by lock, for the hash
-        self._earlier: set[str] = set()  # the locks of the workers without `keeps_outcomes`
+        self.workers: dict[str, Worker] = {}  # This maps the lock of each worker to that worker.
+        self.held: dict[str, dict[str, Grant]] = {}  # This maps each worker's lock to its grants by key, oldest first.
+        self._weights: dict[str, int] = {}  # This maps each worker's lock to its factor in the hash that chooses a worker for a key.
+        self._earlier: set[str] = set()  # The locks of the workers that can't read journals.
 
     @property
     def active(self) -> list[Worker]:
@@ -118,7 +122,7 @@ class Grants(dict[str, Grant]):
         del self.workers[lock], self.held[lock], self._weights[lock]
 
     def offer(self, worker: Worker, slots: int) -> None:
-        if slots and not worker.slots:  # it may be able to read the states
+        if slots and not worker.slots:  # A worker that begins to offer slots may be able to read the states of the parked keys.
             self.unpark()
         worker.slots = slots
 
@@ -137,7 +141,7 @@ class Grants(dict[str, Grant]):
         return self.workers.values()
 
     def _needs_format_13(self, head: Head) -> bool:
-        for worker in self.workers.values():  # each grant passes here twice, and `all` is slow
+        for worker in self.workers.values():  # This is a plain loop because `all` is slow, and each grant passes here twice.
             if not worker.reads:
                 return self._clock.format >= FORMAT_13 and (bool(head.shelves) or self._has_marks(head))
         return False
@@ -202,14 +206,16 @@ class Grants(dict[str, Grant]):
         rows = self._rows
         workers = list(self.workers.values())
         takers = [worker for worker in workers if worker.line in origins] or workers
-        # No free worker wants a side line that this call opens.
+        # We list the lines only once. The loop below may open further side lines, but no free worker wants their keys.
         labels = self._with_side_lines(origins)
         asked_labels = self._with_side_lines(asked)
-        newest = rows.counters.numbered  # a key with a later place has had its chance in this call
+        # A key with a later place than this has rejoined a line during this call, so it has had its chance.
+        newest = rows.counters.numbered
         passed = set_aside = 0
         while passed < MAX_PASSED and (free := self._free(takers)):
             other = self._first_for(free, labels, newest)
-            if other is None and COMMON not in origins:  # the remaining asks must alternate with the next line
+            # The remaining keys with asks are left for the next line, so that they alternate with that line's keys.
+            if other is None and COMMON not in origins:
                 break
             if (head := self._alternate(self._first_for(free, asked_labels, newest), other)) is None:
                 break
@@ -219,13 +225,14 @@ class Grants(dict[str, Grant]):
             rows.leave(head)
             if willing := free if is_awaited else self._willing(free, head, in_line=True):
                 passed += not self._grant_or_pass_on(head, willing)
-            else:  # it keeps its place, and nobody looks at it again until a worker takes its label
+            else:  # The key moves to a side line and keeps its place. Nobody looks at it again until a worker accepts its message's label.
                 rows.join(head, rows.side_line(SideLine(origin, self._label(head))), place)
                 set_aside += 1
             rows.save(head)
             if set_aside == MAX_PASSED:
                 rows.counters.is_sorting = True
-                labels = {AWAITED: None} if AWAITED in origins else {}  # chains don't wait for the next command
+                # Keys that other actors wait for are still served, so that chains of asks don't wait for the next command.
+                labels = {AWAITED: None} if AWAITED in origins else {}
                 asked_labels = {AWAITED: None} if asked else {}
 
     def _with_side_lines(self, origins: tuple[int, ...]) -> dict[int, str | None]:
@@ -234,7 +241,8 @@ class Grants(dict[str, Grant]):
         return labels | {line: each.label for line, each in self._rows.counters.side_lines.items() if each.origin in origins}
 
     def _alternate(self, asked: Head | None, other: Head | None) -> Head | None:
-        # Only a real choice counts. Otherwise a worker that takes just one kind could use up all the turns of that kind.
+        # The turn passes only if both kinds of key are available. Otherwise a worker that takes just one kind could use up all the turns of
+        # that kind.
         if asked is None or other is None:
             return asked or other
         counters = self._rows.counters
@@ -268,7 +276,8 @@ class Grants(dict[str, Grant]):
             self._grant(head, self._preferred(head, candidates))
             return True
         own = self._preferred(head, [worker for worker in able if worker.slots] or able).line
-        self._rows.join(head, AWAITED if self._is_awaited(head.key) else own)  # with `only_awaited`, it may never look at its own line
+        # An awaited key stays in `AWAITED`, because a worker with `only_awaited` may never look at its own line.
+        self._rows.join(head, AWAITED if self._is_awaited(head.key) else own)
         return False
 
     def _free(self, workers: Iterable[Worker]) -> list[Worker]:
@@ -279,7 +288,7 @@ class Grants(dict[str, Grant]):
         return [worker for worker in workers if not worker.only_awaited or self._takes_at_limit(worker, head, in_line)]
 
     def _takes_at_limit(self, worker: Worker, head: Head, in_line: bool) -> bool:
-        if not worker.waiting_methods:  # of all lines, it looks only at `AWAITED`
+        if not worker.waiting_methods:  # Without `waiting_methods`, a worker at its limit takes keys from no line but `AWAITED`.
             return not in_line and self._is_awaited(head.key)
         return self._is_awaited(head.key) or worker.takes(self._label(head))
 
@@ -290,7 +299,7 @@ class Grants(dict[str, Grant]):
         """Choose by a rendezvous hash, so that a key usually finds its instance again."""
         if len(workers) == 1:
             return workers[0]
-        if head.failed_on:  # the fault may lie in a process, so each gets a try before any gets another one
+        if head.failed_on:  # The fault may lie in one process, so each worker gets a try before any worker gets a second try.
             untried = [worker for worker in workers if worker.line not in head.failed_on]
             workers = untried or [min(workers, key=lambda worker: head.failed_on.index(worker.line))]
         return max(workers, key=self._ranking(head))

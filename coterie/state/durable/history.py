@@ -52,12 +52,12 @@ from coterie.state.durable.letters import failed_mail
 from coterie.state.tables import Tables, text_key
 
 # These limits are part of the protocol.
-KEPT_ATTEMPTS: Final = 10  # the first half of them, and the latest
+KEPT_ATTEMPTS: Final = 10  # A record lists at most this many attempts: the first five and the latest five.
 KEPT_FINDINGS: Final = 5
-TRIM_STEP: Final = 8  # records that a command may remove for each new one. `ExpireRows` does the rest
-MAX_HEADERS: Final = 64  # of a message that gets one more
+TRIM_STEP: Final = 8  # A command may remove this many old records for each record that it adds. `ExpireRows` removes the rest.
+MAX_HEADERS: Final = 64  # A message with more headers than this gets no header that names its sender.
 
-_CONTINUING: Final = ("resumed", "retried", "stopped")  # the events after which the message stays
+_CONTINUING: Final = ("resumed", "retried", "stopped")  # After these events, the message has not ended.
 _LOW_COUNTS: Final = f"over {KEPT_STEPS} steps began again, so some counts of starts are too low"
 _NO_DRAFT: Final = Draft()
 _decode_sender: Final = msgspec.json.Decoder(Sender).decode
@@ -133,8 +133,10 @@ class Histories(dict[str, HistoryRows]):
                     draft = draft._replace(topic=run.message.topic, seq=run.message.seq)
                 self._save(party, row, draft)
                 if run.findings and run.message is not None and draft.findings != (before or _NO_DRAFT).findings:
-                    self._add_message(party, run.message, run, draft, "unfinished")  # the status warns now, and the end may be far
-        begun: set[Step] = set()  # a step that fails at once can begin twice in one commit
+                    # We record the unfinished message now, because the status already warns of the finding, and the message may end much
+                    # later.
+                    self._add_message(party, run.message, run, draft, "unfinished")
+        begun: set[Step] = set()  # This set finds repeats within the commit, since a step that fails at once can begin twice in one commit.
         for step in () if effects.notes is None else (*effects.notes.started, *effects.notes.steps):
             self._note_start(party, step, step in begun)
             begun.add(step)
@@ -147,7 +149,8 @@ class Histories(dict[str, HistoryRows]):
         """Return the draft of a message whose new attempt has found a journal."""
         journal = self._journals.find(party, run.topic, run.seq)
         draft = (before or _NO_DRAFT)._replace(resumed_at=0 if journal is None else journal.count, is_open=True)
-        # A message also lacks a draft after a requeue, and after it has failed in a process of 0.9.0.
+        # A missing draft alone doesn't prove that an attempt was lost. A message also lacks a draft after a requeue, and after it has
+        # failed in a process of 0.9.0.
         was_lost = before.is_open if before is not None else run.attempt == 1 and journal is not None and not journal.round
         if not was_lost:
             return draft
@@ -194,7 +197,8 @@ class Histories(dict[str, HistoryRows]):
             if run.event not in _CONTINUING and (message := mail.pop(run.mail, None) or run.message) is not None:
                 self.end_message(party, message, run, effects.replies.get(run.mail), effects.outputs)
         failed = failed_mail(party.actor, effects.outputs, letters) if mail else {}
-        for message in mail.values():  # their process keeps no history
+        # The remaining messages have no `Run`, since their process keeps no history. We infer their outcomes.
+        for message in mail.values():
             reply = effects.replies.get(message.seq)
             letter = effects.outputs[failed[seq_of(message)]] if seq_of(message) in failed else None
             self.end_message(party, message, _inferred(message, reply, letter), reply)
@@ -210,14 +214,14 @@ class Histories(dict[str, HistoryRows]):
             draft = found
         if message.data is None or run.event == "passed":
             return
-        if run.event == "skipped" and draft.is_open:  # a requeue would run these steps again
+        if run.event == "skipped" and draft.is_open:  # The record names the unfinished steps, because a requeue would run them again.
             names = _unfinished(*self._entries(party, run.topic, run.seq))
             draft = _with_findings(draft, [f"the step {name!a:.200} had no outcome when an operator ended its message" for name in names])
         if draft is not _NO_DRAFT or run.findings or run.errors or run.unrun:
             draft = self._after(party, run, draft)
         elif run.seconds is not None:
             draft = Draft("", 0, (self._attempt(party, run),))
-        if draft.restarts:  # these come last, so that they displace no rarer finding
+        if draft.restarts:  # Findings about repeated steps come last, so that they displace no rarer finding.
             draft = _with_findings(draft, _repeats(self._entries(party, run.topic, run.seq)[0], draft))
         if rows.actor.history or draft.findings or draft.lacks_restarts:
             self._add_message(party, message, run, draft, run.event, reply, outputs)
@@ -281,7 +285,7 @@ class Histories(dict[str, HistoryRows]):
         size = rows.actor.history_bytes
         rows.actor.recorded = record.number
         rows.add(record)
-        if rows.actor.lacks_space:  # the reserve of the disks is for the work that frees them
+        if rows.actor.lacks_space:  # The history must not grow on full disks, whose reserve is kept for work that frees space.
             rows.shrink_to(size)
 
     def _entries(self, party: Party, topic: str, seq: int) -> tuple[list[Entry], dict[bytes, Entry]]:
@@ -314,7 +318,8 @@ class Histories(dict[str, HistoryRows]):
             kind, entry.id.hex(), entry.label[:MAX_NAME], actor, key, entry.since, "failed" if error else "unknown", error=error
         )
         step = step._replace(starts=1 + dict(draft.restarts).get(entry.id, 0))
-        if failure is not None and (actor or not entry.size):  # the call has got this failure, even if an answer came later
+        # The call has seen this failure, so the failure counts even if an answer came later.
+        if failure is not None and (actor or not entry.size):
             step = step._replace(outcome="failed" if mark_of(failure) is MarkKind.RAISED else failure.meaning.decode())
             return step._replace(is_earlier=failure.arrived <= draft.resumed_at)
         if not entry.size or (answer := self._asks.kept[party.actor].get(text_key(party.key) + entry.id)) is None:
@@ -332,7 +337,8 @@ def call_id(topic: str, seq: int) -> str:
 
 def as_recorded(actor: ActorRecord, mail: Mail, first_of_command: Mail) -> Mail:
     """Return a message that has its sender and id only if a history may need them."""
-    is_recorded = actor.history or not actor.stored_at  # its first process has yet to say
+    # Before the actor's first commit, we don't know whether it keeps a history, so we assume that it does.
+    is_recorded = actor.history or not actor.stored_at
     if not is_recorded and ORIGIN_HEADER not in (mail.headers or ()):
         return mail
     headers = dict(mail.headers or ())
@@ -366,7 +372,7 @@ def _inferred(message: Message, reply: Output | None, letter: Output | None) -> 
         return Run("letter", topic, seq, error=(letter.headers or {}).get(LETTER + "reason", "")[:KEPT_TEXT])
     if reply is not None and reply.kind == "error":
         return Run("failed", topic, seq, error=_text_of(reply))
-    # A tick is passed without a call if its timer was replaced.
+    # The outcome of a tick is unknown, because a tick ends without a call if its timer was replaced.
     return Run("unknown" if TIMER_HEADER in (message.headers or ()) else "succeeded", topic, seq)
 
 
@@ -390,10 +396,12 @@ def _repeats(entries: Sequence[Entry], draft: Draft) -> list[str]:
 
 def _with_restarts(draft: Draft, step: bytes, change: int) -> Draft:
     restarts = dict(draft.restarts)
-    least = 0 if draft.lacks_restarts else -1  # a step whose count was dropped has run
+    # Once counts have been dropped for lack of room, a step without a count may have run, so it must not be marked as never run.
+    least = 0 if draft.lacks_restarts else -1
     restarts[step] = max(least, restarts.get(step, 0) + change)
     repeated = [each for each in restarts.items() if each[1] > 0]
-    unrun = [each for each in restarts.items() if each[1] < 0]  # they have their own limit, so that they displace no repeat
+    # Steps that never ran have their own limit, so that they displace no repeated step.
+    unrun = [each for each in restarts.items() if each[1] < 0]
     lacks_restarts = draft.lacks_restarts or len(repeated) > KEPT_STEPS
     return draft._replace(restarts=(*repeated[-KEPT_STEPS:], *unrun[-KEPT_STEPS:]), lacks_restarts=lacks_restarts)
 

@@ -17,8 +17,8 @@ from coterie.state.durable.table import ActorTable
 from coterie.state.tables import Table, pack, text_key
 
 QUERY: Final = "history"
-PAGE_RECORDS: Final = 1000  # that one read looks at, since the node does nothing else meanwhile
-PAGE_BYTES: Final = 1 << 20  # likewise
+PAGE_RECORDS: Final = 1000  # One read looks at no more than this many records, since the node does nothing else meanwhile.
+PAGE_BYTES: Final = 1 << 20  # A read also stops once it has looked at this many bytes.
 
 _Place = Annotated[bytes, msgspec.Meta(max_length=17)]
 
@@ -38,7 +38,7 @@ class HistoryQuery(msgspec.Struct, array_like=True):
     call: str = ""
     sent_by: str = ""
     only_suspects: bool = False
-    min_seconds: float = 0.0  # of all attempts together
+    min_seconds: float = 0.0  # A record matches only if all its attempts together took at least this many seconds.
     only_errors: bool = False
     only_changes: bool = False
     contains: str = ""
@@ -97,8 +97,9 @@ def _contains(record: Record, text: str) -> bool:
 
 class HistoryPage(msgspec.Struct, array_like=True):
     records: list[Record] = []
-    next: tuple[int, int] | None = None  # `at` and `number` of the last record that it has looked at, if more follow
-    age: int = 0  # this and the next two are as in `ActorRecord`
+    # If more records follow, this is the `at` and the `number` of the last record that the read has looked at.
+    next: tuple[int, int] | None = None
+    age: int = 0  # The history keeps records for `age` milliseconds. `size` and `budget` are its current and its maximum size in bytes.
     size: int = 0
     budget: int = 0
     refusal: str = ""

@@ -19,76 +19,76 @@ from coterie.state.table_kinds import DIGEST_BYTES, REBUILT, Copied, Kind, Scope
 from coterie.state.tables import END, Table, Tables, pack, text_key
 
 # These limits are part of the protocol.
-SUSPECT_TIME: Final = 30 * 86_400_000  # milliseconds for which a suspect record stays at least
-SUSPECT_ROOM: Final = 256 << 10  # bytes up to which suspect records grow even on a full disk
-ROW_BYTES: Final = 80  # that each row counts besides its value
+SUSPECT_TIME: Final = 30 * 86_400_000  # A suspect record, which is a record with findings, stays for at least this many milliseconds.
+SUSPECT_ROOM: Final = 256 << 10  # Suspect records may grow to this many bytes even on a full disk.
+ROW_BYTES: Final = 80  # Each row counts this many bytes towards the budget, besides its value.
 ERASED: Final = "(erased)"
-_SET_ASIDE: Final = ("letter", "skipped", "cancelled")  # the outcomes that can leave a dead letter
+_SET_ASIDE: Final = ("letter", "skipped", "cancelled")  # A message with one of these outcomes can leave a dead letter.
 _place: Final = struct.Struct(">QQ").pack
 
 
 class Sender(NamedTuple):
-    kind: str  # "process", "actor", "timer", "topic", "requeue" or "operator"
+    kind: str  # The kind is "process", "actor", "timer", "topic", "requeue" or "operator".
     name: str = ""
-    key: str | None = ""  # of an actor. None: it is erased
-    call: str = ""  # the `call_id` of that actor's message, if it is known
-    step: str = ""  # the id of its ask or tell
-    time: float = 0.0  # when that was stored
+    key: str | None = ""  # The key of the sending actor, or None if an operator has erased that key.
+    call: str = ""  # The `call_id` of the message that the sending actor was handling, if it is known.
+    step: str = ""  # The id of the ask or tell that has sent the message.
+    time: float = 0.0  # The Unix time at which that ask or tell was stored.
 
 
 class PastAttempt(NamedTuple):
     number: int
-    ending: str  # a `RunEvent`, or "lost"
-    time: float = 0.0  # when its end was stored. This and the next two are unknown for a lost one
+    ending: str  # The `RunEvent` that ended the attempt, or "lost" if its end was never stored.
+    time: float = 0.0  # The Unix time at which the attempt's end was stored. A lost attempt has no `time`, `seconds` or `node`.
     seconds: float | None = None
     node: str = ""
     error: str = ""
 
 
 class PastStep(NamedTuple):
-    kind: str  # "step", "ask" or "tell"
+    kind: str  # The kind is "step", "ask" or "tell".
     id: str
     name: str
     actor: str
-    key: str | None  # None: it is erased
-    time: float  # when it last began
+    key: str | None  # The key of the receiving actor, or None if an operator has erased that key.
+    time: float  # The Unix time at which the step last began.
     outcome: str
     seconds: float | None = None
     result: Cut | None = None
     error: str = ""
     starts: int = 1
-    is_earlier: bool = False  # its outcome was stored before the last attempt began
+    is_earlier: bool = False  # This is true if the step's outcome was stored before the last attempt began.
 
 
 class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A finished message, or a change by an operator. Times are Unix seconds."""
 
-    at: int  # of its commit, in milliseconds
+    at: int  # The Unix time of the record's commit, in milliseconds.
     number: int
     key: str
-    kind: str  # "ask", "tell", "record" or "operator"
+    kind: str  # The kind is "ask", "tell", "record" (from a topic) or "operator".
     outcome: str
     label: str = ""
     call: str = ""
     arrived: float = 0.0
-    first_arrived: float = 0.0  # before any requeue
+    first_arrived: float = 0.0  # The time at which the message first arrived, before any requeue.
     sender: Sender | None = None
     message_id: str = ""
     trace: str = ""
     arguments: Cut | None = None
     reply: Cut | None = None
     error: str = ""
-    state: Cut | None = None  # None: unchanged, or unknown
-    rows: int | None = None  # that it has changed. None: its effects are unknown
+    state: Cut | None = None  # The beginning of the new state, or None if the state is unchanged or unknown.
+    rows: int | None = None  # The number of rows that the message has changed, or None if its effects are unknown.
     deletes: bool = False
     attempts: tuple[PastAttempt, ...] = ()
     unlisted_attempts: int = 0
     steps: tuple[PastStep, ...] = ()
     unlisted_steps: int = 0
-    findings: tuple[str, ...] = ()  # a record with any is *suspect*
+    findings: tuple[str, ...] = ()  # Each finding describes a risk, such as a repeated step. A record with findings is called *suspect*.
     has_values: bool = True
-    traceback: str = ""  # the latest `Run.traceback`
-    timers: tuple[tuple[str, bool], ...] = ()  # as in `Run`
+    traceback: str = ""  # The traceback of the latest unexpected error, without values.
+    timers: tuple[tuple[str, bool], ...] = ()  # The name of each timer that the call has set (True) or cancelled (False).
 
     @property
     def place(self) -> bytes:
@@ -98,28 +98,30 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class Draft(NamedTuple):
     """The earlier attempts at a message that has not ended. Steps are named by id."""
 
-    topic: str = ""  # this and `seq` are the place of a topic's record
+    topic: str = ""  # If the message is a topic's record, `topic` and `seq` say where that record is.
     seq: int = 0
     attempts: tuple[PastAttempt, ...] = ()
     unlisted: int = 0
     findings: tuple[str, ...] = ()
-    restarts: tuple[tuple[bytes, int], ...] = ()  # one less than its starts, so -1 if its function has never run
+    # Each pair has a step's id and the number of its starts minus one. So -1 means that its function has never run.
+    restarts: tuple[tuple[bytes, int], ...] = ()
     errors: tuple[tuple[bytes, str], ...] = ()
-    resumed_at: int = 0  # the `Journal.count` when the latest attempt began
-    is_open: bool = True  # the end of the latest attempt with a journal is not stored
-    doubts_next_step: bool = False  # a lost attempt may have begun it without a commit
-    traceback: str = ""  # the latest `Run.traceback`
-    lacks_restarts: bool = False  # `restarts` had no room for a step that began again
+    resumed_at: int = 0  # The value of `Journal.count` when the latest attempt began.
+    is_open: bool = True  # This is true until the end of the latest attempt with a journal is stored.
+    doubts_next_step: bool = False  # This is true if a lost attempt may have begun the next step without a commit.
+    traceback: str = ""  # The traceback of the latest unexpected error, without values.
+    lacks_restarts: bool = False  # This is true if `restarts` had no room for a step that began again.
 
 
 _decode: Final = msgspec.msgpack.Decoder(Record).decode
-# Both by `Record.place`
+# The next two tables store each record under its `Record.place`.
 RECORDS: Final = Kind[Record](b"yr", pack, _decode, scope=Scope.ACTOR, salvage=Copied("history"))
 SUSPECTS: Final = Kind[Record](b"ys", pack, _decode, scope=Scope.ACTOR, salvage=Copied("suspect records of the history"))
-# {a digest, the place, and 1 for `SUSPECTS` or else 0: 0}. The digest is that of the record's key, of a `Party` that it names,
-# or of its message if that came from a key and can be requeued
+# This index finds the records for a digest. A row's key is the digest, the record's place, and 1 for `SUSPECTS` or else 0. Its value is
+# unused. The digest stands for the record's key, for a `Party` that the record names, or for the record's message if that message came from
+# a key and can be requeued.
 INDEX: Final = Kind[int](b"yi", scope=Scope.ACTOR, salvage=REBUILT)
-# By `journal_key`
+# This table holds the draft of each unfinished message under the message's `journal_key`.
 DRAFTS: Final = Kind[Draft](b"yd", pack, msgspec.msgpack.Decoder(Draft).decode, scope=Scope.ACTOR, salvage=Copied("earlier attempts"))
 
 
@@ -178,7 +180,7 @@ class HistoryRows:
         for row in self._rows_of(self._digest_of_message(requeued), 1):
             if (sender := self.indexed(row)[1].sender) is not None:
                 record = msgspec.structs.replace(requeued, sender=sender._replace(kind="requeue"))
-                if sender.key is None:  # it is erased, so nothing tells which names quote it
+                if sender.key is None:  # The sender's key is erased, so we can't tell which names quote that key, and must erase them all.
                     return _without_key(without_values(record), Party(sender.name, ""), lambda text: True)
                 return record
         return requeued

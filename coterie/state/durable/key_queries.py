@@ -30,15 +30,15 @@ from coterie.state.durable.timers import Timer, Timers, timer_key
 from coterie.state.tables import END, text_key
 
 QUERIES: Final = ("key", "key_details", "key_page", "unnumbered", ask_queues.QUERY, awaited_keys.QUERY, stuck_callees.QUERY)
-MAX_PAGE: Final = 1000  # keys that one read looks at
-MAX_TIMERS: Final = 1000  # in one report
-MAX_OUTCOMES: Final = 1000  # likewise
-MAX_MESSAGES: Final = 100  # likewise
-LATEST_ROWS: Final = 5  # of each name, in one report
-MAX_CALLEES: Final = 16  # in one report, or one row of the status
-HUNG: Final = 30.0  # seconds beyond any `timeout`, after which the status reports a key that has kept its grant, or an ask
+MAX_PAGE: Final = 1000  # One read looks at no more than this many keys.
+MAX_TIMERS: Final = 1000  # One report lists at most this many timers.
+MAX_OUTCOMES: Final = 1000  # One report lists at most this many asks and steps.
+MAX_MESSAGES: Final = 100  # One report lists at most this many waiting messages.
+LATEST_ROWS: Final = 5  # A report shows this many of the latest rows of each collection.
+MAX_CALLEES: Final = 16  # One report, or one row of the status, lists at most this many callees.
+HUNG: Final = 30.0  # The status reports a grant or an ask that lasts this many seconds beyond any `timeout`.
 
-Which = Literal["stored", "stuck", "all"]  # "all" includes the keys that have only mail so far, and "stuck" those that hang
+Which = Literal["stored", "stuck", "all"]  # "all" includes the keys that have only mail so far. "stuck" includes the keys that hang.
 
 
 class Callee(NamedTuple):
@@ -46,21 +46,21 @@ class Callee(NamedTuple):
 
     actor: str
     key: str
-    method: str  # "": `on_receive`
+    method: str  # The name of the called method, or "" for `on_receive`.
     since: float
 
 
 class KeyReport(NamedTuple):
     """One key. A named actor has only its timers and callees here."""
 
-    head: Head | None = None  # None: the key has no rows
+    head: Head | None = None  # This is None if nothing is stored for the key.
     state: bytes | None = None
     timers: tuple[Timer, ...] = ()
-    node: str = ""  # of the worker that has its grant
+    node: str = ""  # The node of the worker that has the key's grant.
     granted_at: float = 0.0
     refusal: str = ""
-    unknown: bool = False  # nobody has registered the actor
-    next_timer: str = ""  # the `after` for its further timers. "": there are none
+    unknown: bool = False  # This is true if nobody has registered the actor.
+    next_timer: str = ""  # Pass this name as `after` to read the key's further timers. It is "" if there are none.
     callees: tuple[Callee, ...] = ()
 
 
@@ -69,28 +69,28 @@ class Outcome(NamedTuple):
 
     topic: str
     seq: int
-    begun: int  # orders those of one message
+    begun: int  # This number orders the asks and steps of one message by their beginning.
     owner: Literal["message", "letter", "caller"]
-    callee: Party | None  # None: a step, or an answer of format 10, which has no label either
+    callee: Party | None  # The asked actor. It is None for a step, and for an answer from format 10, which has no label either.
     label: str
-    size: int  # 0: it has no result
-    failure: str = ""  # the kind of its latest stored failure
-    since: float = 0.0  # this and the next one are as in `Entry`
+    size: int  # The size of the result in bytes, or 0 if there is no result.
+    failure: str = ""  # The `MarkKind` of the latest stored failure of this ask or step, or "".
+    since: float = 0.0  # The ask or step last began at the Unix time `since`, and had its outcome `took` seconds later.
     took: float = 0.0
-    has_ended: bool = False  # it is a step without a result, and its attempt is over
-    error: str = ""  # that such a step has raised
+    has_ended: bool = False  # This is true for a step that has no result although its attempt is over.
+    error: str = ""  # The error that the step has raised, if `has_ended` is true.
 
 
 class Activity(NamedTuple):
     """The mailbox of a key or a named actor, and the process that has its turn."""
 
-    messages: tuple[Message, ...] = ()  # the first ones
+    messages: tuple[Message, ...] = ()  # The first messages of the mailbox.
     waiting: int = 0
     node: str = ""
     process: str = ""
     runs_first: bool = False
     is_paused: bool = False
-    progress: Progress | None = None  # of the first message
+    progress: Progress | None = None  # The asks and steps that the first message has finished or begun, or None if they are unknown.
     skips_by_id: bool = False
 
 
@@ -102,12 +102,12 @@ class KeyDetails(NamedTuple):
     has_more: bool
     activity: Activity
     rows: dict[str, RowPage] | None = None
-    has_remains: bool = False  # see `UserRows.has_remains`
+    has_remains: bool = False  # This is true if the key still has deleted rows that await removal, or rows of an unfinished import.
 
 
 class KeyPage(NamedTuple):
     keys: list[KeyReport]
-    next: str = ""  # the `after` of the next page, which may be empty. "": there is none
+    next: str = ""  # Pass this key as `after` to read the next page, which may be empty. It is "" if there is no next page.
     refusal: str = ""
 
 
@@ -115,7 +115,8 @@ class KeysWithRows(NamedTuple):
     """For operators. `KeyPage` can't grow either."""
 
     page: KeyPage
-    rows: dict[str, dict[str, RowPage]]  # by key and name, for the keys whose rows fit into one page
+    # This maps a key and a collection's name to the rows. It has only the keys whose rows fit into one page.
+    rows: dict[str, dict[str, RowPage]]
 
 
 class _PageQuery(NamedTuple):
@@ -124,16 +125,16 @@ class _PageQuery(NamedTuple):
     after: str
     most: Annotated[int, msgspec.Meta(ge=1, le=MAX_PAGE)]
     which: Which
-    whole: bool  # with states and timers
-    with_rows: bool = False  # the answer is `KeysWithRows`
+    whole: bool  # If this is true, the answer includes states and timers.
+    with_rows: bool = False  # If this is true, the answer is a `KeysWithRows`.
 
 
 class _KeyQuery(NamedTuple):
     name: str
     key: str
     with_timers: bool
-    after: str = ""  # the name of a timer
-    first_rows: bool = False  # in the details, instead of the latest few
+    after: str = ""  # The list of timers continues after the timer with this name.
+    first_rows: bool = False  # If this is true, the details show the first page of rows instead of the latest few rows.
 
 
 _KEY: Final = msgspec.msgpack.Decoder(_KeyQuery)
@@ -170,7 +171,7 @@ def answer(
 
 def needs_retry(head: Head) -> bool:
     """Return whether a key's pause lasts until an operator ends it."""
-    return head.retry_at - head.since * 1000 > UNTIL_RETRY / 2  # a half, since the clock may have stepped
+    return head.retry_at - head.since * 1000 > UNTIL_RETRY / 2  # We compare with half of the pause, since the clock may have jumped.
 
 
 def patience_for(table: ActorTable, name: str) -> float:
@@ -235,7 +236,7 @@ def _named_activity(table: ActorTable, name: str) -> Activity:
     activity = Activity(_first(table.waiting_mail(name)), actor.received - actor.handled)
     if (holder := table.holder(name)) is None:
         return activity
-    # With topics, it may be handling a record, which the shared state doesn't see.
+    # An actor with topics may be handling a topic's record, which the shared state doesn't see.
     runs_first = table.runs(actor) and not actor.topics and not actor.paused_at and actor.retry is None
     return activity._replace(node=holder.node, process=holder.process, runs_first=runs_first)
 

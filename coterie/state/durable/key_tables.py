@@ -18,11 +18,11 @@ from coterie.state.durable.user_rows import Owner, UserRows
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, Tables, number_key, pack, text_key
 
-LONGEST_ROW_KEY: Final = 400  # bytes of a key that stand in the key of its rows. A digest stands for the rest
-RECENT_KEYS: Final = 1024  # whose rows' keys are cached, since one message needs them ten times
-COMMON: Final = 0  # the line in which keys wait for any worker
-AWAITED: Final = 1  # the same, for keys that another actor waits for
-ASKED: Final = 1 << 62  # the same, for other keys with an ask. From format 12 on. `Counters.numbered` never gets here
+LONGEST_ROW_KEY: Final = 400  # The storage key of a row contains at most this many bytes of an actor's key. A digest stands for the rest.
+RECENT_KEYS: Final = 1024  # We cache the storage keys of this many recent keys, since one message needs them ten times.
+COMMON: Final = 0  # This is the number of the line in which keys wait for any worker.
+AWAITED: Final = 1  # Keys that another actor waits for have this line.
+ASKED: Final = 1 << 62  # From format 12 on, other keys with an ask wait in this line. `Counters.numbered` never reaches its number.
 
 
 class Head(msgspec.Struct, array_like=True):
@@ -32,25 +32,29 @@ class Head(msgspec.Struct, array_like=True):
     """
 
     key: str
-    version: int = 0  # identifies its state. 0: it has none
+    version: int = 0  # This number identifies the key's current state. It is 0 if the key has no state.
     state_bytes: int = 0
     timers: int = 0
-    received: int = 0  # its mailbox has the rows after `handled`, up to this one
+    received: int = 0  # The position of the newest message. The mailbox holds the positions from `handled` + 1 to `received`.
     handled: int = 0
     mail_bytes: int = 0
-    since: float = 0.0  # when its mailbox last moved on, or got its first message
+    since: float = 0.0  # The Unix time at which a message last left the mailbox, or arrived in the empty mailbox.
     line: int = COMMON
-    place: int = 0  # in that line. 0: it is in none
-    retry_at: int = 0  # milliseconds
-    # The rest is about the first message.
+    place: int = 0  # The key's place in the waiting line `line`, or 0 if the key is in no line.
+    retry_at: int = 0  # The Unix time in milliseconds at which the pause before a retry ends, or 0.
+    # The fields from `failures` to `error` are about the first message in the mailbox.
     failures: int = 0
-    fruitless: int = 0  # grants that have ended without a word from their worker
+    fruitless: int = 0  # The number of grants that have ended without an answer from their worker.
     attempt: Attempt | None = None
-    declined: list[int] = []  # the lines of the workers that can't handle it
-    error: str = ""  # why it is stuck. It may quote the application's data
-    asks: int = 0  # in its whole mailbox. It is too low while one from before format 12 waits, and until the later ones have left
-    failed_on: tuple[int, ...] = ()  # from format 13 on: the lines of the workers where the first message failed, the latest last
-    shelves: dict[str, Shelf] = {}  # from format 13 on, its rows by name. A key with any has a state too
+    declined: list[int] = []  # The workers that can't handle the message, each named by its `Worker.line`.
+    error: str = ""  # The reason why the key is stuck. The text may quote the application's data.
+    # The number of asks in the whole mailbox. The count is too low while an ask from before format 12 waits, and until the later asks have
+    # left.
+    asks: int = 0
+    # From format 13 on, this has the `Worker.line` of each worker on which the first message has failed, with the latest last.
+    failed_on: tuple[int, ...] = ()
+    # From format 13 on, this has the key's collections of rows by name. A key with rows always has a state too.
+    shelves: dict[str, Shelf] = {}
 
     @property
     def waiting(self) -> int:
@@ -59,7 +63,7 @@ class Head(msgspec.Struct, array_like=True):
 
 def head_row(head: Head | Sequence[object]) -> Sequence[object]:
     """Return the values to store. Fields after format 10 appear only if needed."""
-    if not isinstance(head, Head):  # a row of a snapshot
+    if not isinstance(head, Head):  # A row that comes from a snapshot is already a sequence of values.
         return head
     if head.shelves:
         return msgspec.structs.astuple(head)
@@ -74,36 +78,37 @@ class InLine(NamedTuple):
 class SideLine(NamedTuple):
     """Has the keys that left a line because no free worker took their first message."""
 
-    origin: int  # that line
-    label: str  # of those messages
+    origin: int  # The number of the line that the keys have left.
+    label: str  # The method or class that the first messages of all these keys share.
 
 
 class Counters(msgspec.Struct, array_like=True):
-    parked: int = 2  # the line of the keys whose state no present worker can read
-    numbered: int = 2  # the latest number of a line, or of a place in one
+    parked: int = 2  # The number of the line for keys whose state no present worker can read.
+    numbered: int = 2  # The latest number that was given to a line, or to a place in a line.
     mail_bytes: int = 0
     state_bytes: int = 0
-    # From format 11 on:
-    large: int = 0  # states above `LARGE_STATE`, among the rows before `uncounted`
-    uncounted: bytes | None = b""  # None: all are counted
-    side_lines: dict[int, SideLine] = {}  # by number
-    is_sorting: bool = False  # the latest command has moved as many keys to side lines as it may
-    # From format 12 on:
-    asks_yield: bool = False  # a key with an ask went first when both kinds last waited, so one without goes next
-    # From format 13 on, the sums of all shelves:
+    # The following fields exist from format 11 on.
+    large: int = 0  # The number of states above `LARGE_STATE`, among the keys that sort before `uncounted`.
+    uncounted: bytes | None = b""  # The count of large states continues at this row. It is None once all keys are counted.
+    side_lines: dict[int, SideLine] = {}  # This maps the number of each side line to its description.
+    is_sorting: bool = False  # This is true if the latest command has moved as many keys to side lines as it may, so more may need moving.
+    # The next field exists from format 12 on.
+    # This is true if a key with an ask went first when both kinds of key last waited, so a key without an ask goes next.
+    asks_yield: bool = False
+    # From format 13 on, `row_count` and `row_bytes` are the totals of the application's rows in all keys.
     row_count: int = 0
     row_bytes: int = 0
-    row_budget: int = 0  # for `row_bytes`. It outlasts the workers that have stated it. 0: none has
+    row_budget: int = 0  # The limit for `row_bytes`, or 0 if no worker has stated a limit. It outlasts the workers that have stated it.
 
 
-# By `row_key`, like the next two
+# `HEADS`, `STATES` and `STUCK` store each key's entry under its `row_key`.
 HEADS: Final = Kind[Head](b"H", lambda head: pack(head_row(head)), msgspec.msgpack.Decoder(Head).decode, scope=Scope.ACTOR, salvage=REBUILT)
 STATES: Final = Kind[bytes](b"I", scope=Scope.ACTOR, salvage=REBUILT)
-# The keys whose head has an error
+# This table lists the keys whose head has an error.
 STUCK: Final = Kind[str](b"J", scope=Scope.ACTOR, salvage=REBUILT)
-# By `mail_key`
+# This table holds the waiting messages of all keys, each under its `mail_key`.
 MAIL: Final = Kind[Waiting](b"K", pack, msgspec.msgpack.Decoder(Waiting).decode, scope=Scope.ACTOR, salvage=REBUILT)
-# By place, for each line
+# Each waiting line has one such table, which lists its keys by their place.
 LINES: Final = Kind[InLine](b"L", pack, msgspec.msgpack.Decoder(InLine).decode, scope=Scope.ACTOR, salvage=REBUILT, name_bytes=8)
 
 
@@ -120,7 +125,7 @@ def mail_key(key: str, position: int) -> bytes:
 
 
 class KeyRows:
-    """Methods that take a head change it. The caller saves it."""
+    """The tables of one class. Methods change the head they get, and the caller saves it."""
 
     def __init__(self, tables: Tables, actor: str, counters: Counters, followed: Followed) -> None:
         self._actor = actor
@@ -133,7 +138,7 @@ class KeyRows:
         self.stuck = tables.open(STUCK, self._name)
         self.mail = tables.open(MAIL, self._name)
         self.user = UserRows(tables, self._name)
-        self.lines: dict[int, Table[InLine]] = {}  # none is empty
+        self.lines: dict[int, Table[InLine]] = {}  # This maps the number of each waiting line to its table. An empty line has no entry.
 
     def all_tables(self) -> list[Table[Any]]:
         return [self.heads, self.states, self.stuck, self.mail, *(self.lines[line] for line in sorted(self.lines))]
@@ -219,7 +224,7 @@ class KeyRows:
         if shelf is None or changes.clears:
             shelf = self.user.open_shelf(Owner(head.key, changes.name), stamp)
         self.set_shelf(head, changes.name, self.user.change(shelf, changes))
-        if self.user.retired:  # so no writer can outrun the sweep
+        if self.user.retired:  # Each write also removes more deleted rows than it writes, so no writer can outrun the cleanup.
             self.user.sweep(len(changes.rows) + 2)
 
     def set_shelf(self, head: Head, name: str, shelf: Shelf | None) -> None:

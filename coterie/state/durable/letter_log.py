@@ -12,8 +12,8 @@ from coterie.state.durable.outputs import LetterMade
 from coterie.state.ports import Ports
 from coterie.transport.escaping import as_argument, escaped
 
-PERIOD: Final = 10.0  # seconds
-MOST_LINES: Final = 10  # for one actor in each period, so that its flood hides no other actor's letter
+PERIOD: Final = 10.0  # The limit for logged letters applies to periods of this many seconds.
+MOST_LINES: Final = 10  # Each actor can log this many letters in a period, so that a flood from one actor hides no other actor's letter.
 
 
 class LetterLog:
@@ -22,11 +22,12 @@ class LetterLog:
     def __init__(self, ports: Ports) -> None:
         self._ports = ports
         self._started = ports.wall()
-        self._counts: Counter[str] = Counter()  # of this period, by actor
+        self._counts: Counter[str] = Counter()  # This counts each actor's dead letters in the current period.
         self.wake_at = math.inf
 
     def add(self, letter: LetterMade) -> None:
-        if letter.time < self._started <= self._ports.wall():  # a restart replays the log
+        # A restart replays the Raft log, and letters from before the restart must not be logged again.
+        if letter.time < self._started <= self._ports.wall():
             return
         self.wake_at = min(self.wake_at, self._ports.now() + PERIOD)
         self._counts[letter.actor] += 1

@@ -22,10 +22,10 @@ QUERIES: Final = ("open_letters", "latest_letters", "letter_fates")
 
 class LetterList(msgspec.Struct, array_like=True):
     letters: list[Letter]
-    next: int | None = None  # the next page may be empty
-    total: int = 0  # the open letters of the actor, whether they match or not
-    unkept: int = 0  # its letters that only the topic has
-    last_id: int = 0  # for `ChangeLetters.through`
+    next: int | None = None  # The next page continues from this value, and may be empty. None means that there is no next page.
+    total: int = 0  # The number of the actor's open letters, whether they match the query or not.
+    unkept: int = 0  # The number of the actor's dead letters that exist only on the topic.
+    last_id: int = 0  # The id of the newest letter in the cluster. Pass it as `ChangeLetters.through`.
     refusal: str = ""
 
 

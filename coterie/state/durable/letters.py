@@ -34,35 +34,36 @@ from coterie.state.durable.mailbox import PAGE_BYTES
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, Tables, number_key, pack, text_key
 
-# The open letters of one actor, or of one class with keys. These limits are part of the protocol.
+# The next two limits bound the open letters of one actor, or of one class with keys. They are part of the protocol.
 MAX_OPEN: Final = 250_000
 MAX_OPEN_BYTES: Final = 256 << 20
 FATES_IN_ROW: Final = 256
-EARLIER: Final = 1 << 62  # the ids from here on stand for letters from before format 11, which have none
-KEPT_ON: Final = PREFIX + "kept-on"  # the dead-letter topic that has a copy. Its reader adds this header
+EARLIER: Final = 1 << 62  # Ids from this number on stand for letters from before format 11, which got no id of their own.
+# This header names the dead-letter topic that has a letter's copy. The code that reads the copy adds the header.
+KEPT_ON: Final = PREFIX + "kept-on"
 _NOT_COPIED: Final = (PREFIX, ORDER_HEADER, TIMER_HEADER, NUMBER_HEADER)
 
 
 class Fate(IntEnum):
-    """Only the first three can be requeued."""
+    """The state of a dead letter. Only the first three states allow a requeue."""
 
-    UNKEPT = 0  # only the topic has it: it was past the limit, or is from before format 11
+    UNKEPT = 0  # Only the topic has the letter, because it exceeded the limits for open letters, or is from before format 11.
     OPEN = 1
     DISMISSED = 2
     REQUEUED = 3
-    OUTDATED = 4  # somebody has requeued it after its timer was replaced, cancelled or deleted
+    OUTDATED = 4  # Somebody has tried to requeue the letter after its timer was replaced, cancelled or deleted.
     ERASED = 5
 
 
 class Letter(NamedTuple):
-    """The data and the headers are those of its copy."""
+    """An open dead letter, with the data and the headers of its copy on the topic."""
 
     id: int
-    actor: str  # that has failed on it, or could not send it
+    actor: str  # The name of the actor that has failed on the message, or could not send it.
     time: float
     data: bytes
     headers: dict[str, str]
-    number: int = 0  # of its copy. 0: not known yet
+    number: int = 0  # The number of the letter's copy on the topic, or 0 if that is not known yet.
 
     @property
     def key(self) -> str:
@@ -81,7 +82,8 @@ class Letter(NamedTuple):
         return size_of(Output("publish", "", self.data, self.headers))
 
     def matches(self, key: str, method: str) -> bool:
-        own_key = self.key if self.topic == MAILBOX + self.actor else ""  # otherwise it is a key of the receiver's class
+        # If the actor failed to send the message, the key in the headers belongs to the receiver, and not to this actor.
+        own_key = self.key if self.topic == MAILBOX + self.actor else ""
         return key in ("", own_key) and method.removesuffix(METHOD) in ("", label_in(self.headers).removesuffix(METHOD))
 
     def requeued_headers(self) -> dict[str, str]:
@@ -91,11 +93,11 @@ class Letter(NamedTuple):
         return headers | {REQUEUED: str(self.number)}
 
 
-# By id
+# This table holds an actor's open letters by id.
 OPEN_LETTERS: Final = Kind[Letter](b"B", pack, msgspec.msgpack.Decoder(Letter).decode, scope=Scope.ACTOR, salvage=REBUILT)
-# {id // `FATES_IN_ROW`: a byte for each of those ids}
+# This table has one byte for the `Fate` of each letter. The row `id // FATES_IN_ROW` holds the byte for an id.
 FATES: Final = Kind[bytes](b"C", scope=Scope.ALL_ACTORS, salvage=REBUILT)
-# {number: actor and id}, of the open letters that know it
+# This table maps the number of a copy on the topic to the actor and the id of its open letter, once that number is known.
 NUMBERS: Final = Kind[tuple[str, int]](b"E", scope=Scope.ALL_ACTORS, salvage=REBUILT)
 
 
@@ -158,7 +160,7 @@ class OpenLetters(dict[str, Table[Letter]]):
 
     def set_number(self, name: str, letter_id: int, number: int) -> None:
         letter = self.find(name, letter_id)
-        # If the topic of letters was changed, an earlier letter may have this number.
+        # If the dead-letter topic was changed, an earlier letter may already have this number.
         if letter is not None and number and not letter.number and self.numbers.get(number_key(number)) is None:
             self[name].replace(number_key(letter_id), letter._replace(number=number))
             self.numbers.add(number_key(number), (name, letter_id))

@@ -16,9 +16,9 @@ from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Tables, number_key, pack, text_key
 
 PAGE_MESSAGES: Final = 1024
-PAGE_BYTES: Final = 1 << 20  # a page ends with the message that exceeds this
+PAGE_BYTES: Final = 1 << 20  # A page ends with the message that takes its total to this many bytes.
 
-# By number
+# This table holds a named actor's waiting messages by their number.
 NAMED_MAIL: Final = Kind[Waiting](b"M", pack, msgspec.msgpack.Decoder(Waiting).decode, scope=Scope.ACTOR, salvage=REBUILT)
 
 
@@ -46,7 +46,7 @@ class Mailbox:
         if not message.headers or TIMER_HEADER not in message.headers:
             return message
         identity = Identity.of(message)
-        # Once it has begun an ask or a step, the message of a timer has arrived.
+        # Once a timer's message has begun an ask or a step, it must finish even if the timer was replaced.
         return message if identity.is_kept or identity[:2] in self._actor.begun else self._timers.checked("", message)
 
     def after(self, after: int) -> Iterator[tuple[int, Waiting]]:
@@ -68,7 +68,8 @@ class Mailbox:
             actor.waiting_since = clock.time
         actor.received += 1
         headers = mail.headers
-        if clock.skipped and clock.format >= FORMAT_10:  # the cluster before the restore has used this number
+        # The cluster may have used this message number before a restore, so the application sees a higher number.
+        if clock.skipped and clock.format >= FORMAT_10:
             headers = (headers or {}) | {NUMBER_HEADER: str(actor.received + clock.skipped)}
         message = Message(clock.entry, order, "", actor.received, clock.time, mail.data, headers, mail.asks)
         actor.mail_bytes += size_of(message)

@@ -25,30 +25,33 @@ if TYPE_CHECKING:
     from coterie.state.state import SharedState
 
 QUERY: Final = "news"
-MAX_WAITERS: Final = 16_384  # apart from those for grants and replies, which followers must not crowd out
+# At most this many reads for news wait on a node. Reads for grants and replies have their own limit, so followers can't crowd them out.
+MAX_WAITERS: Final = 16_384
 PAGE_ROWS: Final = 1000
-PAGE_BYTES: Final = 64 << 10  # a page ends with the row that exceeds this. A follower that stalls keeps one page
-STEP: Final = 32  # reads to answer before other work has its turn
-TICK: Final = 0.25  # least seconds between two searches for reads whose time has passed
+# A page ends with the row that takes its total to this many bytes. A follower that stalls holds only one page.
+PAGE_BYTES: Final = 64 << 10
+STEP: Final = 32  # The node answers this many reads before other work has its turn.
+TICK: Final = 0.25  # At least this many seconds pass between two searches for reads whose deadline has passed.
 MARK_BYTES: Final = 12
 
 
 class NewsQuery(msgspec.Struct, array_like=True, frozen=True):
     actor: str
     key: str
-    name: str = ""  # of the rows. "": the state
-    mark: str = ""  # of the latest `News`
+    name: str = ""  # The name of the collection of rows to follow, or "" to follow the state.
+    mark: str = ""  # The `mark` of the latest `News` that the follower has received.
     after: Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)] | None = None
-    wait: Annotated[float, msgspec.Meta(ge=0, le=60)] = 0.0  # seconds, for a row or another mark
+    wait: Annotated[float, msgspec.Meta(ge=0, le=60)] = 0.0  # The read waits up to this many seconds for a new row or a different mark.
 
 
 class News(msgspec.Struct, array_like=True):
     revision: int
-    mark: str = ""  # a digest of the state, or of the rows' space and the cluster's restores. "": nothing is stored
-    state: bytes | None = None  # only if the mark is new
+    # A digest that changes with the state, or for rows after a `clear`, a deletion or a restore. It is "" if nothing is stored.
+    mark: str = ""
+    state: bytes | None = None  # The state is included only if `mark` differs from the query's mark.
     rows: list[tuple[int, bytes]] = []
-    more: bool = False  # further rows may exist
-    shelves: dict[str, Shelf] = {}  # all of the key
+    more: bool = False  # This is true if further rows may exist.
+    shelves: dict[str, Shelf] = {}  # The summaries of all the key's collections of rows, by name.
     refusal: str = ""
     damage: str = ""
 
@@ -85,7 +88,8 @@ def _digest(data: bytes) -> str:
 
 
 def _of_state(revision: int, stored: bytes | None, query: NewsQuery) -> News:
-    mark = "" if stored is None else _digest(stored)  # `Head.version` stays the same during a turn
+    # The mark is a digest of the state, because `Head.version` stays the same for all changes within one turn.
+    mark = "" if stored is None else _digest(stored)
     return News(revision, mark, None if mark == query.mark else stored)
 
 
@@ -113,7 +117,7 @@ class NewsReads:
         self._state = state
         self._waiters: dict[_Waiter, None] = {}
         self._by_party: dict[tuple[str, str], dict[_Waiter, None]] = {}
-        self._due: dict[_Waiter, None] = {}  # they may have an answer
+        self._due: dict[_Waiter, None] = {}  # These waiting reads must be checked, because they may have an answer now.
         self._expire_at = math.inf
         state.actors.followed.parties = self._by_party
 
@@ -124,7 +128,8 @@ class NewsReads:
     def restored(self, state: SharedState) -> None:
         self._state = state
         state.actors.followed.parties = self._by_party
-        self.fail_all("the node has loaded a snapshot")  # the next read finds out whether that is current
+        # The waiting reads fail, so that each follower's next read checks whether the loaded snapshot is current.
+        self.fail_all("the node has loaded a snapshot")
 
     def applied(self) -> None:
         if changed := self._state.actors.followed.changed:
@@ -162,7 +167,7 @@ class NewsReads:
         """Answer a read unless it must wait. Returns whether it is answered."""
         try:
             news = answer(self._state, waiter.query)
-        except StorageError as error:  # a query changes nothing, so the node can continue
+        except StorageError as error:  # A read changes nothing, so the node can continue after this error.
             waiter.reply.fail(error.with_traceback(None))
             return True
         if not news.rows and news.mark == waiter.query.mark and now < waiter.deadline:

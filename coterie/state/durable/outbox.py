@@ -32,8 +32,10 @@ class OutboxSender:
     def __init__(self, ports: Ports) -> None:
         self._ports = ports
         self._topology = Topology()
-        self._number = 0  # of the latest entry
-        self._awaited: int | None = 1  # rows wait until this entry of this term, or a later one, is applied
+        self._number = 0  # The number of the latest log entry that this sender has proposed.
+        # No further rows are sent until the entry with this number, or a later entry, is applied in this term. None means that rows may be
+        # sent.
+        self._awaited: int | None = 1
         self._retry_at = -math.inf
 
     def set_topology(self, topology: Topology) -> None:
@@ -80,7 +82,7 @@ def _first_outputs(table: ActorTable) -> list[Output]:
 
 
 def _by_topic(outputs: list[Output]) -> dict[str, list[Record]]:
-    # An entry groups its records by topic. So a header keeps their order among other topics and mailboxes.
+    # A log entry groups its records by topic. So a header records each record's order among the outputs for other topics and mailboxes.
     mixed = len({(output.kind, output.target) for output in outputs if output.target}) > 1
     records: dict[str, list[Record]] = {}
     for order, output in enumerate(outputs):

@@ -37,8 +37,8 @@ from coterie.state.durable.schedule import Schedule
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, number_key, pack
 
-TASK: Final = "coterie.task/"  # before the name of a task, as the topic of its dead letter
-TELL_HEADERS: Final = 64  # so that an `Output` has room for those of a dead letter
+TASK: Final = "coterie.task/"  # If a task can't be enqueued, its dead letter gives this prefix plus the task's name as its topic.
+TELL_HEADERS: Final = 64  # A tell has at most this many headers, so that its `Output` has room for the headers of a dead letter.
 
 
 class Outgoing(NamedTuple):
@@ -54,7 +54,7 @@ class Unkept(NamedTuple):
     """The letters of an actor that only the topic has, until they are dismissed."""
 
     number: int
-    time: float  # of the latest one
+    time: float  # The Unix time of the latest such letter.
 
 
 class TellDropped(NamedTuple):
@@ -69,7 +69,7 @@ class LetterMade(NamedTuple):
     headers: dict[str, str]
 
 
-# By number
+# This table holds the outputs that wait to be sent, numbered in their order.
 OUTBOX: Final = Kind[Outgoing](b"O", pack, msgspec.msgpack.Decoder(Outgoing).decode, scope=Scope.ALL_ACTORS, salvage=REBUILT)
 
 
@@ -128,14 +128,17 @@ class Outputs:
         owner = owner_of(*party) if party.key and effects.replies and self._clock.format >= FORMAT_11 else None
         for waiting in handled:
             self._answer(actor, waiting, effects.replies.get(waiting.message.seq), letters, owner)
-        if actor.asks_waiting:  # `coterie recover` replaces a lost ask by a message that is none
+        # We cap the count at the number of waiting messages, because `coterie recover` replaces a lost ask with a message that is not an
+        # ask.
+        if actor.asks_waiting:
             left = self._table.count_key_mail(actor.name) if party.key else actor.received - actor.handled
             actor.asks_waiting = min(actor.asks_waiting, left)
 
     def _answer(self, actor: ActorRecord, waiting: Waiting, reply: Output | None, letters: str, owner: str | None) -> None:
         """Settle a message that an actor has handled."""
         self._count_answer(actor, waiting)
-        if waiting.message.headers and TIMER_HEADER in waiting.message.headers:  # a periodic one is filed again
+        # A periodic timer is scheduled again once its message is handled, so the schedule must look at it.
+        if waiting.message.headers and TIMER_HEADER in waiting.message.headers:
             self._table.schedule.expect(self._clock.milliseconds, fired_at=waiting.message.time)
         if waiting.ticket and reply is not None:
             self._table.asks.handled(waiting.ticket)
@@ -160,7 +163,8 @@ class Outputs:
     def discard(self, waiting: Waiting) -> None:
         """Settle a message of an actor that is being deleted."""
         error = Output("error", "", b"an operator has deleted the actor before it handled the message")
-        if waiting.ticket and not waiting.message.asks:  # a repeat must reach the next actor of this name
+        # We forget the tell's ticket, so that a repeat reaches the next actor of this name.
+        if waiting.ticket and not waiting.message.asks:
             self._table.receipts.tickets.remove(waiting.ticket)
             self._table.asks.settle(waiting.ticket, error)
         else:
@@ -175,7 +179,8 @@ class Outputs:
         is_open = False
         if copy.headers and LETTER + "topic" in copy.headers:
             self._changed(LetterMade(name, self._clock.time, copy.headers))
-        if self._clock.format >= FORMAT_11 and LETTER + "topic" in (copy.headers or ()):  # an actor may publish other records there
+        # Only a record with this header is a dead letter. An actor may publish other records to the same topic.
+        if self._clock.format >= FORMAT_11 and LETTER + "topic" in (copy.headers or ()):
             copy, is_open = self._table.open_letters.add(name, copy)
         if not is_open:
             self.count_unkept(name, 1)
@@ -216,7 +221,8 @@ class Outputs:
             self.send_letter(outgoing, MAILBOX + output.target, f"the actor {outgoing.actor!r} has sent a message, but {refusal}")
         else:
             mail = Mail(output.data, output.headers, output.ticket, output.keep, output.kind == "ask")
-            if not self._table.receipts.knows(output.ticket):  # no limit applies, since a circle of full mailboxes would stop
+            # No mailbox limit applies between actors, since actors that send to each other's full mailboxes would all stop.
+            if not self._table.receipts.knows(output.ticket):
                 self._table.append(self._table[output.target], key_in(output.headers), mail, order)
             elif not mail.asks and (why := self._table.check_repeat(self._table[output.target], mail)):
                 self._changed(TellDropped(f"a tell of the actor {outgoing.actor!r} was dropped: {why}"))

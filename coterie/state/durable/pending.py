@@ -16,21 +16,21 @@ import msgspec
 from coterie.state.durable.table import ActorTable
 
 QUERIES: Final = ("pending_work", "pending_timers")
-MAX_TIMERS: Final = 10_000  # an answer has at most one more, which shows that it is incomplete
+MAX_TIMERS: Final = 10_000  # An answer has at most this many timers plus one. The extra timer shows that the list is incomplete.
 
 
 class ActorWork(NamedTuple):
-    messages: int  # including a timer that is due, but without records of topics
+    messages: int  # The number of waiting messages, plus one if a timer is due. Records of topics don't count.
     is_starting: bool
     is_paused: bool
-    is_held_up: bool  # all its messages wait for a retry, an operator or another actor
+    is_held_up: bool  # This is true if all the actor's messages wait for a retry, an operator or another actor.
     has_topics: bool
 
 
 class PendingWork(NamedTuple):
     actors: dict[str, ActorWork]
-    unsent: int  # rows of the outbox
-    sent: int  # rows that have ever left it
+    unsent: int  # The number of rows in the outbox.
+    sent: int  # The number of rows that have ever left the outbox.
     last_letter: int
 
 

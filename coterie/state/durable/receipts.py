@@ -21,23 +21,23 @@ from coterie.state.tables import Table, Tables, number_key, pack, text_key
 
 WAITS: Final = -1
 NO_REPLY: Final = 0
-# The clock follows the times in the log, by at most this many milliseconds for each command.
-# So a wall clock that steps can't expire tickets early, and neither can the cluster's downtime.
+# The clock for tickets follows the times in the log, but advances by at most this many milliseconds for each command. So neither a jump of
+# the wall clock nor the cluster's downtime can expire tickets early.
 MAX_STEP: Final = 5000
-# Only a message with a `message_id` has so long a `keep`. This value is part of the protocol.
+# Only a message with a `message_id` has a `keep` of at least this many seconds. This value is part of the protocol.
 ID_KEEP: Final = 660
-MINUTE: Final = 60_000  # milliseconds
+MINUTE: Final = 60_000  # A minute has this many milliseconds.
 
-# {ticket: `WAITS`, `NO_REPLY`, or the number of its reply}. From format 11 on, a new one also has the label of its message.
+# A ticket's row holds `WAITS`, `NO_REPLY`, or the number of its reply. From format 11 on, a new row also has the label of its message.
 TicketRow = int | tuple[int, str]
 TICKETS: Final = Kind[TicketRow](b"T", pack, msgspec.msgpack.Decoder(TicketRow).decode, scope=Scope.ALL_ACTORS, salvage=REBUILT)
-# Each time and ticket, under a key of both
+# This table lists each ticket with its time of expiry, earliest first.
 EXPIRING: Final = Kind[tuple[int, bytes]](b"X", scope=Scope.ALL_ACTORS, salvage=REBUILT)
-# By number
+# This table holds the stored replies by their number.
 REPLIES: Final = Kind[tuple[int, Output]](
     b"R", pack, msgspec.msgpack.Decoder(tuple[int, Output]).decode, scope=Scope.ALL_ACTORS, salvage=REBUILT
 )
-# Likewise. From format 12 on, it has the new replies without a `message_id`
+# From format 12 on, new replies to messages without a `message_id` go into this table instead of `REPLIES`.
 PLAIN: Final = Kind[tuple[int, Output]](b"P", pack, REPLIES.decode, scope=Scope.ALL_ACTORS, salvage=REBUILT)
 
 
@@ -48,17 +48,20 @@ class Settled(NamedTuple):
 
 
 class Counters(msgspec.Struct, array_like=True):
-    clock: int = 0  # milliseconds
-    time: int = 0  # of the log, when `clock` last moved
+    clock: int = 0  # The clock by which tickets expire, in milliseconds.
+    time: int = 0  # The time of the log, in Unix milliseconds, when `clock` last moved.
     replies: int = 0
-    size: int = 0  # of `Receipts.replies`
-    budget: int = 256 << 20  # for each size. Each checkpoint sets it, but a deletion may answer callers before the first one
-    # From format 12 on:
-    plain_size: int = 0  # of `Receipts.plain`
-    # `clock` lags while the cluster is down, so a stored reply may be far older than ten minutes. Evicting that one breaks no promise.
-    recent: dict[int, int] = {}  # {minute of the log: the number of its last reply with an id}
-    aged: int = 0  # the replies up to this number have had their ten minutes
-    evicted_at: float = 0.0  # Unix seconds at which the budget last took a younger reply with an id
+    size: int = 0  # The total size of `Receipts.replies` in bytes.
+    # The limit in bytes for `size`, and separately for `plain_size`. Each checkpoint sets it. The default matters because a deletion may
+    # answer callers before the first checkpoint.
+    budget: int = 256 << 20
+    # The following fields exist from format 12 on.
+    plain_size: int = 0  # The total size of `Receipts.plain` in bytes.
+    # Replies with a `message_id` are promised for ten minutes. `clock` lags while the cluster is down, so a stored reply may be far older
+    # than that, and evicting such a reply breaks no promise.
+    recent: dict[int, int] = {}  # This maps each recent minute of the log to the number of that minute's last reply with a `message_id`.
+    aged: int = 0  # The replies up to this number have been kept for the promised ten minutes.
+    evicted_at: float = 0.0  # The Unix time at which the budget last evicted a reply with a `message_id` before its ten minutes were over.
 
 
 def number_in(row: TicketRow | None) -> int:
@@ -81,8 +84,9 @@ class Receipts:
         self.replies = tables.open(REPLIES)
         self.plain = tables.open(PLAIN)
         self.counters = Counters()
-        self.is_behind = False  # `expire` may have left expired tickets. Only a hint for the leader, which no rule reads
-        self._first_end = 0  # no ticket expires before it. It saves sorting the table, and changes no result
+        # This is true if `expire` may have left expired tickets. It is only a hint for the leader, and no rule reads it.
+        self.is_behind = False
+        self._first_end = 0  # No ticket expires before this value of the clock. The value saves sorting the table, and changes no result.
 
     def row(self) -> bytes:
         """Return the counters for a snapshot, on nodes of all versions alike."""
@@ -161,7 +165,8 @@ class Receipts:
 
     def note_commit(self, most: int) -> None:
         """Forget up to `most` tickets with the commit of an actor."""
-        # A commit has the time of its own node. A clock that follows several nodes gains their difference whenever they alternate.
+        # From format 12 on, commits don't move the clock. A commit carries the time of its own node, and a clock that follows several nodes
+        # gains their difference whenever they alternate.
         if self._clock.format < FORMAT_12:
             self.follow(self._clock.time)
         self.expire(most)

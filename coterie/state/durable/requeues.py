@@ -138,7 +138,8 @@ def _requeue(table: ActorTable, letter: Letter, afresh: bool, limits: SendMail |
     headers = letter.requeued_headers()
     if (tick := Tick.of({TIMER_HEADER: letter.headers.get(LETTER_TIMER, "")})) is not None and letter.actor in table:
         if (current := table.timers[letter.actor].renewed(letter.key, tick)) is not None:
-            headers[TIMER_HEADER] = str(current)  # an earlier message of the mailbox can still replace the timer
+            # The message keeps naming its timer, because an earlier message in the mailbox can still replace that timer.
+            headers[TIMER_HEADER] = str(current)
         elif not has_begun:
             table.open_letters.close(letter.actor, letter.id, Fate.OUTDATED)
             return Fate.OUTDATED
@@ -147,7 +148,8 @@ def _requeue(table: ActorTable, letter: Letter, afresh: bool, limits: SendMail |
         headers[IDENTITY_HEADER] = str(identity._replace(is_kept=False))
     fits_format_10 = (afresh or not has_begun) and not cron_in(headers)
     if fits_format_10 and letter.actor in table and table.runs_only_before_format_11(table[letter.actor]):
-        headers.pop(IDENTITY_HEADER, None)  # it would wait for a newer process, although it has no outcomes
+        # With this header, the message would wait for a process newer than 0.7.0, although it has no stored outcomes.
+        headers.pop(IDENTITY_HEADER, None)
     if not letter.topic.startswith(MAILBOX):
         if identity is not None and letter.actor in table:
             table.journals.requeued(party, str(identity))
@@ -155,7 +157,7 @@ def _requeue(table: ActorTable, letter: Letter, afresh: bool, limits: SendMail |
     else:
         receiver = table[letter.topic.removeprefix(MAILBOX)]
         mail = Mail(letter.data, headers, _ticket(letter), ID_TIME + ID_MARGIN)
-        if table.receipts.knows(mail.ticket):  # a message with its `message_id` has arrived
+        if table.receipts.knows(mail.ticket):  # A message with the same `message_id` has already arrived, so the letter is not sent again.
             table.check_repeat(receiver, mail)
         elif not table.append(receiver, letter.key, mail, limits=limits):
             return table.open_letters.fate_of(letter.id)

@@ -15,7 +15,7 @@ from coterie.proto.status_warnings import StatusWarning
 from coterie.state.durable.commands import Mail
 from coterie.state.durable.key_tables import Counters
 
-WARN_AT: Final = 80  # percent
+WARN_AT: Final = 80  # The status warns once the rows take more than this percentage of their budget.
 
 
 def restricts(counters: Counters, mail: Mail) -> bool:

@@ -60,7 +60,8 @@ def stage_rows(table: ActorTable, command: StageRows, index: int) -> Result:
     for owner, (shelf, changes) in planned.items():
         user = table.keyed[command.actor].rows.user
         for staged in user.staged_for(owner.key):
-            if staged.stamp != command.stamp:  # so repeated imports don't pile up
+            # Rows that another import has staged for this key are discarded, so that repeated imports don't pile up.
+            if staged.stamp != command.stamp:
                 user.discard(staged)
             elif staged.at != now:
                 user.staged.replace(staged.shelf.space, staged._replace(at=now))

@@ -12,7 +12,7 @@ from coterie.state.durable.user_rows import TOP, UserRows, size_of_row
 
 QUERY: Final = "rows"
 PAGE_ROWS: Final = 1000
-PAGE_BYTES: Final = 1 << 20  # a page ends with the row that exceeds this
+PAGE_BYTES: Final = 1 << 20  # A page ends with the row that takes its total to this many bytes.
 
 _Bound = Annotated[bytes, msgspec.Meta(max_length=MAX_ROW_ID + 2)]
 
@@ -31,13 +31,13 @@ class RowQuery(msgspec.Struct, array_like=True):
     actor: str
     key: str
     wanted: RowRange
-    token: int = 0  # of the reader's grant. 0: it is outside
+    token: int = 0  # The fencing token of the reader's grant, or 0 if the reader is not a call of this key.
 
 
 class RowPage(msgspec.Struct, array_like=True):
     rows: list[tuple[bytes, bytes]] = []
-    more: bool = False  # the range may have further rows
-    shelves: dict[str, Shelf] = {}  # all of the key
+    more: bool = False  # This is true if the range may have further rows.
+    shelves: dict[str, Shelf] = {}  # The summaries of all the key's collections of rows, by name.
     refusal: str = ""
 
 
@@ -52,12 +52,14 @@ def answer(table: ActorTable, query: RowQuery) -> RowPage:
         return RowPage(refusal=f'the actor {query.actor!r} has no keys, and so no rows; register a class with each="key"')
     if refusal := wrong_address(query.actor, True, query.key):
         return RowPage(refusal=refusal)
-    # A node that has the reader's grant has all earlier turns and no later one. The reader adds its own turn, so it needs no quorum.
+    # A node that knows the reader's grant has the changes of all earlier turns of the key, and of no later turn. The reader adds the
+    # changes of its own turn, so this read needs no quorum.
     if query.token and ((grant := keys.grants.get(query.key)) is None or grant.token != query.token):
         return RowPage(refusal="its node is behind, or the key has gone to another process")
     head = keys.rows.find(query.key)
     page = RowPage(shelves={} if head is None else head.shelves)
-    if query.token and any(shelf.is_damaged for shelf in page.shelves.values()):  # the turn of a client can outlast a recovery
+    # A client's turn can outlast a `coterie recover` that has lost some of the key's rows.
+    if query.token and any(shelf.is_damaged for shelf in page.shelves.values()):
         return RowPage(refusal="damage on a disk has destroyed some of them")
     if (shelf := page.shelves.get(query.wanted.name)) is not None and shelf.rows:
         _fill(page, keys.rows.user, shelf.space, query.wanted)
@@ -77,7 +79,7 @@ def first_pages(rows: UserRows, shelves: dict[str, Shelf], most: int, reverse: b
 
 
 def _fill(page: RowPage, rows: UserRows, space: bytes, wanted: RowRange, room: int = PAGE_BYTES) -> None:
-    if wanted.high == wanted.low + b"\0":  # a look-up needs no sorted overlay
+    if wanted.high == wanted.low + b"\0":  # The range has a single id. A direct look-up spares the table from sorting its unsaved changes.
         if (found := rows.rows.get(space + wanted.low)) is not None:
             page.rows.append((wanted.low, found))
         return

@@ -15,7 +15,8 @@ from coterie.state.durable.grants import Clock
 from coterie.state.durable.timers import NEVER, Due, Timers
 from coterie.state.tables import pack
 
-CLOCK_SLACK: Final = 1000  # milliseconds by which the clock may go back without a review, as from one leader to the next
+# The clock may go back by this many milliseconds without starting a review, as it can from one leader to the next.
+CLOCK_SLACK: Final = 1000
 
 
 class Schedule:
@@ -24,10 +25,11 @@ class Schedule:
     def __init__(self, timers: dict[str, Timers], clock: Clock) -> None:
         self._timers = timers
         self._clock = clock
-        self.none_before = 0  # no timer is due earlier. Only a hint for the leader, which no rule reads
-        # From format 11 on:
-        self._planned_at = 0  # the highest time at which something was planned since the last review began
-        self.unreviewed: dict[str, bytes] = {}  # {actor: the row of `Timers.due` at which its review continues}
+        self.none_before = 0  # No timer is due before this time. It is only a hint for the leader, and no rule reads it.
+        # The next two fields are used from format 11 on.
+        self._planned_at = 0  # The latest time at which a tick or a retry was planned, since the last review began.
+        # This maps each actor under review to the row of `Timers.due` at which its review continues.
+        self.unreviewed: dict[str, bytes] = {}
 
     def expect(self, due: int, fired_at: float = 0.0) -> None:
         """Note that the current command has planned something, for `due` or later.
@@ -47,7 +49,8 @@ class Schedule:
         now = self._clock.milliseconds
         names = sorted(name for name, timers in self._timers.items() if timers.next_due <= now)
         for name in names:
-            for _ in range(max(1, most // len(names))):  # so that no actor's timers wait for another's
+            # Each actor gets an equal share, so that no actor's timers wait for those of another actor.
+            for _ in range(max(1, most // len(names))):
                 if (due := self._timers[name].take(now)) is None:
                     break
                 yield name, due
@@ -61,7 +64,8 @@ class Schedule:
 
     def take_unreviewed(self, most: int) -> list[tuple[str, Due]]:
         """Return the next rows to review, each with its actor."""
-        # A command has the time of its own node. If that stays ahead, each review must still reach its end.
+        # A running review is never restarted. A command carries the time of its own node, and each review must reach its end even if one
+        # node's clock stays ahead.
         if not self.unreviewed and self.has_gone_back(self._clock.milliseconds):
             self.begin_review()
         found: list[tuple[str, Due]] = []

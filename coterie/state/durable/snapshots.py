@@ -35,7 +35,7 @@ class ActorSnapshots:
         actors = self._actors
         return [
             ("actors", actors.sent, actors.receipts.row()),
-            # Earlier versions refuse these two.
+            # Earlier versions refuse the next two rows, so each is written only from its format on.
             *([("actors_10", actors.numbered, pack(sorted(actors.unkept.items())))] if actors.format >= FORMAT_10 else []),
             *([("actors_11", actors.schedule.row(), actors.open_letters.last_id)] if actors.format >= FORMAT_11 else []),
             *([("format", actors.format)] if actors.format > FORMAT_11 else []),
@@ -59,7 +59,7 @@ class ActorSnapshots:
     def _all_tables(self) -> list[Table[Any]]:
         actors = self._actors
         receipts = actors.receipts
-        # The digests of formats up to 12 depend on this order. Further tables need no entry here.
+        # The digests of formats up to 12 depend on the order of this list. New tables need no entry here.
         first: list[Table[Any]] = [
             *(actors.marks, actors.states, actors.outbox, receipts.tickets, receipts.expiring, receipts.replies, receipts.plain),
             *(mailbox.rows for mailbox in actors.mailboxes.values()),
@@ -105,7 +105,8 @@ class ActorSnapshots:
             prefix, key, value = row
             table = self._tables.at(prefix)
             table.add(key, value)
-            if table.kind is RETIRED and len(table) == 1:  # its class was loaded before it had anything to sweep
+            # The class was loaded before its first rows to sweep, so it must be marked for a review now.
+            if table.kind is RETIRED and len(table) == 1:
                 actors.unreviewed.update(name for name, keys in actors.keyed.items() if keys.rows.user.retired)
 
 

@@ -13,7 +13,7 @@ from coterie.state.durable.asks import Party
 from coterie.state.durable.table import ActorTable
 
 QUERY: Final = "stuck_callees"
-MAX_KEYS: Final = 512  # in one read
+MAX_KEYS: Final = 512  # One read can ask about at most this many keys.
 
 _REQUEST: Final = msgspec.msgpack.Decoder(tuple[str, Annotated[list[str], msgspec.Meta(max_length=MAX_KEYS)]])
 decode_callers: Final = msgspec.msgpack.Decoder(set[str]).decode
@@ -47,5 +47,6 @@ def _callers_by_callee(table: ActorTable, starts: list[Party]) -> dict[Party, se
 def _is_stuck(table: ActorTable, party: Party) -> bool:
     if (keys := table.keyed.get(party.actor)) is None:
         return party.actor in table and table[party.actor].retry is not None
-    head = keys.rows.find(party.key) if keys.rows.stuck else None  # a class that is only slow costs no reads of rows
+    # We skip the look-up if the class has no stuck keys, so a class that is only slow costs no reads of rows.
+    head = keys.rows.find(party.key) if keys.rows.stuck else None
     return head is not None and bool(head.error)

@@ -31,8 +31,9 @@ from coterie.state.tables import END, Tables, pack, text_key, time_key
 
 NEVER: Final = 1 << 62
 SEED_BYTES: Final = 8
-REPLAN_PAUSE: Final = 60_000  # milliseconds before a further request for a plan, if a process could make none
-WRONG_CLOCK: Final = 3_600_000  # milliseconds. A smaller step of the clock must not repeat a tick of `cron`
+# If a process could not compute the next time of a `cron` timer, the timer asks again after this many milliseconds.
+REPLAN_PAUSE: Final = 60_000
+WRONG_CLOCK: Final = 3_600_000  # A jump of the clock by fewer milliseconds than this must not repeat a tick of a `cron` timer.
 
 
 class Timer(msgspec.Struct, array_like=True):
@@ -45,11 +46,13 @@ class Timer(msgspec.Struct, array_like=True):
     due: int
     every: int
     digest: str
-    generation: int  # the revision that has last set it
-    filed: int = 0  # the time of its `Due`, at most `due`. It is moved only then, so a heartbeat changes one row
-    seq: int = 0  # of its waiting message. Then it is not filed
-    # From format 12 on. It stays only while `due` grows, so no two ticks have both in common. Empty: its waiting message has no
-    # identity from it, and its next tick takes `_first_seed`.
+    generation: int  # The revision of the command that has last set the timer.
+    # The time under which the timer is listed in the table `DUE`, at most `due`. A postponed timer moves in that table only when this time
+    # comes, so postponing changes only one row.
+    filed: int = 0
+    seq: int = 0  # The number of the timer's waiting message, or 0. While that message waits, the timer is not listed in `DUE`.
+    # From format 12 on, the identity of each tick comes from this seed and `due`. A seed is kept only while `due` grows, so no two ticks
+    # share both. If the seed is empty, the waiting message has no such identity, and the next tick takes `_first_seed`.
     seed: bytes = b""
 
     @property
@@ -60,7 +63,7 @@ class Timer(msgspec.Struct, array_like=True):
         """Return its message, which arrives at these Unix seconds."""
         headers = (self.headers or {}) | {TIMER_HEADER: str(Tick(self.generation, self.digest, self.name))}
         if self.seed and UNPLANNED_HEADER not in headers:
-            # Processes of 0.8.0 know both headers from requeues and tests, so they compute the same ids and the same `now`.
+            # Processes of 0.8.0 know the next two headers from requeues and tests, so they compute the same ids and the same `now`.
             topic = TICKS + text_key(self.seed.hex(), self.name, str(self.due)).hex()
             headers[IDENTITY_HEADER] = str(Identity(topic, 1, self.due / 1000))
             headers[RUNG_HEADER] = str(max(self.due, round(arrival * 1000)))
@@ -69,14 +72,15 @@ class Timer(msgspec.Struct, array_like=True):
 
 def timer_row(timer: Timer | Sequence[object]) -> Sequence[object]:
     """Return the values to store. Without a seed, they are those of format 10."""
-    if not isinstance(timer, Timer):  # a row of a snapshot
+    if not isinstance(timer, Timer):  # A row that comes from a snapshot is already a sequence of values.
         return timer
     return msgspec.structs.astuple(timer)[: None if timer.seed else -1]
 
 
 def _first_seed(timer: Timer) -> bytes:
     """Return a seed for a timer without one, which is the same after each restore."""
-    # Setting a periodic timer again renews its generation. The milliseconds of its plan or its `due` differ between clusters instead.
+    # We can't use the generation of a periodic timer, since setting the timer again changes it. The milliseconds of the timer's plan or of
+    # its `due` make its ticks differ between clusters instead.
     origin = _time_in(timer, PLAN_HEADER) if timer.period else timer.generation
     return text_key(str(origin))[:SEED_BYTES]
 
@@ -87,7 +91,7 @@ class Due(NamedTuple):
     time: int
     key: str
     name: str
-    pause: int = 0  # before that retry. 0 before format 11
+    pause: int = 0  # The length of the pause before a key's retry, in milliseconds. It is 0 before format 11.
 
 
 def due_row(due: Sequence[object]) -> Sequence[object]:
@@ -95,13 +99,14 @@ def due_row(due: Sequence[object]) -> Sequence[object]:
     return due if any(due[3:]) else due[:3]
 
 
-# By key and name
+# This table holds each timer under its key and its name.
 TIMERS: Final = Kind[Timer](
     b"N", lambda timer: pack(timer_row(timer)), msgspec.msgpack.Decoder(Timer).decode, scope=Scope.ACTOR, salvage=REBUILT
 )
-# By time, key and name
+# This table lists the timers and the retries of keys by their time, then by key and name.
 DUE: Final = Kind[Due](b"D", lambda due: pack(due_row(due)), msgspec.msgpack.Decoder(Due).decode, scope=Scope.ACTOR, salvage=REBUILT)
-# {key and name: the generation of its first dead letter}. It stays until the timer is replaced, cancelled or deleted.
+# For each timer whose message has become a dead letter, this table has the timer's generation at its first letter. The row stays until the
+# timer is replaced, cancelled or deleted.
 FAILED: Final = Kind[int](b"F", scope=Scope.ACTOR, salvage=REBUILT)
 _OF_PLAN: Final = (PLAN_HEADER, UNPLANNED_HEADER, REACHED_HEADER)
 
@@ -126,7 +131,8 @@ def due_key(due: Due) -> bytes:
 class TimerCounts(msgspec.Struct, array_like=True):
     """How many timers call each method. Beyond the limits, a count is too low."""
 
-    uncounted: bytes | None  # the rows from this one on don't count yet, since formats before 11 had no counts
+    # The timers from this row on are not counted yet, since formats before 11 had no counts. None means that all are counted.
+    uncounted: bytes | None
     by_method: dict[str, int] = {}
 
     def add(self, row: bytes, timer: Timer, step: int) -> None:
@@ -138,7 +144,7 @@ class TimerCounts(msgspec.Struct, array_like=True):
 
 
 class Timers:
-    """A named actor has the key ""."""
+    """The timers of one actor or class. A named actor has the key ""."""
 
     def __init__(self, tables: Tables, actor: str, clock: Clock) -> None:
         self._clock = clock
@@ -146,7 +152,8 @@ class Timers:
         self.due = tables.open(DUE, text_key(actor))
         self.failed = tables.open(FAILED, text_key(actor))
         self.counts = TimerCounts(None if clock.format >= FORMAT_11 else b"")
-        self._ended: dict[bytes, Timer] = {}  # by row, the timers without a period whose tick the command `_ended_by` has ended
+        # This has, by row, the non-periodic timers whose tick was ended by the command with the revision `_ended_by`.
+        self._ended: dict[bytes, Timer] = {}
         self._ended_by = 0
 
     def count_some(self, most: int) -> int:
@@ -215,9 +222,10 @@ class Timers:
         if before.headers != timer.headers:
             self.counts.add(row, before, -1)
             self.counts.add(row, timer, 1)
-        if continues and (SHIFT_HEADER in (before.headers or ()) or SHIFT_HEADER in (timer.headers or ())):  # it belongs to `due`
+        # The shift header belongs to `due`, so a timer that keeps its due time keeps its earlier shift too.
+        if continues and (SHIFT_HEADER in (before.headers or ()) or SHIFT_HEADER in (timer.headers or ())):
             timer.headers = (timer.headers or {}) | {SHIFT_HEADER: (before.headers or {}).get(SHIFT_HEADER, "0")}
-        if continues and not timer.every:  # a tick that waits keeps its message, since it may be the only one for a month
+        if continues and not timer.every:  # A `cron` timer keeps its waiting message, since that tick may be the only one for a month.
             timer.due = before.due
             timer.seq = before.seq
             timer.headers = _without_plan(timer) | {name: value for name, value in (before.headers or {}).items() if name in _OF_PLAN}
@@ -280,11 +288,12 @@ class Timers:
         """Return the message for the number `seq`, unless the timer is postponed."""
         row = timer_key(due.key, due.name)
         timer = self.rows[row]
-        if timer.due > min(now, self.next_due):  # so that late timers keep their order
+        # A postponed timer is listed again if it is not due yet or another timer is due earlier, so late timers keep their order.
+        if timer.due > min(now, self.next_due):
             self.rows.replace(row, self._filed(timer))
             return None
         if timer.headers and REACHED_HEADER in timer.headers and timer.due <= _time_in(timer, REACHED_HEADER) <= now:
-            # The clock has returned, so it was only behind. This tick has come before.
+            # The clock was only behind, and has caught up again. This tick has fired before, so we ask for the next time instead.
             timer.headers = _without_plan(timer) | {UNPLANNED_HEADER: timer.headers[REACHED_HEADER]}
         return self._send(row, timer, seq, is_seeded)
 
@@ -308,7 +317,8 @@ class Timers:
         row = timer_key(key, tick.name)
         has_failed = seq_of(message) in failed
         if (timer := self._sender(key, tick, message.seq)) is None:
-            if not has_failed and self.failed.get(row) == tick.generation and self.rows.get(row) is None:  # its only letter has run
+            # The requeued letter of a timer that no longer exists has now run, so its row in `failed` can go.
+            if not has_failed and self.failed.get(row) == tick.generation and self.rows.get(row) is None:
                 self.failed.remove(row)
             return 0
         if has_failed and self.failed.get(row) is None:
@@ -331,7 +341,8 @@ class Timers:
         now = self._clock.milliseconds
         headers = timer.headers or {}
         has_asked = UNPLANNED_HEADER in headers
-        if plan is not None and (has_asked or plan.due > now):  # the ticks that it has missed while one waited are not caught up
+        # A planned time in the past is not used unless we asked for it, so ticks missed while a message waited are not caught up.
+        if plan is not None and (has_asked or plan.due > now):
             timer.headers = headers | {PLAN_HEADER: plan.note}
             timer.headers.pop(UNPLANNED_HEADER, None)
             timer.due = min(plan.due, NEVER - 1)
@@ -350,7 +361,7 @@ class Timers:
         timer = self.rows[row]
         latest = self._clock.milliseconds + timer.every
         planned_at = _time_in(timer, PLAN_HEADER)
-        # Either clock may be the wrong one. So it prefers a gap of two ticks to a repeated tick.
+        # Either the earlier or the current clock may be wrong. So we accept a gap of up to two ticks rather than repeat a tick.
         is_misplanned = planned_at > latest + max(WRONG_CLOCK, 2 * (timer.due - planned_at))
         if is_misplanned:
             reached = max(planned_at, _time_in(timer, REACHED_HEADER))
@@ -358,5 +369,6 @@ class Timers:
         if is_misplanned or (timer.every and timer.due > latest):
             self.unfile(due)
             timer.due = latest
-            timer.seed = self._new_seed()  # it may reach an earlier due time again
+            # The timer may now reach an earlier due time again, so it needs a new seed to keep the identities of its ticks distinct.
+            timer.seed = self._new_seed()
             self.rows.replace(row, self._filed(timer))

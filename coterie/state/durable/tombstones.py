@@ -13,12 +13,13 @@ from typing import Final
 from coterie.proto.record_batch import REMOVED_HEADER
 from coterie.state.durable.commands import Checkpoint, Identity, KeyCommit, Message, Notes, Output, Waiting
 
-PASSED: Final = Output("error", "passed", b"")  # a process gives a tombstone this reply if its commit has no effect of that message
+# A process gives this reply for a cancelled message (a tombstone) to confirm that its commit has no effect of that message.
+PASSED: Final = Output("error", "passed", b"")
 RAN_REMOVED: Final = "it has run a message that was cancelled meanwhile; the next turn continues without that message"
 
 
 def tombstone_for(message: Message, revision: int) -> Waiting:
-    # The other headers stay, so that a timer goes on after its removed tick.
+    # The tombstone keeps the message's headers, so that a timer goes on after its tick was cancelled.
     headers = (message.headers or {}) | {REMOVED_HEADER: str(revision)}
     return Waiting(message._replace(data=None, headers=headers, asks=False), b"", 0)
 

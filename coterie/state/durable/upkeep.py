@@ -16,15 +16,17 @@ from coterie.state.durable.timers import NEVER
 from coterie.state.ports import Ports
 from coterie.state.processes import Propose
 
-FIRE_PAUSE: Final = 0.005  # seconds between two commands that fire timers, so that each has several
-MAX_FIRE_PAUSE: Final = 0.1  # up to this, the pause lasts as long as the command did, so that asks have half of the time
-FIRE_STEP: Final = 256  # timers in one command. Each commit of an ask may wait for one such command
-REVIEW_PAUSE: Final = 0.05  # seconds between two steps of a review, so that other commands have most of the time
-RETRY_PAUSE: Final = 0.2  # seconds
-CLOCK_CHECK: Final = 1.0  # seconds between two looks at the wall clock, which may step
-EXPIRY_PAUSE: Final = MAX_STEP / 1000  # seconds between two commands that move the clock of tickets
-HISTORY_SLACK: Final = 5000  # milliseconds for which an expired record waits for a commit of its actor to remove it
-SILENCE: Final = 2.5  # seconds after which a worker that hasn't asked for further grants loses those that it hasn't confirmed
+FIRE_PAUSE: Final = 0.005  # At least this many seconds pass between two commands that fire timers, so that each command fires several.
+# Up to this many seconds, the pause after firing timers lasts as long as the command did, so that asks get half of the time.
+MAX_FIRE_PAUSE: Final = 0.1
+FIRE_STEP: Final = 256  # One command fires this many timers. Each commit of an ask may have to wait for one such command.
+REVIEW_PAUSE: Final = 0.05  # This many seconds pass between two steps of a review, so that other commands get most of the time.
+RETRY_PAUSE: Final = 0.2  # After a command has failed, the leader waits this many seconds before the next try.
+CLOCK_CHECK: Final = 1.0  # The leader looks at the wall clock after at most this many seconds, because that clock may jump.
+EXPIRY_PAUSE: Final = MAX_STEP / 1000  # This many seconds pass between two commands that advance the clock by which tickets expire.
+# An expired history record waits this many milliseconds for a commit of its actor to remove it. Then the leader removes it.
+HISTORY_SLACK: Final = 5000
+SILENCE: Final = 2.5  # A worker that hasn't asked for further grants for this many seconds loses the grants that it hasn't confirmed.
 
 
 class TimerFiring:
@@ -34,9 +36,9 @@ class TimerFiring:
         self._ports = ports
         self._propose = propose
         self._leads = False
-        self._not_before = -math.inf  # infinity while a command is under way
-        self._review_at = -math.inf  # likewise, for a review and for an expiry
-        self._planned = NEVER, math.inf  # a time of the log, and when to look at it
+        self._not_before = -math.inf  # No timers are fired before this time. It is infinite while a `FireTimers` command is under way.
+        self._review_at = -math.inf  # No review or expiry is proposed before this time. It is infinite while such a command is under way.
+        self._planned = NEVER, math.inf  # The pair has the next due time in Unix milliseconds, and the monotonic time at which to check it.
         self._expiry_due = -math.inf
 
     def set_topology(self, topology: Topology) -> None:
@@ -80,7 +82,7 @@ class TimerFiring:
         self._expiry_due = now + EXPIRY_PAUSE
         has_abandoned = any(keys.rows.user.abandoned(wall) for keys in table.keyed.values())
         has_old_records = table.histories.is_due(wall - HISTORY_SLACK)
-        if has_old_records:  # one command may not remove all
+        if has_old_records:  # One command may not remove all old records, so the next expiry is due at once.
             self._expiry_due = now
         if has_old_records or has_abandoned or table.receipts.expiring or any(table.journals.first_expired(name, wall) for name in table):
             self._review_at = math.inf
@@ -97,7 +99,7 @@ class TimerFiring:
 
 class _Silence(NamedTuple):
     actor: str
-    confirmed: int  # the number of a grant
+    confirmed: int  # The number of the latest grant that the worker has confirmed.
     until: float
 
 
@@ -109,7 +111,8 @@ class SilentWorkers:
 
     def __init__(self, propose: Propose) -> None:
         self._propose = propose
-        self._silent: dict[str, _Silence] = {}  # by lock, earliest first
+        # This has the workers that have no read under way, by lock, with the earliest deadline first.
+        self._silent: dict[str, _Silence] = {}
 
     @property
     def wake_at(self) -> float:
@@ -131,4 +134,5 @@ class SilentWorkers:
                 continue
             if len(keys.grants.active) > 1:
                 self._propose(RecallKeys(silence.actor, lock, silence.confirmed), None)
-            self._silent[lock] = silence._replace(until=now + SILENCE)  # the command may be lost, or another worker may come
+            # We check again later, because the command may be lost, or another worker may arrive to take the keys.
+            self._silent[lock] = silence._replace(until=now + SILENCE)

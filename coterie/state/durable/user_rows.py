@@ -16,14 +16,14 @@ from coterie.state.durable.commands import RowChanges, Shelf
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Tables, number_key, pack, text_key
 
-NUMBER: Final = b"i"  # begins an id that is a number
+NUMBER: Final = b"i"  # The stored form of a numeric id begins with this byte.
 TEXT: Final = b"s"
-TOP: Final = b"\xff"  # above every id
+TOP: Final = b"\xff"  # This byte sorts after every id.
 SPACE_BYTES: Final = 16
-ROW_OVERHEAD: Final = 64  # bytes that a row counts besides its id and its value
-SWEEP_BYTES: Final = 4096  # of a value that cost a sweep as much as a further row
-STAGED_FOR: Final = 600_000  # milliseconds without a further row of its key, after which an import counts as abandoned
-STAGED_STEP: Final = 256  # staged spaces that one command looks at
+ROW_OVERHEAD: Final = 64  # A row counts this many bytes besides its id and its value.
+SWEEP_BYTES: Final = 4096  # When deleted rows are swept, this many bytes of a value count as much work as a further row.
+STAGED_FOR: Final = 600_000  # An import of a key counts as abandoned after this many milliseconds without a further row.
+STAGED_STEP: Final = 256  # One command checks at most this many staged shelves for abandoned imports.
 
 
 class Owner(NamedTuple):
@@ -35,17 +35,17 @@ class Staged(NamedTuple):
     """A shelf that an import is filling. See `row_imports`."""
 
     shelf: Shelf
-    stamp: str  # of the import
-    at: int  # milliseconds
+    stamp: str  # The stamp that identifies the import.
+    at: int  # The Unix time in milliseconds at which the import last sent rows for this key.
 
 
-# By space and id
+# This table holds the application's rows, each under its shelf's space (a prefix) plus its id.
 ROWS: Final = Kind[bytes](b"ur", scope=Scope.ACTOR, salvage=REBUILT)
-# By space, unless that is retired or staged
+# This table maps each space to the key and the name that own it. Retired and staged spaces have no owner.
 OWNERS: Final = Kind[Owner](b"uo", pack, msgspec.msgpack.Decoder(Owner).decode, scope=Scope.ACTOR, salvage=REBUILT)
-# {space: the id at which its sweep continues}
+# This table lists the spaces whose rows await removal, each with the id at which its sweep continues.
 RETIRED: Final = Kind[bytes](b"ux", scope=Scope.ACTOR, salvage=REBUILT)
-# By space
+# This table holds the shelves that imports are filling, by space.
 STAGED: Final = Kind[Staged](b"us", pack, msgspec.msgpack.Decoder(Staged).decode, scope=Scope.ACTOR, salvage=REBUILT)
 
 
@@ -80,7 +80,7 @@ def space_for(owner: Owner, stamp: str) -> bytes:
 
 
 class UserRows:
-    """The caller keeps the shelves that these methods return."""
+    """The rows of one class. The caller stores the shelves that these methods return."""
 
     def __init__(self, tables: Tables, name: bytes) -> None:
         self.rows = tables.open(ROWS, name)
@@ -102,8 +102,8 @@ class UserRows:
         is_gap_checked = False
         for row, data in changes.rows.items():
             is_new = not shelf.rows or (not changes.is_text and row > highest)
-            # All new rows fill one gap, and a look-up checks both of its ends. A damaged key there would mislead the write, and
-            # later look-ups would take that key's row for absent.
+            # All new rows fall into one gap between stored keys, and one look-up checks both ends of that gap for damage. A damaged key
+            # there would mislead the write, and later look-ups would miss that key's row.
             old = None if is_new and is_gap_checked else self.rows.get(shelf.space + row)
             is_gap_checked |= is_new
             if data is not None:
@@ -164,6 +164,8 @@ class UserRows:
             self.rows.remove(space + row)
         if most > 0:
             self.retired.remove(space)
-        else:  # the storage keeps removed rows until its next commit, and the next step must not pass them again
+        else:
+            # We note where to continue, because the storage keeps removed rows until its next commit, and the next step must not scan them
+            # again.
             self.retired.replace(space, found[-1])
         return max(0, most - 1)

@@ -24,8 +24,8 @@ from coterie.state.durable.commands import (
 )
 from coterie.state.durable.repairs import ImportKeys, SkipMessage
 
-# {format: {class: the first field that this format has appended}}
-# To add a field to a command or to `KeyCommit`, append it with a default, and name it here. Any other value then needs that format.
+# For each format, this names the first field that the format has appended to each class. To add a field to a command or to `KeyCommit`,
+# append it with a default, and name it here. Any value but the default then needs that format.
 _APPENDED: Final[dict[int, dict[type[Any], str]]] = {
     FORMAT_11: {Checkpoint: "retry", KeyCommit: "notes", KeyCommits: "waiting_methods"},
     FORMAT_12: {SendMail: "ask_limits", SkipMessage: "message"},
@@ -44,7 +44,7 @@ def _additions(kind: type[Any]) -> list[tuple[int, int, tuple[object, ...]]]:
 
 
 _ADDITIONS: Final = {kind: _additions(kind) for fields in _APPENDED.values() for kind in fields}
-# {format: {class: how many of its fields that format knows}}, unless it knows all
+# For each format, this says how many fields of each class the format knows. A class is missing if the format knows all its fields.
 _FIELDS_IN: Final = {
     form: {kind: start for kind, additions in _ADDITIONS.items() for later, start, _ in reversed(additions) if later > form}
     for form in _FORMAT_OF.values()
