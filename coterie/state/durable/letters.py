@@ -140,7 +140,7 @@ class OpenLetters(dict[str, Table[Letter]]):
 
     def latest(self, before: int) -> Iterator[Letter]:
         """Yield the letters of all actors whose numbers are below this one, latest first."""
-        for _, (name, letter_id) in self.numbers.items(high=number_key(before), reverse=True):  # noqa: PERF102 - it is no dict
+        for _, (name, letter_id) in self.numbers.items(high=number_key(before), reverse=True):  # noqa: PERF102 - A Table is not a dict.
             yield self[name][number_key(letter_id)]
 
     # -- changes ----------------------------------------------------------------------------------------------------------------
