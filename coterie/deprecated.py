@@ -43,7 +43,7 @@ _MODULES: Final = frozenset(path.rpartition(".")[0] for path in NAMES)
 
 
 def _names_of(module: str, successor: ModuleType | None) -> Callable[[str], Any]:
-    """Return a `__getattr__` that finds a name in `NAMES`, or in the module's successor."""
+    """Return a `__getattr__` that looks in `NAMES`, and then in `successor`."""
 
     def find(name: str) -> Any:
         present = NAMES.get(f"{module}.{name}")

@@ -99,7 +99,7 @@ def _translated(module: str, table: dict[str, str]) -> str:
 
 
 def find(earlier: str) -> ModuleSpec | None:
-    """Return the present module for an earlier path, or None if none has moved from there."""
+    """Return the present module for an earlier path, or None if there is none."""
     present = _translated(OLDER.get(earlier, earlier), _PRESENT)
     if present == earlier:
         return None
@@ -121,7 +121,7 @@ def path_in_0_6(module: str) -> str:
 
 
 def pickled_as_in_0_10(definition: T) -> T:
-    """Let pickles and stored errors name a class or a function by a path that 0.10.0 can load."""
+    """Let pickles and stored errors name a definition by its path in 0.10.0."""
     return _pinned(definition, path_in_0_10(definition.__module__))
 
 

@@ -36,7 +36,7 @@ class NotRequeued(Published):
 
 
 def decode_letter(seq: int, time: float, data: bytes, headers: dict[str, str] | None) -> DeadLetter | None:
-    """Build a letter from its data and headers, or return None if they are no letter's."""
+    """Build a letter, or return None if the headers are not those of a letter."""
     if headers is None:
         return None
     try:

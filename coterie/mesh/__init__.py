@@ -1,1 +1,1 @@
-"""The cache and broadcasts, which travel directly between members and bypass the log."""
+"""The cache and broadcasts, which travel between members and bypass the log."""

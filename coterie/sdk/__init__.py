@@ -1,4 +1,4 @@
-"""What all features need in the application's process. It imports no LMDB and no server."""
+"""The base of all features in the application's process, without LMDB or servers."""
 
 from typing import Final
 

@@ -1,1 +1,1 @@
-"""Joins the features in the application's process. It imports no LMDB and no server."""
+"""Joins the features in the application's process, without LMDB or servers."""

@@ -703,7 +703,7 @@ class Turn:
 
     @property
     def _is_fresh(self) -> bool:
-        """Whether the turn has just stored a step's result, and has nothing else to store."""
+        """Whether the turn has just stored a step's result, and has no further batch."""
         is_settled = self._batch is None and self._storing is None
         return is_settled and self._ports.now() < self._fresh_until and self._around.has_format_12()
 

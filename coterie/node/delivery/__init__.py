@@ -1,1 +1,1 @@
-"""Delivers records to all handlers of a node, including those that the shared state assigns."""
+"""Delivers records to all handlers of a node, also to those that take turns."""

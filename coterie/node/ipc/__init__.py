@@ -1,4 +1,4 @@
-"""What a node and the processes of a service share: messages, connections and the launch.
+"""The messages and connections between a node and the processes of a service.
 
 This is the only part of `node` that the application's process imports, unless it runs the node in a thread.
 """

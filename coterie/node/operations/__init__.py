@@ -1,1 +1,1 @@
-"""Operators' requests for the features: their HTTP paths, documents and audit lines."""
+"""Operators' requests for the features: HTTP paths, documents and audit lines."""

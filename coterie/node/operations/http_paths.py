@@ -112,7 +112,7 @@ class _Reads:
         return Response(await self._service.answer(_operate(route, request.query_params)) + b"\n", media_type="application/json")
 
     async def map_changes(self, request: Request) -> StreamingResponse:
-        """Return a map and its changes as a stream. Raises the same errors as `EventFeed.answer`."""
+        """Return a map and its changes as a stream. Raises as `EventFeed.answer` does."""
         name = request.query_params.get("map", "")
         if not name:
             raise InvalidRequest("map='': give the name of a map")

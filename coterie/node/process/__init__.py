@@ -1,4 +1,4 @@
-"""A node in its own process, and its side of the connections from services and clients.
+"""A node in its own process, which serves the processes of a service and clients.
 
 `coterie.sdk.link` has the other side.
 """

@@ -1,4 +1,4 @@
-"""The entry point for a worker of 0.3.0 to 0.6.0 whose package was upgraded in place."""
+"""The entry point for a worker of 0.3.0 to 0.6.0 after an upgrade in place."""
 
 from __future__ import annotations
 

@@ -45,7 +45,7 @@ Answer = TypeVar("Answer", Lease, Verdict)
 
 
 def main(descriptor: int, path_in_worker: Callable[[str], str] | None = None) -> None:
-    """Serve the worker at the other end of a socket. `Channel` explains `path_in_worker`."""
+    """Serve the worker behind a socket. `Channel` explains `path_in_worker`."""
     os.set_inheritable(descriptor, False)
     channel = Channel(socket.socket(fileno=descriptor), path_in_worker)
     forks.reset_after_fork(channel.close)  # a fork of a function must not write between our messages

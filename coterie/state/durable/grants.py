@@ -40,7 +40,7 @@ class Worker(msgspec.Struct, array_like=True):
     row_budget: int = 0  # From format 13 on, this is the worker's limit in bytes for the rows of the class.
 
     def takes(self, label: str | None) -> bool:
-        """Return whether the worker takes an unawaited message. None stands for any label."""
+        """Return whether the worker takes an unawaited message. None means any label."""
         return not self.only_awaited or (bool(self.waiting_methods) and label not in self.waiting_methods)
 
     history: int = 0  # The worker's class keeps its history for `history` milliseconds, and within `history_budget` bytes.

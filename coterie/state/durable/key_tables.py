@@ -125,7 +125,7 @@ def mail_key(key: str, position: int) -> bytes:
 
 
 class KeyRows:
-    """The tables of one class. Methods change the head they get, and the caller saves it."""
+    """The tables of one class. The caller saves a head that a method has changed."""
 
     def __init__(self, tables: Tables, actor: str, counters: Counters, followed: Followed) -> None:
         self._actor = actor

@@ -1,4 +1,4 @@
-"""Runs the guard of a child for a worker of 0.7.0 to 0.10.0, which starts this file by its path."""
+"""Runs a child's guard. Workers of 0.7.0 to 0.10.0 start this file by its path."""
 
 import runpy
 from pathlib import Path
