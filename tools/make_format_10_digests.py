@@ -3,6 +3,7 @@
     python -m tools.make_format_10_digests FILE
 
 Version 0.7.0 wrote the file in the repository. Keep it and the streams as they are, for the reasons in `make_rule_digests`.
+It imports coterie by the earlier paths, so that it also runs in a checkout of that version.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from coterie.actors.buffer.storage import MemoryStorage
+from coterie.actors.state.actors import commands as actors
+from coterie.actors.state.commands import Acquire, BreakLock, Command, encode
+from coterie.actors.state.limits import SetLimits
+from coterie.actors.state.positions import PREFIX
+from coterie.actors.state.state import SharedState
+from coterie.actors.state.tables import END, pack, text_key
 from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER
-from coterie.state.commands import Acquire, BreakLock, Command, encode
-from coterie.state.durable import commands as actors
-from coterie.state.limits import SetLimits
-from coterie.state.positions import PREFIX
-from coterie.state.state import SharedState
-from coterie.state.tables import END, pack, text_key
 
 HERE = Path(__file__).resolve().parent.parent / "tests" / "data" / "format_10_rules.json"
 SEEDS = range(12)

@@ -3,6 +3,7 @@
     python -m tools.make_format_12_digests FILE
 
 Version 0.9.0 wrote the file in the repository. Keep it and the streams as they are, for the reasons in `make_rule_digests`.
+It imports coterie by the earlier paths, so that it also runs in a checkout of that version.
 """
 
 from __future__ import annotations
@@ -15,14 +16,14 @@ from typing import Any
 import msgspec
 
 from coterie.actors.handler_messages import FOR_HANDLER
+from coterie.actors.state.actors import commands as actors
+from coterie.actors.state.actors import repairs
+from coterie.actors.state.actors.asks import Party
+from coterie.actors.state.commands import Command
+from coterie.actors.state.tables import text_key
 from coterie.proto.dead_letter import letter_headers
 from coterie.proto.formats import FORMAT_11, FORMAT_12
 from coterie.proto.record_batch import KEY_HEADER
-from coterie.state.commands import Command
-from coterie.state.durable import commands as actors
-from coterie.state.durable import repairs
-from coterie.state.durable.asks import Party
-from coterie.state.tables import text_key
 from tools import make_format_10_digests as format_10
 
 HERE = format_10.HERE.with_name("format_12_rules.json")

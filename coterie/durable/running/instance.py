@@ -36,6 +36,7 @@ from coterie.durable.running.hooks import NO_HOOKS, ActorRun, enter
 from coterie.durable.running.state_room import WorkPhase, ceiling_for, limit_for
 from coterie.durable.turns.asks import Abandoned, AttemptEnded
 from coterie.durable.turns.turn import Effects
+from coterie.moved import pickled_as_in_0_10
 from coterie.proto.record_batch import BUDGET_HEADER
 from coterie.sdk.calls.actor_call import CURRENT_CALL, warn_of_late_change, warn_of_lost_context
 from coterie.sdk.link import Link
@@ -66,6 +67,7 @@ class Work(NamedTuple):
     reached_budget: str = ""
 
 
+@pickled_as_in_0_10
 class UnreadableState(UndecodablePayload):
     """This version of a class can't load the stored state or the rows of a key."""
 

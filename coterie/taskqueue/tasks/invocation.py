@@ -21,6 +21,7 @@ from coterie.actors.host_process import forks
 from coterie.actors.orm.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.tracing import TRACING
+from coterie.moved import pickled_as_in_0_10
 from coterie.sdk.calls import hooks, signals
 from coterie.sdk.calls.core import Call, Ending
 from coterie.sdk.calls.interruptions import LoopEnded
@@ -42,6 +43,7 @@ Definition: TypeAlias = "Job | AnyTask"
 Judge = Callable[[Ending], Ending | None]  # see `Execution.judge`
 
 
+@pickled_as_in_0_10
 class HandBack(Retry):
     """This process lacks the code for a task, but another one may have it."""
 

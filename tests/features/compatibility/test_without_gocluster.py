@@ -50,10 +50,10 @@ print("works")
 
 def test_a_cluster_runs_without_the_gocluster_folder_and_its_import(tmp_path: Path) -> None:
     product = tmp_path / "coterie"
-    shutil.copytree(ROOT / "coterie", product, ignore=shutil.ignore_patterns(*PACKAGES, "__pycache__"))
+    shutil.copytree(ROOT / "coterie", product, ignore=shutil.ignore_patterns(*PACKAGES, "gocluster", "__pycache__"))
     for package in PACKAGES:
-        shutil.copytree(ROOT / package, product / package, ignore=shutil.ignore_patterns("gocluster", "__pycache__"))
-    serving = product / "actors" / "process" / "serving.py"
+        shutil.copytree(ROOT / package, product / package, ignore=shutil.ignore_patterns("__pycache__"))
+    serving = product / "node" / "process" / "serving.py"
     lines = serving.read_text().splitlines(keepends=True)
     kept = [line for line in lines if not line.startswith("import coterie.node.gocluster")]
     assert len(lines) - len(kept) == 1

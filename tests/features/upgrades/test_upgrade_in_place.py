@@ -1,4 +1,4 @@
-"""A worker goes on starting children after its package was upgraded under it."""
+"""Running workers and nodes go on starting their helpers after the package was upgraded under them."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,8 @@ import pytest
 from coterie import __version__
 from tests.support.processes.commands import ROOT
 from tests.support.processes.services import ALONE
-from tests.support.releases import checkout
+from tests.support.releases import COMMITS, PREVIOUS, checkout, with_previous
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -37,9 +39,9 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("commit", ["852ee6f4", "838e38c6", "1fee51b4", "f6d49fc6"], ids=["0.6.0", "0.7.0", "0.8.0", "0.9.0"])
-def test_a_worker_of_an_earlier_release_runs_tasks_in_children_of_this_version(tmp_path: Path, commit: str) -> None:
-    checkout(commit, tmp_path)
+@pytest.mark.parametrize("version", with_previous("0.6.0", "0.7.0", "0.8.0", "0.9.0"))
+def test_a_worker_of_an_earlier_release_runs_tasks_in_children_of_this_version(tmp_path: Path, version: str) -> None:
+    checkout(COMMITS[version], tmp_path)
     (tmp_path / "program.py").write_text(PROGRAM)
     command = [sys.executable, "program.py", str(ROOT / "coterie"), json.dumps(ALONE)]
     ran = subprocess.run(
@@ -52,3 +54,99 @@ def test_a_worker_of_an_earlier_release_runs_tasks_in_children_of_this_version(t
         check=False,
     )
     assert (ran.returncode, ran.stdout.split()) == (0, ["False", "True"]), ran.stderr
+
+
+SERVICE = """
+import json, sys
+import coterie
+
+cluster = coterie.Cluster(**json.loads(sys.argv[1]), data_dir="data", check_interval=1)
+
+@cluster.actor(name="account", each="key", finish=True)
+class Account(coterie.ClusterActor[int]):
+    def add(self, cents: int) -> int:
+        self.state += self.node.step_as(int, "fee", abs, cents)
+        return self.state
+
+with cluster:
+    for line in sys.stdin:
+        print(coterie.__version__, cluster.actor_named("account", Account, key="ada").ask(Account.add, int(line)), flush=True)
+"""
+
+
+@pytest.mark.integration
+def test_a_node_of_the_previous_release_checks_and_backs_up_its_files_and_stops_cleanly(tmp_path: Path) -> None:
+    def command(*words: str) -> dict:
+        ran = subprocess.run([sys.executable, "-m", "coterie", *words, "--output", "json"], cwd=tmp_path, capture_output=True, check=False)
+        assert ran.returncode == 0, ran.stderr
+        return json.loads(ran.stdout)
+
+    def add(cents: int) -> list[str]:
+        print(cents, file=service.stdin, flush=True)
+        return service.stdout.readline().split()
+
+    def last_check() -> float:
+        file = tmp_path / "data" / "checked.json"
+        return json.loads(file.read_text()).get("finished", 0.0) if file.exists() else 0.0
+
+    checkout(COMMITS[PREVIOUS], tmp_path)
+    program = [sys.executable, "-c", SERVICE, json.dumps(ALONE)]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with (tmp_path / "service.stderr").open("w") as errors, subprocess.Popen(program, cwd=tmp_path, stderr=errors, **pipes) as service:
+        assert add(5) == [PREVIOUS, "5"]
+        (tmp_path / "coterie").rename(tmp_path / "earlier")
+        (tmp_path / "coterie").symlink_to(ROOT / "coterie")
+        upgraded = time.time()
+        eventually(lambda: last_check() > upgraded, within=60)
+        first = last_check()  # that check may have begun before the upgrade
+        eventually(lambda: last_check() > first, within=60)
+        command("backup", "--data", "data", "copy.backup")
+        assert add(2) == [PREVIOUS, "7"]
+    assert service.returncode == 0
+    assert "Traceback" not in (tmp_path / "service.stderr").read_text()
+    assert command("check", "copy.backup")["sound"]
+    assert command("check", "data")["sound"]
+
+
+PICKLES = """
+import pickle, sys
+from typing import get_type_hints
+import coterie
+from coterie import maps
+
+class SoldOut(coterie.HandlerFailed):
+    def __init__(self, sku):
+        super().__init__(f"no {sku}")
+        self.sku = sku
+
+class Stock(coterie.ClusterActor[int]):
+    def take(self) -> None:
+        raise SoldOut("book")
+
+def values():
+    from coterie.actors.service.actors.encoding.failures import error_of, reply_for
+
+    entry = maps.Entry(*range(len(get_type_hints(maps.Entry))))
+    kinds = coterie.ActorRun, coterie.FollowedRow, coterie.ImportResult, coterie.TaskFailure, maps.Deleted, maps.Expired, maps.Put, maps.Snapshot
+    return [entry, coterie.CancelOutcome.TOO_LATE, *kinds, error_of("stock", reply_for(SoldOut("book")))]
+
+if sys.argv[1] == "dump":
+    sys.stdout.buffer.write(pickle.dumps(values()))
+else:
+    *loaded, error = pickle.loads(sys.stdin.buffer.read())
+    assert loaded == values()[:-1], loaded
+    assert (isinstance(error, SoldOut), error.sku, str(error)) == (True, "book", "no book")
+    print(coterie.__version__)
+"""
+
+
+@pytest.mark.integration
+def test_the_previous_release_and_this_version_read_each_others_pickles(tmp_path: Path) -> None:
+    def run(folder: Path, action: str, given: bytes = b"") -> bytes:
+        ran = subprocess.run([sys.executable, "-c", PICKLES, action], cwd=folder, input=given, capture_output=True, check=False)
+        assert ran.returncode == 0, ran.stderr.decode()
+        return ran.stdout
+
+    earlier = checkout(COMMITS[PREVIOUS], tmp_path)
+    assert run(earlier, "load", run(ROOT, "dump")).decode().strip() == PREVIOUS
+    assert run(ROOT, "load", run(earlier, "dump")).decode().strip() == __version__

@@ -171,7 +171,7 @@ def test_a_wrong_call_is_refused_whenever_the_function_shows_it():
     for function, args in ((forwarding(one), ()), (for_tenant(one), (Order(1),)), (loading(one), (1, 2))):
         with pytest.raises(TypeError, match="task 'work'"):
             codec(function).encode(args, {})
-    with pytest.raises(InvalidRequest, match=r"argument 'order' of tests\.unit\.actors\.service\.tasks\.test_task_calls\.one"):
+    with pytest.raises(InvalidRequest, match=r"argument 'order' of tests\.unit\.taskqueue\.tasks\.test_task_calls\.one"):
         codec(forwarding(one)).encode(("1",), {})
     with pytest.raises(InvalidRequest, match="annotate its type"):
         codec(session_first(untyped_session)).encode((Order(1),), {})
@@ -371,7 +371,7 @@ def test_a_task_in_a_class_is_called_like_a_method():
 def test_messages_name_the_module_and_the_real_cause():
     with pytest.raises(
         InvalidRequest,
-        match=r"the task tests\.unit\.actors\.service\.tasks\.test_task_calls\.usual and the task tests\.unit\.actors\.service\.tasks\.test_task_calls\.greet",
+        match=r"the task tests\.unit\.taskqueue\.tasks\.test_task_calls\.usual and the task tests\.unit\.taskqueue\.tasks\.test_task_calls\.greet",
     ):
         cluster.task(name="greet")(usual)
     nested = ExceptionGroup("outer", [ExceptionGroup("inner", [KeyError("k")])])
