@@ -208,9 +208,10 @@ class Deadlock(HandlerFailed):
 
 
 class GaveUp(HandlerFailed):
-    """A step or an actor's ask has not succeeded within its `give_up_after`.
+    """A step or an actor's ask has not succeeded within its limits.
 
-    The message has the last error. The work may still have had an effect. Each later attempt gets this error at the same place.
+    The limits are `give_up_after` and `attempts`. The message has the last error. The work may still have had an effect.
+    Each later attempt gets this error at the same place.
     """
 
 
@@ -218,6 +219,13 @@ class CallCancelled(HandlerFailed):
     """Somebody has cancelled the message of an actor.
 
     One step or ask raises it, and may still have had an effect. Each later attempt gets this error at the same place.
+    """
+
+
+class PathChanged(CoterieError):
+    """An attempt at a strict message has not asked for what earlier attempts began.
+
+    The attempt has begun nothing new, and has no effect. The message keeps its place. The method itself never gets this error.
     """
 
 

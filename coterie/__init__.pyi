@@ -21,6 +21,7 @@ from coterie.actors.errors import NoQuorum as NoQuorum
 from coterie.actors.errors import NotDelivered as NotDelivered
 from coterie.actors.errors import NotLeader as NotLeader
 from coterie.actors.errors import Overloaded as Overloaded
+from coterie.actors.errors import PathChanged as PathChanged
 from coterie.actors.errors import PayloadTooLarge as PayloadTooLarge
 from coterie.actors.errors import RejectRecord as RejectRecord
 from coterie.actors.errors import Retry as Retry

@@ -38,6 +38,7 @@ FORMAT_10: Final = _add(10, "0.7.0", 6, "the methods of actors, their keys, thei
 FORMAT_11: Final = _add(11, "0.8.0", 7, "the steps, cron timers and repairs of actors in format 11")
 FORMAT_12: Final = _add(12, "0.9.0", 8, "ids of timers that outlast a restore, and skipping a named message")
 FORMAT_13: Final = _add(13, "0.10.0", 9, "stored failures of calls, give_up_after and cancel")
+FORMAT_14: Final = _add(14, "0.11.0", 10, "classes with strict=True")
 
 NEWEST_FORMAT: Final = max(FORMATS)  # every node reports it to the leader, and announces it in gossip
 VERSIONS: Final = {number: row.version for number, row in FORMATS.items() if row.version}

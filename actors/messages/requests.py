@@ -326,6 +326,8 @@ class RegisterHandler(Request[bool]):
         grace: How long the next actor waits for one that stops, including its `on_stop`. None: 10 s.
         finish: For a class, whether a message keeps its place and runs again until it returns, or raises a deliberate error.
             Those are `RejectRecord` and the subclasses of `HandlerFailed`. An ask that has begun no step or ask fails at once.
+        strict: For a class, whether each attempt at a message must follow the path of the earlier ones. It includes `finish`.
+            A failed step or ask is tried again, and an attempt that leaves its path stops with `PathChanged`.
         unfit: For a class, "letter" makes a dead letter of a message that it can't take, unless that has begun a step or an ask.
             With "wait" and `finish`, such a message waits for a deploy, and blocks later ones.
         retries: For a class, how often a message runs again after it has raised. None: as `Config.repl_attempts` says.
@@ -353,6 +355,7 @@ class RegisterHandler(Request[bool]):
     kwargs: Mapping[str, Any] = attrs.field(factory=dict, kw_only=True, repr=False, hash=False, metadata=_LOCAL)
     grace: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     finish: bool = attrs.field(default=False, kw_only=True, metadata=_LOCAL)
+    strict: bool = attrs.field(default=False, kw_only=True, metadata=_LOCAL)
     unfit: Unfit = attrs.field(default="wait", kw_only=True, metadata=_LOCAL)
     retries: float | None = attrs.field(default=None, kw_only=True, metadata=_LOCAL)
     concurrency: int | None = attrs.field(default=None, kw_only=True, metadata=_LOCAL)

@@ -51,6 +51,7 @@ class CallOptions(NamedTuple):
     row_budget: int = 0  # The rows of the class may take this many bytes. The value is 0 if the class has no rows.
     history: int = 0  # The class keeps the history of its messages for this many milliseconds. With 0, it keeps no history.
     history_budget: int = 0  # The history of the class may take this many bytes.
+    strict: bool = False  # This is True only together with `finish`.
 
     def waits_if_unfit(self, is_record: bool) -> bool:
         """Return whether a new tell or record that doesn't fit waits for a deploy."""
@@ -171,10 +172,11 @@ def _call_options(message: RegisterHandler) -> CallOptions:
     is_endless = isinstance(retries, float) and retries == math.inf
     if retries is not None and not is_endless and not (type(retries) is int and 0 <= retries <= MAX_RETRIES):
         raise InvalidRequest(f"retries={retries!r:.80}: give a whole number from 0 to {MAX_RETRIES}, or math.inf")
-    if type(message.finish) is not bool:
-        raise InvalidRequest(f"finish={message.finish!r:.80}: give True or False")
-    if message.finish and retries is not None and not is_endless:
-        raise InvalidRequest(f"retries={retries}: with finish=True, a message runs again without a limit; leave out one of the two")
+    for option, value in (("finish", message.finish), ("strict", message.strict)):
+        if type(value) is not bool:
+            raise InvalidRequest(f"{option}={value!r:.80}: give True or False")
+        if value and retries is not None and not is_endless:
+            raise InvalidRequest(f"retries={retries}: with {option}=True, a message runs again without a limit; leave out one of the two")
     if message.unfit not in get_args(Unfit):
         raise InvalidRequest(f"unfit={message.unfit!r:.80}: use 'wait' or 'letter'")
     timeout = _seconds("timeout", message.timeout)
@@ -187,8 +189,9 @@ def _call_options(message: RegisterHandler) -> CallOptions:
     if max_backoff is not None and max_backoff < SHORTEST_PAUSE:
         raise InvalidRequest(f"max_backoff={max_backoff:g}: give at least 1 ms, or None for ten minutes")
     backoff = _seconds("backoff", message.backoff)
+    finish = message.finish or message.strict
     return CallOptions(
-        message.retries, backoff, timeout, message.finish, max_backoff, message.unfit, _row_budget(message), *_history(message)
+        message.retries, backoff, timeout, finish, max_backoff, message.unfit, _row_budget(message), *_history(message), message.strict
     )
 
 

@@ -451,8 +451,9 @@ def check_arguments(message: RegisterHandler) -> None:
         raise InvalidRequest('with each="key", the cluster starts an instance for each key; register the class of a ClusterActor')
     if message.unfit != "wait" and not is_actor_class(message.ref):
         raise InvalidRequest("unfit is an option of a class, whose messages the cluster stores; register the class, or leave it out")
-    if message.finish is not False and not is_actor_class(message.ref):
-        raise InvalidRequest("finish is an option of a class, whose messages the cluster stores; register the class, or leave it out")
+    for name, value in (("finish", message.finish), ("strict", message.strict)):
+        if value is not False and not is_actor_class(message.ref):
+            raise InvalidRequest(f"{name} is an option of a class, whose messages the cluster stores; register the class, or leave it out")
     if message.row_budget is not None and not is_actor_class(message.ref):
         raise InvalidRequest("row_budget is an option of a class with rows; register the class, or leave it out")
     if (message.history, message.history_budget) != (None, None) and not is_actor_class(message.ref):

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from coterie.durable.call.call import LEAD_PASSES, ActorCall, Keeper
-from coterie.durable.turns.asks import Beginning, Calm, Cancelled, Interruptible, Uncancelled
+from coterie.durable.turns.asks import Beginning, Calm, Cancelled, Interruptible, Overtime, Settled, Uncancelled
 
 if TYPE_CHECKING:
     import asyncio
@@ -40,7 +40,15 @@ class Awaiting:
         wait.on_postponed = lambda seconds: self._soon(self._postpone, seconds)
         wait.request_calm = lambda: self._soon(self._request_calm)
         call.check_caught(wait, task)
+        wait.settle = lambda: self._soon(self._settle, LEAD_PASSES)
         self.controls = keeper.begin_wait(call, wait)
+        wait.report = call.report = self.controls.report
+
+    def _settle(self, passes: int) -> None:
+        if passes:
+            self._loop.call_soon(self._settle, passes - 1)
+        else:
+            self.controls.report(Settled())
 
     def _soon(self, function: Callable[..., object], *args: object) -> None:
         with contextlib.suppress(RuntimeError):  # A closed event loop raises RuntimeError.
@@ -99,6 +107,7 @@ class Awaiting:
             self._scope.reschedule(0)
 
     def end(self) -> None:
+        self._wait.settle = self._wait.report = None
         self._wait.on_postponed = self._wait.request_calm = self._wait.handled = self.on_proceed = None
         if self._timer is not None:
             self._timer.cancel()
@@ -110,4 +119,6 @@ class Awaiting:
 
         # A step's function may raise CancelledError although nobody has cancelled its task, so the task is checked too.
         if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
+            if self._call.is_overtime:
+                self.controls.report(Overtime())
             self.controls.report(Cancelled(error, self._task.cancelled))

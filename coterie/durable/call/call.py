@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 import pykka
 from pykka.messages import _ActorStop
 
-from coterie.actors.errors import InvalidRequest
+from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.host_process import green
 from coterie.actors.runtime import LightFuture
 from coterie.durable.call.call_rows import CallRows
-from coterie.durable.turns.asks import Beginning, StepResult, StepStart, Wait, WaitEvent
+from coterie.durable.turns.asks import AttemptEnded, Beginning, StepResult, StepStart, Wait, WaitEvent
 from coterie.durable.turns.stored_failures import causes_of
 from coterie.sdk.calls.actor_call import CURRENT_CALL, warn_of_late_change, warn_once
 from coterie.state.durable.commands import Output, TimerChange
@@ -76,6 +76,7 @@ class Keeper(Protocol):
     @property
     def clock(self) -> TimerClock: ...
     def begin_wait(self, call: ActorCall, wait: Beginning) -> WaitControls: ...
+    def patched(self, call: ActorCall, name: str, is_retired: bool) -> bool: ...
     def identify(self) -> str: ...
     def prepare_broadcast(self, name: str, data: bytes, message: object) -> Callable[[], object]: ...
     def time_of_call(self) -> int: ...
@@ -110,7 +111,9 @@ class ActorCall:
         self.steps: list[LightFuture[None]] = []
         # New asks and steps wait for this future, so that an error can end the call first. See `give_lead`.
         self._lead: LightFuture[None] | None = None
-        self.limit: asyncio.Timeout | None = None  # The class's `timeout` for this call. It is set only if the class also has `finish`.
+        self.limit: asyncio.Timeout | None = None  # The class's `timeout` for this call.
+        # A coroutine that has begun an ask or a step reports to its turn with this function.
+        self.report: Callable[[WaitEvent], object] | None = None
         self._postponed_until = 0.0  # The event loop's time up to which `extend_timeout` has already extended `limit`.
         self.task: object = None  # The asyncio task of the call. It is set only for a coroutine of a class with `finish`.
         self.unexpected: UnexpectedError | None = None  # The latest unexpected error of a step. It is set only for a class with `finish`.
@@ -223,7 +226,7 @@ class ActorCall:
         """
         import asyncio
 
-        if self.is_open and self.limit is not None and not self.limit.expired() and until > self._postponed_until:
+        if self.is_open and self.task is not None and self.limit is not None and not self.limit.expired() and until > self._postponed_until:
             since = max(self._postponed_until, asyncio.get_running_loop().time())
             self._postponed_until = until
             self.limit.reschedule((self.limit.when() or since) + until - since)
@@ -254,8 +257,12 @@ class ActorCall:
             await self._lead
         # The class's timeout ends the attempt, as a callee's error does. No step may begin then, since a step in `finally` would act on
         # work that the retry continues.
-        if self.is_open and self.limit is not None and self.limit.expired():
+        if self.task is not None and self.is_overtime:
             raise asyncio.CancelledError
+
+    @property
+    def is_overtime(self) -> bool:
+        return self.is_open and self.limit is not None and self.limit.expired()
 
     def check_open(self, what: str) -> None:
         if not self.is_open:
@@ -377,6 +384,15 @@ def guard_state(cls: Any) -> None:
     elif inspect.getattr_static(cls, "state") is not declared[0]:
         # The guard of an earlier base class hides the declared property or slot, so the class gets that descriptor directly.
         cls.state = declared[0]
+
+
+def hide_from_method(wait: Beginning, error: BaseException) -> None:
+    """Raise `AttemptEnded` in place of an error that is no outcome of a strict wait.
+
+    The turn must already know the error. It fails the attempt with it.
+    """
+    if wait.is_strict and isinstance(error, Exception) and error is not wait.error:
+        raise AttemptEnded(describe(error)) from error
 
 
 def current_call(inbox: object) -> ActorCall | None:

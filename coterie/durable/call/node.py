@@ -21,8 +21,8 @@ from coterie.actors.replication.publish_checks import check_name, check_timeout
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.durable.call.awaiting import Awaiting
-from coterie.durable.call.call import ActorCall, InsideStep, Keeper, WaitControls, current_call, open_call
-from coterie.durable.call.steps import StepRun
+from coterie.durable.call.call import ActorCall, InsideStep, Keeper, WaitControls, current_call, hide_from_method, open_call
+from coterie.durable.call.steps import StepRun, WaitLimits
 from coterie.durable.encoding.digests import meaning_of
 from coterie.durable.encoding.methods import read_call
 from coterie.durable.encoding.mistakes import no_attribute
@@ -60,19 +60,37 @@ class _Node:
         self._send = send
         self._inbox = inbox
         self._given_keeper = keeper
-        self._give_up_after: float | None = None
+        self._limits = WaitLimits()
 
-    def using(self, *, give_up_after: Duration | None = None) -> Self:
-        """Return this node with an option for its steps and its addresses' asks.
+    def using(self, *, give_up_after: Duration | None = None, attempts: int | None = None) -> Self:
+        """Return this node with limits for its steps and its addresses' asks.
 
         Args:
-            give_up_after: Hides the unexpected errors of a step, and retries the message. So long after the step has first begun,
-                it raises `GaveUp`. The class needs `finish=True`.
+            give_up_after: So long after a step or an ask has first begun, it raises `GaveUp`. Until then, its unexpected errors are
+                hidden, and it is retried. The class needs `strict=True` or `finish=True`.
+            attempts: A step raises `GaveUp` at its unexpected error with this number. A try that a crash has cut off doesn't count.
+                It doesn't apply to asks. The class needs `strict=True`.
         """
+        if attempts is not None and (type(attempts) is not int or attempts < 1):
+            raise InvalidRequest(f"attempts={attempts!r:.80}: give a whole number of at least 1")
         other = copy.copy(self)
-        if give_up_after is not None:
-            other._give_up_after = _to_give_up_after(give_up_after)
+        seconds = self._limits.give_up_after if give_up_after is None else _to_give_up_after(give_up_after)
+        other._limits = WaitLimits(seconds, attempts or self._limits.attempts)
         return other
+
+    def patched(self, name: str, *, retired: bool = False) -> bool:
+        """Return whether the current message takes the new side of a change of the code.
+
+        It is False for a message that had passed this place before the deploy, or has begun without `strict=True`. The first answer holds
+        for the whole message. It never waits, so a coroutine doesn't await it.
+
+        Args:
+            retired: The old side is gone. The call then returns True, and stores nothing. It still accepts a stored answer.
+        """
+        call = self._call_with_message("self.node.patched")
+        if type(retired) is not bool:
+            raise InvalidRequest(f"retired={retired!r:.80}: give True or False")
+        return self._keeper.patched(call, check_name("the name of a patch", name), retired)
 
     def _link(self) -> Link:
         current_call(self._inbox)  # This check raises InvalidRequest inside a step.
@@ -103,7 +121,7 @@ class _Node:
         given: object = function
         if not callable(given):
             raise InvalidRequest(f"the step {name!r:.80} has got a {type(given).__name__}; pass a function, and then its arguments")
-        return StepRun(self._keeper, call, name, partial(function, *args, **kwargs), hint, self._give_up_after)
+        return StepRun(self._keeper, call, name, partial(function, *args, **kwargs), hint, self._limits)
 
     def now(self) -> datetime:
         """Return when the current message has reached the cluster, in UTC.
@@ -347,7 +365,7 @@ class _InnerAddress(Generic[M_contra, R_co]):
         ask = ask_of(sent)
         asked = Asked(ask, meaning=meaning_of(sent.message, ask.digest))
         asked.timeout = limit
-        asked.give_up_after = self._node._give_up_after
+        asked.give_up_after = self._node._limits.give_up_after
         return asked, decode
 
     def _late(self) -> DeadlineExceeded:
@@ -389,7 +407,7 @@ class InnerAddress(_InnerAddress[M_contra, R_co]):
         finally:
             if not asked.reply.done:
                 controls.give_up(self._late())
-        return _decoded(asked.reply.get(), decode, controls)
+        return _decoded(asked.reply.get(), decode, asked, controls)
 
 
 class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
@@ -427,7 +445,7 @@ class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
             await arrival()
             if asked.reply.error is not None:
                 call.give_lead()
-            return _decoded(asked.reply.get(), decode, controls)
+            return _decoded(asked.reply.get(), decode, asked, controls)
         except BaseException as error:
             awaiting.note_error(error)
             raise
@@ -439,9 +457,10 @@ class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
                 controls.give_up(self._late())
 
 
-def _decoded(reply: Output, decode: Callable[[Output], object], controls: WaitControls) -> object:
+def _decoded(reply: Output, decode: Callable[[Output], object], asked: Asked, controls: WaitControls) -> object:
     try:
         return decode(reply)
     except Exception as error:
         controls.give_up(error)  # The turn must not mistake a reply that can't be decoded for an error of the calling method.
+        hide_from_method(asked, error)
         raise

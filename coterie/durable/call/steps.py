@@ -14,7 +14,7 @@ from concurrent.futures import Executor, Future
 from contextvars import copy_context
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from opentelemetry.trace import SpanKind
 
@@ -26,7 +26,7 @@ from coterie.actors.replication.publish_checks import check_name
 from coterie.actors.runtime import LightFuture
 from coterie.actors.tracing import TRACING, current_context
 from coterie.durable.call.awaiting import Awaiting
-from coterie.durable.call.call import ActorCall, InsideStep, Keeper, UnexpectedError, WaitControls
+from coterie.durable.call.call import ActorCall, InsideStep, Keeper, UnexpectedError, WaitControls, hide_from_method
 from coterie.durable.encoding.failures import is_deliberate, unstorable
 from coterie.durable.encoding.methods import never_awaited
 from coterie.durable.encoding.replies import results_of, warn_of_unknown_fields
@@ -61,6 +61,13 @@ class _NewThread(Executor):
         return future
 
 
+class WaitLimits(NamedTuple):
+    """The options of `self.node.using`."""
+
+    give_up_after: float | None = None  # The time is in seconds.
+    attempts: int | None = None
+
+
 class StepRun:
     """One use of `self.node.step`. Raises InvalidRequest.
 
@@ -68,16 +75,15 @@ class StepRun:
         hint: The type of the result. `...`: as the function's annotation says.
     """
 
-    def __init__(
-        self, keeper: Keeper, call: ActorCall, name: str, function: Callable[[], Any], hint: object, give_up_after: float | None = None
-    ) -> None:
+    def __init__(self, keeper: Keeper, call: ActorCall, name: str, function: Callable[[], Any], hint: object, limits: WaitLimits) -> None:
         self._keeper = keeper
         self._call = call
         self._name = check_name("the name of a step", name)
         self._function = function
         self._results = results_of(function, hint, name)
         self._begun = StepStart(name)
-        self._begun.give_up_after = give_up_after
+        self._begun.give_up_after = limits.give_up_after
+        self._begun.attempts = limits.attempts
         self._stored = StepResult(self._begun)
         self._ended: LightFuture[None] = LightFuture()
         self._has_reported = False  # Whether the turn knows how the step's function has ended.
@@ -95,22 +101,35 @@ class StepRun:
                 return self._decode(outcome)
             if in_atomic_block():
                 self._warn_of_transaction()
-            try:
-                with self._inside():
-                    result = self._function()
-            except Exception as error:
-                if not self._begun.reports:
-                    raise
-                self._report(controls, error, None)
-            else:
-                if inspect.iscoroutine(result):
-                    result.close()
-                    raise InvalidRequest(never_awaited(self._call.actor_class, f"the step {self._name!r}"))
-                self._store(controls, result)
+            self._call_function(controls)
+            while self._begun.is_strict:
+                if (result := self._result()) is not RUN:
+                    return result
+                self._prepare_next_try()
+                self._call_function(controls)
         except BaseException as error:
             self._fail(controls, error)
+            hide_from_method(self._begun, error)
             raise
         return self._result()
+
+    def _call_function(self, controls: WaitControls) -> None:
+        try:
+            with self._inside():
+                result = self._function()
+        except Exception as error:
+            if not self._begun.reports:
+                raise
+            self._report(controls, error, None)
+        else:
+            if inspect.iscoroutine(result):
+                result.close()
+                raise InvalidRequest(never_awaited(self._call.actor_class, f"the step {self._name!r}"))
+            self._store(controls, result)
+
+    def _prepare_next_try(self) -> None:
+        self._stored = StepResult(self._begun)
+        self._has_reported = False
 
     async def arun(self) -> Any:
         import asyncio
@@ -126,20 +145,25 @@ class StepRun:
             if (outcome := self._begun.reply.get()) is not RUN:
                 self._ended.set(None)
                 return self._decode(outcome)
-            await self._acall(awaiting)
-            # An unexpected error is raised at once, because it has no place in the stored order of outcomes.
-            if not self._stored.reply.done or self._stored.outcome is not None:
-                await stored()
-            return self._result()
+            while True:
+                await self._acall(awaiting)
+                # An unexpected error is raised at once, because it has no place in the stored order of outcomes.
+                if not self._stored.reply.done or self._stored.outcome is not None:
+                    await stored()
+                if (result := self._result()) is not RUN:
+                    return result
+                self._prepare_next_try()
+                stored = self._call.arrival_of(self._stored)
         except BaseException as error:
             awaiting.note_error(error)
             # A cancellation can't stop a thread, so the function's result is still stored.
             if self._thread is not None and isinstance(error, asyncio.CancelledError):
                 self._thread.add_done_callback(partial(self._thread_ended, controls))
-            elif not self._has_reported:
+            elif self._begun.is_strict or not self._has_reported:
                 self._fail(controls, error)
             if error is self._begun.error or error is self._stored.error:
                 self._call.give_lead()
+            hide_from_method(self._begun, error)
             raise
         finally:
             awaiting.end()
@@ -178,11 +202,17 @@ class StepRun:
 
     def _expect_ending(self) -> None:
         self._has_reported = True
-        self._stored.reply.on_done(lambda: self._ended.set(None))
+        self._stored.reply.on_done(partial(self._note_ending, self._stored))
+
+    def _note_ending(self, stored: StepResult) -> None:
+        if stored.outcome is not RUN and not self._ended.done:
+            self._ended.set(None)
 
     def _result(self) -> object:
+        """Return the result, or `RUN` if a strict message must try the function again."""
         try:
-            return self._decode(self._stored.reply.get())
+            outcome = self._stored.reply.get()
+            return RUN if outcome is RUN else self._decode(outcome)
         except Exception as error:
             if self._unexpected is not None and error is self._unexpected.error:
                 self._call.unexpected = self._unexpected

@@ -22,7 +22,7 @@ from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Applied, Request
 from coterie.actors.runtime import Actor, LightFuture, clock
 from coterie.durable.turns.suspects import Admission, Suspects
-from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, NEWEST_FORMAT
+from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14, NEWEST_FORMAT
 from coterie.proto.packing import pack
 from coterie.sdk.calls.loop import EventLoop
 from coterie.sdk.link import Link
@@ -69,6 +69,7 @@ class Engine(Actor[Alarm]):
         # format 11 would confirm a step that has begun without a commit, but drop its result.
         self.has_format_12 = False
         self.has_format_13 = False  # Each read of the format can also clear this flag, since an earlier backup may have been restored.
+        self.has_format_14 = False  # A read of the format can clear this flag too.
         self._watches_format = False
         self._suspects = Suspects()
         # This heap holds the pending alarms as (time, sequence number, alarm), with the earliest first.
@@ -135,6 +136,7 @@ class Engine(Actor[Alarm]):
             self.has_format_11 |= begun.error is None and form >= FORMAT_11
             self.has_format_12 |= begun.error is None and form >= FORMAT_12
             self.has_format_13 |= begun.error is None and form >= FORMAT_13
+            self.has_format_14 |= begun.error is None and form >= FORMAT_14
             begun_before = FORMAT_10 if self.has_format_10 else FORMAT_9
             # An older node has prevented this format, but may know the previous format, so that one is tried next.
             if not self.has_format_11 and form - 1 > begun_before:
@@ -159,7 +161,8 @@ class Engine(Actor[Alarm]):
         self.has_format_11 |= form >= FORMAT_11
         self.has_format_12 = form >= FORMAT_12
         self.has_format_13 = form >= FORMAT_13
-        if not (self.has_format_13 or self._watches_format):
+        self.has_format_14 = form >= FORMAT_14
+        if not (self.has_format_14 or self._watches_format):
             self._watch_format()
         return form
 

@@ -34,7 +34,7 @@ from coterie.durable.encoding.rows import why_unreadable
 from coterie.durable.encoding.state import StateCodec, StateMemory
 from coterie.durable.running.hooks import NO_HOOKS, ActorRun, enter
 from coterie.durable.running.state_room import WorkPhase, ceiling_for, limit_for
-from coterie.durable.turns.asks import Abandoned, AttemptEnded
+from coterie.durable.turns.asks import Abandoned, AttemptEnded, MethodEnded
 from coterie.durable.turns.turn import Effects
 from coterie.moved import pickled_as_in_0_10
 from coterie.proto.record_batch import BUDGET_HEADER
@@ -283,9 +283,7 @@ class Instance:
             with self._enter_hooks(work) if self._definition.hooks else NO_HOOKS:
                 result = work.function() if call.rows is None else _with_rows(work, call.rows)
                 if inspect.isawaitable(result):
-                    result = await (
-                        result if timeout is None else _within(timeout, result, call if self._definition.options.finish else None)
-                    )
+                    result = await (result if timeout is None else _within(timeout, result, call))
                 check()
                 encoded = self._encode(call, work, result)
             if self._definition.hooks:
@@ -294,6 +292,8 @@ class Instance:
         except BaseException as error:
             raised = type(error)
             self._roll_back(call, error)
+            if call.report is not None and not isinstance(error, GeneratorExit):
+                call.report(MethodEnded())
             # A failed `asyncio.gather` leaves the call's other steps running. The call waits for them, or the retry would run them again.
             if call.steps and isinstance(error, (Exception, Abandoned, AttemptEnded)):
                 with contextlib.suppress(TimeoutError):

@@ -87,7 +87,7 @@ class Performer:
     def begin_wait(self, call: ActorCall, wait: Beginning) -> WaitControls:
         """Begin an ask or a step."""
         options = self._definition.options
-        if isinstance(wait, StepStart) and not options.finish and options.retries is None:
+        if isinstance(wait, StepStart) and not options.finish and options.retries is None and not self._turn.is_strict:
             warn_once(
                 f"the actor {self._name!r} runs a step, but has chosen neither finish nor retries, so a message that fails can end half "
                 "done. For example, a timer can pay twice after the bank was down; "
@@ -102,12 +102,23 @@ class Performer:
             # The callbacks below are bound to this turn, since a key's instance may have another turn by the time that a step ends.
             turn = self._turn
             self._instance.admit_work(call, turn.has_begun_work)
+            if self._is_loop_closing and turn.is_strict:  # The method must not undo its work after a cancellation that is not its own.
+                turn.close()
             tenure.change(turn.ask, wait, call.has_message, self._instance.take_generated())
         return WaitControls(
             partial(tenure.change, turn.stop_waiting, wait),
             partial(tenure.change, turn.end_step),
             partial(tenure.change, turn.note_event, wait),
         )
+
+    def patched(self, call: ActorCall, name: str, is_retired: bool) -> bool:
+        if not (self._definition.options.strict or self._turn.is_strict or is_retired):
+            warn_once(f"self.node.patched is always False without the strict rules; register {self._name!r} with strict=True")
+        answers: list[bool] = []
+        with self._tenure.mutex:
+            call.check_open("self.node.patched")
+            self._tenure.change(lambda: answers.append(self._turn.patched(name, is_retired, not self._definition.is_async)))
+        return answers[0]
 
     def prepare_broadcast(self, name: str, data: bytes, message: object) -> Callable[[], object]:
         return self._tenure.engine.prepare_broadcast(name, data)
@@ -134,7 +145,7 @@ class Performer:
         self._calling = task
         try:
             self._check_turn()  # This check must follow the assignment of `_calling`, since `interrupt` reads `_calling` in another thread.
-            return await instance.acall(work, self._check_result)
+            return await instance.acall(work, self._check_turn if work.record is None else self._check_result)
         except GeneratorExit:
             raise
         except BaseException:
@@ -150,9 +161,13 @@ class Performer:
         if self._cancellable:
             task.cancel()
 
+    @property
+    def _is_loop_closing(self) -> bool:
+        is_cancelled = self._task is not None and self._task.cancelling() > 0
+        return is_cancelled and self._tenure.engine.loop.coroutines().is_closing()
+
     def _check_turn(self) -> None:
-        is_cancelled = self._task is not None and self._task.cancelling()
-        if self._turn.lost or (is_cancelled and self._tenure.engine.loop.coroutines().is_closing()):
+        if self._turn.lost or self._is_loop_closing:
             raise Aborted
         if self._turn.must_drop_call:
             raise Abandoned("its process is stopping")
@@ -203,7 +218,7 @@ class Performer:
         """Report the failure of a message. Raises an error that is not the application's."""
         if self._is_interruption(error):
             raise error
-        error = self._turn.failure or error
+        error = self._turn.failure_for(error)
         is_expected = is_answer(error) if message.asks else self._turn.is_expected(error)
         if is_expected:
             self._tenure.meter.count(message, REFUSED, began)
@@ -226,7 +241,8 @@ class Performer:
         # The log is rate-limited by method too, since some tracebacks lack the method, such as that of an unstorable state. Only real
         # methods count, because names that senders invent must not fill the limiter.
         known = method if hasattr(self._definition.cls, method) else ""
-        self._warn(("call", known), f"failed on {call}: {describe(error)}", error)
+        remark = self._turn.remark_on(error) if self._turn.is_strict else ""
+        self._warn(("call", known), f"failed on {call}: {describe(error)}{remark}", error)
 
     def _warn(self, kind: object, text: str, error: BaseException | None = None) -> None:
         self._tenure.warn(kind, text, error, self._turn.key)
@@ -338,4 +354,4 @@ class Performer:
             place["coterie.key"] = cut(self._turn.key)
         attributes = attributes_of(self._tenure.engine.link.node, "receive", record.topic, "process", place)
         span = TRACING.start(f"actor {self._name}", SpanKind.CONSUMER, [parent] if parent else [], attributes)
-        return TRACING.calling(span, lambda error: self._turn.failure or error)
+        return TRACING.calling(span, self._turn.failure_for)

@@ -19,7 +19,8 @@ from coterie.durable.running.call_clock import CallClock
 from coterie.durable.running.call_meter import CallMeter
 from coterie.durable.running.call_names import cut, method_of, of_key
 from coterie.durable.running.engine import Engine
-from coterie.durable.turns.turn import Effects, Surroundings, Turn
+from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.turn import Effects, Turn
 from coterie.proto.packing import pack
 from coterie.sdk.holder import HolderPorts
 from coterie.sdk.link.reference import prompt_asker
@@ -72,7 +73,10 @@ class Tenure(abc.ABC):
             has_format_11=lambda: engine.has_format_11,
             has_format_12=lambda: engine.has_format_12,
             has_format_13=lambda: engine.has_format_13,
+            has_format_14=lambda: engine.has_format_14,
             alert=self._alert,
+            warn=partial(self.warn, "wait"),
+            strict=definition.options.strict,
             max_backoff=definition.options.max_backoff,
             row_budget=definition.options.row_budget,
             history=definition.options.history,

@@ -74,6 +74,7 @@ class LocalActor(Generic[S]):
         rows: Its stored rows, as in `{Account.entries: {1: Entry(500)}}`. A value may be plain JSON too.
         args, kwargs, type: As in `RegisterHandler`.
         finish: Likewise, but retries follow at once. After ten attempts, the test gets the error, and the message keeps its place.
+        strict: Likewise. It includes `finish`.
 
     Attributes:
         published: (topic, value) of each record that the actor has published.
@@ -95,15 +96,20 @@ class LocalActor(Generic[S]):
         kwargs: Mapping[str, object] | None = None,
         type: object = None,  # noqa: A002 - The parameter has the same name as in `RegisterHandler`.
         finish: bool = False,
+        strict: bool = False,
     ) -> None:
-        if builtins.type(finish) is not bool:
-            raise InvalidRequest(f"finish={finish!r:.80}: give True or False")
+        for option, value in (("finish", finish), ("strict", strict)):
+            if builtins.type(value) is not bool:
+                raise InvalidRequest(f"{option}={value!r:.80}: give True or False")
+        finish |= strict
         self.published: list[tuple[str, Any]] = []
         self.told: list[tuple[str | tuple[str, str], Any]] = []
         self.enqueued: list[tuple[Callable[..., object], tuple[object, ...], dict[str, object]]] = []
         self.deleted = False
         self._loop = EventLoop()
-        self._definition = ActorClass(cast("builtins.type[pykka.Actor]", cls), args, kwargs, type, CallOptions(finish=finish))
+        self._definition = ActorClass(
+            cast("builtins.type[pykka.Actor]", cls), args, kwargs, type, CallOptions(finish=finish, strict=strict)
+        )
         stored = None if state is None else encode_given(self._definition.state, state)
         self._party = Party(cls.__name__, check_key(key))
         self._node = LocalNode()

@@ -36,7 +36,8 @@ from coterie.durable.turns.commits import BATCH_TIME
 from coterie.durable.turns.key_turn import KeyTurn, RowRead
 from coterie.durable.turns.named_turn import NamedTurn
 from coterie.durable.turns.replay_order import ORDER_WAIT
-from coterie.durable.turns.turn import CallPhase, Effects, Surroundings, Turn
+from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.turn import CallPhase, Effects, Turn
 from coterie.proto.record_batch import visible
 from coterie.sdk.holder import HolderPorts
 from coterie.state.durable.asks import Party
@@ -94,6 +95,8 @@ class LocalRunner:
             finish=finish,
             unfit=definition.options.unfit,
             has_format_13=lambda: True,
+            has_format_14=lambda: True,
+            strict=definition.options.strict,
         )
         # This object reads the answers to a key's asks. A named actor doesn't use it.
         self._answers = Answers(party.actor, self._around.ports)
@@ -142,18 +145,20 @@ class LocalRunner:
         self._unreadable = None
         self.gives_up_at = None
         self._began = time.monotonic()
-        return self._acall(self.instance, work) if self.definition.is_async else self.instance.call(work, self._check_attempt)
+        return (
+            self._acall(self.instance, work) if self.definition.is_async else self.instance.call(work, partial(self._check_attempt, work))
+        )
 
-    def _check_attempt(self) -> None:
+    def _check_attempt(self, work: Work) -> None:
         if self._unreadable is not None:
             raise self._unreadable
-        if self.turn is not None:
+        if self.turn is not None and work.record is not None:
             self.turn.check_attempt()
 
     async def _acall(self, instance: Instance, work: Work) -> object:
         self._task = asyncio.current_task()
         try:
-            return await instance.acall(work, self._check_attempt)
+            return await instance.acall(work, partial(self._check_attempt, work))
         finally:
             self._task = None
             self._plan_wake()
@@ -172,6 +177,13 @@ class LocalRunner:
             end_step=partial(self._soon, self._change, self._end_step, turn, call),
             report=partial(self._soon, self._change, turn.note_event, wait),
         )
+
+    def patched(self, call: ActorCall, name: str, is_retired: bool) -> bool:
+        assert self.turn is not None
+        with self._lock:
+            answer = self.turn.patched(name, is_retired, not self.definition.is_async)
+        self._soon(self._change, lambda: None)
+        return answer
 
     @property
     def stored_rows(self) -> StoredRows:
@@ -413,7 +425,7 @@ class LocalRunner:
     def failure_for(self, error: BaseException) -> BaseException:
         """Return the error with which a call fails that has raised this one."""
         unreadable, self._unreadable = self._unreadable, None
-        return unreadable or (error if self.turn is None else self.turn.failure or error)
+        return unreadable or (error if self.turn is None else self.turn.failure_for(error))
 
     def fail(self, error: BaseException) -> bool:
         """End a call that has had no effect. Returns whether its message keeps its place.

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, Protocol
 
 from coterie.actors.errors import AlreadyApplied, Deadlock, InvalidRequest
 from coterie.actors.runtime import LightFuture
@@ -201,8 +201,17 @@ class _Beginning(Wait):
         request_calm: Makes a coroutine report `Calm`. None once its task has left this wait.
         reports: Whether its turn wants each `WaitEvent`.
         is_cancelled: Whether the turn has got `Cancelled`.
+        attempts: The number of unexpected errors after which a step of a strict message gives up.
+        is_strict: Whether the turn has accepted the wait under the strict rules.
+        settle: Makes a coroutine report `Settled`. Any thread may call it.
+        report: Sends an event of a coroutine to the turn.
     """
 
+    is_ask: ClassVar[bool] = False
+    attempts: int | None = None
+    is_strict = False
+    settle: Callable[[], object] | None = None
+    report: Callable[[WaitEvent], object] | None = None
     give_up_after: float | None = None
     handled: BaseException | None = None
     is_unwinding = False
@@ -220,6 +229,7 @@ class Asked(_Beginning):
     """
 
     description: Final = "an actor's ask"
+    is_ask = True
     timeout: float | None = None  # The ask's timeout in seconds. The call enforces it, not the turn.
 
     def __init__(self, ask: Ask, meaning: bytes = b"") -> None:
@@ -325,7 +335,23 @@ class Interruptible(NamedTuple):
     interrupt: Callable[[], object]
 
 
-WaitEvent = StepFailed | Cancelled | Uncancelled | Calm | Interruptible
+class Woken(NamedTuple):
+    """A task of a strict message continues with its outcome."""
+
+
+class Settled(NamedTuple):
+    """The event loop has made enough passes since `settle` for all tasks to react."""
+
+
+class Overtime(NamedTuple):
+    """The `timeout` of the class has cancelled a strict message's task."""
+
+
+class MethodEnded(NamedTuple):
+    """The coroutine of a strict message has raised, and waits only for running steps."""
+
+
+WaitEvent = StepFailed | Cancelled | Uncancelled | Calm | Interruptible | Woken | Settled | Overtime | MethodEnded
 
 
 class Answers:

@@ -57,8 +57,9 @@ class Batch(msgspec.Struct, eq=False):
     withdrawn: list[bytes] = []  # The ids of the asks for which the call no longer waits.
     begun: list[Beginning] = []  # The asks and steps that begin with this batch.
     noted: Notes | None = None
-    # Whether the batch has only the beginning of a step that already runs. Such a batch waits briefly for the step's result.
+    # Whether no wait of the call depends on this batch. The batch then waits briefly for the next effects of that call.
     can_wait: bool = False
+    patience: float = BATCH_TIME  # The seconds for which the batch may wait for further effects.
     size: int = 0  # The bytes of all effects except the state.
     growth: int = 0  # The bytes by which the state grows, minus the bytes of handled mailbox messages and of deleted rows.
     error: str = ""

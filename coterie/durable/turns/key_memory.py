@@ -17,7 +17,7 @@ from typing import Final, Protocol
 from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.commits import BATCH_TIME, TIMEOUT
 from coterie.durable.turns.key_turn import KeyTurn
-from coterie.durable.turns.turn import Surroundings
+from coterie.durable.turns.surroundings import Surroundings
 from coterie.proto.packing import pack
 from coterie.state.durable import awaited_keys
 from coterie.state.messages import StateRead

@@ -11,7 +11,8 @@ from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.asks import Abandoned, Answers
 from coterie.durable.turns.commits import BATCH_TIME, TIMEOUT, Batch
 from coterie.durable.turns.row_changes import count_of, freed_by, merge, size_of_changes
-from coterie.durable.turns.turn import CallPhase, Effects, Surroundings, Turn, TurnPhase
+from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.turn import CallPhase, Effects, Turn, TurnPhase
 from coterie.state.durable.commands import Ending, GrantedKey, KeyCommit, Message, Output, RowChanges, label_in
 from coterie.state.durable.row_queries import QUERY, RowPage, RowQuery, RowRange, decode_row_page
 from coterie.state.messages import StateRead

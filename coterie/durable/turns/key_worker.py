@@ -22,7 +22,8 @@ from coterie.durable.turns.key_memory import KeyMemory, Use
 from coterie.durable.turns.key_turn import KeyTurn
 from coterie.durable.turns.reserve import Reserve
 from coterie.durable.turns.row_changes import count_of
-from coterie.durable.turns.turn import CallPhase, Surroundings
+from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.turn import CallPhase
 from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.packing import pack
 from coterie.sdk.pace import Pace

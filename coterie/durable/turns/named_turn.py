@@ -11,7 +11,8 @@ from coterie.actors.messages import Consistency, Request
 from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.asks import RETRY_PAUSE, Answers, Asked, Beginning
 from coterie.durable.turns.commits import TIMEOUT, Batch, Committer
-from coterie.durable.turns.turn import CallPhase, Surroundings, Turn, TurnPhase
+from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.turn import CallPhase, Turn, TurnPhase
 from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.packing import pack
 from coterie.state.commands import Done, Refused, Result

@@ -219,7 +219,10 @@ def error_of_mark(wait: Beginning, outcome: Output) -> BaseException:
             return decode_step_error(wait.name, outcome)
         case MarkKind.GAVE_UP:
             ending = f"; its last error: {text}" if text else ""
-            return GaveUp(f"{describe_wait(wait)} has not succeeded within its give_up_after, and may have had an effect{ending}")
+            limits = [name for name, limit in (("attempts", wait.attempts), ("give_up_after", wait.give_up_after)) if limit is not None]
+            return GaveUp(
+                f"{describe_wait(wait)} has not succeeded within its {' and '.join(limits) or 'give_up_after'}, and may have had an effect{ending}"
+            )
         case MarkKind.CANCELLED:
             return CallCancelled(f"the message was cancelled at {describe_wait(wait)}")
     return DeadlineExceeded(text)

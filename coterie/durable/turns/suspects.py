@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from coterie.actors.runtime import LightFuture
-from coterie.durable.turns.waits import Waits
 from coterie.sdk.holder import HolderPorts
 from coterie.state.durable.commands import SUSPICIOUS, Attempt, Message
 
@@ -25,6 +24,18 @@ UNCOUNTED: Final = 0
 # If a process has died while a message waited for another actor, the message runs again after at most this many seconds.
 LONGEST_PAUSE: Final = 30.0
 RUN_TIME: Final = 2.0  # A suspect that has got some of its outcomes runs for this many seconds before it makes way for another suspect.
+
+
+class CallWaits(Protocol):
+    """The part of a call's asks and steps that a suspicion looks at."""
+
+    blocks: bool
+    released_at: float
+
+    @property
+    def open(self) -> Collection[object]: ...
+    @property
+    def held(self) -> Collection[object]: ...
 
 
 class Admission:
@@ -101,7 +112,7 @@ class Suspicion:
             self._not_before = self._ports.now() + min(2.0**doublings, LONGEST_PAUSE)
         return True
 
-    def wake_at(self, waits: Waits | None) -> float:
+    def wake_at(self, waits: CallWaits | None) -> float:
         """Return when to call `flush`, given the asks of the current call."""
         if waits is None or not waits.open:
             return math.inf if self.has_applied else self._not_before
@@ -111,7 +122,7 @@ class Suspicion:
         # that with its first outcome, since waiting for the others could let a timeout of the call expire.
         return -math.inf if waits.held else math.inf
 
-    def flush(self, waits: Waits | None, message: Message) -> None:
+    def flush(self, waits: CallWaits | None, message: Message) -> None:
         """Ask to run the first message, or make way for another suspect."""
         if self._ports.now() < self.wake_at(waits):
             return
@@ -126,7 +137,7 @@ class Suspicion:
             if self._admission.others_wait():
                 self.make_way(waits, message)
 
-    def make_way(self, waits: Waits, message: Message | None) -> None:
+    def make_way(self, waits: CallWaits, message: Message | None) -> None:
         """Let the callee of a waiting call run, which may need an admission itself."""
         if self.has_applied:
             self.retract(None if waits.blocks else message)

@@ -14,9 +14,8 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from coterie.actors.errors import Deadlock, InvalidRequest, VersionMismatch, describe, meaning
-from coterie.actors.messages.fields import Unfit
 from coterie.actors.runtime import LightFuture
-from coterie.durable.encoding.failures import is_answer, is_refusal, reply_for
+from coterie.durable.encoding.failures import is_answer, is_deliberate, is_refusal, reply_for
 from coterie.durable.turns.asks import (
     RETRY_PAUSE,
     RUN,
@@ -32,18 +31,20 @@ from coterie.durable.turns.asks import (
 )
 from coterie.durable.turns.calendar import next_plan
 from coterie.durable.turns.changed_timers import ChangedTimers
-from coterie.durable.turns.commits import BATCH_TIME, TIMEOUT, Batch
+from coterie.durable.turns.commits import TIMEOUT, Batch
 from coterie.durable.turns.finishing_waits import FinishingWaits
 from coterie.durable.turns.pauses import pause_after
 from coterie.durable.turns.replay import Replay
 from coterie.durable.turns.row_changes import count_of
 from coterie.durable.turns.runs import Runs, traceback_without_text
-from coterie.durable.turns.suspects import Admission, Suspicion, at_once
+from coterie.durable.turns.strict.cursor import Cursor
+from coterie.durable.turns.strict.waits import StrictWaits
+from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.suspects import Suspicion
 from coterie.durable.turns.verdicts import FailedAttempt, Verdict, verdict_for
 from coterie.durable.turns.waits import Waits
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import CRON_HEADER, UNPLANNED_HEADER
-from coterie.sdk.holder import HolderPorts
 from coterie.state.durable.commands import (
     ENDED,
     MAILBOX,
@@ -56,6 +57,7 @@ from coterie.state.durable.commands import (
     JournalPage,
     Message,
     Output,
+    PathNote,
     RowChanges,
     Run,
     StoredRetry,
@@ -71,7 +73,7 @@ from coterie.state.durable.findings import CANCELLED, DEADLOCKED, FORGOTTEN, REO
 from coterie.state.durable.letters import Failed, letter_for
 from coterie.state.durable.repairs import Cancels
 from coterie.state.durable.tombstones import PASSED, removed_at
-from coterie.state.messages import DeliveryRules, StateRead
+from coterie.state.messages import StateRead
 
 # Once its turn is closing, a call waits this many seconds for other actors. The wait is short, since those actors may be stopping too.
 LEAVING_WAIT: Final = 2.0
@@ -80,6 +82,7 @@ LEAVING_WAIT: Final = 2.0
 FRESH_AFTER_STORING: Final = 0.05
 # That commit was sent at most this many seconds ago. This limit is needed because a confirmation can wait while the process is paused.
 FRESH_AFTER_SENDING: Final = 1.0
+UPGRADE_PAUSE: Final = 1.0  # The seconds between the attempts at a strict message while nodes of 0.10.0 remain.
 _CALL_HAS_ENDED: Final = "the call that made this ask or step has ended, and it may or may not take effect; await it in the call"
 _IS_FINAL: Final = " (the error of an ask is final, also for a requeue, because the call began another ask or step after it)"
 
@@ -103,37 +106,6 @@ def _broadcast(send: Callable[[], object], is_stored: bool) -> None:
 
 def _page_in(answer: bytes, has_pages: bool) -> JournalPage:
     return decode_journal_page(answer) if has_pages else JournalPage(decode_journal(answer))
-
-
-class Surroundings(NamedTuple):
-    """All that the turns of one actor, or of one class's keys, have in common."""
-
-    actor: str
-    node: str  # The name of this host, which dead letters record.
-    rules: DeliveryRules
-    ports: HolderPorts
-    # This function requests permission to run a message that may have killed a process. Its argument is the number of such deaths.
-    admit: Callable[[int], Admission] = at_once
-    # This function returns False while nodes of 0.7.0 may remain, which refuse newer fields.
-    has_format_11: Callable[[], bool] = lambda: True
-    # This function logs an error about the actor and a key. The text continues a sentence that begins with the actor's name.
-    alert: Callable[[str, str], object] = lambda text, key: None
-    retries: float | None = None  # The class's `retries` option, which `rules` already reflects.
-    timeout: float = 0.0  # The class's time limit for a call, in seconds, or 0 for no limit.
-    limits_asks: bool = True  # Whether the number and size of a call's asks are limited. The test helpers set this to False.
-    finish: bool = False  # The class's `finish` option, which retries a call that has begun asks or steps.
-    unfit: Unfit = "wait"  # The class's `unfit` option: what happens to a message that doesn't fit the class's code.
-    # This function returns True once all nodes accept `Notes.started`, which reports steps that began without a commit.
-    has_format_12: Callable[[], bool] = lambda: False
-    has_format_13: Callable[[], bool] = lambda: False  # This function returns True once no node of 0.9.0 remains.
-    max_backoff: float | None = None  # The class's `max_backoff` option: the longest pause before a retry, in seconds.
-    row_budget: int = 0  # The class's limit for the bytes of all its rows, or 0 if the class has no rows.
-    # The milliseconds for which the cluster keeps the records of handled messages, or 0 if the class has no history.
-    history: int = 0
-    # The class's limit for the size of its history, in bytes. 0 selects the default, `HISTORY_BUDGET`.
-    history_budget: int = 0
-    # This text ends the log line about a finding, such as an unused outcome, and says where the cluster has recorded that finding.
-    where_to_look: str = ""
 
 
 class CallPhase(Enum):
@@ -173,6 +145,7 @@ class Turn:
     __slots__ = (
         "__dict__",
         "__weakref__",
+        "_cursor",
         "_fresh_until",
         "_is_cancelled",
         "_removed",
@@ -205,6 +178,7 @@ class Turn:
         # The topic and `seq` of each message that may have a journal. A message whose header reports a journal needs no entry here.
         self._begun: set[tuple[str, int]] = set()
         self._replay: Replay | None = None  # The first message's journal, as the current attempt uses it.
+        self._cursor: Cursor | None = None  # The stored path of the first message, if that message has begun under the strict rules.
         self._lacks_journal = False  # Whether the first message must wait until its journal has been read.
         self._read_at = math.inf  # The time at which to read the first message's journal.
         self._is_cancelled = False  # Whether the first message was cancelled, perhaps after its journal was read.
@@ -213,7 +187,7 @@ class Turn:
         self.needs_state = False
         self.call = CallPhase.IDLE
         self.current: Message | None = None
-        self._waits: Waits | None = None  # The asks and steps of the current call, or None until the call begins the first.
+        self._waits: Waits | StrictWaits | None = None  # The asks and steps of the current call, or None until the call begins the first.
         self._calls = 0  # The number of this turn's calls that have begun an ask or a step.
 
         self._batch: Batch | None = None  # The batch that collects effects for the next commit.
@@ -251,9 +225,38 @@ class Turn:
         return None if waits is None else waits.failure
 
     @property
-    def _finishing(self) -> FinishingWaits | None:
+    def _finishing(self) -> FinishingWaits | StrictWaits | None:
         waits = self._waits
-        return waits if isinstance(waits, FinishingWaits) else None
+        return waits if isinstance(waits, FinishingWaits | StrictWaits) else None
+
+    @property
+    def is_closing(self) -> bool:
+        return self.phase is TurnPhase.CLOSING
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether the first message follows the rules of `strict=True`.
+
+        A message keeps the rules under which it has begun its first ask or step, whatever a deploy does to its class.
+        """
+        if self._cursor is not None:
+            return True
+        return self._around.strict and not (self._replay is not None and self._replay.stored)
+
+    def failure_for(self, error: BaseException) -> BaseException:
+        """Return the error with which an attempt fails whose call has raised this one."""
+        if (failure := self.failure) is not None:
+            return failure
+        if self._owes_waits and (isinstance(error, AttemptEnded) or is_deliberate(error)):  # No error may end such a message.
+            assert self._cursor is not None
+            return self._cursor.depart()
+        return error
+
+    @property
+    def _owes_waits(self) -> bool:
+        """Whether the call has not asked for all that earlier attempts began."""
+        cursor = self._cursor
+        return cursor is not None and self.current is not None and cursor.owes_waits
 
     @property
     def give_up_at(self) -> float:
@@ -280,6 +283,8 @@ class Turn:
         """Raise `AttemptEnded` if a call that has returned must roll back and fail."""
         if (failure := self.failure) is not None:
             raise AttemptEnded(str(failure))
+        if self._owes_waits:
+            raise AttemptEnded("the call has left the path of its earlier attempts")
 
     def begin(self) -> None:
         """Begin a call without a stored message."""
@@ -322,10 +327,10 @@ class Turn:
             self.drop_call()
             return
         message = self.current
-        error = self.failure or error
+        error = self.failure_for(error)
         if not self.is_expected(error):
             self.note(describe(error))
-        if self._waits is not None:
+        if isinstance(self._waits, Waits):
             self._waits.note_order(is_final=False)
         if message is not None:
             self._fail(message, error)
@@ -446,7 +451,7 @@ class Turn:
         if self._runs is not None:
             self._end_run(message)
         self._forget_failures()
-        self._replay = None
+        self._replay = self._cursor = None
         self._is_cancelled = False
         self._begun.discard((message.topic, message.seq))
         if self._suspicion is not None:
@@ -482,16 +487,23 @@ class Turn:
 
     def _verdict(self, message: Message, error: BaseException | None, number: int) -> Verdict:
         failed = FailedAttempt(error, number, is_ask=message.asks, is_record=bool(message.topic), has_begun=self._has_journal(message))
-        return verdict_for(failed, self._around.rules.attempts, self._around.retries, self._around.finish, self._around.unfit)
+        return verdict_for(
+            failed, self._around.rules.attempts, self._around.retries, self._around.finish or self.is_strict, self._around.unfit
+        )
 
-    @property
-    def _remark(self) -> str:
-        return _IS_FINAL if self._waits is not None and self._waits.has_final_error else ""
+    def remark_on(self, error: BaseException) -> str:
+        """Return what an operator should know about the error of the attempt, or ""."""
+        waits = self._waits
+        if isinstance(waits, StrictWaits):
+            return waits.remark_on(error)
+        return _IS_FINAL if waits is not None and waits.has_final_error else ""
 
     def _fail(self, message: Message, error: BaseException) -> None:
         waits = self._finishing
-        if waits is not None and (guessed := waits.forget_failures(error)):
+        if isinstance(waits, FinishingWaits) and (guessed := waits.forget_failures(error)):
             self._report(message, FORGOTTEN + guessed)
+        if self._cursor is not None and self._cursor.departure is not None:
+            self.batch().notes().paths.append(PathNote(*Identity.of(message)[:2], departure=self._cursor.departure))
         verdict = self._verdict(message, error, self.attempt)
         if self._runs is not None or self._has_journal(message) or verdict is Verdict.RETRY:
             self._reports.fail("cancelled" if waits is not None and waits.is_own_cancel(error) else "failed", describe(error))
@@ -506,12 +518,12 @@ class Turn:
                 self._move_past()
             case Verdict.SET_ASIDE:
                 self._report_half_done(message, error)
-                self._fail_for_good(message, describe(error) + self._remark)
+                self._fail_for_good(message, describe(error) + self.remark_on(error))
             case Verdict.RETRY_WITH_CALLEES:
                 self.batch().notes().retried.append(Identity.of(message)[:2])
-                if waits is not None:
+                if isinstance(waits, FinishingWaits):
                     waits.keep_refusals()
-                self.note(describe(error) + self._remark)
+                self.note(describe(error) + self.remark_on(error))
                 self._plan_retry(message)
             case Verdict.RETRY:
                 self._plan_retry(message)
@@ -525,20 +537,23 @@ class Turn:
 
     def _plan_retry(self, message: Message) -> None:
         rules = self._around.rules
-        cap = math.inf if self._finishing is None else self._finishing.pause_cap
+        waits = self._waits
+        cap = waits.pause_cap if isinstance(waits, FinishingWaits) else math.inf
         pause = pause_after(self.attempt, rules, self._around.max_backoff, (self._around.actor, self.key, message.topic, message.seq), cap)
-        if not rules.attempts and self._waits is not None and self._waits.unstorable is not None:
+        if isinstance(waits, StrictWaits) and waits.pause is not None:
+            pause = waits.pause
+        if (self.is_strict or not rules.attempts) and waits is not None and waits.unstorable is not None:
             # The message waits for an operator, because each retry would repeat the step whose result can't be stored, and fail again.
             pause = UNTIL_RETRY / 1000
-            self.note(describe(self._waits.unstorable))  # The step's error is reported, even if the call has raised another error.
+            self.note(describe(waits.unstorable))  # The step's error is reported, even if the call has raised another error.
         pause = min(pause, self.longest_pause)
         if self._runs is not None:
-            if self._waits is not None and self._waits.unstorable is not None:
+            if waits is not None and waits.unstorable is not None:
                 self._runs.findings += ("a step has run, but its result could not be stored, so each retry runs it again",)
             self._runs.event = "retried"
             self._end_run(message)
         # This copy of the journal lacks the steps of the attempt that has just failed, so the next attempt reads the journal again.
-        self._replay = None
+        self._replay = self._cursor = None
         self._pause(StoredRetry(message.topic, message.seq, self.attempt, round(pause * 1000)), pause)
 
     def _pause(self, retry: StoredRetry, seconds: float) -> None:
@@ -582,9 +597,8 @@ class Turn:
         # latest results of the previous turn, and those steps would run again. The previous turn can add no results after the read, because
         # the cluster refuses its token. `Answers` may read locally, since a missing outcome only makes it wait longer.
         has_pages = self._around.has_format_13()
-        read = StateRead(
-            "journal_page" if has_pages else "journal", pack((self._around.actor, self.key, identity.topic, identity.seq)), TIMEOUT
-        )
+        query = "journal_path" if self._around.has_format_14() else "journal_page" if has_pages else "journal"
+        read = StateRead(query, pack((self._around.actor, self.key, identity.topic, identity.seq)), TIMEOUT)
         self._ports.when_done(self._ports.ask(read), partial(self._take_journal, identity, has_pages=has_pages))
 
     def _take_journal(self, identity: Identity, read: LightFuture, has_pages: bool) -> None:
@@ -596,6 +610,7 @@ class Turn:
             journal = page.entries
             self._lacks_journal = False
             self._replay = Replay.of_page(self._call_of(identity), page, self._ports.now())
+            self._cursor = None if page.path is None else Cursor(self._around.actor, page, self._ports.now())
             if self._is_removed(self._messages[0]):
                 self._skip()
             elif journal is None and not self._messages[0].topic and self._timers.has_replaced(self._messages[0]):
@@ -621,6 +636,8 @@ class Turn:
         return self.key, "message", identity.topic, str(identity.seq)
 
     def _report_unused(self, message: Message, replay: Replay) -> None:
+        if self._cursor is not None:  # A strict message ends only once it has used its whole path.
+            return
         if unused := replay.describe_unused():
             self._report(message, UNUSED + unused)
         elif replay.departure:
@@ -687,14 +704,39 @@ class Turn:
         if wait.give_up_after is not None or isinstance(wait, Guard):
             self._check_marks("refuse_cancel" if isinstance(wait, Guard) else "give_up_after", has_message)
         self._waits = self._waits or self._new_waits(self.current if has_message else None, wait.blocks)
-        self._waits.add(wait, is_closing=self.phase is TurnPhase.CLOSING, is_limited=self._around.limits_asks, is_fresh=self._is_fresh)
+        if isinstance(self._waits, StrictWaits):
+            self._waits.add(wait, is_limited=self._around.limits_asks)
+        else:
+            if wait.attempts is not None:  # The method could catch an error here, and take it for the step's own.
+                self._waits.failure = self._waits.failure or self._lacks_strict("attempts")
+            self._waits.add(wait, is_closing=self.is_closing, is_limited=self._around.limits_asks, is_fresh=self._is_fresh)
         # Only a wait for another actor lets other suspected messages run. A step or a replay runs in this process, and could kill it.
         if self._suspicion is not None and self._waits.needs_callee(wait):
             self._suspicion.make_way(self._waits, self.current)
         self.follow_waits()
 
+    def patched(self, name: str, is_retired: bool, blocks: bool) -> bool:
+        """Return whether the current message takes the new side of a change."""
+        if self.phase is TurnPhase.LOST or self.call is CallPhase.ABANDONED:
+            raise self._abandon()
+        if not self.is_strict:
+            return is_retired
+        waits = self._waits = self._waits or self._new_waits(self.current, blocks)
+        assert isinstance(waits, StrictWaits)
+        answer = waits.patched(name, is_retired)
+        self.follow_waits()
+        return answer
+
+    def _lacks_strict(self, what: str) -> InvalidRequest:
+        if not self._around.strict:
+            return InvalidRequest(f"{what} needs the strict rules; register {self._around.actor!r} with strict=True")
+        return InvalidRequest(
+            f"{what} needs the strict rules, but this message has begun before its class had strict=True; "
+            f"deploy the class without {what} until such messages have ended"
+        )
+
     def _check_marks(self, what: str, has_message: bool) -> None:
-        if not self._around.finish:
+        if not (self._around.finish or self.is_strict):
             raise InvalidRequest(f"{what} needs a class that retries its messages; register {self._around.actor!r} with finish=True")
         if not has_message:
             raise InvalidRequest(f"{what} needs a stored message, which on_start and a message to actor_ref lack; use timeout=… there")
@@ -707,13 +749,15 @@ class Turn:
         is_settled = self._batch is None and self._storing is None
         return is_settled and self._ports.now() < self._fresh_until and self._around.has_format_12()
 
-    def _new_waits(self, message: Message | None, blocks: bool) -> Waits:
+    def _new_waits(self, message: Message | None, blocks: bool) -> Waits | StrictWaits:
+        """Choose the rules for the asks and steps of the current call."""
         self._calls += 1
         if message is None:
             return Waits(self, self._ports.now, None, Replay((self.key, "call", str(self.token), str(self._calls))), blocks)
-        if self._around.has_format_11():
-            self._begun.add((message.topic, message.seq))
         identity = Identity.of(message)
+        if self.is_strict:
+            return self._new_strict_waits(identity, blocks)
+        self.note_begun()
         replay = self._replay or Replay(self._call_of(identity))
         # Stored failures are replayed even if a deploy has removed `finish` from the class.
         if not (self._around.finish or replay.has_marks):
@@ -722,6 +766,23 @@ class Turn:
         if self._is_cancelled:
             waits.cancel()
         return waits
+
+    def _new_strict_waits(self, identity: Identity, blocks: bool) -> StrictWaits:
+        cursor = self._cursor or Cursor(self._around.actor, JournalPage(None), self._ports.now())
+        waits = StrictWaits(self, self._around, identity, self._call_of(identity), cursor, self._taken_at, blocks)
+        if not self._around.has_format_14():
+            # The message keeps its place, since the older rules would give it weaker guarantees than its class asks for.
+            self.note_begun()
+            waits.fail(VersionMismatch("a class with strict=True needs version 0.11.0 on all nodes; upgrade them"))
+            waits.pause = UPGRADE_PAUSE
+        if self._is_cancelled:
+            waits.cancel()
+        return waits
+
+    def note_begun(self) -> None:
+        """Note that the current message may have a journal from now on."""
+        if self.current is not None and self._around.has_format_11():
+            self._begun.add((self.current.topic, self.current.seq))
 
     def cancel(self, topic: str, seq: int) -> None:
         """Note a stored request to cancel the message with this identity."""
@@ -737,7 +798,7 @@ class Turn:
         if isinstance(event, StepFailed):
             self._note_step_error(wait, event.error)
         if (waits := self._finishing) is not None and wait.belongs_to(waits):
-            waits.report(wait, event, is_closing=self.phase is TurnPhase.CLOSING)
+            waits.report(wait, event) if isinstance(waits, StrictWaits) else waits.report(wait, event, self.is_closing)
             self.follow_waits()
         elif isinstance(event, StepFailed):
             event.wait.resolve(event.error)
@@ -810,7 +871,7 @@ class Turn:
         """Stop a call at its asks. The next turn runs it again, with its `Replay`."""
         error = Abandoned(self.lost or self._why_closing)
         self.call = CallPhase.ABANDONED
-        if self._waits is not None:
+        if isinstance(self._waits, Waits):
             self._waits.note_order(is_final=False)
         self._end_waits(error)
         return error
@@ -911,7 +972,7 @@ class Turn:
             return math.inf
         more_follow = self.call is not CallPhase.IDLE or (self.accepts and self.has_message)
         is_urgent = (self._waits is not None and not batch.can_wait) or batch.withdrawn
-        return batch.since + BATCH_TIME if more_follow and not is_urgent else -math.inf
+        return batch.since + batch.patience if more_follow and not is_urgent else -math.inf
 
     def _begin_storing(self) -> Batch:
         batch = self._storing = self.batch()

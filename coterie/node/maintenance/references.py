@@ -22,7 +22,7 @@ from coterie.node.maintenance.row_check import CHECKED, RowCheck
 from coterie.proto.command_state import CHUNKS, decode_block
 from coterie.proto.errors import WireError
 from coterie.state import state as _state  # noqa: F401 - it imports all declarations of tables
-from coterie.state.durable import asks, journals, letters, mailbox, receipts, timers
+from coterie.state.durable import asks, journal_entries, letters, mailbox, receipts, timers
 from coterie.state.durable import key_tables as key_rows
 from coterie.state.durable.commands import ActorRecord
 from coterie.state.durable.key_tables import mail_key, row_key
@@ -292,21 +292,21 @@ def _targets_of_head(actor: bytes, head: key_rows.Head) -> Targets:
 
 
 def _targets_of_journals(kind: Kind[Any], key: bytes, row: Any) -> Targets:
-    """Yield the targets of journals. A row of `journals.ORPHANS` may outlast its own."""
+    """Yield the targets of journals. A row of `ORPHANS` may outlast its own."""
     actor = kind.actor_in(key)
     party = key[1:33]  # the digests of the actor and of its key
     match kind:
-        case journals.JOURNALS:
+        case journal_entries.JOURNALS:
             if row.letter_at:
-                yield journals.LETTERS.letter + actor + number_key(row.letter_at) + key[17:], pack(key[17:])
-        case journals.ENTRIES:
-            yield journals.JOURNALS.letter + key[1:].removesuffix(row.id), None
+                yield journal_entries.LETTERS.letter + actor + number_key(row.letter_at) + key[17:], pack(key[17:])
+        case journal_entries.ENTRIES:
+            yield journal_entries.JOURNALS.letter + key[1:].removesuffix(row.id), None
             if row.size:
                 yield asks.KEPT.letter + party + row.id, None
-        case journals.LETTERS:
-            yield journals.JOURNALS.letter + actor + row, None
+        case journal_entries.LETTERS:
+            yield journal_entries.JOURNALS.letter + actor + row, None
         case asks.KEPT:
-            yield journals.ENTRIES.letter + party + text_key(row.origin.topic) + number_key(row.origin.seq) + key[33:], None
+            yield journal_entries.ENTRIES.letter + party + text_key(row.origin.topic) + number_key(row.origin.seq) + key[33:], None
 
 
 def _fates_key(letter_id: int) -> bytes:

@@ -42,7 +42,8 @@ QUERIES: Final[dict[str, Role]] = {
     # These return arguments, results, states or error texts.
     **dict.fromkeys(("jobs", "task", "await_task", "shown_task", "tasks", "offered", "peek", "peek_more"), Role.OPERATE),
     **dict.fromkeys(
-        ("stored", "parts", "groups", "actor", "mail", "outcomes", "answers", "journal", "journal_page", "unnumbered"), Role.OPERATE
+        ("stored", "parts", "groups", "actor", "mail", "outcomes", "answers", "journal", "journal_page", "journal_path", "unnumbered"),
+        Role.OPERATE,
     ),
     **dict.fromkeys(("grants", "key", "key_details", "key_page", "orders", "open_letters", "latest_letters", "letter_fates"), Role.OPERATE),
     **dict.fromkeys(("pending_work", "pending_timers", "ask_queues", "awaited_keys", "stuck_callees", "contested", "rows"), Role.OPERATE),

@@ -28,7 +28,7 @@ from coterie.state.durable.commands import (
 )
 from coterie.state.durable.history_queries import arguments_contain
 from coterie.state.durable.history_tables import Draft
-from coterie.state.durable.journals import journal_key
+from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.key_queries import Outcome, needs_retry, outcomes_of
 from coterie.state.durable.key_tables import Head
 from coterie.state.durable.keys import Keys

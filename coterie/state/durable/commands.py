@@ -39,6 +39,7 @@ MAX_ROW_ID: Final = 400  # The id of a row has at most this many bytes in UTF-8.
 MAX_SHELVES: Final = 64  # A class can declare at most this many collections of rows.
 MAX_COMMITS: Final = 4096  # One command carries at most this many commits of keys.
 MAX_ASKS: Final = 20_000  # One message can make at most this many asks and steps.
+MAX_SHOWN_EVENTS: Final = 200  # The most events on each side of a `Departure`, and so the most that an operator waives at once.
 MAX_METHODS: Final = 256  # `KeyCommits.waiting_methods` lists at most this many methods.
 SUSPICIOUS: Final = 2  # After this many turns without progress, a message is suspected of killing the processes that run it.
 KEPT_BYTES: Final = 1024  # A history keeps this many bytes from the start of each value.
@@ -51,6 +52,7 @@ OVERHEAD: Final = 128  # A message or an output counts this many bytes towards l
 NO_STATE: Final = b"\0lost"  # `coterie recover` stores these bytes in place of a lost state. They are not JSON, so no class can read them.
 STATE_IS_LOST: Final = "damage on a disk has destroyed the state; replace or delete this key"
 ERROR_DETAILS: Final = "\x1fe"  # This header of an error reply holds the error's details as JSON.
+NEEDS_STRICT: Final = "its message has begun with strict=True, which needs version 0.11.0; upgrade this process"
 SKIPPED: Final = "an operator has skipped the message"
 SAME_NAMES: Final = "keep the keys, the methods and the names of steps the same in each attempt, as with self.node.uuid"
 
@@ -260,6 +262,7 @@ class MarkKind(StrEnum):
     # Marks of the following kinds have no outcome.
     CLOCK = "clock"  # The mark records when a wait with `give_up_after` first began. Its label is the last error.
     REQUEST = "request"  # Somebody has asked to cancel the message.
+    PATH = "path"  # From format 14 on, the entry has a part of a strict message's path. Only `paths` writes such entries.
 
 
 class MarkedAsk(NamedTuple):
@@ -283,6 +286,68 @@ class Mark(NamedTuple):
     ask: MarkedAsk | None = None
 
 
+class EventKind(StrEnum):
+    """What has happened to a wait of a strict message. The values are stored."""
+
+    STEP = "step"  # The method has begun a step, or has called `refuse_cancel`.
+    ASK = "ask"  # The method has begun an ask.
+    PATCH = "patch"  # `patched` has answered True.
+    ENDED = "ended"  # The method has got the outcome of the wait, or has stopped the wait.
+    WAIVED = "waived"  # An operator has accepted that the method no longer asks for the wait.
+    FORGOTTEN = "forgotten"  # An operator has accepted that the wait no longer ends at its place in the path.
+
+
+class PathEvent(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
+    """One event in the path of a strict message."""
+
+    kind: EventKind
+    wait: Id
+    # The seconds for which a replay may stall before this event, apart from a margin.
+    seconds: Timeout = 0.0
+    # An event that begins a wait has the name of the step or the patch, or the label of the ask's message.
+    label: Text = ""
+    callee: Text = ""  # An event that begins an ask has the name of the asked actor.
+
+
+class Tries(NamedTuple):
+    """The unexpected errors of one wait of a strict message, in all attempts."""
+
+    wait: Id
+    failures: Number
+    error: Text  # The text of the latest error.
+
+
+class Departure(msgspec.Struct, array_like=True):
+    """How the latest attempt at a strict message has left its path."""
+
+    number: Number  # The count of the message's departures so far.
+    # The stored events that the attempt has not reached. The list is empty once a later attempt has followed the whole path.
+    expected: Annotated[list[PathEvent], Meta(max_length=MAX_SHOWN_EVENTS)] = []
+    # The beginnings for which the attempt was waiting instead. The list is empty if the method had ended.
+    instead: Annotated[list[PathEvent], Meta(max_length=MAX_SHOWN_EVENTS)] = []
+
+
+class PathNote(msgspec.Struct, array_like=True):
+    """What one commit adds to the path of a strict message."""
+
+    topic: Text
+    seq: Number
+    events: list[PathEvent] = []
+    tries: Tries | None = None
+    departure: Departure | None = None
+
+
+class StoredPath(msgspec.Struct, array_like=True):
+    """The path of a strict message, as its next attempt reads it."""
+
+    events: list[PathEvent]
+    ages: dict[bytes, float]  # The seconds since each wait has first begun, by its id. Waits that have ended are left out.
+    tries: dict[bytes, Tries]
+    departure: Departure
+    is_cancelled: bool  # Whether the next wait without an outcome must raise `CallCancelled`.
+    is_too_late: bool  # Whether the cluster answers a further `cancel` with "too_late".
+
+
 class Notes(msgspec.Struct, array_like=True):
     """The part of a commit that concerns journals."""
 
@@ -302,6 +367,7 @@ class Notes(msgspec.Struct, array_like=True):
     # From format 12 on, this lists the steps that began without waiting for a commit. The rules apply them before all else in the commit.
     started: list[Step] = []
     marks: list[Mark] = []  # From format 13 on, this lists the marks to store or remove.
+    paths: list[PathNote] = []  # From format 14 on, this lists the additions to the paths of strict messages, in their order.
 
 
 class Recorded(NamedTuple):
@@ -332,6 +398,7 @@ class JournalPage(msgspec.Struct, array_like=True):
     # This maps the id of each final ask (see `Recorded.is_final`) to its error. The value is None if the callee has yet to answer, or if
     # the page has no room for the error.
     late: dict[bytes, Output | None] = {}
+    path: StoredPath | None = None  # This is None unless the message has begun under the rules of `strict=True`.
 
 
 class _Entry(Protocol):

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from coterie.proto.formats import FORMAT_9, FORMAT_11, FORMAT_12, FORMAT_13
+from coterie.proto.formats import FORMAT_9, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14
 from coterie.state.durable.commands import ActorRecord, label_in
 from coterie.state.durable.key_tables import ASKED, AWAITED, COMMON, Head, KeyRows, SideLine
 from coterie.state.tables import text_key
@@ -90,11 +90,13 @@ class Grants(dict[str, Grant]):
         is_awaited: Callable[[str], bool],
         needs_format_11: Callable[[Head], bool],
         has_marks: Callable[[Head], bool],
+        is_strict: Callable[[Head], bool],
     ) -> None:
         super().__init__()
         self._is_awaited = is_awaited
         self._needs_format_11 = needs_format_11
         self._has_marks = has_marks
+        self._is_strict = is_strict
         self._record = record
         self._rows = rows
         self._clock = clock
@@ -134,11 +136,19 @@ class Grants(dict[str, Grant]):
 
     def fit_for(self, head: Head) -> Collection[Worker]:
         """Return the workers that would find all rows and outcomes of a key."""
+        if self._needs_format_14(head):
+            return [worker for worker in self.workers.values() if worker.reads >= FORMAT_14]
         if self._needs_format_13(head):
             return [worker for worker in self.workers.values() if worker.reads]
         if self._earlier and self._clock.format >= FORMAT_11 and self._needs_format_11(head):
             return [worker for worker in self.workers.values() if worker.keeps_outcomes]
         return self.workers.values()
+
+    def _needs_format_14(self, head: Head) -> bool:
+        for worker in self.workers.values():
+            if worker.reads < FORMAT_14:
+                return self._clock.format >= FORMAT_14 and self._is_strict(head)
+        return False
 
     def _needs_format_13(self, head: Head) -> bool:
         for worker in self.workers.values():  # This is a plain loop because `all` is slow, and each grant passes here twice.

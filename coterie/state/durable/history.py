@@ -47,7 +47,8 @@ from coterie.state.durable.commands import (
 )
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.history_tables import Draft, HistoryRows, PastAttempt, PastStep, Record, Sender, class_of
-from coterie.state.durable.journals import Entry, Journals, journal_key
+from coterie.state.durable.journal_entries import Entry, journal_key
+from coterie.state.durable.journals import Journals
 from coterie.state.durable.letters import failed_mail
 from coterie.state.tables import Tables, text_key
 

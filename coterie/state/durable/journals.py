@@ -10,14 +10,15 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
 from coterie.actors.handler_messages import FOR_HANDLER
 from coterie.proto.dead_letter import PREFIX
-from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13
+from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14
 from coterie.proto.record_batch import IDENTITY_HEADER
+from coterie.state.durable import paths
 from coterie.state.durable.asks import Answer, Asks, OpenAsk, Origin, Party
 from coterie.state.durable.commands import (
     DEADLOCK,
@@ -34,6 +35,7 @@ from coterie.state.durable.commands import (
     Message,
     Notes,
     Output,
+    PathNote,
     Recorded,
     Step,
     Waiting,
@@ -44,92 +46,14 @@ from coterie.state.durable.commands import (
     size_of,
 )
 from coterie.state.durable.grants import Clock
-from coterie.state.table_kinds import REBUILT, Kind, Scope
-from coterie.state.tables import Table, Tables, number_key, pack, text_key
+from coterie.state.durable.journal_entries import ENTRIES, JOURNALS, LETTERS, ORPHANS, Entry, Failure, Journal, JournalRows, journal_key
+from coterie.state.tables import Table, Tables, number_key, text_key
 
 SWEEP_STEP: Final = 256  # A command stops freeing journals that have lost their owner once it has removed this many rows.
 DISMISSED_TIME: Final = 30 * 86_400_000  # A dismissed dead letter keeps its journal for this many milliseconds.
 REQUEST_ID: Final = text_key("cancel")  # This is the id of the journal entry that records a request to cancel the message.
 MAX_LATE_BYTES: Final = 8 << 20  # The errors in `JournalPage.late` take at most this many bytes together.
 _LAST: Final = b"\xff" * 41  # A prefix plus these bytes sorts after every row with that prefix, so the sum ends a range scan.
-
-
-class Failure(NamedTuple):
-    """The message of an ask has had no effect of its own, so it could run again."""
-
-    ticket: bytes = b""  # The ticket of the message's latest run, or empty if the message was never sent.
-    identity: Identity | None = None  # The identity under which the message runs again, or None if it would run as a new message.
-
-
-class Entry(msgspec.Struct, array_like=True):
-    """An ask, a step, or from format 13 on a mark.
-
-    A mark has its `MarkKind` as `meaning`, and the id of its ask or step as `digest`. Otherwise it is stored like a step.
-    `begun`, `arrived` and `got` are values of `Journal.count`, or else 0.
-    """
-
-    id: bytes
-    digest: bytes = b""
-    meaning: bytes = b""  # A second digest by which a later attempt recognizes the ask. It is empty if a process of 0.7.0 has asked.
-    callee: Party | None = None  # The actor that was asked. It is None for a step, and for an answer from format 10.
-    label: str = ""  # The method or class of the ask's message, or the name of the step.
-    begun: int = 0
-    arrived: int = 0  # The value of `Journal.count` when the outcome was stored.
-    # The value of `Journal.count` when the call received the outcome. A crash can lose this value, but only if nothing has followed.
-    got: int = 0
-    size: int = 0  # The size of the outcome in bytes, or 0 if there is no outcome yet.
-    round: int = 0  # The value of `Journal.round` when the call last made this ask.
-    is_final: bool = False  # This is true once the call has begun another ask or step after this entry's error or timeout.
-    failure: Failure | None = None
-    since: float = 0.0  # The Unix time at which the ask or step last began, in seconds.
-    took: float = 0.0  # The number of seconds from `since` until the outcome was stored.
-
-
-class Journal(msgspec.Struct, array_like=True):
-    """A journal, which its waiting message, dead letter or `holders` keep alive."""
-
-    topic: str
-    seq: int
-    count: int = 0
-    round: int = 0  # The number of times that the message has failed for good, or has failed under endless retries.
-    waits: bool = True  # This is true while the journal's message waits in a mailbox or a topic.
-    # The Unix time in milliseconds at which the message's dead letter was dismissed, or 0 if it has no dismissed letter.
-    letter_at: int = 0
-    # Each item names an entry in a caller's journal that has this message's error. Such a caller could run the message again.
-    holders: list[bytes] = []
-    is_new: bool = False  # This is true if a process of 0.8.0 or later has written to the journal.
-    has_steps: bool = False
-    # The key that got the message, or "" for a named actor. It is None if the journal has only answers from format 10, and no open ask.
-    key: str | None = None
-
-    def may_retry(self, entry: Entry) -> bool:
-        """Return whether an error no longer counts, since the message was requeued."""
-        # A requeue should give a failed ask another attempt, but only if the call has not acted on the error. Suppose that a payment
-        # fails, the call catches the error and releases the goods in a further step, and then it fails too. If the requeue ran the
-        # payment again, the customer would pay for goods that are gone. So an error is final once another ask or step has followed it.
-        return entry.failure is not None and entry.size > 0 and not entry.is_final and entry.round < self.round
-
-
-# This table holds an actor's journals, each under its `journal_key`.
-JOURNALS: Final = Kind[Journal](b"U", pack, msgspec.msgpack.Decoder(Journal).decode, scope=Scope.ACTOR, salvage=REBUILT)
-# This table holds the entries of an actor's journals, each under the `journal_key` plus the entry's id.
-ENTRIES: Final = Kind[Entry](b"V", pack, msgspec.msgpack.Decoder(Entry).decode, scope=Scope.ACTOR, salvage=REBUILT)
-# This table lists the journals of dismissed letters, oldest first. It maps `letter_at` plus the `journal_key` to the `journal_key`.
-LETTERS: Final = Kind[bytes](b"W", scope=Scope.ACTOR, salvage=REBUILT)
-# This table lists the journals that no caller holds any longer, until `sweep` frees them. A row has the actor and the `journal_key`.
-ORPHANS: Final = Kind[tuple[str, bytes]](b"Y", scope=Scope.ALL_ACTORS, salvage=REBUILT)
-
-
-class JournalRows(NamedTuple):
-    """The tables of one actor."""
-
-    journals: Table[Journal]
-    entries: Table[Entry]
-    letters: Table[bytes]
-
-
-def journal_key(key: str, topic: str, seq: int) -> bytes:
-    return text_key(key) + text_key(topic) + number_key(seq)
 
 
 class Journals(dict[str, JournalRows]):
@@ -274,6 +198,7 @@ class Journals(dict[str, JournalRows]):
                 self._note_outcome(name, row, entry, result)
         for mark in notes.marks if self._clock.format >= FORMAT_13 else ():
             self._take_mark(party, mark)
+        self.extend_paths(party, notes.paths)
         for got in notes.got:
             row = journal_key(party.key, got.topic, got.seq)
             for entry in filter(None, (entries.get(row + each) for each in got.ids)):
@@ -297,6 +222,21 @@ class Journals(dict[str, JournalRows]):
             self._actors[name].unused = notes.unused
             self._actors[name].unused_at = self._clock.time
 
+    # -- the paths of strict messages -------------------------------------------------------------------------------------------
+
+    def is_strict(self, party: Party, topic: str, seq: int) -> bool:
+        """Return whether a message has begun under the rules of `strict=True`."""
+        entries = self[party.actor].entries if party.actor in self else None
+        return entries is not None and entries.get(journal_key(party.key, topic, seq) + paths.FIRST_ID) is not None
+
+    def extend_paths(self, party: Party, notes: Sequence[PathNote]) -> None:
+        for note in notes if self._clock.format >= FORMAT_14 else ():
+            if note.seq:
+                row, journal = self._open(party, note.topic, note.seq)
+                journal.is_new = journal.has_steps = True
+                self[party.actor].journals.replace(row, journal)
+                paths.store_note(self[party.actor].entries, row, note, journal.count, self._clock.time)
+
     # -- marks ------------------------------------------------------------------------------------------------------------------
 
     def has_marks(self, party: Party, topic: str, seq: int) -> bool:
@@ -309,6 +249,10 @@ class Journals(dict[str, JournalRows]):
             return JournalPage(None)
         entries = list(self.entries(party.actor, journal_key(party.key, topic, seq)))
         page = JournalPage(recorded, age=max(0.0, now - min((each.since for each in entries), default=now)))
+        if self.is_strict(party, topic, seq):
+            row = journal_key(party.key, topic, seq)
+            page.path = paths.read_path(entries, now, self._is_pending(party.actor, row), self._is_too_late(party.actor, row))
+            return page
         size = 0
         for entry in entries:
             if mark_of(entry) is MarkKind.CLOCK:
@@ -345,7 +289,7 @@ class Journals(dict[str, JournalRows]):
         row = journal_key(party.key, mark.topic, mark.seq)
         before = rows.entries.get(row + mark.id)
         is_own = mark_of(before) is not None if before is not None else not self._is_used(party, mark.id)
-        if not (is_own and mark.seq) or mark.id == mark.wait:
+        if not (is_own and mark.seq) or mark.id == mark.wait or mark.kind is MarkKind.PATH:
             return
         if before is not None:
             rows.entries.remove(row + mark.id)
@@ -588,7 +532,8 @@ class Journals(dict[str, JournalRows]):
 def _recorded(journal: Journal, entry: Entry) -> Recorded:
     callee = entry.callee or Party("", "")
     kind = text_key(*callee, entry.label) if callee.actor else b""
-    recorded = Recorded(entry.id, entry.digest, entry.meaning, kind, callee.actor, entry.label, is_final=entry.is_final)
+    digest = b"" if mark_of(entry) is MarkKind.PATH else entry.digest  # `JournalPage.path` has the content of such an entry.
+    recorded = Recorded(entry.id, digest, entry.meaning, kind, callee.actor, entry.label, is_final=entry.is_final)
     if entry.failure is not None and journal.may_retry(entry):
         return recorded._replace(had_no_effect=entry.failure.identity is None or not entry.failure.identity.is_kept)
     order = entry.got or (journal.count + entry.arrived if entry.arrived else 0)

@@ -18,7 +18,7 @@ from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import OVERHEAD, UNTIL_RETRY, Message, mark_of, size_of, unknown_actor, wrong_address
 from coterie.state.durable.grants import Grant
 from coterie.state.durable.history_tables import Draft
-from coterie.state.durable.journals import Journal
+from coterie.state.durable.journal_entries import Journal
 from coterie.state.durable.key_tables import Head, row_key
 from coterie.state.durable.keys import Keys
 from coterie.state.durable.letters import place_of

@@ -86,6 +86,7 @@ class Keys:
             lambda key: post.asks.is_awaited(Party(record.name, key)),
             self._needs_format_11,
             self._has_marks,
+            self._is_strict,
         )
         self._post = post
         self._clock = post.clock
@@ -140,6 +141,10 @@ class Keys:
 
     def _needs_format_11(self, head: Head) -> bool:
         return self._post.journals.needs_format_11(Party(self.record.name, head.key), next(self.rows.messages(head)).message)
+
+    def _is_strict(self, head: Head) -> bool:
+        identity = Identity.of(next(self.rows.messages(head)).message)
+        return self._post.journals.is_strict(Party(self.record.name, head.key), identity.topic, identity.seq)
 
     def _has_marks(self, head: Head) -> bool:
         identity = Identity.of(next(self.rows.messages(head)).message)

@@ -34,7 +34,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.state.durable import call_queries, history_queries, key_queries, letter_queries, news, pending, row_queries
 from coterie.state.durable.asks import Party
 from coterie.state.durable.cancels import cancels_for
-from coterie.state.durable.commands import MAX_MAIL, GrantedKey, GrantPage, Number, Output, SentOutbox, Ticket, size_of
+from coterie.state.durable.commands import MAX_MAIL, NEEDS_STRICT, GrantedKey, GrantPage, Number, Output, SentOutbox, Ticket, size_of
 from coterie.state.durable.grants import KeysGranted
 from coterie.state.durable.key_tables import AWAITED
 from coterie.state.durable.letter_log import LetterLog
@@ -51,7 +51,9 @@ from coterie.state.state import Change, SharedState
 from coterie.state.tables import pack, text_key
 
 _WAITING_QUERIES: Final = ("mail", "outcomes", "answers", "grants", "orders")
-_OWN_QUERIES: Final = ("actor", "journal", "journal_page", news.QUERY, history_queries.QUERY, *call_queries.QUERIES, *_WAITING_QUERIES)
+# Processes of 0.9.0, of 0.10.0 and of later versions read a journal with these queries.
+_JOURNAL_QUERIES: Final = ("journal", "journal_page", "journal_path")
+_OWN_QUERIES: Final = ("actor", *_JOURNAL_QUERIES, news.QUERY, history_queries.QUERY, *call_queries.QUERIES, *_WAITING_QUERIES)
 QUERIES: Final = (*_OWN_QUERIES, *key_queries.QUERIES, *letter_queries.QUERIES, *pending.QUERIES, row_queries.QUERY)
 MAX_WAITERS: Final = 65_536
 MAX_WARNINGS: Final = 1000  # A node logs at most this many different warnings about dropped tells.
@@ -152,7 +154,7 @@ class ActorReads:
             self._news.read(data, reply, now)
             return
         try:
-            if op in ("journal", "journal_page"):
+            if op in _JOURNAL_QUERIES:
                 self._read_journal(op, data, reply)
                 return
             if op not in _WAITING_QUERIES:
@@ -208,7 +210,9 @@ class ActorReads:
     def _read_journal(self, op: str, data: bytes, reply: LightFuture) -> None:
         name, key, topic, seq = _JOURNAL.decode(data)
         journals = self._state.actors.journals
-        if op == "journal_page":
+        if op != "journal_path" and journals.is_strict(Party(name, key), topic, seq):
+            reply.fail(InvalidRequest(NEEDS_STRICT))
+        elif op != "journal":
             reply.set(pack(journals.page(Party(name, key), topic, seq, self._ports.wall())))
         elif journals.has_marks(Party(name, key), topic, seq):
             # A process of 0.9.0 would misread the marks. It repeats this read until a newer process replaces it.

@@ -33,7 +33,7 @@ from coterie.state.durable.commands import (
     mark_of,
     unknown_actor,
 )
-from coterie.state.durable.journals import journal_key
+from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.key_tables import Head
 from coterie.state.durable.keys import Keys
 from coterie.state.durable.letters import Failed, letter_for

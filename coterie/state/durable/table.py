@@ -12,7 +12,7 @@ from itertools import takewhile
 from typing import Final, Literal, NamedTuple
 
 from coterie.actors.handler_messages import REQUEUED
-from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13
+from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14
 from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER
 from coterie.state import positions
 from coterie.state.commands import NOTHING, Counted, Declined, Delete, Done, MovePositions, PutKey, Refused, Result, Taken
@@ -23,6 +23,7 @@ from coterie.state.durable.calls import Calls, ReportCalls
 from coterie.state.durable.commands import (
     KEYS,
     MAILBOX,
+    NEEDS_STRICT,
     ActorRecord,
     AskLimit,
     Checkpoint,
@@ -404,7 +405,9 @@ class ActorTable(dict[str, ActorRecord]):
             return Taken()
         if command.handled > actor.received or not are_valid([command], command.letters):
             return Refused("the checkpoint has an unknown message or an invalid output")
-        if actor.reads and not command.reads and self._must_pass_on(actor):
+        if command.reads < FORMAT_14 <= actor.reads and self._must_pass_on(actor, self.journals.is_strict):
+            return Refused(NEEDS_STRICT)
+        if actor.reads and not command.reads and self._must_pass_on(actor, self.journals.has_marks):
             return Refused("its message has stored failures, which need version 0.10.0; upgrade this process")
         has_cancels = actor.last_cancelled > actor.handled
         if has_cancels and self._has_run_removed(actor, command):
@@ -430,13 +433,13 @@ class ActorTable(dict[str, ActorRecord]):
             self._spare_pause(actor)
         return Done(index)
 
-    def _must_pass_on(self, actor: ActorRecord) -> bool:
-        """Return whether a standby of 0.9.0 must leave its new turn to the next process."""
+    def _must_pass_on(self, actor: ActorRecord, would_misread: Callable[[Party, str, int], bool]) -> bool:
+        """Return whether an older standby must leave its new turn to the next process."""
         holder = self.holder(actor.name)
         # A process that has passed the turn on asks for the lock again after the last checkpoint. Such a process may keep the turn, so that
         # older processes don't pass it around for ever.
         is_first_try = holder is not None and holder.revision < actor.revision
-        return is_first_try and any(self.journals.has_marks(Party(actor.name, ""), *each) for each in actor.begun)
+        return is_first_try and any(would_misread(Party(actor.name, ""), *each) for each in actor.begun)
 
     def _has_run_removed(self, actor: ActorRecord, command: Checkpoint) -> bool:
         mailbox = (waiting.message for _, waiting in self.mailboxes[actor.name].after(0))

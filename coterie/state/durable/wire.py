@@ -10,7 +10,7 @@ import msgspec
 
 from coterie.actors.errors import InvalidRequest
 from coterie.proto.command import UnknownCommand
-from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, NEWEST_FORMAT, VERSIONS
+from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14, NEWEST_FORMAT, VERSIONS
 from coterie.state.declarations import DECLARED
 from coterie.state.durable.commands import (
     MAX_DATA,
@@ -31,6 +31,7 @@ _APPENDED: Final[dict[int, dict[type[Any], str]]] = {
     FORMAT_12: {SendMail: "ask_limits", SkipMessage: "message"},
     FORMAT_13: {Checkpoint: "reads", ImportKeys: "shelves", KeyCommit: "rows", KeyCommits: "reads"},
 }
+_LAST_WITH_FIELDS: Final = max(_APPENDED)
 _FIELDS_IN_9: Final[dict[type[Any], int]] = {RegisterActor: 3, SendMail: 4, Checkpoint: 16}
 _FORMAT_OF: Final = {version: form for form, version in VERSIONS.items() if form >= FORMAT_9}
 _decoder: Final[Callable[[Any], msgspec.msgpack.Decoder[Any]]] = cache(msgspec.msgpack.Decoder)
@@ -54,6 +55,8 @@ _FIELDS_IN[FORMAT_9] |= _FIELDS_IN_9
 
 def format_for_actor(command: tuple[object, ...]) -> int:
     """Return the first format of the log in which a command has the right effect."""
+    if _has_paths(command):
+        return FORMAT_14
     form = _first_to_decode(command)
     if form > FORMAT_9:
         return form
@@ -62,6 +65,12 @@ def format_for_actor(command: tuple[object, ...]) -> int:
     if isinstance(command, Checkpoint):
         return FORMAT_10 if _has_new_fields(command) or any(map(is_of_format_10, command.outputs)) else FORMAT_9
     return FORMAT_10 if isinstance(command, RegisterActor) and command.keyed else FORMAT_9
+
+
+def _has_paths(command: tuple[object, ...]) -> bool:
+    """Return whether a node of 0.10.0 would skip a part of a command's notes."""
+    commits = command.commits if isinstance(command, KeyCommits) else [command] if isinstance(command, Checkpoint) else []
+    return any(each.notes is not None and each.notes.paths for each in commits)
 
 
 def _has_new_fields(command: Checkpoint) -> bool:
@@ -78,7 +87,7 @@ def _first_to_decode(command: tuple[object, ...]) -> int:
         for later, start, defaults in _ADDITIONS.get(type(part), ()):
             if later > form and part[start:] != defaults:
                 form = later
-        if form == NEWEST_FORMAT:
+        if form >= _LAST_WITH_FIELDS:
             break
         if isinstance(part, (Checkpoint, KeyCommit)) and (
             len(part.state or b"") > MAX_DATA or (part.timers and any(cron_in(change.headers) for change in part.timers))

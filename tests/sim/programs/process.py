@@ -18,7 +18,8 @@ from coterie.durable.running.call_clock import CallClock
 from coterie.durable.testing.local_node import NAME, RULES
 from coterie.durable.turns.asks import Aborted, Answers
 from coterie.durable.turns.key_turn import KeyTurn
-from coterie.durable.turns.turn import Effects, Surroundings
+from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.turn import Effects
 from coterie.sdk.holder import HolderPorts
 from coterie.state.durable.commands import GrantedKey, KeyCommit, Message
 from tests.sim.programs.grammar import LATENCY

@@ -18,7 +18,8 @@ from coterie.durable.call.rows import OwnRows, Reading
 from coterie.durable.turns.asks import Abandoned
 from coterie.durable.turns.key_turn import KeyTurn, RowRead
 from coterie.durable.turns.key_worker import KeyWorker, Terms
-from coterie.durable.turns.turn import Effects, Surroundings
+from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.turn import Effects
 from coterie.sdk.calls.actor_call import CURRENT_CALL
 from coterie.state.commands import Acquire
 from coterie.state.durable.commands import KEYS

@@ -17,7 +17,8 @@ from coterie.durable.caller.mailer import Call, Mailer
 from coterie.durable.encoding.outputs import mail_of, outputs_of
 from coterie.durable.running.instance import Instance, Work
 from coterie.durable.turns.named_turn import NamedTurn
-from coterie.durable.turns.turn import Surroundings, TurnPhase
+from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.turn import TurnPhase
 from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13
 from coterie.proto.packing import pack
 from coterie.sdk.holder import HolderPorts

@@ -12,7 +12,7 @@ from coterie.durable.encoding import failures, outputs
 from coterie.durable.running.instance import Instance
 from coterie.durable.turns import finishing_waits, turn, waits
 from coterie.durable.turns.verdicts import DEATHS, FailedAttempt, Verdict
-from coterie.state.durable.journals import Journal
+from coterie.state.durable.journal_entries import Journal
 from tests.sim.state.bugs import Patch
 
 

@@ -14,7 +14,8 @@ from coterie.durable.turns import turn
 from coterie.durable.turns.replay import Replay
 from coterie.durable.turns.turn import Turn, TurnPhase
 from coterie.state.durable import journals, requeues
-from coterie.state.durable.journals import Journal, Journals
+from coterie.state.durable.journal_entries import Journal
+from coterie.state.durable.journals import Journals
 from coterie.state.durable.letters import Fate
 from coterie.state.durable.timers import Timers
 from tests.sim.state.bugs import Patch

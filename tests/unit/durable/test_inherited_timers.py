@@ -3,7 +3,8 @@
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.named_turn import NamedTurn
-from coterie.durable.turns.turn import Effects, Surroundings
+from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.turn import Effects
 from coterie.proto.packing import pack
 from coterie.sdk.holder import HolderPorts
 from coterie.state.commands import Acquire, BreakLock, Done, decode_result, encode, encode_result

@@ -9,7 +9,7 @@ import pytest
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.key_worker import KeyWorker, Terms
-from coterie.durable.turns.turn import Surroundings
+from coterie.durable.turns.surroundings import Surroundings
 from coterie.sdk.holder import HolderPorts
 from coterie.state.commands import Done, decode, encode_result
 from coterie.state.durable.commands import GrantedKey, GrantPage, Message

@@ -4,7 +4,7 @@ from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.asks import Asked
 from coterie.durable.turns.key_worker import KeyWorker, Terms
-from coterie.durable.turns.turn import Surroundings
+from coterie.durable.turns.surroundings import Surroundings
 from coterie.sdk.holder import HolderPorts
 from coterie.state.commands import Done, encode_result
 from coterie.state.durable.commands import SUSPICIOUS, Ask, GrantedKey, GrantPage, Mail, Message, Output

@@ -8,8 +8,9 @@ from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.asks import RUN, Asked, StepStart
 from coterie.durable.turns.named_turn import NamedTurn
+from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.suspects import Admission, at_once
-from coterie.durable.turns.turn import Effects, Surroundings
+from coterie.durable.turns.turn import Effects
 from coterie.proto.record_batch import TIMER_HEADER
 from coterie.sdk.holder import HolderPorts
 from coterie.state.commands import Done, encode_result

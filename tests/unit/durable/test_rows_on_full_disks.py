@@ -8,7 +8,8 @@ import pytest
 from coterie import DiskFull
 from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.key_worker import KeyWorker, Terms
-from coterie.durable.turns.turn import Effects, Surroundings
+from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.turn import Effects
 from coterie.sdk.holder import HolderPorts
 from coterie.state.durable.commands import KEYS, RowChanges
 from coterie.state.durable.user_rows import number_id

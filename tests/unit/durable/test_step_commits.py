@@ -6,7 +6,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.asks import RUN, Answers, Asked, StepResult, StepStart
 from coterie.durable.turns.commits import BATCH_TIME
 from coterie.durable.turns.key_turn import KeyTurn
-from coterie.durable.turns.turn import Surroundings
+from coterie.durable.turns.surroundings import Surroundings
 from coterie.sdk.holder import HolderPorts
 from coterie.state.durable.commands import Ask, GrantedKey, Mail, Message, Output
 from coterie.state.messages import DeliveryRules

@@ -16,7 +16,7 @@ from coterie.node.maintenance.salvage.losses import Loss
 from coterie.node.maintenance.salvage.part import Remains
 from coterie.state.durable.asks import KEPT, Answer, Origin, Party
 from coterie.state.durable.commands import TICKS, Ask, Identity, MarkKind, Output, mark_of, size_of
-from coterie.state.durable.journals import ENTRIES, JOURNALS, LETTERS, ORPHANS, Entry, Journal, journal_key
+from coterie.state.durable.journal_entries import ENTRIES, JOURNALS, LETTERS, ORPHANS, Entry, Journal, journal_key
 from coterie.state.durable.table import ActorTable
 from coterie.state.table_kinds import Kind
 from coterie.state.tables import END, Table, number_key, text_key

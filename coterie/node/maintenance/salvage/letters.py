@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from coterie.node.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.node.maintenance.salvage.part import Remains
 from coterie.proto.formats import FORMAT_11
-from coterie.state.durable.journals import journal_key
+from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.letters import EARLIER, FATES, FATES_IN_ROW, NUMBERS, OPEN_LETTERS, Fate, Letter
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.timers import FAILED

@@ -13,7 +13,7 @@ from coterie.node.maintenance.salvage.losses import Unsalvageable
 from coterie.node.maintenance.salvage.part import Remains
 from coterie.state.commands import Command
 from coterie.state.durable.commands import NO_STATE, Checkpoint, KeyCommits
-from coterie.state.durable.journals import ENTRIES, JOURNALS
+from coterie.state.durable.journal_entries import ENTRIES, JOURNALS
 from coterie.state.durable.key_tables import HEADS, MAIL
 from coterie.state.durable.letters import place_of
 from coterie.state.durable.mailbox import NAMED_MAIL

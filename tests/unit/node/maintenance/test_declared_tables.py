@@ -30,7 +30,7 @@ from coterie.state.durable.commands import (
     Run,
     TimerChange,
 )
-from coterie.state.durable.journals import ORPHANS
+from coterie.state.durable.journal_entries import ORPHANS
 from coterie.state.durable.keys import DELETE_STEP
 from coterie.state.state import SharedState
 from coterie.state.table_kinds import KINDS, REBUILT, Copied, Kind, Scope, kind_at

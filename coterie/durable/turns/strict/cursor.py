@@ -1,0 +1,167 @@
+"""Replays the path of a strict message, event by event. Pure code.
+
+The cursor never guesses, and no time limit moves it. It says which event must happen next, and what an attempt has missed.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Sequence
+from itertools import islice
+from typing import Final
+
+from coterie.actors.errors import PathChanged
+from coterie.durable.turns.replay import listed
+from coterie.state.durable.commands import MAX_SHOWN_EVENTS, Departure, EventKind, JournalPage, MarkKind, PathEvent, StoredPath, mark_of
+from coterie.state.durable.paths import BEGINNINGS, describe_event, failure_id
+from coterie.transport.escaping import as_argument
+
+# A replay may stall for so many seconds longer than the first attempt did. The margin doubles with each departure of the message.
+MARGIN: Final = 2.0
+
+
+class Cursor:
+    """The stored path of one message, as one attempt follows it.
+
+    Args:
+        page: The journal. A message that has begun nothing has an empty one.
+
+    Attributes:
+        entries: The asks, steps and marks of the journal, by their ids.
+        began: When each wait without an end has first begun, on the clock of `now`.
+        has_branches: Whether an earlier attempt had two waits at once.
+        departure: How this attempt has left the path, once it has.
+    """
+
+    def __init__(self, actor: str, page: JournalPage, now: float) -> None:
+        self._actor = actor
+        self.path = page.path or StoredPath([], {}, {}, Departure(0), False, False)
+        self.entries = {each.id: each for each in page.entries or ()}
+        self.began = {wait: now - age for wait, age in self.path.ages.items()}
+        self.has_branches = False
+        self.departure: Departure | None = None
+        # These map the id of a wait to the place of its beginning, and of its end, in `path.events`.
+        self._beginnings: dict[bytes, int] = {}
+        self._ends: dict[bytes, int] = {}
+        self._waived: set[bytes] = set()
+        for place, event in enumerate(self.path.events):
+            self._read(place, event)
+        self._unasked = set(self._beginnings)
+        # The places of the events that must still happen. An end joins them once the method has asked for its wait.
+        self._pending = {place for wait, place in self._beginnings.items() if wait not in self._waived}
+        self._owed = len(self._pending)
+        # This heap has the pending places, and some that have passed.
+        self._heap = sorted(self._pending)
+
+    def _read(self, place: int, event: PathEvent) -> None:
+        if event.kind in BEGINNINGS:
+            self.has_branches |= len(self._beginnings) > len(self._ends)
+            self._beginnings[event.wait] = place
+            self._waived.discard(event.wait)
+        elif event.kind is EventKind.ENDED:
+            self._ends[event.wait] = place
+        elif event.kind is EventKind.WAIVED:
+            self._waived.add(event.wait)
+        else:
+            self._ends.pop(event.wait, None)
+        if event.kind is EventKind.PATCH:  # A patch ends where it begins.
+            self._ends[event.wait] = place
+
+    # -- the earlier attempts ---------------------------------------------------------------------------------------------------
+
+    @property
+    def count(self) -> int:
+        """The number of waits that the earlier attempts began."""
+        return len(self._beginnings)
+
+    def knows(self, wait: bytes) -> bool:
+        """Return whether an earlier attempt began a wait."""
+        return wait in self._beginnings
+
+    def is_new(self, wait: bytes) -> bool:
+        """Return whether the path must gain a wait before that wait may run."""
+        return wait not in self._beginnings or wait in self._waived
+
+    def has_end(self, wait: bytes) -> bool:
+        return wait in self._ends
+
+    def failure_of(self, wait: bytes) -> MarkKind | None:
+        """Return the kind of the stored failure of a wait, if it has one."""
+        mark = self.entries.get(failure_id(wait)) if self.entries else None
+        return None if mark is None else mark_of(mark)
+
+    # -- this attempt -----------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_done(self) -> bool:
+        """Whether all stored events have happened again, so that new work may begin."""
+        return not self._pending
+
+    @property
+    def is_at_end(self) -> bool:
+        """Whether no earlier attempt has got further, not even in a waived part."""
+        return not (self._pending or self._unasked)
+
+    @property
+    def owes_waits(self) -> bool:
+        """Whether the method has yet to ask for some wait. Any thread may read this."""
+        return self._owed > 0
+
+    @property
+    def next(self) -> PathEvent | None:
+        """The event that must happen next."""
+        while self._heap and self._heap[0] not in self._pending:
+            heapq.heappop(self._heap)
+        return self.path.events[self._heap[0]] if self._heap else None
+
+    @property
+    def patience(self) -> float:
+        """The seconds for which the method may stall before the next event."""
+        event = self.next
+        return (event.seconds if event else 0.0) + MARGIN * 2.0 ** min(self.path.departure.number, 32)
+
+    def note_asked(self, wait: bytes) -> None:
+        """Note that the method has asked for a wait. Branches may do so in any order."""
+        if wait not in self._unasked:
+            return
+        self._unasked.remove(wait)
+        self._owed -= wait not in self._waived
+        self._pending.discard(self._beginnings[wait])
+        if (end := self._ends.get(wait)) is not None and end != self._beginnings[wait]:
+            self._pending.add(end)
+            heapq.heappush(self._heap, end)
+
+    def note_ended(self, wait: bytes) -> None:
+        """Note that a wait has ended as it did before."""
+        self._pending.discard(self._ends[wait])
+
+    # -- leaving the path -------------------------------------------------------------------------------------------------------
+
+    def depart(self, instead: Sequence[PathEvent] = ()) -> PathChanged:
+        """Return the error for an attempt that waits for `instead`, or has ended."""
+        events = self.path.events
+        places = [place for place in sorted(self._pending) if events[place].kind in BEGINNINGS]
+        expected = [events[place] for place in places]
+        if instead and (event := self.next) is not None and event.kind is EventKind.ENDED:
+            beginning = events[self._beginnings[event.wait]]
+            expected.insert(0, PathEvent(event.kind, event.wait, event.seconds, beginning.label, beginning.callee))
+        self.departure = Departure(self.path.departure.number + 1, _shown(expected), _shown(instead))
+        came = f"waits for {listed(map(describe_event, instead))}" if instead else "has ended"
+        if {event.label for event in instead if event.callee} & {event.label for event in expected if event.callee}:
+            came += ", with another key or other arguments"
+        return PathChanged(
+            f"this attempt has left the path of the earlier ones, so it has begun nothing: it {came}, but they had "
+            f"{listed(map(self._describe, expected))}. Go back to the earlier code, put the change behind self.node.patched, or see "
+            f"`coterie actors paths {as_argument(self._actor)}` and accept the new path. If the code is unchanged, make it take the same "
+            "path each time: take changing values from steps, and create the tasks for asyncio.as_completed first"
+        )
+
+    def _describe(self, event: PathEvent) -> str:
+        if event.kind is not EventKind.ENDED:
+            return describe_event(event)
+        was_stopped = self.failure_of(event.wait) is MarkKind.INTERRUPTED
+        return f"{'stopped' if was_stopped else 'got the outcome of'} {describe_event(event)}"
+
+
+def _shown(events: Iterable[PathEvent]) -> list[PathEvent]:
+    return list(islice(events, MAX_SHOWN_EVENTS))

@@ -1,0 +1,70 @@
+"""Gives each wait of a strict message an id that is the same in each attempt.
+
+Pure code. A step is known by its name, and an ask by its callee, its method and its arguments. A count tells equal ones apart.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+from coterie.actors.errors import InvalidRequest
+from coterie.durable.turns.asks import Asked, Beginning, StepStart
+from coterie.state.durable.commands import Recorded, key_in
+from coterie.state.tables import text_key
+
+
+class WaitNames:
+    """The ids of the waits of one attempt.
+
+    Args:
+        call: Identifies the message.
+        entries: Its journal, by id.
+    """
+
+    def __init__(self, call: tuple[str, ...], entries: Mapping[bytes, Recorded]) -> None:
+        self._call = call
+        self._entries = entries
+        # A deploy can change the meaning of an ask but keep its bytes. This maps an ask's kind and digest to its stored meaning.
+        self._meanings = {(each.kind, each.digest): each.meaning for each in entries.values() if each.callee}
+        self._counts: Counter[bytes] = Counter()
+        self._steps: set[str] = set()  # The names of the steps that are open, or have a result.
+
+    def identify(self, wait: Beginning) -> bytes:
+        """Give a wait the id of its entry, and return its own id. Raises InvalidRequest."""
+        return self._of_ask(wait) if isinstance(wait, Asked) else self._of_step(wait)
+
+    def of_patch(self, name: str) -> bytes:
+        return text_key(*self._call, "patch", name)
+
+    def free(self, wait: Beginning) -> None:
+        """Let the method use the name of a step again, since that step has failed."""
+        if isinstance(wait, StepStart):
+            self._steps.discard(wait.name)
+
+    def _of_step(self, wait: StepStart) -> bytes:
+        if wait.name in self._steps:
+            raise InvalidRequest(f"this call already has a step {wait.name!r}; give each step its own name, as in f'charge {{customer}}'")
+        self._steps.add(wait.name)
+        wait.step = wait.step._replace(id=self._numbered(text_key(*self._call, "step", wait.name)))
+        return wait.step.id
+
+    def _of_ask(self, wait: Asked) -> bytes:
+        ask = wait.ask
+        kind = text_key(ask.actor, key_in(ask.mail.headers), wait.name)
+        if ask.mail.ticket:
+            # All asks with one `message_id` share an entry, so the callee's answer outlasts the cluster's memory of that id.
+            wait.ask = ask._replace(id=text_key(*self._call, kind.hex(), ask.mail.ticket.hex()), digest=b"")
+            return self._numbered(wait.ask.id)
+        meaning = self._meanings.get((kind, ask.digest), wait.meaning)
+        ask_id = self._numbered(text_key(*self._call, "ask", kind.hex(), meaning.hex()))
+        stored = self._entries.get(ask_id)
+        wait.ask = ask._replace(id=ask_id, digest=ask.digest if stored is None else stored.digest)
+        wait.meaning = meaning
+        return ask_id
+
+    def _numbered(self, first_id: bytes) -> bytes:
+        """Return `first_id` for its first use, and another id for each further one."""
+        earlier = self._counts[first_id]
+        self._counts[first_id] += 1
+        return text_key(first_id.hex(), str(earlier)) if earlier else first_id

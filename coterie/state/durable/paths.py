@@ -1,0 +1,75 @@
+"""Stores the path of a strict message in its journal. Pure code.
+
+The path is one sequence of events: a wait began, or the method got its outcome. The process orders the events, and these rules only record
+them. Each commit that begins work adds one entry of the kind PATH, whose `digest` has the events. Further entries of that kind count the
+failures of a wait, or describe the latest departure from the path.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from coterie.state.durable.commands import Departure, EventKind, MarkKind, PathEvent, PathNote, StoredPath, Tries, mark_of
+from coterie.state.durable.journal_entries import Entry
+from coterie.state.tables import Table, pack, text_key
+
+# The first events of a message have this id. So the entry with this id says that the message has begun under the strict rules.
+FIRST_ID: Final = text_key("path")
+DEPARTURE_ID: Final = text_key("departure")
+BEGINNINGS: Final = (EventKind.STEP, EventKind.ASK, EventKind.PATCH)
+# These are the labels of the three sorts of entries.
+_EVENTS: Final = "events"
+_TRIES: Final = "tries"
+_DEPARTURE: Final = "departure"
+_decode_events: Final = msgspec.msgpack.Decoder(list[PathEvent]).decode
+_decode_tries: Final = msgspec.msgpack.Decoder(Tries).decode
+_decode_departure: Final = msgspec.msgpack.Decoder(Departure).decode
+
+
+def failure_id(wait: bytes) -> bytes:
+    """Return the id of the mark that has the failure of a wait, if it has failed."""
+    return text_key(wait.hex(), "failure")
+
+
+def describe_event(event: PathEvent) -> str:
+    """Name the wait that an event begins. The text has no key and no argument."""
+    if event.callee:
+        return f"the ask of {event.label or 'a value':.200} to the actor {event.callee!r:.200}"
+    return f"the {'patch' if event.kind is EventKind.PATCH else 'step'} {event.label!r:.200}"
+
+
+def store_note(entries: Table[Entry], row: bytes, note: PathNote, count: int, now: float) -> None:
+    """Add a note to the journal with this row. `count` is the journal's next number."""
+
+    def put(entry_id: bytes, label: str, value: object) -> None:
+        entry = Entry(entry_id, pack(value), MarkKind.PATH.encode(), label=label, begun=count, since=now)
+        (entries.add if entries.get(row + entry_id) is None else entries.replace)(row + entry_id, entry)
+
+    if note.events:
+        put(FIRST_ID if entries.get(row + FIRST_ID) is None else text_key("path", str(count)), _EVENTS, note.events)
+    if note.tries is not None:
+        put(text_key(note.tries.wait.hex(), _TRIES), _TRIES, note.tries)
+    if note.departure is not None:
+        put(DEPARTURE_ID, _DEPARTURE, note.departure)
+
+
+def read_path(entries: Iterable[Entry], now: float, is_cancelled: bool, is_too_late: bool) -> StoredPath:
+    """Return the path that the entries of a strict journal describe."""
+    path = StoredPath([], {}, {}, Departure(0), is_cancelled, is_too_late)
+    for entry in sorted((each for each in entries if mark_of(each) is MarkKind.PATH), key=lambda each: each.begun):
+        if entry.label == _DEPARTURE:
+            path.departure = _decode_departure(entry.digest)
+        elif entry.label == _TRIES:
+            tries = _decode_tries(entry.digest)
+            path.tries[tries.wait] = tries
+        else:
+            for event in _decode_events(entry.digest):
+                path.events.append(event)
+                if event.kind in BEGINNINGS:
+                    path.ages.setdefault(event.wait, max(0.0, now - entry.since))
+                elif event.kind is EventKind.ENDED:
+                    path.ages.pop(event.wait, None)
+    return path
