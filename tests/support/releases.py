@@ -15,6 +15,25 @@ from tests.support.processes.nodes import Node
 FIRST = "45ca5a3"  # the earliest version that works with the current one. Its node runs in a thread
 RELEASED = "b4580e9"  # version 0.1.0, the first with maps, locks and jobs
 WITH_TASKS = "3150772"  # version 0.2.0, the first with tasks
+# The commit of each release since then. Add the latest release when the work on the next version begins.
+COMMITS = {
+    "0.2.0": WITH_TASKS,
+    "0.3.0": "0cf8f4b3",
+    "0.4.0": "d521e642",
+    "0.5.0": "14081bf0",
+    "0.6.0": "852ee6f4",
+    "0.7.0": "838e38c6",
+    "0.8.0": "1fee51b4",
+    "0.9.0": "f6d49fc6",
+    "0.10.0": "b4cfc48b",
+}
+# The only release with which this version must share a running cluster. CI tests the upgrade from it.
+PREVIOUS = list(COMMITS)[-1]
+
+
+def with_previous(*earlier: str) -> list[object]:
+    """Return the parameters of a test that CI runs for the previous release, and `make release` for these others."""
+    return [*(version for version in earlier if version != PREVIOUS), pytest.param(PREVIOUS, marks=pytest.mark.integration)]
 
 
 def checkout(commit: str, root: Path) -> Path:
@@ -26,7 +45,9 @@ def checkout(commit: str, root: Path) -> Path:
     if archive.returncode:
         pytest.skip(f"this takes a git clone that has commit {commit}: {archive.stderr.decode().strip()}")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(root, filter="data")
+        # Python 3.11.2 has no filters and ignores this attribute. Later versions warn if no filter is chosen.
+        files.extraction_filter = getattr(tarfile, "data_filter", None)
+        files.extractall(root)
     for part in ("actors", "proto", "transport"):
         (root / "coterie" / part).unlink(missing_ok=True)
         (root / part).rename(root / "coterie" / part)
