@@ -211,3 +211,53 @@ def test_a_class_without_finish_cannot_be_cancelled():
             courier.cancel()
         with pytest.raises(AssertionError, match="finish=True"), courier.cancel_after("ship"):
             courier.tell(Courier.ship)
+
+
+class Reminder(ClusterActor[int]):
+    def remind(self) -> None:
+        for number in range(3):
+            try:
+                self.node.using(give_up_after="1h").step("ship", service, "ship")
+            except GaveUp:
+                self.node.step(f"alert {number}", service, "alert")
+
+
+class AsyncReminder(AsyncClusterActor[int]):
+    async def remind(self) -> None:
+        for number in range(3):
+            try:
+                await self.node.using(give_up_after="1h").step("ship", service, "ship")
+            except GaveUp:
+                await self.node.step(f"alert {number}", service, "alert")
+
+
+@pytest.mark.parametrize("cls", [Reminder, AsyncReminder])
+def test_each_round_of_a_loop_has_its_own_deadline(cls):
+    down.add("ship")
+    with LocalActor(cls, finish=True) as reminder:
+        with stuck():
+            reminder.tell(cls.remind)
+        for alerts in range(3):
+            with contextlib.suppress(ConnectionError):
+                reminder.advance(3000)
+            assert done == ["alert"] * alerts
+            with contextlib.suppress(ConnectionError):
+                reminder.advance(601)
+            assert done == ["alert"] * (alerts + 1)
+
+
+@pytest.mark.parametrize("is_waiting", [False, True])
+@pytest.mark.parametrize("cls", [Cart, AsyncCart])
+def test_a_cancel_affects_no_later_message(cls, is_waiting):
+    down.add("ship")
+    with LocalActor(cls, finish=True) as cart:
+        with stuck():
+            cart.tell(cls.buy)
+        if is_waiting:
+            with contextlib.suppress(ConnectionError):
+                cart.tell(cls.buy)
+        down.clear()
+        cart.cancel()
+        if not is_waiting:
+            cart.tell(cls.buy)
+        assert done == [*REFUNDED, "charge", "ship"]

@@ -153,3 +153,38 @@ def test_the_findings_of_a_lost_attempt_leave_room_for_that_about_low_counts():
     first, *_, last = carts.page().records[0].findings
     assert first == "the step 'book 0' had no outcome when its attempt was lost"
     assert last == "over 100 steps began again, so some counts of starts are too low"
+
+
+def test_a_suspect_record_keeps_only_the_classes_of_its_errors(carts):
+    carts.send("a")
+    seq = carts.state.actors.numbered
+    charge = Step(b"charge".ljust(16), "", seq, "charge")
+    failed = Run("retried", "", seq, seq, 1, 0.1, error="OSError: card 4111", errors=((charge.id, "KeyError: card 4111"),))
+    carts.work("w", carts.step("a", notes=Notes(steps=[charge]), runs=(failed,), handled=0, ending=""), history=DAY)
+    last = Run("letter", "", seq, seq, 2, 0.1, error="ValueError: card 4111", findings=("twice",))
+    carts.work("w", carts.step("a", runs=(last,)), history=DAY)
+
+    def errors():
+        (record,) = carts.page().records
+        return [each.error for each in (record, *record.attempts, *record.steps)]
+
+    classes = ["ValueError", "OSError", "ValueError", "KeyError"]
+    assert errors() == [f"{name}: card 4111" for name in classes]
+    carts.now += DAY
+    assert errors() == classes
+    assert "card 4111" not in repr(carts.page())
+    assert carts.recorded(contains="card 4111") == []
+
+
+@pytest.mark.parametrize("order", [("long", "large"), ("large", "long")])
+def test_a_deploy_uses_the_largest_age_and_the_largest_budget_of_its_workers(order):
+    options = {"long": {"history": 7 * DAY, "history_budget": 1 << 20}, "large": {"history": DAY, "history_budget": 8 << 20}}
+    carts = Recording()
+    for worker in order:
+        carts.join(worker, **options[worker])
+    for worker in order:
+        carts.work(worker, **options[worker])
+        assert (carts.page().age, carts.page().budget) == (7 * DAY, 8 << 20)
+    carts.leave("large")
+    carts.work("long", **options["long"])
+    assert (carts.page().age, carts.page().budget) == (7 * DAY, 1 << 20)

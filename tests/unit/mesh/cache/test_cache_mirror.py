@@ -156,3 +156,28 @@ def test_the_lease_ends_as_soon_as_another_node_may_serve(mirror, reader, event)
         assert reader.get("c", [b"k"], began) is None
     finally:
         node.stop()
+
+
+REMOVALS = {
+    "put": lambda store: store.put("c", b"k", b"new", math.inf, 0.0),
+    "put of an expired value": lambda store: store.put("c", b"k", b"new", 0.0, 0.0),
+    "put of too large a value": lambda store: store.put("c", b"k", bytes(store.size), math.inf, 0.0),
+    "delete": lambda store: store.delete("c", b"k", 0.0),
+    "clear": lambda store: store.clear("c"),
+    "clear_all": Store.clear_all,
+    "handover": Store.take,
+    "eviction": lambda store: [store.put("other", b"%d" % number, bytes(1000), math.inf, 0.0) for number in range(200)],
+}
+
+
+@pytest.mark.parametrize("removal", REMOVALS)
+def test_a_value_that_leaves_the_store_leaves_the_mirror(mirror, reader, removal):
+    store = Store(1 << 16)
+    store.mirror = mirror
+    store.put("c", b"k", b"stale", math.inf, 0.0)
+    mirror.put("c", b"k", b"stale", math.inf)
+    assert reader.get("c", [b"k"], 0.0) == [b"stale"]
+    REMOVALS[removal](store)
+    assert reader.get("c", [b"k"], 0.0) is None
+    mirror.renew(0.0, lambda: math.inf)
+    assert reader.get("c", [b"k"], 0.0) is None
