@@ -12,8 +12,8 @@ import grimp
 ROOT = Path(__file__).resolve().parent.parent
 IMAGE = ROOT / "docs" / "images" / "imports.svg"
 
-SHARED = "shared modules"
-VERSION = ("coterie", "coterie.commit", "coterie.deprecated")  # every package may import these, and they import nothing
+# These modules have the version, earlier names and the hooks of other programs. They are no layer of their own.
+OMITTED = ("commit", "deprecated", "moved", "entry_points")
 
 BOX = 150, 28  # width and height in pixels
 STEP = 170, 60  # distance between the centres of two boxes
@@ -23,34 +23,25 @@ HEAD = """<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {0} {1}" width="{
 """
 
 
-def part_of(module: str, packages: frozenset[str]) -> str:
-    """Return the box of a module: its package, or `SHARED` for most modules directly in `actors/`."""
-    _, *path = module.split(".")
-    if module in VERSION or path == ["actors"]:
-        return SHARED
-    if path[0] in ("transport", "proto"):
-        return path[0]
-    if path == ["__main__"]:
+def part_of(module: str) -> str:
+    """Return the box of a module: its package, or `coterie` for the public API."""
+    package = module.split(".")[1]
+    if package in ("actors", "transport", "proto"):
+        return package
+    if package == "__main__":
         return "coterie/cli"
-    if path[0] in ("adapters", "flask", "limits"):
+    if package in ("adapters", "flask", "limits"):
         return "other adapters"
-    if path == ["entry_points", "celery_command"]:
-        return "coterie/celery"
-    if path[0] != "actors":
-        return f"coterie/{path[0]}" if path[0] in ("celery", "cli", "django") else "coterie"
-    if f"coterie.actors.{path[1]}" in packages:
-        return f"actors/{path[1]}"
-    return f"actors/{path[1]}.py" if path[1] in ("mesh", "errors", "event_bus") else SHARED
+    return f"coterie/{package}" if (ROOT / "coterie" / package).is_dir() else "coterie"
 
 
 def imports() -> dict[str, set[str]]:
     """Return {box: the boxes that it imports}. Imports for type checkers alone don't count."""
     graph = grimp.build_graph("coterie", exclude_type_checking_imports=True, cache_dir=None)
-    packages = frozenset(module for module in graph.modules if graph.find_children(module))
-    found: dict[str, set[str]] = {part_of(module, packages): set() for module in sorted(graph.modules)}
-    for module in graph.modules:
-        part = part_of(module, packages)
-        found[part] |= {part_of(imported, packages) for imported in graph.find_modules_directly_imported_by(module)} - {part}
+    parts = {module: part_of(module) for module in sorted(graph.modules) if module != "coterie" and module.split(".")[1] not in OMITTED}
+    found: dict[str, set[str]] = {part: set() for part in parts.values()}
+    for module, part in parts.items():
+        found[part] |= {parts[imported] for imported in graph.find_modules_directly_imported_by(module) if imported in parts} - {part}
     return found
 
 
