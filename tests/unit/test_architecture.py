@@ -1,4 +1,4 @@
-"""The tables of docs/internals/architecture.md agree with the code."""
+"""The tables of docs/internals/architecture.md and actors/README.md agree with the code."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/internals/architecture.md").read_text()
 
 
-def rows(first_column: str) -> list[list[str]]:
+def rows(first_column: str, page: str = PAGE) -> list[list[str]]:
     """Return the cells of the table whose first column has this title."""
-    table = PAGE.partition(f"\n| {first_column} | ")[2].partition("\n\n")[0]
+    table = page.partition(f"\n| {first_column} | ")[2].partition("\n\n")[0]
     return [line.strip("| ").split(" | ") for line in table.splitlines()[2:]]
 
 
@@ -46,6 +46,12 @@ def test_the_page_opens_with_the_six_actors_and_the_readme_links_there() -> None
     assert "](docs/internals/architecture.md#the-six-actors-of-a-node)" in (ROOT / "README.md").read_text()
     concerns = [actor_in(row[1]).concern for row in rows("actor")]
     assert concerns == ["membership", "raft", "publisher", "subscriber", "management", "events"]
+
+
+def test_the_readme_of_actors_opens_with_the_same_table() -> None:
+    readme = (ROOT / "actors/README.md").read_text()
+    assert re.findall(r"^\| (\w+) ", readme, re.M)[0] == "actor"
+    assert rows("actor", readme) == [[cell.replace("`actors/", "`") for cell in row] for row in rows("actor")]
 
 
 @pytest.mark.parametrize("row", rows("actor"), ids=lambda row: row[0])

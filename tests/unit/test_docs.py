@@ -26,7 +26,8 @@ from tools import (
 )
 
 ROOT = Path(__file__).parents[2]
-PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
+READMES = sorted({path.resolve() for folder in ("actors", "coterie") for path in (ROOT / folder).rglob("README.md")})
+PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")), *READMES]
 FOLDERS = ("actors", "benchmarks", "coterie", "deploy", "docs", "examples", "proto", "tests", "tools", "transport")
 # These look like paths of the repository, but nodes and commands create them. Five are names of threads.
 ELSEWHERE = {
@@ -58,7 +59,7 @@ OF_GO_CLUSTER = frozenset(
     )
 )
 
-pages = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+pages = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)) if page in READMES else page.name)
 
 
 @functools.cache
@@ -132,12 +133,26 @@ def test_files_exist(page: Path) -> None:
     names = {path.rpartition("/")[2] for path in all_files()}
     for word in in_backticks(page):
         path = word.partition("::")[0].rstrip("/")
-        if path in ELSEWHERE:
+        if path in ELSEWHERE or (page in READMES and (page.parent / path).exists()):
             continue
         if re.fullmatch(rf"({'|'.join(FOLDERS)})/[\w./-]+", path):
             assert (ROOT / path).exists(), f"{page.name}: {word}"
         elif re.fullmatch(r"[\w-]+\.(py|md|proto|json|mdb)", path):
             assert path in names, f"{page.name}: {word}"
+
+
+@pytest.mark.parametrize("page", READMES, ids=lambda page: str(page.parent.relative_to(ROOT)))
+def test_a_readme_fits_one_screen_and_its_paths_exist(page: Path) -> None:
+    """A path with a folder begins at the README or at the root."""
+    assert len(text_of(page).splitlines()) <= 45
+    for path in in_backticks(page):
+        if re.fullmatch(r"[\w.-]+/[\w./-]*", path):
+            assert (page.parent / path).exists() or (ROOT / path).exists(), path
+
+
+def test_each_main_package_has_a_readme() -> None:
+    features = ("service", "sdk", "durable", "taskqueue", "topics", "node", "state", "mesh")
+    assert {ROOT / "actors", ROOT / "coterie", *(ROOT / "coterie" / name for name in features)} <= {page.parent for page in READMES}
 
 
 @pages
