@@ -145,6 +145,8 @@ nav:
           - راه‌اندازی دستی سه نود: reference/by-hand-fa.md
   - Internals:
       - Architecture: internals/architecture.md
+      - Recipes for contributors: internals/recipes.md
+      - Testing coterie: internals/testing.md
       - Formats: internals/formats.md
       - Benchmarks: internals/benchmarks.md
       - Known failures of similar systems: internals/known-failures.md
