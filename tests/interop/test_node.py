@@ -18,7 +18,7 @@ from coterie.node.reference import ClusterRef
 from coterie.proto.gossip_messages import ALIVE, LEFT
 from tests.interop.support import LinePeer, believes, from_go
 
-pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.go, pytest.mark.long, pytest.mark.integration, pytest.mark.timeout(300)]
 
 FAILURE = 20.0
 

@@ -19,11 +19,12 @@ import pytest
 
 from tests.support.ports import free_address, free_port
 from tests.support.processes.commands import ROOT, Program
+from tests.support.releases import COMMITS, FIRST, PREVIOUS, RELEASED
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
-RELEASES = ("45ca5a3", "b4580e9", "3150772", "0cf8f4b3", "d521e642", "14081bf0", "852ee6f4", "838e38c6", "1fee51b4", "f6d49fc6")
+RELEASES = (FIRST, RELEASED, *COMMITS.values())
 SUBSCRIPTIONS = ("test_app", "bank", "models", "settings", "tasks", "views", "wsgi", "migrations/0001_initial")
 TIMEOUT = 120.0
 
@@ -135,7 +136,7 @@ CHECKS = {
     ("shop/test_app.py", "shop/app.py"): functools.partial(its_tests, path="examples/shop/test_app.py"),
     ("chat/test_app.py", "chat/app.py", "chat/model.py", "chat/agent.py"): functools.partial(its_tests, path="examples/chat/test_app.py"),
     ("fleet/test_app.py", "fleet/app.py"): functools.partial(its_tests, path="examples/fleet/test_app.py"),
-    ("saga/test_app.py", "saga/app.py", "saga/bank.py"): functools.partial(its_tests, path="examples/saga/test_app.py"),
+    ("saga/test_app.py", "saga/app.py", "saga/bank.py", "saga/courier.py"): functools.partial(its_tests, path="examples/saga/test_app.py"),
     ("tutorial/test_app.py", "tutorial/app.py"): functools.partial(its_tests, path="examples/tutorial/test_app.py"),
     tuple(f"subscriptions/{name}.py" for name in SUBSCRIPTIONS): functools.partial(its_django_tests, path="examples/subscriptions"),
 }
@@ -151,16 +152,18 @@ def code_of(source: bytes) -> str:
 
 
 def versions() -> list[object]:
-    """Return each version of each example, with the first release that has it."""
+    """Return each version of each example, with the latest release that has it. CI runs those of the previous release."""
     found = {}
     for names in CHECKS:
-        for commit in RELEASES:
+        for commit in reversed(RELEASES):
+            marks = [pytest.mark.integration] if commit == COMMITS[PREVIOUS] else []
             sources = tuple(examples_of(commit).get(f"examples/{name}", b"") for name in names)
             if sources[0]:  # its other files may have come later
-                found.setdefault(tuple(map(code_of, sources)), pytest.param(commit, names, id=f"{names[0]}-{commit}"))
+                found.setdefault(tuple(map(code_of, sources)), pytest.param(commit, names, id=f"{names[0]}-{commit}", marks=marks))
     return list(found.values())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("commit", RELEASES)
 def test_every_example_of_a_release_has_a_check(commit: str) -> None:
     if not examples_of(commit):

@@ -228,6 +228,7 @@ def test_a_worker_shares_the_node_of_another_version(tmp_path: Path, released: P
     assert outcomes["append", "ok"] > 10 and outcomes["put", "ok"] > 3, outcomes
 
 
+@pytest.mark.long
 def test_a_class_waits_until_the_last_node_of_0_5_0_is_upgraded(tmp_path: Path) -> None:
     class Counter(ClusterActor[int]):
         def on_receive(self, message: int) -> int:

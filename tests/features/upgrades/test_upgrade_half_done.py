@@ -1,4 +1,4 @@
-"""Calls that 0.8.0 has left half done finish during a rolling upgrade, and after a deploy that sets `finish=True`."""
+"""Calls that a release has left half done finish during a rolling upgrade, and after a deploy that sets `finish=True`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.chaos.upgrades import stored_format
 from tests.features.upgrades import half_done
 from tests.features.upgrades.half_done import STAGES, Ledger, Meter, Order
 from tests.features.upgrades.hosts import HOSTS, WAIT, Hosts
-from tests.support.releases import checkout
+from tests.support.releases import COMMITS, checkout, with_previous
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -86,7 +86,7 @@ class Shop:
             eventually(lambda key=key, before=before: self.meter(key).state() > before, within=WAIT)
 
 
-def check_bank(bank: Path, fees: dict[str, int]) -> None:
+def check_bank(bank: Path, fees: dict[str, int], release: str) -> None:
     """A bank takes money once for each idempotency key, so each payment must have exactly one of its own."""
     requests = {path.name: [line.split() for line in path.read_text().splitlines()] for path in bank.iterdir()}
     orders = [f"{stage}.{kind}" for stage in STAGES for kind in CALLS]
@@ -98,16 +98,17 @@ def check_bank(bank: Path, fees: dict[str, int]) -> None:
     assert len(set().union(*keys.values())) == len(owed), "two payments share a key"
     versions = {payment: [version for _, version in lines] for payment, lines in requests.items()}
     for order in orders:
-        assert versions[f"{order}.deposit"] == ["0.8.0"], f"{order} has repeated a finished step"
+        assert versions[f"{order}.deposit"] == [release], f"{order} has repeated a finished step"
         if order.startswith(STAGES[2:]) and not order.endswith(".ask"):
-            assert set(versions[f"{order}.rest"]) == {"0.8.0", __version__}, f"both versions must have tried the rest of {order}"
+            assert set(versions[f"{order}.rest"]) == {release, __version__}, f"both versions must have tried the rest of {order}"
     print(
         len(orders), "calls and", sum(fees.values()), "ticks made", len(owed), "payments in", sum(map(len, requests.values())), "requests"
     )
 
 
-def test_half_done_calls_pay_once_through_a_rolling_upgrade_and_a_deploy_with_finish(tmp_path: Path) -> None:
-    old = checkout("1fee51b4", tmp_path / "old")
+@pytest.mark.parametrize("release", with_previous("0.8.0"))
+def test_half_done_calls_pay_once_through_a_rolling_upgrade_and_a_deploy_with_finish(tmp_path: Path, release: str) -> None:
+    old = checkout(COMMITS[release], tmp_path / "old")
     (tmp_path / "bank").mkdir()
     with contextlib.ExitStack() as stack:
         hosts = Hosts(tmp_path, stack, half_done)
@@ -152,4 +153,4 @@ def test_half_done_calls_pay_once_through_a_rolling_upgrade_and_a_deploy_with_fi
         eventually(lambda: not any(each.waiting or each.problems for each in client.status().actors), within=WAIT)
         hosts.stop("a")
         assert stored_format(SimpleNamespace(data=tmp_path / "a" / "data")) == NEWEST_FORMAT
-    check_bank(tmp_path / "bank", fees)
+    check_bank(tmp_path / "bank", fees, release)

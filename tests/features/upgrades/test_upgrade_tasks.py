@@ -19,23 +19,12 @@ from tests.chaos.tasks import DRAINING, TaskCluster, check_log
 from tests.chaos.upgrades import leave_behind, make_leader, runs_from, stored_format, use_shared_state, with_current_clients
 from tests.support.lines import complete_lines
 from tests.support.processes.nodes import CommandFailed, Node
-from tests.support.releases import WITH_TASKS, checkout
+from tests.support.releases import COMMITS, checkout, with_previous
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
-# Their logs have the formats 5 to 12.
-RELEASES = {
-    "0.2.0": WITH_TASKS,
-    "0.3.0": "0cf8f4b3",
-    "0.4.0": "d521e642",
-    "0.5.0": "14081bf0",
-    "0.6.0": "852ee6f4",
-    "0.7.0": "838e38c6",
-    "0.8.0": "1fee51b4",
-    "0.9.0": "f6d49fc6",
-}
 BEFORE_STORES = ("0.2.0", "0.3.0")
-WITH_KEYS = ("0.7.0", "0.8.0", "0.9.0")
+BEFORE_ACTORS = (*BEFORE_STORES, "0.4.0", "0.5.0")
 TASKS = 600  # at least
 STEP = 50  # tasks between two steps
 
@@ -137,12 +126,12 @@ class BusyCampaign(Campaign):
     check_log = staticmethod(check_log)
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", with_previous(*COMMITS))
 def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(tmp_path: Path, release: str) -> None:
     """Each version leads while the other follows. A new worker uses an old node, and at the end an old worker uses a new one."""
-    old = with_current_clients(checkout(RELEASES[release], tmp_path / "old"))
+    old = with_current_clients(checkout(COMMITS[release], tmp_path / "old"))
     # A short log and frequent states, so that the versions exchange snapshots with tasks.
-    kind = ClusterWithKeys if release in WITH_KEYS else ClusterWithActors if release == "0.6.0" else BusyCluster
+    kind = BusyCluster if release in BEFORE_ACTORS else ClusterWithActors if release == "0.6.0" else ClusterWithKeys
     cluster = kind(tmp_path, 3, None, 1.0, trailing_entries=10, command_snapshot_every=100)
     campaign = BusyCampaign(cluster, random.Random(0), print, ())
     first, second, third = cluster.nodes
