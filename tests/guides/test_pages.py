@@ -16,7 +16,7 @@ from tests.support.tutorial_ports import taken_port
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")), *sorted((ROOT / "examples").glob("*.md"))]
 RUNNING = [page for page in PAGES if any(map(runs, blocks(page)))]
-FIRST = ("README.md",)  # `make test` runs what newcomers read first, `make long` the other pages
+FIRST = ("README.md",)  # `make test` runs what newcomers read first, `make release` the other pages
 TUTORIAL = ROOT / "docs/start/tutorial.md"
 TUTORIAL_PRINTS = (
     "Billing is ready",
@@ -93,7 +93,7 @@ def logs_in(directory: Path) -> str:
 
 
 def test_the_tutorial_runs_on_a_laptop(tmp_path: Path) -> None:
-    """The rest starts many processes, so only `make long` runs the whole page."""
+    """The rest starts many processes, so only `make release` runs the whole page."""
     laptop, heading, rest = TUTORIAL.read_text().partition("## 4. Run three replicas")
     assert heading
     laptop += rest[rest.index("## 7. Use tasks") :]

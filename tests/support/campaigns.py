@@ -1,7 +1,7 @@
 """The size of tests that try many seeds or generated examples.
 
-`make test` runs a quarter of each campaign. `make long`, and pytest by itself, run all of it.
-`make long` finds these tests by the marker `campaign`, or by the one that Hypothesis adds.
+`make test` runs a quarter of each campaign. `make release`, and pytest by itself, run all of it.
+`make release` finds these tests by the marker `campaign`, or by the one that Hypothesis adds.
 """
 
 from __future__ import annotations

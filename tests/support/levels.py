@@ -2,6 +2,7 @@
 
 A test in one of the folders `PURE` is in `make test`, unless it has the marker `ci`.
 A test in any other folder starts real nodes. It is only in CI, unless it has the marker `smoke`.
+A test with the marker `long` has no level. `make release` runs it, or CI if it also has the marker `integration`.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ def threads() -> dict[str, str]:
 
 EVENT_LOOPS = ("http", "grpc-json")
 ENDS_THE_NODE = sorted(name for name, then in threads().items() if then == "the node fails")
-# A node takes seconds to notice the end of a thread. So `make test` tries one of each kind, and `make long` the others.
+# A node takes seconds to notice the end of a thread. So `make test` tries one of each kind, and `make release` the others.
 SAMPLE = ("supervisor", "raft", "events", "gossip-udp", "http")
 
 
