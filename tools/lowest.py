@@ -2,15 +2,16 @@
 
 It takes all other packages from the environment that runs this module. It has its own interpreter and scripts,
 so that child processes get the same versions, whatever variables a test gives them.
+That interpreter is the system's if it is an earlier patch release, such as Debian 12's Python 3.11.2.
 """
 
 from __future__ import annotations
 
+import platform
 import subprocess
 import sys
 import sysconfig
 import tomllib
-import venv
 from pathlib import Path
 
 from packaging.requirements import Requirement
@@ -18,6 +19,7 @@ from packaging.version import Version
 
 ROOT = Path(__file__).resolve().parent.parent
 EXTRAS = ("celery", "gocluster")  # not `otlp`, which would raise the version of OpenTelemetry's SDK
+SYSTEM_PYTHON = Path("/usr/bin/python3")
 
 
 def lowest_versions() -> dict[str, Version]:
@@ -35,9 +37,20 @@ def lowest_versions() -> dict[str, Version]:
     return versions
 
 
+def lowest_python() -> Path:
+    """Return the system's Python if it is older than this one, and can import this one's compiled packages."""
+    if SYSTEM_PYTHON.exists():
+        program = "import platform; print(platform.python_version())"
+        printed = subprocess.run([SYSTEM_PYTHON, "-c", program], capture_output=True, text=True, check=False).stdout.strip()
+        is_same_minor = printed.startswith(f"{sys.version_info.major}.{sys.version_info.minor}.")
+        if is_same_minor and Version(printed) < Version(platform.python_version()):
+            return SYSTEM_PYTHON
+    return Path(sys.executable)
+
+
 def create(folder: Path) -> None:
     """Create the environment in `folder`. Raises CalledProcessError if pip fails."""
-    venv.create(folder, clear=True, symlinks=True)
+    subprocess.run([lowest_python(), "-m", "venv", "--clear", "--without-pip", folder], check=True)
     python = folder / "bin" / "python"
     packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(folder)}))
     (packages / "others.pth").write_text(f"{ROOT}\nimport site; site.addsitedir({sysconfig.get_path('purelib')!r})\n")
