@@ -20,6 +20,8 @@ from packaging.version import Version
 ROOT = Path(__file__).resolve().parent.parent
 EXTRAS = ("celery", "gocluster")  # not `otlp`, which would raise the version of OpenTelemetry's SDK
 SYSTEM_PYTHON = Path("/usr/bin/python3")
+# These packages come from the other environment, but need more on an older Python: redis needs async-timeout before 3.11.3.
+WITH_BACKPORTS = ("redis",)
 
 
 def lowest_versions() -> dict[str, Version]:
@@ -57,7 +59,8 @@ def create(folder: Path) -> None:
     _copy_scripts(python)
     pins = [f"{name}=={version}" for name, version in lowest_versions().items()]
     print(*pins, flush=True)
-    subprocess.run([python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-warn-conflicts", *pins], check=True)
+    options = ["--quiet", "--disable-pip-version-check", "--no-warn-conflicts"]
+    subprocess.run([python, "-m", "pip", "install", *options, *pins, *WITH_BACKPORTS], check=True)
 
 
 def _copy_scripts(python: Path) -> None:
