@@ -19,7 +19,7 @@ from coterie.durable.encoding.outputs import mail_of
 from coterie.durable.running.activation import Activation
 from coterie.durable.running.key_runner import KeyRunner
 from coterie.durable.turns.suspects import at_once
-from coterie.proto.formats import FORMAT_12, FORMAT_13
+from coterie.proto.formats import FORMAT_12, FORMAT_13, FORMAT_14
 from coterie.sdk.holder import HolderPorts
 from coterie.sdk.shared.lock_requests import LockItem
 from coterie.state.durable.commands import KEYS, AskLimit, RegisterActor
@@ -145,6 +145,10 @@ class KeyHost:
     @property
     def has_format_13(self) -> bool:
         return self._world.truth.state.format >= FORMAT_13
+
+    @property
+    def has_format_14(self) -> bool:
+        return self._world.truth.state.format >= FORMAT_14
 
     def register(self) -> None:
         def registered(answer: LightFuture) -> None:
