@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from coterie import __version__
+from coterie.proto.formats import NEWEST_FORMAT
 from tests.chaos.campaign import Campaign
 from tests.chaos.clients import LISTS
 from tests.chaos.cluster import ChaosCluster
@@ -206,7 +207,7 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
         cluster.close()
     assert all(has_tables(node.data) for node in cluster.nodes), "format 8 has begun"
     if isinstance(cluster, ClusterWithActors):
-        assert [stored_format(node) for node in cluster.nodes] == [13, 13, 13]
+        assert [stored_format(node) for node in cluster.nodes] == [NEWEST_FORMAT] * 3
     assert results[0] == results[1] == results[2], "the nodes have applied the log differently"
     figures = check_tasks(tasks, results[0], outages)
     print(dict(figures), *campaign.figures.lines(), sep="\n")

@@ -89,7 +89,7 @@ def test_any_claim_of_leadership_in_gossip_is_handled(claims: dict[str, str]) ->
 
 def test_only_a_leader_publishes_its_term_in_gossip() -> None:
     addresses = {"mgmt": "a:1", "http": "a:1", "grpc": "a:2", "raft": "a:3", "gossip": "a:4"}
-    assert own_meta(addresses, None) == {"mgmt": "a:1", "grpc": "a:2", "raft": "a:3", "reads": "13", "cache": "1"}
+    assert own_meta(addresses, None) == {"mgmt": "a:1", "grpc": "a:2", "raft": "a:3", "reads": "14", "cache": "1"}
     assert own_meta(addresses, 7)["leads"] == "7"
     assert own_meta(addresses | {"mgmt": "a:2"}, None)["http"] == "a:1", (
         "the HTTP address is published if the management address serves gRPC"
