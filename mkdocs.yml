@@ -111,6 +111,7 @@ nav:
           - Following rows and states: reference/following.md
           - Asks and steps in detail: reference/ask-details.md
           - Failed messages of actors: reference/letter-details.md
+          - Strict classes: reference/strict.md
           - Stored failures: reference/stored-failures.md
           - Cancelling a message: reference/cancelling.md
           - A long history in a database: reference/histories.md

@@ -67,8 +67,8 @@ def test_the_page_names_the_actors_without_which_a_node_stops_serving() -> None:
 
 
 def test_the_page_lists_all_phases_of_the_turns_in_order() -> None:
-    modules = [importlib.import_module(f"{turns.__name__}.{each.name}") for each in pkgutil.iter_modules(turns.__path__)]
+    modules = [importlib.import_module(each.name) for each in pkgutil.walk_packages(turns.__path__, f"{turns.__name__}.")]
     enums = {value for module in modules for value in vars(module).values() if isinstance(value, type) and issubclass(value, Enum)}
     in_code = {each.__name__: ", ".join(phase.name.lower() for phase in each) for each in enums if each.__name__.endswith("Phase")}
-    assert {"TurnPhase", "CallPhase", "KeyPhase"} <= in_code.keys()
+    assert {"TurnPhase", "CallPhase", "KeyPhase", "StrictPhase"} <= in_code.keys()
     assert {names(row[0])[0]: row[2] for row in rows("enum")} == in_code
