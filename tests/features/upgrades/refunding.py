@@ -2,6 +2,7 @@
 
 The environment has its settings. With `COTERIE_DATA`, it runs only a node. The parent directory has `books`.
 If that directory has `old_saga`, the worker runs that example of 0.9.0, and only the orders that 0.9.0 can run.
+With the argument `strict`, the orders have `strict=True` in place of `finish=True`.
 """
 
 import asyncio
@@ -15,6 +16,16 @@ from coterie import AsyncClusterActor, Cluster, ClusterActor, DeadlineExceeded
 
 PRICE = 500
 STAGES = ("new-worker", "both-workers", "old-worker", "upgraded", "stored")  # each has a warehouse
+STRICT = "strict"  # A strict worker begins the orders of this further stage.
+
+
+def note_attempt(order: ClusterActor[str] | AsyncClusterActor[str]) -> None:
+    """Record which rules an attempt follows, or that an earlier version runs it."""
+    rules = "earlier"
+    if hasattr(coterie, "PathChanged"):
+        rules = "strict" if order.node.patched("rules") else "finish"
+    with Path("..", "accounts", f"{order.key}.attempts").open("a") as file:
+        print(rules, file=file)
 
 
 class Warehouse(ClusterActor[int]):
@@ -24,6 +35,7 @@ class Warehouse(ClusterActor[int]):
 
 class Order(ClusterActor[str]):
     def buy(self, warehouse: str) -> None:
+        note_attempt(self)
         self.node.step("charge", books.charge, self.key, PRICE, idempotency_key=str(self.node.uuid("charge")))
         try:
             if warehouse:
@@ -38,6 +50,7 @@ class Order(ClusterActor[str]):
 
 class AsyncOrder(AsyncClusterActor[str]):
     async def buy(self, warehouse: str) -> None:
+        note_attempt(self)
         await self.node.step("charge", books.charge, self.key, PRICE, idempotency_key=str(self.node.uuid("charge")))
         try:
             if warehouse:
@@ -59,6 +72,7 @@ class ImpatientOrder(ClusterActor[str]):
         events = coterie.Rows[int, str]()
 
     def buy(self, warehouse: str) -> None:
+        note_attempt(self)
         self.node.step("charge", books.charge, self.key, PRICE, idempotency_key=str(self.node.uuid("charge")))
         self.events.append("charged")
         try:
@@ -98,9 +112,10 @@ if __name__ == "__main__":
                 app.bank = books
                 for cls in (app.Order, app.Payment, app.Shipment):
                     cluster.register(cls, name=cls.__name__.lower(), each="key", finish=True)
+            rules = {"strict": True} if "strict" in sys.argv else {"finish": True}
             for name, cls in (CLASSES if has_saga else CLASSES | WITH_ROWS).items():
-                cluster.register(cls, name=name, each="key", finish=True, backoff=3600)  # so the test decides who runs a retry
-            for stage in STAGES:
+                cluster.register(cls, name=name, each="key", backoff=3600, **rules)  # so the test decides who runs a retry
+            for stage in (*STAGES, STRICT):
                 cluster.register(Warehouse, name=stage, each="cluster")
         print("registered all", flush=True)
         signal.pause()

@@ -16,7 +16,7 @@ from tests.chaos.examples import books
 from tests.chaos.examples.checks import check_books
 from tests.features.upgrades import refunding
 from tests.features.upgrades.hosts import HOSTS, WAIT, Hosts, worker
-from tests.features.upgrades.refunding import CLASSES, PRICE, STAGES, WITH_ROWS, ImpatientOrder, Warehouse
+from tests.features.upgrades.refunding import CLASSES, PRICE, STAGES, STRICT, WITH_ROWS, ImpatientOrder, Warehouse
 from tests.support.processes.nodes import Node
 from tests.support.releases import COMMITS, PREVIOUS, checkout
 from tests.support.waiting import eventually
@@ -30,6 +30,7 @@ class Shop:
 
     def __init__(self, home: Path, client: Cluster, classes: dict[str, type]) -> None:
         self.books = books.Books(home / "accounts")
+        self.home = home
         self.client = client
         self.classes = classes
         self.statuses: dict[str, str] = {}
@@ -78,6 +79,10 @@ class Shop:
     def finish(self, stage: str) -> None:
         self.retry(stage)
         self.wait_ended(stage, "charge", "ship", "refund")
+
+    def rules_of(self, stage: str) -> set[str]:
+        """Return what `note_attempt` has recorded for the orders of a stage."""
+        return {each for _, key, _, _ in self.orders(stage) for each in (self.home / "accounts" / f"{key}.attempts").read_text().split()}
 
     def check(self) -> None:
         accounts = {key: self.books.account(key) for key in self.statuses}
@@ -136,7 +141,11 @@ def start(home: Path, stack: contextlib.ExitStack, old: Path) -> tuple[Hosts, Cl
 
 @pytest.mark.integration
 def test_steps_rows_and_refunds_of_the_previous_release_take_effect_once(tmp_path: Path) -> None:
-    """Each refund gets a late answer, which no version may take. At the end, an old worker finishes what a new one has begun."""
+    """The upgrade adds `strict=True`, and each message keeps the rules under which it began.
+
+    Each refund gets a late answer, which no version may take. An old worker finishes what a new one has begun with `finish=True`, but
+    never runs a strict message.
+    """
     old = checkout(COMMITS[PREVIOUS], tmp_path / "old")
     with contextlib.ExitStack() as stack:
         hosts, client = start(tmp_path, stack, old)
@@ -146,28 +155,45 @@ def test_steps_rows_and_refunds_of_the_previous_release_take_effect_once(tmp_pat
                 shop.begin(stage)
                 shop.answer_late(stage)
             hosts.deploy("a")
-        with worker(hosts, "new-1", Node.source):
+        with worker(hosts, "new-1", Node.source, "strict"):
             shop.finish("new-worker")
+            # A new message can't become strict yet. It begins nothing, so an old worker may still run it.
+            shop.order("plain", "early").tell(CLASSES["plain"].buy, "")
+            shop.wait_stuck("plain", "early", "needs version 0.11.0 on all nodes")
+            assert not shop.books.requests("early")
             with worker(hosts, "old-2", old):
                 hosts.deploy("b")
                 shop.finish("both-workers")
         with worker(hosts, "old-3", old):
             hosts.deploy("c")
             shop.finish("old-worker")
-        with worker(hosts, "new-2", Node.source):
+        with worker(hosts, "new-2", Node.source, "strict"):
             shop.finish("upgraded")
+            shop.statuses["early"] = eventually(shop.order("plain", "early").state, "the early order ends", within=WAIT)
+            shop.begin(STRICT)
+            shop.answer_late(STRICT)
+        with worker(hosts, "new-3", Node.source):
             shop.begin("stored")
             shop.answer_late("stored")
         with worker(hosts, "old-4", old):
+            # The strict orders are due first, so the old worker must pass them by to finish the others.
+            shop.retry(STRICT)
             shop.finish("stored")
+            assert not any(shop.order(name, key).state() for name, key, _, _ in shop.orders(STRICT))
+            with worker(hosts, "new-4", Node.source, "strict"):
+                shop.wait_ended(STRICT, "charge", "ship", "refund")
 
-        for name, key, action, _ in (order for stage in STAGES for order in shop.orders(stage) if order[0] in WITH_ROWS):
+        for name, key, action, _ in (order for stage in (*STAGES, STRICT) for order in shop.orders(stage) if order[0] in WITH_ROWS):
             failure = "GaveUp" if name == "impatient" else "CallCancelled"
             events = ["charged", failure, "refunded"] if action == "refund" else ["charged", "shipped"]
             assert shop.order(name, key).rows(ImpatientOrder.events).items() == list(enumerate(events, 1)), key
         assert not client.dead_letters().letters
 
-    assert len(shop.statuses) == len(STAGES) * len(shop.classes) * len(FAULTS)
+    assert shop.rules_of(STRICT) == {"strict"}
+    assert shop.rules_of("new-worker") == shop.rules_of("upgraded") == shop.rules_of("stored") == {"earlier", "finish"}
+    assert "strict" not in shop.rules_of("both-workers")
+    assert shop.statuses["early"] == "shipped"
+    assert len(shop.statuses) == (len(STAGES) + 1) * len(shop.classes) * len(FAULTS) + 1
     shop.check()
 
 
