@@ -31,6 +31,7 @@ from tests.sim.state.finish_bugs import FINISH_BUGS
 from tests.sim.state.key_bugs import KEY_BUGS
 from tests.sim.state.refund_bugs import REFUND_BUGS
 from tests.sim.state.step_bugs import STEP_BUGS
+from tests.sim.state.strict_bugs import STRICT_BUGS
 from tests.sim.state.task_bugs import TASK_BUGS
 
 
@@ -411,6 +412,7 @@ ALL_BUGS = (
     | STEP_BUGS
     | FINISH_BUGS
     | REFUND_BUGS
+    | STRICT_BUGS
     | ROW_BUGS
     | FOUNDING_BUGS
     | JOINING_BUGS

@@ -335,6 +335,12 @@ REFUNDS = {
     ),
     "faults": (*FINISH["faults"], "calls timed out", "processes killed by a call"),
 }
+STRICT = {
+    **REFUNDS,
+    "replays": tuple(f"replays of {error}" for error in FAILURES),
+    "giving up": (*REFUNDS["giving up"], "steps out of attempts", "pauses outside the process"),
+    "deploys": ("attempts of the bad version", "changed paths", "old sides of the patch", "new sides of the patch"),
+}
 ROWS = {
     "rows": ("appends", "puts", "deletes", "clears", "gets", "ranges", "steps of sweeps"),
     "calls": ("calls after changes of their turn", "calls failed", "keys deleted by a call", "keys deleted by an operator"),
@@ -361,6 +367,7 @@ def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
         "steps": STEPS,
         "finish": FINISH,
         "refunds": REFUNDS,
+        "strict": STRICT,
         "rows": ROWS,
         "actors": ACTORS,
         "keys": KEYS,

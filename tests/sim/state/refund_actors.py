@@ -19,7 +19,7 @@ from tests.sim.state.refund_rules import OUTAGE, REFUNDED, SHIPPED, Attempt, Bra
 FINAL = (GaveUp, CallCancelled)
 
 
-class _Seller(Trader):
+class Seller(Trader):
     async def _sell(self, order: Order) -> str:
         attempt = Attempt(self.token, self._world.number())
         if self._kernel.chance(0.2):  # so that a cancel can remove a message that runs
@@ -150,17 +150,17 @@ async def _hang(begin: Any, answer: Any) -> None:
     await asyncio.Event().wait()
 
 
-class OldAsyncSeller(_Seller, OldAsyncTrader):
+class OldAsyncSeller(Seller, OldAsyncTrader):
     """Lacks the method `handle`."""
 
 
-class AsyncSeller(_Seller, AsyncTrader):
+class AsyncSeller(Seller, AsyncTrader):
     """Has coroutines."""
 
 
-class OldBlockingSeller(_Seller, OldBlockingTrader):
+class OldBlockingSeller(Seller, OldBlockingTrader):
     """Lacks the method `handle`."""
 
 
-class BlockingSeller(_Seller, BlockingTrader):
+class BlockingSeller(Seller, BlockingTrader):
     """Has threads."""

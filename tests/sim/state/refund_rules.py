@@ -70,6 +70,7 @@ class Errand(Job):
 class Order(Job):
     limit: Limit = Limit.NONE
     seconds: float = 0.0  # of that limit
+    tries: int = 0  # In a strict class, this number of `attempts` can replace `give_up_after`.
     reaction: Reaction = Reaction.UNDO
     outage: str = ""  # each try to ship it "fails", or "hangs"
     has_guard: bool = False  # it calls `refuse_cancel` before it ships
@@ -82,6 +83,7 @@ class Order(Job):
 
     has_receipt: bool = False  # the result of its charge is stored
     ships_since: float = math.inf
+    failed_tries: int = 0  # The step that ships has raised so many errors.
     has_stored_outage: bool = False
     branch: tuple[Attempt, Branch] | None = None  # which all later attempts must take
     has_reached_guard: bool = False

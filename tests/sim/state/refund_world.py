@@ -42,6 +42,7 @@ class RefundWorld(FinishWorld):
     """
 
     healing_time = 60.0
+    needed_format = FORMAT_13
     guarding = 0.25  # the share of the orders that call `refuse_cancel`
     cancelling = 0.4  # likewise, that get a cancel although they could end without one
 
@@ -80,7 +81,7 @@ class RefundWorld(FinishWorld):
     # -- orders -------------------------------------------------------------------------------------------------------------------
 
     def _client(self) -> None:
-        if self.truth.state.format < FORMAT_13:  # a real engine begins that format before its first call, unlike our stand-in
+        if self.truth.state.format < self.needed_format:  # a real engine begins that format before its first call, unlike our stand-in
             self.kernel.after(0.1, self._client)
         else:
             super()._client()

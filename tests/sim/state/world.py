@@ -59,6 +59,7 @@ class StateWorld(RaftWorld):
         all_processes: By name, also those that have ended.
     """
 
+    fault_seconds = FAULT_SECONDS
     healing_time = HEALING
 
     def __init__(self, seed: int, nodes: int = 3) -> None:
@@ -122,7 +123,7 @@ class StateWorld(RaftWorld):
     def run(self) -> None:
         with simulated(self.kernel, self.time, self.begun, self.warnings):
             self._begin()
-            self.kernel.run(self.kernel.now + FAULT_SECONDS)
+            self.kernel.run(self.kernel.now + self.fault_seconds)
             self._heal()
             if self._lasts:
                 self._await(self._problem)
