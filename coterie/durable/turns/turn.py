@@ -230,6 +230,12 @@ class Turn:
         return waits if isinstance(waits, FinishingWaits | StrictWaits) else None
 
     @property
+    def strict_waits(self) -> StrictWaits | None:
+        """The waits of the current call, if it has begun one under the strict rules."""
+        waits = self._waits
+        return waits if isinstance(waits, StrictWaits) else None
+
+    @property
     def is_closing(self) -> bool:
         return self.phase is TurnPhase.CLOSING
 

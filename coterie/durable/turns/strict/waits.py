@@ -720,7 +720,7 @@ class StrictWaits:
         return wait is None or wait.phase not in (StrictPhase.READING, StrictPhase.READY)
 
     @property
-    def _depart_at(self) -> float:
+    def depart_at(self) -> float:
         if not self._is_stalled:
             return math.inf
         # A plain method without threads has no other branch that could still ask for the event.
@@ -737,14 +737,18 @@ class StrictWaits:
         return -math.inf if self.blocks and not self._has_branches else self._failing_since + STAY
 
     def _check_ending(self, now: float) -> None:
-        if now >= self._depart_at:
+        if now >= self.depart_at:
             waits = list(self._open.values())
             new = [each for each in waits if not self._cursor.knows(each.id)]
             self.fail(self._cursor.depart([each.beginning for each in new or waits]))
         elif now >= self._leave_at:
-            self._failing = min(self._in[StrictPhase.PAUSED], key=lambda each: each.retry_at)
-            self.pause = max(0.0, self._failing.retry_at - now)
-            self.fail(self._failing.error)
+            self.leave()
+
+    def leave(self) -> None:
+        """Fail the attempt with the error of the wait whose pause ends first."""
+        self._failing = min(self._in[StrictPhase.PAUSED], key=lambda each: each.retry_at)
+        self.pause = max(0.0, self._failing.retry_at - self._now())
+        self.fail(self._failing.error)
 
     def fail(self, error: BaseException | None) -> None:
         """Let the attempt fail with an error, however its method ends."""
@@ -758,7 +762,7 @@ class StrictWaits:
     def wake_at(self) -> float:
         if self._is_ending:  # Only a coroutine that hangs in a step is still interrupted.
             return self.give_up_at
-        return min(self.give_up_at, self._alarms.first, self._depart_at, self._leave_at)
+        return min(self.give_up_at, self._alarms.first, self.depart_at, self._leave_at)
 
     def flush(self) -> None:
         """Do what has become due."""
@@ -787,6 +791,21 @@ class StrictWaits:
         self._recorder.drop_results()
         self._end_all(error)
         self._turn.batch().growth -= self._freed
+
+    # -- for the test helpers, whose clock stands still -------------------------------------------------------------------------
+
+    @property
+    def unfinished(self) -> Collection[Tracked]:
+        return self._open.values()
+
+    @property
+    def paused(self) -> Collection[Tracked]:
+        return self._in[StrictPhase.PAUSED]
+
+    def end_pause(self, wait: Tracked) -> None:
+        wait.retry_at = self._now()
+        self._review(wait)
+        self.flush()
 
 
 def _resolve(wait: Tracked, outcome: Output | BaseException) -> None:
