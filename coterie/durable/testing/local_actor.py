@@ -27,7 +27,7 @@ from coterie.durable.running.contexts import in_context
 from coterie.durable.running.instance import Instance, Work
 from coterie.durable.testing.local_node import LocalNode
 from coterie.durable.testing.local_rows import GivenRows, LocalRowReader, store_given
-from coterie.durable.testing.local_runner import LocalRunner, awaited
+from coterie.durable.testing.local_runner import LocalRunner, awaited, cancel_other_tasks
 from coterie.sdk.calls.loop import EventLoop
 from coterie.state.durable.asks import Party
 from coterie.state.durable.cancels import mailbox_of
@@ -61,6 +61,13 @@ class LocalTimer(_TimerFields):
         return plain if self.cron is None else f"{plain[:-1]}, cron={self.cron!r}, tz={self.tz!r})"
 
 
+def _options(finish: bool, strict: bool) -> CallOptions:
+    for option, value in (("finish", finish), ("strict", strict)):
+        if type(value) is not bool:
+            raise InvalidRequest(f"{option}={value!r:.80}: give True or False")
+    return CallOptions(finish=finish or strict, strict=strict)
+
+
 class LocalActor(Generic[S]):
     """A `ClusterActor` or `AsyncClusterActor` without a cluster.
 
@@ -74,7 +81,7 @@ class LocalActor(Generic[S]):
         rows: Its stored rows, as in `{Account.entries: {1: Entry(500)}}`. A value may be plain JSON too.
         args, kwargs, type: As in `RegisterHandler`.
         finish: Likewise, but retries follow at once. After ten attempts, the test gets the error, and the message keeps its place.
-        strict: Likewise. It includes `finish`.
+        strict: Likewise. It includes `finish`. A failing step gets ten tries without pauses, and `PathChanged` reaches the test at once.
 
     Attributes:
         published: (topic, value) of each record that the actor has published.
@@ -98,22 +105,19 @@ class LocalActor(Generic[S]):
         finish: bool = False,
         strict: bool = False,
     ) -> None:
-        for option, value in (("finish", finish), ("strict", strict)):
-            if builtins.type(value) is not bool:
-                raise InvalidRequest(f"{option}={value!r:.80}: give True or False")
-        finish |= strict
+        options = _options(finish, strict)
+        self._finish = finish  # This field holds the option as the test gave it, since `deploy` may remove `strict`.
+        self._define = partial(ActorClass, args=args, kwargs=kwargs, takes=type)
         self.published: list[tuple[str, Any]] = []
         self.told: list[tuple[str | tuple[str, str], Any]] = []
         self.enqueued: list[tuple[Callable[..., object], tuple[object, ...], dict[str, object]]] = []
         self.deleted = False
         self._loop = EventLoop()
-        self._definition = ActorClass(
-            cast("builtins.type[pykka.Actor]", cls), args, kwargs, type, CallOptions(finish=finish, strict=strict)
-        )
+        self._definition = self._define(cast("builtins.type[pykka.Actor]", cls), options=options)
         stored = None if state is None else encode_given(self._definition.state, state)
         self._party = Party(cls.__name__, check_key(key))
         self._node = LocalNode()
-        self._node.register(cls.__name__, bool(self._party.key), "*", finish)
+        self._node.register(cls.__name__, bool(self._party.key), "*", options.finish)
         if rows:
             store_given(self._node, self._party, cls, rows)
         self.broadcasts = self._node.broadcasts
@@ -241,6 +245,29 @@ class LocalActor(Generic[S]):
         """
         return self._node.repeats.after(point)
 
+    def deploy(self, cls: type[StatefulActor[Any]], *, finish: bool | None = None, strict: bool | None = None) -> None:
+        """Stop the actor, and start the next version of its class on the stored state.
+
+        A stuck message keeps its place and its outcomes. It continues with `advance(0)`, or before the next message.
+
+        Args:
+            finish, strict: None keeps the option as it is.
+        """
+        finish = self._finish if finish is None else finish
+        options = _options(finish, self._definition.options.strict if strict is None else strict)
+        if not (isinstance(cls, type) and issubclass(cls, pykka.Actor)):
+            raise InvalidRequest(f"{cls!r:.80} is no class of an actor; derive it from ClusterActor or AsyncClusterActor")
+        definition = self._define(cls, options=options)
+        actor = self._instance.actor
+        if not actor.actor_stopped.is_set():
+            actor.actor_stopped.set()
+            self._where_it_runs(actor.on_stop)
+        self._finish = finish
+        self._definition = definition
+        self._node.deploy(self._party.actor, bool(self._party.key), options.finish)
+        self._runner.deploy(definition)
+        self._start(self._runner.stored)
+
     def run_inbox(self) -> None:
         """Handle the messages that have been sent to `actor_ref` so far."""
         actor = self._instance.actor
@@ -258,6 +285,8 @@ class LocalActor(Generic[S]):
             try:
                 self._where_it_runs(actor.on_stop)
             finally:
+                if self._definition.is_async:
+                    self._loop.coroutines().run(cancel_other_tasks(), lambda cancel: None)
                 self._loop.end_thread()
 
     def __enter__(self) -> LocalActor[S]:

@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, cast, overload
 
+import attrs
 import pykka
 
 from coterie.actors.errors import AlreadyApplied, InvalidRequest
@@ -30,7 +31,7 @@ from coterie.durable.hints import Awaited, Keeps, Key, M, M_contra, R_co, Receiv
 from coterie.durable.rows import Rows
 from coterie.durable.testing.local_node import RULES
 from coterie.durable.testing.local_rows import LocalFollower, LocalRowReader
-from coterie.durable.testing.local_runner import no_node
+from coterie.durable.testing.local_runner import cancel_other_tasks, no_node
 from coterie.durable.testing.scheduler import Scheduler, too_late
 from coterie.durable.testing.waiting import raise_all
 from coterie.sdk.calls.actor_call import CURRENT_CALL
@@ -68,8 +69,8 @@ class LocalActors:
     Each method, and each message to an address, returns once all messages that follow from it are handled. An `ask` raises as in a
     cluster. The error of a tell, a timer or a hook reaches the test unchanged. The end of a `with` block calls `on_stop`.
 
-    Only a class with `finish=True` retries, at once. After ten attempts, its message keeps its place, and the test gets the error.
-    An `ask` then raises `DeadlineExceeded`. The actor's next message, or `advance`, begins further attempts.
+    Only a class with `strict=True` or `finish=True` retries, at once. After ten attempts, its message keeps its place, and the test gets
+    the error. An `ask` then raises `DeadlineExceeded`. The actor's next message, or `advance`, begins further attempts.
 
     Args:
         cluster: Registers the classes that have its `@cluster.actor`, with their options. The cluster doesn't start.
@@ -86,6 +87,7 @@ class LocalActors:
         self._loop = EventLoop()
         self._lock = threading.Lock()
         self._stopped = False
+        self._registered: dict[str, RegisterHandler] = {}  # This dict holds the current version of each class, by the actor's name.
         self.published = self._scheduler.published
         self.broadcasts = self._node.broadcasts
         self.enqueued = self._scheduler.enqueued
@@ -146,6 +148,31 @@ class LocalActors:
                 timeout=timeout,
             )
         )
+
+    def deploy(
+        self, cls: type[pykka.Actor | StatefulActor[Any]], *, name: str | int | UUID, finish: bool | None = None, strict: bool | None = None
+    ) -> None:
+        """Replace a registered class by its next version, which keeps the other options.
+
+        The old instances stop. A stuck message keeps its place and its outcomes. It continues with `advance(0)`, or before the actor's
+        next message.
+
+        Args:
+            finish, strict: None keeps the option as it is.
+        """
+
+        async def replace() -> None:
+            if (old := self._registered.get(check_actor_name(name))) is None:
+                raise InvalidRequest(f"no actor with the name {name!r} is registered; call register for its first version")
+            new = attrs.evolve(
+                old, ref=cls, finish=old.finish if finish is None else finish, strict=old.strict if strict is None else strict
+            )
+            offer, definition = self._define(new)
+            self._node.clock.begin_message()
+            self._registered[offer.name] = new
+            await self._scheduler.deploy(offer, definition)
+
+        self._do(replace)
 
     @overload
     def actor_named(
@@ -228,6 +255,7 @@ class LocalActors:
                 self._do(self._scheduler.close)
             finally:
                 self._stopped = True
+                self._loop.coroutines().run(cancel_other_tasks(), lambda cancel: None)
                 self._loop.end_thread()
 
     def __enter__(self) -> Self:
@@ -240,16 +268,21 @@ class LocalActors:
         def register_all() -> None:  # All classes are registered before any actor starts, since an `on_start` may ask the other actors.
             self._node.clock.begin_message()
             for message in messages:
-                if not (isinstance(message.ref, type) and issubclass(message.ref, pykka.Actor)):
-                    raise InvalidRequest(f"{message.ref!r:.80} is no class of an actor; derive it from ClusterActor or AsyncClusterActor")
-                offer = Offer.of(message)
-                definition = ActorClass(message.ref, message.args, message.kwargs, message.type, offer.calls)
-                definition.use_hooks(offer.name, self._hooks)
-                if error := definition.without_first_state():
-                    raise error
+                offer, definition = self._define(message)
                 self._scheduler.register(offer, definition)
+                self._registered[offer.name] = message
 
         self._do(register_all)
+
+    def _define(self, message: RegisterHandler) -> tuple[Offer, ActorClass]:
+        if not (isinstance(message.ref, type) and issubclass(message.ref, pykka.Actor)):
+            raise InvalidRequest(f"{message.ref!r:.80} is no class of an actor; derive it from ClusterActor or AsyncClusterActor")
+        offer = Offer.of(message)
+        definition = ActorClass(message.ref, message.args, message.kwargs, message.type, offer.calls)
+        definition.use_hooks(offer.name, self._hooks)
+        if error := definition.without_first_state():
+            raise error
+        return offer, definition
 
     def _do(self, step: Callable[[], object]) -> Any:
         """Run a step on the event loop, and then all that follows from it."""

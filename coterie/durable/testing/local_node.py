@@ -156,6 +156,12 @@ class LocalNode:
         elif topics:
             self._topics[name] = topics
 
+    def deploy(self, name: str, keyed: bool, finish: bool, row_budget: int = 0) -> None:
+        self._finishes[name] = finish
+        self._row_budgets[name] = row_budget
+        if keyed:
+            self.store_keys(name)
+
     def lock(self, name: str, prefix: str = PREFIX) -> None:
         """Give an actor a new token."""
         if name in self.tokens:

@@ -12,30 +12,32 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextvars import Context
 from functools import partial
-from typing import Any, Final, NamedTuple, Never
+from typing import Any, Final, NamedTuple, Never, TypeVar
 
 import msgpack
 
-from coterie.actors.errors import CoterieError, InvalidRequest
+from coterie.actors.errors import CoterieError, InvalidRequest, PathChanged
 from coterie.actors.handler import Record
 from coterie.actors.messages import Applied, Publish, PublishMany
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
-from coterie.durable.call.call import ActorCall, WaitControls
+from coterie.durable.call.call import LEAD_PASSES, ActorCall, WaitControls
 from coterie.durable.call.call_rows import CallRows, StoredRows
 from coterie.durable.definition import ActorClass
 from coterie.durable.encoding.failures import reply_for
 from coterie.durable.encoding.outputs import Sent, outputs_of
 from coterie.durable.running.instance import Instance, Work
 from coterie.durable.testing.local_node import NAME, RULES, LocalNode, without_margin
+from coterie.durable.testing.pacer import MAX_ATTEMPTS, Pacer
 from coterie.durable.turns.asks import Answers, Asked, AttemptEnded, Beginning, StepResult
 from coterie.durable.turns.commits import BATCH_TIME
 from coterie.durable.turns.key_turn import KeyTurn, RowRead
 from coterie.durable.turns.named_turn import NamedTurn
 from coterie.durable.turns.replay_order import ORDER_WAIT
+from coterie.durable.turns.strict.waits import StrictWaits
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.turn import CallPhase, Effects, Turn
 from coterie.proto.record_batch import visible
@@ -50,10 +52,10 @@ from coterie.state.durable.tombstones import removed_at
 from coterie.state.messages import FetchMessages, StateRead
 from coterie.transport.interruptions import ignoring_errors
 
-MAX_ATTEMPTS: Final = 10  # With `finish=True`, a message gets this many attempts in a row, after which the test gets its error.
 ROUNDING: Final = 1e-6  # Rounding may make a sum of times fall short by this many seconds.
 # A repeated call may wait this many seconds for a stored outcome, in addition to twice the time of its first attempt.
 REPEAT_SLACK: Final = 0.1
+T = TypeVar("T")
 
 
 class _CommittedRows(NamedTuple):
@@ -82,22 +84,7 @@ class LocalRunner:
         # This dict holds the unencoded value of each output of the current call, by the output's `id()`. `route` gets these values.
         self._values: dict[int, object] = {}
         self._skipped = 0.0  # The clock of this runner's turns is ahead of the time of `advance` by this many seconds.
-        ports = HolderPorts(lambda: self._now, self._request, self._when_done)
-        finish = definition.options.finish
-        rules = definition.options.applied_to(RULES) if finish else RULES
-        self._around = Surroundings(
-            party.actor,
-            NAME,
-            rules,
-            ports,
-            alert=self._alert,
-            limits_asks=False,
-            finish=finish,
-            unfit=definition.options.unfit,
-            has_format_13=lambda: True,
-            has_format_14=lambda: True,
-            strict=definition.options.strict,
-        )
+        self._around = self._surroundings()
         # This object reads the answers to a key's asks. A named actor doesn't use it.
         self._answers = Answers(party.actor, self._around.ports)
         self._has_batch = False  # This flag says whether a key's turn has effects to commit. A named actor doesn't use the flag.
@@ -109,6 +96,10 @@ class LocalRunner:
         self._waking: asyncio.Task[None] | None = None
         self._began = 0.0  # The latest call began at this time of `time.monotonic`, in seconds.
         self._patience = 0.0  # A pause of up to `ORDER_WAIT`, in which a turn holds back an outcome, lasts this many real seconds.
+        self._pacer: Pacer | None = None  # The pacer follows the current call once that has begun a wait under the strict rules.
+        # An attempt at the first message has needed up to this many real seconds to begin its last ask or step.
+        self._longest_run = 0.0
+        self._stuck_at = 0  # The first message was last stuck after the attempt with this number.
         self._takeovers = 0
         # This error says why the current call can't read a row. In a cluster, the error would stop the key.
         self._unreadable: Exception | None = None
@@ -121,8 +112,37 @@ class LocalRunner:
         self.stored: bytes | None = None
 
     @property
-    def _now(self) -> float:
+    def now(self) -> float:
         return self._skipped + self._node.passed / 1e9
+
+    def _surroundings(self) -> Surroundings:
+        options = self.definition.options
+        return Surroundings(
+            self.party.actor,
+            NAME,
+            options.applied_to(RULES) if options.finish else RULES,
+            HolderPorts(lambda: self.now, self._request, self._when_done),
+            alert=self._alert,
+            timeout=options.timeout or 0.0,
+            limits_asks=False,
+            finish=options.finish,
+            unfit=options.unfit,
+            has_format_13=lambda: True,
+            has_format_14=lambda: True,
+            strict=options.strict,
+        )
+
+    def deploy(self, definition: ActorClass) -> None:
+        """Use another class from the next instance on. The old one must have stopped."""
+        with self._lock:
+            if isinstance(self.turn, KeyTurn):
+                self.turn.give_back()
+                self.flush()
+        self.definition = definition
+        self._around = self._surroundings()
+        self._takeovers += 1
+        self.needs_operator = False
+        self.stuck = None
 
     # -- where the actor runs ---------------------------------------------------------------------------------------------------
 
@@ -152,8 +172,10 @@ class LocalRunner:
     def _check_attempt(self, work: Work) -> None:
         if self._unreadable is not None:
             raise self._unreadable
-        if self.turn is not None and work.record is not None:
-            self.turn.check_attempt()
+        if (turn := self.turn) is not None and work.record is not None:
+            if turn.is_strict:  # The turn must first get all that the call has reported.
+                self._in_order(lambda: None)
+            turn.check_attempt()
 
     async def _acall(self, instance: Instance, work: Work) -> object:
         self._task = asyncio.current_task()
@@ -179,11 +201,14 @@ class LocalRunner:
         )
 
     def patched(self, call: ActorCall, name: str, is_retired: bool) -> bool:
-        assert self.turn is not None
-        with self._lock:
-            answer = self.turn.patched(name, is_retired, not self.definition.is_async)
-        self._soon(self._change, lambda: None)
-        return answer
+        def answer() -> bool:
+            call.check_open("self.node.patched")
+            assert self.turn is not None
+            is_patched = self.turn.patched(name, is_retired, not self.definition.is_async)
+            self.flush()
+            return is_patched
+
+        return self._in_order(answer)
 
     @property
     def stored_rows(self) -> StoredRows:
@@ -206,6 +231,10 @@ class LocalRunner:
 
     def time_of_call(self) -> int:
         return self.clock.time_of(None if self.turn is None else self.turn.current)
+
+    @property
+    def is_strict(self) -> bool:
+        return self.turn is not None and self.turn.is_strict
 
     def has_format_11(self) -> bool:
         return True
@@ -246,6 +275,18 @@ class LocalRunner:
         with self._lock:
             function(*args)
 
+    def _in_order(self, function: Callable[[], T]) -> T:
+        """Like `_soon`, but wait for the result."""
+        with self._lock:
+            return function()
+
+    def change_soon(self, function: Callable[[], object]) -> None:
+        self._soon(self._change, function)
+
+    @property
+    def _strict_waits(self) -> StrictWaits | None:
+        return None if self.turn is None else self.turn.strict_waits
+
     def _change(self, function: Callable[..., object], *args: object) -> None:
         function(*args)
         if self._is_calling:  # A step may outlive its call, and then causes no flush.
@@ -264,13 +305,18 @@ class LocalRunner:
             generated = self.instance.take_generated()
             self.stored = generated or self.stored
             self._node.entry += 1
+            self._longest_run = max(self._longest_run, time.monotonic() - self._began)
             turn.ask(wait, call.has_message, generated)
         except CoterieError as error:
             wait.resolve(error)
 
     def _end_step(self, turn: Turn, call: ActorCall, wait: StepResult, result: Output | None) -> None:
         turn.end_step(wait, result)
-        if wait.is_open:  # The step counts as completed only if the turn has accepted its result.
+        is_accepted = wait.is_open
+        if result is not None and (waits := turn.strict_waits) is not None and waits.has_step(wait.start):
+            is_accepted = True
+            turn.batch()  # The result commits now. It would otherwise wait for the next beginning, and be lost in a repeat.
+        if is_accepted:
             self._completed(call, wait.start)
 
     def _completed(self, call: ActorCall, wait: Beginning) -> None:
@@ -320,24 +366,41 @@ class LocalRunner:
         self._note_deadline(turn)
         turn.lose("the test runs its message again")
 
+    def wait_for_callees(self, callees: Mapping[Party, BaseException]) -> None:
+        """Give up the turn until one of these stuck callees continues."""
+        raise NotImplementedError
+
+    def _find_pacer(self) -> Pacer | None:
+        waits = self._strict_waits
+        if self._pacer is not None and self._pacer.waits is not waits:
+            self._pacer.cancel()
+            self._pacer = None
+        if self._pacer is None and waits is not None:
+            loop = None if self._task is None else self._task.get_loop()
+            self._pacer = Pacer(self, waits, loop, REPEAT_SLACK + 2 * self._longest_run)
+        return self._pacer
+
     def _plan_wake(self) -> None:
         """Shorten the pauses in which a turn keeps outcomes from a coroutine."""
         if self._waking is not None:
             self._waking.cancel()
             self._waking = None
+        if (pacer := self._find_pacer()) is not None:
+            pacer.plan()
+            return
         if self._task is None or self.turn is None or (moment := self.turn.wake_at) == math.inf:
             return
         if moment == self.turn.give_up_at:
             self._waking = asyncio.create_task(self._give_up(moment), context=Context())
-        elif moment <= self._now + ORDER_WAIT:
+        elif moment <= self.now + ORDER_WAIT:
             # A pause that the turn has extended lasts its real seconds. In a longer pause, a call that polls a row would always earn the
             # next extension.
-            seconds = moment - self._now if moment == self.turn.extended_until else self._patience
+            seconds = moment - self.now if moment == self.turn.extended_until else self._patience
             self._waking = asyncio.create_task(self._wake(moment, seconds), context=Context())
 
     async def _give_up(self, moment: float) -> None:
-        await asyncio.sleep(moment - self._now)  # This wait takes real seconds, since the test can't call `advance` during a call.
-        self._skip_to(moment)
+        await asyncio.sleep(moment - self.now)  # This wait takes real seconds, since the test can't call `advance` during a call.
+        self.skip_to(moment)
 
     async def _wake(self, moment: float, seconds: float) -> None:
         cancelled = threading.Event()
@@ -346,11 +409,11 @@ class LocalRunner:
             await asyncio.to_thread(cancelled.wait, seconds)
         finally:
             cancelled.set()
-        self._skip_to(moment)
+        self.skip_to(moment)
 
-    def _skip_to(self, moment: float) -> None:
+    def skip_to(self, moment: float) -> None:
         with self._lock:
-            self._skipped += max(0.0, moment - self._now) + ROUNDING
+            self._skipped += max(0.0, moment - self.now) + ROUNDING
             self.flush()
 
     # -- calls ------------------------------------------------------------------------------------------------------------------
@@ -406,6 +469,8 @@ class LocalRunner:
             elif self.turn is not None:  # The turn is None when a `LocalActor` starts its key, which happens without a message.
                 if self.turn.current is not None and self.turn.current.topic:
                     self._node.records[self.party.actor].popleft()
+                if self.turn.current is not None:
+                    self._longest_run = 0.0
                 self.turn.succeeded(effects)
             self.flush()
 
@@ -435,7 +500,7 @@ class LocalRunner:
         turn = self.turn
         message = None if turn is None else turn.current
         # The message ends without a retry, even with `finish`, if the error is no `Exception`, such as that of `pytest.fail`.
-        if turn is None or message is None or not self._around.finish or not isinstance(error, Exception):
+        if turn is None or message is None or not (self._around.finish or turn.is_strict) or not isinstance(error, Exception):
             self.commit(Effects(reply=reply_for(error) if message is not None and message.asks else None))
             return False
         with self._lock:
@@ -443,6 +508,10 @@ class LocalRunner:
             known = len(self._node.errors)
             self._node.entry += 1
             self._note_deadline(turn)
+            # The strict rules have tried a wait often enough within this attempt, or further attempts would only stall again.
+            is_hopeless = isinstance(error, PathChanged) or (self._pacer is not None and self._pacer.has_left)
+            is_strict = turn.is_strict
+            remark = turn.remark_on(error) if is_strict else ""
             turn.failed(error)
             keeps_place = turn.attempt > attempt
             if message.topic and not keeps_place:
@@ -451,7 +520,13 @@ class LocalRunner:
             del self._node.errors[known:]  # The error for the message's dead letter is dropped, since the test gets the original error.
             if keeps_place:
                 self._end_pause()
-                self.stuck = self._explained(error, attempt) if self.needs_operator or attempt % MAX_ATTEMPTS == 0 else None
+                self._stuck_at = self._stuck_at if attempt > self._stuck_at else 0
+                self.stuck = None
+                if self.needs_operator or is_hopeless or attempt - self._stuck_at >= MAX_ATTEMPTS:
+                    self._stuck_at = attempt
+                    self.stuck = self._explained(error, is_strict, attempt, remark)
+            else:
+                self._longest_run = 0.0
         return keeps_place
 
     def _end_pause(self) -> None:
@@ -464,27 +539,29 @@ class LocalRunner:
             self.turn.obey(table[name])
             self.flush()
 
-    def _explained(self, error: Exception, attempts: int) -> Exception:
+    def _explained(self, error: Exception, is_strict: bool, attempts: int, remark: str) -> Exception:
         if self.needs_operator:
             text = "in a cluster, its message would wait for `coterie actors retry`, since the result of a step can't be stored"
         else:
-            text = f"its message has failed {attempts} times, and keeps its place; remove the cause, and call advance(0)"
+            failed = f"has failed{remark}" if is_strict else f"has failed {attempts} times"
+            text = f"its message {failed}, and keeps its place; remove the cause, and call advance(0)"
             text += "" if self.gives_up_at is None else ", or advance to the end of its give_up_after"
         with ignoring_errors():  # Adding a note fails if the error's class is frozen.
-            error.add_note(f"the actor {self.party} has finish=True, and is stuck: {text}")
+            error.add_note(f"the actor {self.party} has {'strict' if is_strict else 'finish'}=True, and is stuck: {text}")
         return error
 
     def flush(self) -> None:
         """Store all that the turn has, and give it the answers of the node."""
         self._store()
-        while self._callbacks:
-            self._callbacks.popleft()()
+        while self._callbacks or ((pacer := self._find_pacer()) is not None and pacer.go_on()):
+            if self._callbacks:
+                self._callbacks.popleft()()
             self._store()
         self._plan_wake()
 
     def _store(self) -> None:
         turn = self.turn
-        if isinstance(turn, NamedTurn) and not self._is_calling and self._now < turn.store_at < math.inf:
+        if isinstance(turn, NamedTurn) and not self._is_calling and self.now < turn.store_at < math.inf:
             self._skipped += BATCH_TIME + ROUNDING  # The turn's clock skips ahead, so that no batch of effects waits for further messages.
         if turn is not None:
             turn.flush()
@@ -527,6 +604,18 @@ class LocalRunner:
 async def awaited(function: Callable[[], object]) -> object:
     result = function()
     return await result if inspect.isawaitable(result) else result
+
+
+async def cancel_other_tasks() -> None:
+    """End the tasks that calls have left behind, such as the branches of a failed `gather`.
+
+    Python would otherwise close them in a later test, where their `finally` blocks find no event loop.
+    """
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    for _ in range(2 * LEAD_PASSES if tasks else 0):  # A task may ignore its cancellation, so nothing awaits it.
+        await asyncio.sleep(0)
 
 
 def no_node() -> Never:

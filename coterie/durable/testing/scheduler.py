@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import threading
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context
 from functools import partial
 from typing import Any
@@ -23,10 +24,11 @@ from coterie.durable.definition import ActorClass, Offer
 from coterie.durable.running.contexts import in_context
 from coterie.durable.running.instance import Instance, Work
 from coterie.durable.testing.local_node import LocalNode, without_margin
-from coterie.durable.testing.local_runner import LocalRunner, awaited
+from coterie.durable.testing.local_runner import LocalRunner, T, awaited
 from coterie.durable.testing.waiting import note_actor
 from coterie.durable.turns.asks import Asked, Beginning
 from coterie.durable.turns.named_turn import NamedTurn
+from coterie.durable.turns.strict.tracked import StrictPhase, Tracked
 from coterie.durable.turns.turn import CallPhase, Effects, Turn
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import Output, key_in
@@ -63,11 +65,20 @@ class Scheduler:
 
     def register(self, offer: Offer, definition: ActorClass) -> None:
         if offer.name in self._classes:
-            raise InvalidRequest(f"an actor with the name {offer.name!r} is registered already; pass another name=…")
+            raise InvalidRequest(f"an actor with the name {offer.name!r} is registered already; pass another name=…, or call deploy")
         self._classes[offer.name] = definition
         self.node.register(offer.name, bool(offer.concurrency), offer.topics, definition.options.finish, definition.options.row_budget)
         if not offer.concurrency:
             self.runner(Party(offer.name, "")).post(None)
+
+    async def deploy(self, offer: Offer, definition: ActorClass) -> None:
+        self._classes[offer.name] = definition
+        self.node.deploy(offer.name, bool(offer.concurrency), definition.options.finish, definition.options.row_budget)
+        for runner in [each for party, each in self._runners.items() if party.actor == offer.name]:
+            await runner.stop()
+            runner.deploy(definition)
+            if not (offer.concurrency or runner.is_behind):  # A stuck actor starts with the next attempt at its message.
+                runner.post(None)
 
     def runner(self, party: Party) -> _ScheduledRunner:
         if party not in self._runners:
@@ -172,9 +183,34 @@ class _ScheduledRunner(LocalRunner):
         self._busy = asyncio.Lock()
         self._has_slot = False
         self._unsent: list[Asked] = []  # This list holds the asks whose callee has no call planned yet.
+        # A strict ask sends a new request for each try. This dict holds the latest one for which the callee has a call planned.
+        self._sent: dict[Tracked, Beginning] = {}
+        self._thread = threading.get_ident()  # The event loop runs in this thread.
+        self._queued: deque[Callable[[], object]] = deque()  # These functions of `_soon` have yet to run.
 
     def _soon(self, function: Callable[..., object], *args: object) -> None:
-        self._loop.call_soon_threadsafe(function, *args, context=Context())
+        self._queued.append(partial(function, *args))
+        self._loop.call_soon_threadsafe(self._run_queued, context=Context())
+
+    def _run_queued(self) -> None:
+        if self._queued:  # `_in_order` may have run the function already.
+            self._queued.popleft()()
+
+    def _in_order(self, function: Callable[[], T]) -> T:
+        if threading.get_ident() == self._thread:
+            while self._queued:
+                Context().run(self._run_queued)
+            return Context().run(function)
+        result = Future[T]()
+
+        def run() -> None:
+            try:
+                result.set_result(function())
+            except BaseException as error:  # noqa: BLE001 - The future passes the error to the call.
+                result.set_exception(error)
+
+        self._soon(run)
+        return result.result()
 
     # -- calls ------------------------------------------------------------------------------------------------------------------
 
@@ -273,7 +309,12 @@ class _ScheduledRunner(LocalRunner):
                 envelope.reply_to.set(result)
 
     async def _perform(self, work: Work) -> object:
-        result, effects = await self._run(partial(self.call, work))
+        try:
+            result, effects = await self._run(partial(self.call, work))
+        finally:
+            if self.turn is not None and self.turn.is_strict:  # The turn must get all reports of the call before its end.
+                self._in_order(lambda: None)
+            self._sent.clear()
         if self.must_repeat:
             return None
         self.commit(effects)
@@ -324,9 +365,25 @@ class _ScheduledRunner(LocalRunner):
 
     def _begin_wait(self, turn: Turn, call: ActorCall, wait: Beginning) -> None:
         super()._begin_wait(turn, call, wait)
-        if isinstance(wait, Asked) and not wait.reply.done:
+        if not isinstance(wait, Asked) or wait.reply.done:
+            return
+        if wait.is_strict:
+            wait.reply.on_done(partial(self._answered, call, wait))
+        else:
             wait.reply.on_done(partial(self._completed, call, wait))
             self._unsent.append(wait)
+
+    def _answered(self, call: ActorCall, asked: Asked) -> None:
+        if asked.reply.error is None or isinstance(asked.reply.error, Exception):  # The end of an attempt is no outcome.
+            self._completed(call, asked)
+
+    def _store(self) -> None:
+        super()._store()
+        waits = self._strict_waits
+        for wait in () if waits is None else waits.unfinished:
+            if wait.phase is StrictPhase.ASKING and isinstance(request := wait.request, Asked) and self._sent.get(wait) is not request:
+                self._sent[wait] = request
+                self._call_callee(request, wait)
 
     def flush(self) -> None:
         super().flush()
@@ -334,25 +391,38 @@ class _ScheduledRunner(LocalRunner):
         # An ask without an id is not sent yet. A repeated call holds back an ask that matches no stored ask.
         self._unsent = [asked for asked in waiting if not asked.ask.id]
         for asked in waiting:
-            ask = asked.ask
-            if ask.id and not self._node.table.refusal_for(ask.actor, ask.mail.headers):
-                self._free_slot()
-                callee = self._scheduler.runner(Party(ask.actor, key_in(ask.mail.headers)))
-                self._scheduler.spawn(partial(self._run_callee, asked, callee, callee.post(self._node.entry)))
+            if asked.ask.id:
+                self._call_callee(asked, None)
 
-    async def _run_callee(self, asked: Asked, callee: _ScheduledRunner, number: int) -> None:
+    def _call_callee(self, asked: Asked, tracked: Tracked | None) -> None:
+        ask = asked.ask
+        if not self._node.table.refusal_for(ask.actor, ask.mail.headers):
+            self._free_slot()
+            callee = self._scheduler.runner(Party(ask.actor, key_in(ask.mail.headers)))
+            self._scheduler.spawn(partial(self._run_callee, asked, tracked, callee, callee.post(self._node.entry)))
+
+    async def _run_callee(self, asked: Asked, tracked: Tracked | None, callee: _ScheduledRunner, number: int) -> None:
         """Let a callee handle an ask. If it is stuck, the caller must not wait for ever."""
         await callee._handle_up_to(number)
         if callee._done >= number or asked.outcome is not None or self.turn is None:
             return
         cause = self._scheduler.stuck[callee.party]
-        if not asked.ask.seq:  # A call without a stored message can't be repeated later, so its ask times out at once.
+        if tracked is not None:  # The other branches of a strict call continue, so its pacer decides.
+            if asked.is_open and (pacer := self._find_pacer()) is not None:
+                pacer.stuck_asks[tracked] = callee.party, cause
+                self.flush()
+        elif not asked.ask.seq:  # A call without a stored message can't be repeated later, so its ask times out at once.
             self._change(self.turn.stop_waiting, asked, too_late(callee.party, cause))
-            return
-        self._scheduler.stuck[self.party] = cause
-        callee._callers.append(self)
+        else:
+            self._change(self.wait_for_callees, {callee.party: cause})
+
+    def wait_for_callees(self, callees: Mapping[Party, BaseException]) -> None:
+        assert self.turn is not None
+        for callee, cause in callees.items():
+            self._scheduler.stuck[self.party] = cause
+            self._scheduler.runner(callee)._callers.append(self)
         self.must_repeat = True
-        self._change(self._lose, self.turn)
+        self._lose(self.turn)
 
     @property
     def _is_waiting(self) -> bool:
