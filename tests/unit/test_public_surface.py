@@ -40,6 +40,9 @@ class Cart(AsyncClusterActor[int]): ...
 
 LocalActors(cluster).register(Cart, name="cart")
 LocalActors().register(int, name="cart")  # wrong
+LocalActors().register(Cart, name="cart", strict=True)
+LocalActors().deploy(Cart, name="cart", strict=False)
+LocalActors().deploy(int, name="cart")  # wrong
 LocalActors(AsyncCluster.from_env())
 LocalActors("cluster")  # wrong
 
@@ -277,7 +280,7 @@ bank = Bank()
 def send_receipt(order: str, charge: str) -> bool:
     return True
 
-@cluster.actor(name="order", each="key")
+@cluster.actor(name="order", each="key", strict=True)
 class Order(AsyncClusterActor[Status]):
     async def place(self, cents: int) -> str:
         payment = self.node.uuid("payment")
@@ -296,6 +299,9 @@ class Async(AsyncClusterActor[int]):
         await self.node.step("f", bank.charge, 1)  # wrong
         await self.node.step("g", send_receipt, "o", 1)  # wrong
         await self.node.step_as(int, "h", send_receipt, "o", 1)  # wrong
+        assert_type(await self.node.using(attempts=3).step("i", send_receipt, "o", "c"), bool)
+        assert_type(self.node.patched("fraud check"), bool)
+        await self.node.patched("fraud check")  # wrong
 
 class Plain(ClusterActor[int]):
     def run(self) -> None:
@@ -305,6 +311,12 @@ class Plain(ClusterActor[int]):
         self.node.step("d", send_receipt, "o")  # wrong
         self.node.step("e", send_receipt("o", "c"))  # wrong
         self.node.step_as(int, "f", send_receipt, "o", 1)  # wrong
+        assert_type(self.node.using(attempts=3, give_up_after="1h").step("g", send_receipt, "o", "c"), bool)
+        assert_type(self.node.patched("fraud check", retired=True), bool)
+        self.node.using(attempts="3")  # wrong
+        self.node.patched("fraud check", True)  # wrong
+
+cluster.actor(name="plain", strict="yes")  # wrong
 """
 WRONG_STEPS = {number for number, line in enumerate(STEPS.splitlines(), 1) if line.endswith("# wrong")}
 
