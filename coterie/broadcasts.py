@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
@@ -14,6 +13,7 @@ from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import whole
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
+from coterie.actors.runtime.timeouts import time_limit
 from coterie.sdk.calls.actor_call import warn_of_bypass
 from coterie.sdk.futures import resolved
 from coterie.sdk.link import first_call
@@ -169,7 +169,7 @@ class AsyncListener(_ListenerBase[T], AsyncIterator[T]):
         until = self._deadline(timeout)
         await self._opened()
         try:
-            async with asyncio.timeout(None if until is None else until - time.monotonic()):
+            async with time_limit(None if until is None else until - time.monotonic()):
                 return await anext(self)
         except TimeoutError:
             raise self._timed_out(timeout) from None

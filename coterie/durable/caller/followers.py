@@ -14,9 +14,9 @@ import pykka
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.host_process import forks
-from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
+from coterie.actors.runtime.timeouts import time_limit
 from coterie.durable.caller.sending import is_known
 from coterie.durable.following import reading
 from coterie.durable.following.positions import Position, T_co
@@ -160,10 +160,8 @@ class AsyncFollower(_Follower[T_co]):
 
     async def get(self, timeout: Duration | None = None) -> T_co:
         """Return the next item. See `Follower.get`."""
-        with IMPORTING:
-            import asyncio
         try:
-            async with asyncio.timeout(_seconds(timeout)):
+            async with time_limit(_seconds(timeout)):
                 while (read := self._advance()) is not None:
                     await read
         except TimeoutError:
