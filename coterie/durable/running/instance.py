@@ -20,6 +20,7 @@ from coterie.actors.handler import Record
 from coterie.actors.host_process.contexts import restore
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime.futures import gather
+from coterie.actors.runtime.timeouts import cause_of
 from coterie.durable.actor import StatefulActor
 from coterie.durable.call.call import ActorCall, Keeper, current_call, guard_state, open_call
 from coterie.durable.call.call_rows import CallRows, RowKeeper
@@ -195,7 +196,10 @@ class Instance:
         if self._work is WorkPhase.NONE:
             # A state above the cap doesn't count as full here, because `take_generated` refuses such a state.
             is_full = self._stored is not None and limit < size <= self._memory.cap
-            may_begin = has_begun or not is_full or call.deletes or self._has_shrunk_to(limit)
+            # Without `finish`, a message whose state doesn't fit fails and blocks nothing. So it may try, since its method may shrink the
+            # state after its steps.
+            may_try = not self._definition.options.finish
+            may_begin = has_begun or may_try or not is_full or call.deletes or self._has_shrunk_to(limit)
             self._work = WorkPhase.BEGUN if may_begin else WorkPhase.REFUSED
         if self._work is WorkPhase.REFUSED:
             raise StateFull(
@@ -473,8 +477,9 @@ async def _within(seconds: float | None, awaitable: Any, call: ActorCall | None 
         # The call has swallowed the timeout's cancellation. It still fails, since it may have done only half of its work.
         if limit.expired():
             raise TimeoutError
-    except TimeoutError as error:
+    # `asyncio.timeout` passes its cancellation on if the task still counts another one, as it can after a task group has failed.
+    except (TimeoutError, asyncio.CancelledError) as error:
         if limit.expired():
-            raise overtime(seconds) from error.__cause__
+            raise overtime(seconds) from (cause_of(error) if isinstance(error, TimeoutError) else error)
         raise
     return result

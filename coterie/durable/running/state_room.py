@@ -1,6 +1,6 @@
 """Decides how large a state may become, and when it is full. Pure code.
 
-Begun work may use a margin, so that an order is recorded after its charge. A state inside that margin lets no new work begin.
+Begun work may use a margin, so that an order is recorded after its charge. With `finish`, a state in that margin lets no new work begin.
 """
 
 from __future__ import annotations
