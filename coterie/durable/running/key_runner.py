@@ -93,6 +93,13 @@ class KeyRunner(Tenure):
     def _close(self) -> None:
         self._worker.close()
 
+    def _cut_off(self) -> None:
+        self._worker.cut_off()
+
+    @property
+    def _has_left_calls(self) -> bool:
+        return not self._worker.holds_keys
+
     def _lose(self, why: str) -> None:
         self._worker.lose(why)
 

@@ -101,6 +101,13 @@ class NamedRunner(Tenure, Performer):
     def _close(self) -> None:
         self._turn.close()
 
+    def _cut_off(self) -> None:
+        self._turn.cut_off()
+
+    @property
+    def _has_left_calls(self) -> bool:
+        return self._turn.settled
+
     def _lose(self, why: str) -> None:
         self._turn.lose(why)
 

@@ -35,6 +35,8 @@ from coterie.transport.logs import Log
 LOG: Final = Log("coterie.actors")
 MAX_LOGGED_KEYS: Final = 20  # For one bug, the log names up to this many keys in each period of `FAILURES_EVERY`.
 MAX_LOGGED_STEPS: Final = 3  # When a stop waits for running steps, its warning names up to this many steps.
+# After its grace period, a stop waits up to this many seconds for the commit that says that its calls have not crashed the process.
+CUT_OFF_WAIT: Final = 1.0
 ORDERS_WAIT: Final = 20.0  # A read of operators' commands waits up to this many seconds in the node for a new command.
 # The next read of operators' commands follows after this many seconds if a read has failed, or if nodes of 0.7.0 may remain.
 ORDERS_PAUSE: Final = 1.0
@@ -75,7 +77,7 @@ class Tenure(abc.ABC):
             has_format_13=lambda: engine.has_format_13,
             has_format_14=lambda: engine.has_format_14,
             alert=self._alert,
-            warn=partial(self.warn, "wait"),
+            warn=lambda text, error, key: self.warn("wait", f"failed in a call{of_key(key)}: {text}", error, key),
             strict=definition.options.strict,
             max_backoff=definition.options.max_backoff,
             row_budget=definition.options.row_budget,
@@ -103,6 +105,7 @@ class Tenure(abc.ABC):
         self._ordered = 0
         self._wake_at = math.inf  # The engine calls `_tick` at this time of `clock`.
         self._deadline = math.inf  # The grace period for stopping ends at this time of `clock`.
+        self._is_cut_off = False  # Whether the grace period has ended. `_deadline` is then the end of `CUT_OFF_WAIT`.
 
     @abc.abstractmethod
     def end_call(self, turn: Turn, effects: Effects) -> None:
@@ -115,6 +118,15 @@ class Tenure(abc.ABC):
     @abc.abstractmethod
     def _close(self) -> None:
         """Begin no further call."""
+
+    @abc.abstractmethod
+    def _cut_off(self) -> None:
+        """Abandon the calls that have outlasted the grace period."""
+
+    @property
+    @abc.abstractmethod
+    def _has_left_calls(self) -> bool:
+        """Whether the cluster has stored the end of the calls that were cut off."""
 
     @abc.abstractmethod
     def _lose(self, why: str) -> None:
@@ -208,6 +220,8 @@ class Tenure(abc.ABC):
         self._needs_flush = True
         while self._needs_flush and not self._is_busy:
             self._needs_flush = False
+            if self._is_cut_off and not self.over.done and (self._has_left_calls or clock.now() >= self._deadline):
+                self._apply(self._lose, "its grace period has ended")
             self._apply(self._follow)
 
     def _when_done(self, future: LightFuture, then: Callable[[LightFuture], object]) -> None:
@@ -248,8 +262,10 @@ class Tenure(abc.ABC):
         with self.mutex:
             if when == self._wake_at:  # An alarm is ignored if an earlier alarm has replaced it.
                 self._wake_at = math.inf
-                if clock.now() >= self._deadline and not self.over.done:
-                    self._apply(self._lose, "its grace period has ended")
+                if clock.now() >= self._deadline and not (self.over.done or self._is_cut_off):
+                    self._is_cut_off = True
+                    self._deadline = clock.now() + CUT_OFF_WAIT
+                    self._apply(self._cut_off)
                 self._flush()
 
     def follow_loss(self) -> None:

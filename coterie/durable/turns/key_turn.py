@@ -149,6 +149,12 @@ class KeyTurn(Turn):
         batch = self.batch()
         batch.error = error or batch.error
 
+    def cut_off(self) -> None:
+        # The grant ends while the call may still run. The call stays ABANDONED, so it adds no effect, unlike after `give_back`.
+        self.ending = self.ending or "done"
+        super().cut_off()
+        self.batch()
+
     def shed(self) -> int:
         """Drop the data of an ended turn, and return the bytes of the state.
 

@@ -242,6 +242,19 @@ class KeyWorker:
             else:
                 self._give_back(turn)
 
+    def cut_off(self) -> None:
+        """Give back the keys whose calls still run. Call `close` first.
+
+        A grant that ends with the worker's lock would count as a crash of its message.
+        """
+        for turn in [turn for turn in self.turns.values() if self._phases[turn] in _IN_CALL and not turn.ending]:
+            turn.cut_off()
+
+    @property
+    def holds_keys(self) -> bool:
+        """Whether the cluster has yet to confirm the end of any grant."""
+        return not all(turn.confirmed or turn.lost for turn in self.turns.values())
+
     def obey(self, orders: Orders) -> None:
         """Follow the commands of operators."""
         assert orders.record is not None

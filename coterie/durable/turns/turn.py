@@ -387,6 +387,10 @@ class Turn:
         """Store the actor's last error."""
         self.batch().error = error
 
+    def note_retry(self, error: str) -> None:
+        """Store the error of a wait that the current call tries again by itself."""
+        self.note(error)
+
     # -- the first message ------------------------------------------------------------------------------------------------------
 
     def _take_page(self, messages: Iterable[Message]) -> None:
@@ -830,7 +834,8 @@ class Turn:
             self._waits.end_step(wait, result)
             self.follow_waits()
         elif result is not None:
-            wait.resolve(Abandoned(self.lost) if self.lost else InvalidRequest(_CALL_HAS_ENDED))
+            is_abandoned = self.lost or self.call is CallPhase.ABANDONED
+            wait.resolve(Abandoned(self.lost or self._why_closing) if is_abandoned else InvalidRequest(_CALL_HAS_ENDED))
 
     @property
     def may_resume(self) -> bool:
@@ -936,6 +941,18 @@ class Turn:
             self._closed_at = self._ports.now()
         if self._suspicion is not None and self._suspicion.has_applied and self.current is None:
             self._suspicion.retract()  # An attempt that has not begun must not be blamed for the end of this process.
+
+    def cut_off(self) -> None:
+        """Abandon the call of a message at the end of a stop's grace period.
+
+        The next batch says that the process has survived this attempt, so it counts as no crash.
+        """
+        if self.current is not None and not self.lost:
+            self._reports.has_cut_step = True
+            if self._suspicion is not None:
+                self._suspicion.retract()
+            self._abandon()
+            self.batch().patience = 0.0
 
     def lose(self, why: str) -> None:
         """Store nothing further."""
