@@ -219,6 +219,7 @@ class CallCancelled(HandlerFailed):
     """Somebody has cancelled the message of an actor.
 
     One step or ask raises it, and may still have had an effect. Each later attempt gets this error at the same place.
+    The actors that the message has asked continue, so cancel their messages separately.
     """
 
 

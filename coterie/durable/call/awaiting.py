@@ -7,6 +7,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
+from coterie.actors.runtime.timeouts import time_limit
 from coterie.durable.call.call import LEAD_PASSES, ActorCall, Keeper
 from coterie.durable.turns.asks import Beginning, Calm, Cancelled, Interruptible, Overtime, Settled, Uncancelled
 
@@ -35,6 +36,9 @@ class Awaiting:
         # This attribute keeps the `_report_calm` task alive, since the event loop has only a weak reference to it.
         self._calming: asyncio.Task[None] | None = None
         self.on_proceed: Callable[[], object] | None = None
+        self._order = call.order
+        self._cancellations = task.cancelling()  # The task had got this many requests to cancel before the wait.
+        self._is_followed = False  # Whether further work has begun while the step's coroutine was handling a cancellation.
         wait.handled = sys.exception()
         wait.is_unwinding = isinstance(wait.handled, asyncio.CancelledError) and task.cancelling() > 0
         wait.on_postponed = lambda seconds: self._soon(self._postpone, seconds)
@@ -43,6 +47,8 @@ class Awaiting:
         wait.settle = lambda: self._soon(self._settle, LEAD_PASSES)
         self.controls = keeper.begin_wait(call, wait)
         wait.report = call.report = self.controls.report
+        if self._order is not None:
+            self._order.waits += 1
 
     def _settle(self, passes: int) -> None:
         if passes:
@@ -91,22 +97,27 @@ class Awaiting:
 
     async def interruptibly(self, awaitable: Awaitable[object]) -> object:
         """Await a step's coroutine. Raises TimeoutError if the turn interrupts it."""
-        import asyncio
-
         if not self._wait.reports:
             return await awaitable
-        async with asyncio.timeout(None) as self._scope:
+        async with time_limit(None) as self._scope:
             try:
+                self._call.coroutines[self] = self._note_further_work
                 self.controls.report(Interruptible(lambda: self._soon(self._interrupt)))
                 return await awaitable
             finally:
                 self._scope = None
+                del self._call.coroutines[self]
+
+    def _note_further_work(self) -> None:
+        self._is_followed = self._task.cancelling() > self._cancellations
 
     def _interrupt(self) -> None:
         if self._scope is not None and not self._scope.expired():
             self._scope.reschedule(0)
 
     def end(self) -> None:
+        if self._order is not None:
+            self._order.waits -= 1
         self._wait.settle = self._wait.report = None
         self._wait.on_postponed = self._wait.request_calm = self._wait.handled = self.on_proceed = None
         if self._timer is not None:
@@ -121,4 +132,4 @@ class Awaiting:
         if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
             if self._call.is_overtime:
                 self.controls.report(Overtime())
-            self.controls.report(Cancelled(error, self._task.cancelled))
+            self.controls.report(Cancelled(error, self._task.cancelled, self._is_followed))

@@ -22,6 +22,7 @@ from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.host_process import green
 from coterie.actors.runtime import LightFuture
 from coterie.durable.call.call_rows import CallRows
+from coterie.durable.call.task_order import TaskOrder
 from coterie.durable.turns.asks import AttemptEnded, Beginning, StepResult, StepStart, Wait, WaitEvent
 from coterie.durable.turns.stored_failures import causes_of
 from coterie.sdk.calls.actor_call import CURRENT_CALL, warn_of_late_change, warn_once
@@ -75,6 +76,8 @@ class Keeper(Protocol):
 
     @property
     def clock(self) -> TimerClock: ...
+    @property
+    def is_strict(self) -> bool: ...
     def begin_wait(self, call: ActorCall, wait: Beginning) -> WaitControls: ...
     def patched(self, call: ActorCall, name: str, is_retired: bool) -> bool: ...
     def identify(self) -> str: ...
@@ -111,6 +114,10 @@ class ActorCall:
         self.steps: list[LightFuture[None]] = []
         # New asks and steps wait for this future, so that an error can end the call first. See `give_lead`.
         self._lead: LightFuture[None] | None = None
+        # Each event loop has its own order, since a thread of the call may run its own loop. A strict message has none.
+        self._orders: dict[object, TaskOrder] = {}
+        # The steps that await their coroutines, each with a function that notes that further work begins.
+        self.coroutines: dict[object, Callable[[], object]] = {}
         self.limit: asyncio.Timeout | None = None  # The class's `timeout` for this call.
         # A coroutine that has begun an ask or a step reports to its turn with this function.
         self.report: Callable[[WaitEvent], object] | None = None
@@ -242,17 +249,32 @@ class ActorCall:
             warn_once(
                 f"{self.actor_class.__qualname__} has begun other work after the unexpected error of a step. That error isn't stored, "
                 "so the next attempt runs the step again, even after a refund, and another branch can win a race; "
-                "use self.node.using(give_up_after=…).step, and catch GaveUp, or catch the error inside the step's function"
+                "use self.node.using(give_up_after=…).step, and catch GaveUp, or catch the error inside the step's function. "
+                "With strict=True, a method never sees such an error"
             )
 
-    def arrival_of(self, wait: Wait) -> Callable[[], Awaitable[None]]:
-        """Like `wait.arrival`, but the reads of other tasks precede the outcome."""
-        return wait.arrival(None if self.rows is None else self.rows.order)
+    @property
+    def order(self) -> TaskOrder | None:
+        """That of the running event loop, once `before_wait` has created it."""
+        import asyncio
 
-    async def before_wait(self) -> None:
+        return self._orders.get(asyncio.get_running_loop())
+
+    def arrival_of(self, wait: Wait) -> Callable[[], Awaitable[None]]:
+        """Like `wait.arrival`, but other tasks first react, and read their rows."""
+        return wait.arrival(self.order or (None if self.rows is None else self.rows.order))
+
+    async def before_wait(self, is_strict: bool) -> None:
         """Wait until a coroutine may begin an ask or a step, or cancel it."""
         import asyncio
 
+        if self.is_open and not is_strict:
+            if (order := self.order) is None:
+                order = self._orders[asyncio.get_running_loop()] = TaskOrder(None if self.rows is None else self.rows.order)
+            if self.task is not None:  # Only a class with `finish` stores cancellations.
+                await order.admit_beginning()
+                for note_further_work in tuple(self.coroutines.values()):
+                    note_further_work()
         while self._lead is not None and not self._lead.done:
             await self._lead
         # The class's timeout ends the attempt, as a callee's error does. No step may begin then, since a step in `finally` would act on

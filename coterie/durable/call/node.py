@@ -275,7 +275,7 @@ class AsyncActorNode(_Node):
     async def refuse_cancel(self) -> None:
         """See `ActorNode.refuse_cancel`."""
         call = self._call_with_message("self.node.refuse_cancel")
-        await call.before_wait()
+        await call.before_wait(self._keeper.is_strict)
         guard = Guard()
         arrival = call.arrival_of(guard)
         awaiting = Awaiting(self._keeper, call, guard)
@@ -435,7 +435,7 @@ class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
 
         asked, decode = self._encode(args, kwargs)
         call = self._node._asking_call()
-        await call.before_wait()
+        await call.before_wait(self._node._keeper.is_strict)
         arrival = call.arrival_of(asked)
         awaiting = Awaiting(self._node._keeper, call, asked)
         controls = awaiting.controls

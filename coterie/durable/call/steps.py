@@ -134,7 +134,7 @@ class StepRun:
     async def arun(self) -> Any:
         import asyncio
 
-        await self._call.before_wait()
+        await self._call.before_wait(self._keeper.is_strict)
         begun = self._call.arrival_of(self._begun)
         stored = self._call.arrival_of(self._stored)
         awaiting = Awaiting(self._keeper, self._call, self._begun)
@@ -145,6 +145,8 @@ class StepRun:
             if (outcome := self._begun.reply.get()) is not RUN:
                 self._ended.set(None)
                 return self._decode(outcome)
+            if (order := self._call.order) is not None:
+                await order.admit_function()
             while True:
                 await self._acall(awaiting)
                 # An unexpected error is raised at once, because it has no place in the stored order of outcomes.
@@ -280,7 +282,7 @@ class StepRun:
         try:
             value = self._results.decode_reply(outcome.data, outcome.headers)
         except UndecodablePayload as error:
-            text = f"the step {self._name!r} has run, but its stored result doesn't fit: {error}; let its type accept the earlier results"
+            text = f"the step {self._name!r} has run, but its stored result doesn't fit: {error}. Its type must accept the earlier results"
             raise UndecodablePayload(text) from None
         warn_of_unknown_fields(f"the result of the step {self._name!r}", self._results, outcome, value)
         return value

@@ -132,6 +132,10 @@ class Performer:
         """Return the time of the current message, or else the present, in milliseconds."""
         return self.clock.time_of(self._turn.current)
 
+    @property
+    def is_strict(self) -> bool:
+        return self._turn.is_strict
+
     def has_format_11(self) -> bool:
         return self._tenure.engine.has_format_11
 

@@ -87,7 +87,7 @@ class WaitOwner(Protocol):
 
 
 class OutcomeGate(Protocol):
-    """Delays the outcomes of a coroutine while it reads rows."""
+    """Delays the outcomes of a coroutine while its tasks react, or read rows."""
 
     @property
     def is_busy(self) -> bool: ...
@@ -106,7 +106,7 @@ class Wait:
         woken: A coroutine awaits this in place of `reply`.
         task: The name of the task that waits, if the call is a coroutine.
         mark_id, error: Those of the stored failure with which it ends, if any.
-        gate: That of its call, if that is a coroutine with rows.
+        gate: That of its call, if that is a coroutine. A strict message has one only with rows.
     """
 
     gate: OutcomeGate | None = None
@@ -319,10 +319,11 @@ class Cancelled(NamedTuple):
     error: BaseException
     # This function returns False if the task has caught the cancellation, or has turned it into a timeout.
     has_ended_task: Callable[[], bool]
+    is_followed: bool = False  # Whether an ask or a step has begun while the coroutine of this step was cleaning up.
 
 
 class Uncancelled(NamedTuple):
-    """The time of a POSTPONED wait has passed."""
+    """The time of a POSTPONED wait, or of a strict PACED one, has passed."""
 
 
 class Calm(NamedTuple):

@@ -82,8 +82,10 @@ class FinishingWaits(Waits):
         stored = replay.stored.values()
         self._is_cancelled = MarkKind.REQUEST in map(mark_of, stored)
         self._has_deadlines = MarkKind.CLOCK in map(mark_of, stored)
-        # Whether it is too late to cancel the call. After a failure, the call may already be undoing its work.
+        # Whether it is too late to cancel the call, which may be undoing its work after a failure. The cluster decides the same from the
+        # journal, so a failure counts only once it joins a commit. Until then, a cancel still lands on the waits that have already begun.
         self._is_too_late = any(each.is_final or (each.size and mark_of(each)) for each in stored)
+        self._has_failed = False  # Whether this attempt has met a failure, which the next ask or step would store.
 
     @property
     def _is_ending(self) -> bool:
@@ -95,7 +97,7 @@ class FinishingWaits(Waits):
 
     def describe_finished(self) -> str:
         """Name those that have succeeded, in this attempt or an earlier one."""
-        return listed(text for each, text in self._effects.items() if each in self._finished) or self._replay.describe_unused()
+        return listed(text for each, text in self._effects.items() if each in self._finished) or self._replay.describe_unused_effects()
 
     def is_own_cancel(self, error: BaseException) -> bool:
         return self._failures.is_own_cancel(error)
@@ -133,6 +135,7 @@ class FinishingWaits(Waits):
         super()._start(wait, is_closing, is_fresh)
 
     def _send(self, wait: Beginning, is_fresh: bool) -> None:
+        self._is_too_late |= self._has_failed
         if (kind := MarkKind.GUARD if isinstance(wait, Guard) else self._reason_to_end(wait)) is not None:
             self._end_for_good(wait, kind)
             return
@@ -240,7 +243,7 @@ class FinishingWaits(Waits):
         self._advance()
 
     def _add(self, wait: Beginning, kind: MarkKind, error: BaseException | None = None) -> Failure:
-        self._is_too_late = True
+        self._has_failed = True
         self._live.pop(wait, None)
         self._interrupted.pop(wait, None)
         if self.failure is None and (deadline := self._deadlines.of(wait)) is not None:
@@ -275,6 +278,7 @@ class FinishingWaits(Waits):
 
     def _store(self, wait: Wait, failure: Failure, outcome: Output) -> None:
         """Store a failure. The call sees it only after that commit."""
+        self._is_too_late = True
         seconds = self._now() - self._order.began(failure.wait)
         self._take_id(wait, failure.id)
         self._steps.store(wait, outcome._replace(target=failure.kind.value), self._failures.mark_for(failure, outcome, seconds))
@@ -302,6 +306,8 @@ class FinishingWaits(Waits):
                 return
             if wait.phase is not WaitPhase.EARLY:
                 self._store_later(self._add(wait, MarkKind.TIMED_OUT, error), str(error), self._order.began(wait))
+                if not self._can_mark():  # A journal of format 12 has no order of timeouts, so those that expire together arrive together.
+                    wait.gate = None
         elif failure is None and not wait.is_cancelled:
             # The wait's stored outcome can't be decoded, which is a new failure and not a replayed failure.
             self._failures.has_only_replayed = False
@@ -323,6 +329,9 @@ class FinishingWaits(Waits):
             failure = self._add(wait, MarkKind.INTERRUPTED, event.error)
             failure.was_delayed = self._order.has_early
             self._store_later(failure, "", self._began)
+            if event.is_followed and not self._is_ending:
+                self._is_too_late = True
+                self._note_marks(self._failures.bind([failure]))
         elif failure.kind is MarkKind.INTERRUPTED:
             failure.error = event.error
         self._replay.unused.pop(failure.id, None)
@@ -497,7 +506,7 @@ class FinishingWaits(Waits):
         if is_refusal(error):
             self._refused.append(wait.id)
         if is_seen_by_caller(error):
-            self._is_too_late = True
+            self._has_failed = True
             self._deadlines.end(wait)
             return outcome
         if outcome.target == CHANGED or not self._outcomes.is_final(wait) or wait.give_up_after is not None:

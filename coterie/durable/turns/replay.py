@@ -139,8 +139,17 @@ class Replay:
         return ids
 
     def describe_unused(self) -> str:
-        """Name the asks and steps that have had an effect, but not in this attempt."""
-        return listed(_name_of(each.callee, each.label) for each in self.unused.values() if not (each.had_no_effect or mark_of(each)))
+        """Name the asks and steps that may have had an effect, but not in this attempt."""
+        # A step without a result counts too, since its service may have acted before the answer was lost.
+        return _describe(each for each in self.unused.values() if not (each.had_no_effect and each.callee))
+
+    def describe_unused_effects(self) -> str:
+        """Like `describe_unused`, but without the steps that lack a result."""
+        return _describe(each for each in self.unused.values() if not each.had_no_effect)
+
+
+def _describe(entries: Iterable[Recorded]) -> str:
+    return listed(_name_of(each.callee, each.label) for each in entries if not mark_of(each))
 
 
 def was_got(recorded: Recorded) -> bool:

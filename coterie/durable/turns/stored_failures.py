@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from coterie.actors.errors import AlreadyApplied, CallCancelled, DeadlineExceeded, GaveUp
+from coterie.actors.runtime.timeouts import cause_of
 from coterie.durable.encoding.failures import is_deliberate, is_overtime, is_unstorable
 from coterie.durable.encoding.step_errors import decode_step_error
 from coterie.durable.turns.asks import Asked, Beginning, Cancelled, Wait, error_for
@@ -102,13 +103,14 @@ class StoredFailures:
         """Let a failure commit with the next ask or step, if one follows."""
         self._recent[failure] = self.mark_for(failure, Output("error", "", text.encode()), seconds)
 
-    def bind(self) -> list[Mark]:
-        """Note that new work begins. Returns the marks that must commit before it."""
+    def bind(self, only: Iterable[Failure] | None = None) -> list[Mark]:
+        """Note that new work follows the recent failures. Returns the marks to commit."""
         self.has_only_replayed = False
-        for failure in self._recent:
+        marks = []
+        for failure in tuple(self._recent if only is None else only):
             failure.is_binding = True
-        marks = [mark for mark in self._recent.values() if mark is not None]
-        self._recent.clear()
+            if (mark := self._recent.pop(failure)) is not None:
+                marks.append(mark)
         return marks
 
     # -- cancelled tasks --------------------------------------------------------------------------------------------------------
@@ -208,7 +210,7 @@ def causes_of(error: BaseException | None) -> Iterator[BaseException]:
         if (each := line.pop()) is not None and id(each) not in seen:
             seen.add(id(each))
             yield each
-            line += [each.__cause__, *(each.exceptions if isinstance(each, BaseExceptionGroup) else ())]
+            line += [cause_of(each), *(each.exceptions if isinstance(each, BaseExceptionGroup) else ())]
 
 
 def error_of_mark(wait: Beginning, outcome: Output) -> BaseException:
@@ -224,5 +226,5 @@ def error_of_mark(wait: Beginning, outcome: Output) -> BaseException:
                 f"{describe_wait(wait)} has not succeeded within its {' and '.join(limits) or 'give_up_after'}, and may have had an effect{ending}"
             )
         case MarkKind.CANCELLED:
-            return CallCancelled(f"the message was cancelled at {describe_wait(wait)}")
+            return CallCancelled(f"the message was cancelled at {describe_wait(wait)}; any actors that it has asked continue their work")
     return DeadlineExceeded(text)

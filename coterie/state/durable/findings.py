@@ -15,6 +15,7 @@ REORDERED: Final = " has run again, and has got its outcomes in another order, b
 DEADLOCKED: Final = " has ended with Deadlock after "
 CANCELLED: Final = " has ended with CallCancelled after "
 FORGOTTEN: Final = " keeps failing outside its asks and steps, so its next attempt forgets the failure of "
+_STRICT: Final = "; with strict=True, a retry never leaves its path"
 _MARKERS: Final = (UNUSED, REORDERED, DEADLOCKED, CANCELLED, FORGOTTEN)
 
 
@@ -31,11 +32,11 @@ def explain(note: str) -> str:
     # The earliest marker in the note counts, because a step's name may contain another marker.
     marker = min(_MARKERS, key=lambda each: (note + each).index(each))
     if marker == REORDERED:
-        return f"may have decided a race anew: {note}; check its state, and move the waits of its tasks into steps"
+        return f"may have decided a race anew: {note}; check its state, and move the waits of its tasks into steps{_STRICT}"
     if marker == DEADLOCKED:
         return f"has left a message half done: {note}; check its state, and catch Deadlock, or let one actor of the circle use tell"
     if marker == CANCELLED:
         return f"has left a message half done: {note}; check those effects, and catch CallCancelled to undo them"
     if marker == FORGOTTEN:
-        return f"may finish work that it has undone: {note}; check its effects, and undo work only after give_up_after"
-    return f"may have repeated an effect: {note}, which an earlier attempt had; {SAME_NAMES}"
+        return f"may finish work that it has undone: {note}; check its effects, and undo work only after give_up_after{_STRICT}"
+    return f"may have repeated an effect: {note}, which an earlier attempt had begun; {SAME_NAMES}{_STRICT}"
