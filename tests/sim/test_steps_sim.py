@@ -55,7 +55,7 @@ def test_a_paused_process_does_not_report_a_requeue_that_its_successor_has_run(m
     found = []
 
     def pause_at_a_requeue(process, message, block=False):
-        if paused or getattr(message, "op", "") != "journal_page" or not is_requeued(*msgspec.msgpack.decode(message.data)):
+        if paused or getattr(message, "op", "") != "journal_path" or not is_requeued(*msgspec.msgpack.decode(message.data)):
             return ask(process, message)
         paused.append(process)
         process.pause(10.0)
