@@ -151,6 +151,10 @@ class NamedTurn(Turn):
         if self._condition == "retrying":
             self.report("running")
 
+    def note_retry(self, error: str) -> None:
+        super().note_retry(error)
+        self.report("retrying")
+
     def report(self, condition: Condition) -> None:
         """Let the status show the condition of the actor."""
         if condition != self._condition:

@@ -42,5 +42,5 @@ class Surroundings(NamedTuple):
     where_to_look: str = ""
     strict: bool = False  # The class's `strict` option. It applies to the messages that have begun nothing yet.
     has_format_14: Callable[[], bool] = lambda: False  # This function returns True once no node of 0.10.0 remains.
-    # This function logs a warning about the actor, an error and a key. The text continues a sentence as for `alert`.
+    # This function logs the text and the error of a wait that its call tries again, with the call's key.
     warn: Callable[[str, BaseException, str], object] = lambda text, error, key: None

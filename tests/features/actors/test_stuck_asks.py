@@ -1,4 +1,4 @@
-"""Callers, operators and tests see why a message with `finish=True` is stuck."""
+"""Callers, operators and tests see why a message that keeps its place is stuck."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from coterie import AsyncActorAddress, Cluster, ClusterActor, Config, DeadlineExceeded
+from coterie import AsyncActorAddress, AsyncClusterActor, Cluster, ClusterActor, Config, DeadlineExceeded
 from coterie.testing import wait_for_actors
 from tests.support.processes.commands import clusterctl
 from tests.support.waiting import TIMEOUT, eventually
@@ -114,3 +114,29 @@ def test_a_step_warns_once_unless_its_class_has_chosen_a_rule(node: Cluster, cap
     for key in "ab":
         node.actor_named(name, Cart, key=key).ask(Cart.buy)
     assert len([text for text in caplog.messages if "can pay twice" in text and "finish=True" in text]) == count
+
+
+class StrictCart(AsyncClusterActor[int]):
+    async def buy(self) -> int:
+        await self.node.step("charge", charge)
+        self.state += 1
+        return self.state
+
+
+@each_kind
+def test_a_strict_coroutine_shows_as_stuck_while_it_tries_its_step_again(node: Cluster, key: str | None, caplog) -> None:
+    name = f"strict-{key}"
+    node.register(StrictCart, name=name, each="key" if key else None, strict=True, backoff=0.05, max_backoff=0.05)
+    cart = node.actor_named(name, StrictCart, key=key).using(message_id="order-1")
+    reply = cart.using(timeout=TIMEOUT).submit(StrictCart.buy)
+
+    def warning() -> str:
+        return "".join(str(each) for each in node.status().warnings if repr(name) in each)
+
+    eventually(lambda: "the bank is down" in warning(), within=20)  # The call leaves its process only after 30 s.
+    assert "is retried for ever" in warning()
+    assert "attempts or give_up_after" in caplog.text
+    assert key is None or repr(key) in caplog.text
+    mended.set()
+    assert reply.get() == 1
+    eventually(lambda: not warning())
