@@ -307,6 +307,9 @@ class PathEvent(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     # An event that begins a wait has the name of the step or the patch, or the label of the ask's message.
     label: Text = ""
     callee: Text = ""  # An event that begins an ask has the name of the asked actor.
+    lasted: Timeout = 0.0  # An event that gives a coroutine an outcome has the seconds for which the coroutine has waited.
+    # This marks the first event of an attempt that has got the earlier outcomes at once, however long they had lasted.
+    follows_quick_replay: bool = False
 
 
 class Tries(NamedTuple):

@@ -30,6 +30,8 @@ class Cursor:
         entries: The asks, steps and marks of the journal, by their ids.
         began: When each wait without an end has first begun, on the clock of `now`.
         has_branches: Whether an earlier attempt had two waits at once.
+        is_paced: Whether this attempt lets the stored waits last as long as they did. A quick replay shifts the method's timers against its
+            sleeps, so even unchanged code can leave its path. After a departure, paced and quick attempts therefore take turns.
         departure: How this attempt has left the path, once it has.
     """
 
@@ -39,11 +41,14 @@ class Cursor:
         self.entries = {each.id: each for each in page.entries or ()}
         self.began = {wait: now - age for wait, age in self.path.ages.items()}
         self.has_branches = False
+        self.is_paced = self.path.departure.number % 2 == 1
+        self._paced_from = 0  # The attempt that stored the latest event has got the outcomes before this place at once.
         self.departure: Departure | None = None
         # These map the id of a wait to the place of its beginning, and of its end, in `path.events`.
         self._beginnings: dict[bytes, int] = {}
         self._ends: dict[bytes, int] = {}
         self._waived: set[bytes] = set()
+        self._open: set[bytes] = set()  # These waits were open after the events that have been read so far.
         for place, event in enumerate(self.path.events):
             self._read(place, event)
         self._unasked = set(self._beginnings)
@@ -54,8 +59,10 @@ class Cursor:
         self._heap = sorted(self._pending)
 
     def _read(self, place: int, event: PathEvent) -> None:
+        if event.follows_quick_replay:
+            self._paced_from = place
         if event.kind in BEGINNINGS:
-            self.has_branches |= len(self._beginnings) > len(self._ends)
+            self.has_branches |= bool(self._open)
             self._beginnings[event.wait] = place
             self._waived.discard(event.wait)
         elif event.kind is EventKind.ENDED:
@@ -66,6 +73,10 @@ class Cursor:
             self._ends.pop(event.wait, None)
         if event.kind is EventKind.PATCH:  # A patch ends where it begins.
             self._ends[event.wait] = place
+        if event.kind in (EventKind.STEP, EventKind.ASK):
+            self._open.add(event.wait)
+        else:
+            self._open.discard(event.wait)
 
     # -- the earlier attempts ---------------------------------------------------------------------------------------------------
 
@@ -118,7 +129,17 @@ class Cursor:
     def patience(self) -> float:
         """The seconds for which the method may stall before the next event."""
         event = self.next
-        return (event.seconds if event else 0.0) + MARGIN * 2.0 ** min(self.path.departure.number, 32)
+        return (event.seconds if event else 0.0) + self._margin
+
+    @property
+    def _margin(self) -> float:
+        return MARGIN * 2.0 ** min(self.path.departure.number, 32)
+
+    def duration_of(self, wait: bytes) -> float:
+        """Return the seconds after which the method may get the stored outcome of a wait."""
+        place = self._ends.get(wait, -1)
+        # The limit keeps a wait of hours from delaying a message whose earlier code has just come back.
+        return min(self.path.events[place].lasted, self._margin) if self.is_paced and place >= self._paced_from else 0.0
 
     def note_asked(self, wait: bytes) -> None:
         """Note that the method has asked for a wait. Branches may do so in any order."""

@@ -24,17 +24,19 @@ class Recorder:
     Args:
         batch: Returns the batch that collects the effects of the turn.
         began: When the attempt has begun.
+        is_quick: Whether the attempt gets the outcomes of earlier attempts at once.
 
     Attributes:
         has_failure: Whether the attempt has stored a failure, which makes `cancel` too late.
     """
 
-    def __init__(self, batch: Callable[[], Batch], now: Callable[[], float], message: Identity, began: float) -> None:
+    def __init__(self, batch: Callable[[], Batch], now: Callable[[], float], message: Identity, began: float, is_quick: bool) -> None:
         self._batch = batch
         self._now = now
         self._topic = message.topic
         self._seq = message.seq
         self._began = began
+        self._follows_quick_replay = is_quick  # This applies to the first event only.
         self._latest_at = began  # The time of the latest event.
         # No work has followed these events, the marks of their failures, and the ids of their callees' errors.
         self._events: list[PathEvent] = []
@@ -50,14 +52,16 @@ class Recorder:
         now = self._now()
         event.seconds = max(0.0, min(now - self._began, now - self._latest_at + MOST_SKIPPED))
         self._latest_at = now
+        event.follows_quick_replay = self._follows_quick_replay
+        self._follows_quick_replay = False
         self._events.append(event)
         if mark is not None:
             self._marks.append(mark)
         if refusal:
             self._refusals.append(refusal)
 
-    def note_end(self, wait: bytes, mark: Mark | None = None, refusal: bytes = b"") -> None:
-        self.note(PathEvent(EventKind.ENDED, wait), mark, refusal)
+    def note_end(self, wait: bytes, mark: Mark | None = None, refusal: bytes = b"", lasted: float = 0.0) -> None:
+        self.note(PathEvent(EventKind.ENDED, wait, lasted=lasted), mark, refusal)
 
     def has_unbound(self, kinds: Container[MarkKind]) -> bool:
         """Return whether a failure of these kinds waits for further work."""

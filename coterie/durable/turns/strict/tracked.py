@@ -23,6 +23,7 @@ class StrictPhase(Enum):
     ASKING = auto()  # An ask is on its way to its callee, or the callee handles it.
     PAUSED = auto()  # A try has failed unexpectedly, and the next one follows after a pause.
     READY = auto()  # The wait has its outcome, but the method must first get other ones.
+    PACED = auto()  # The stored outcome is next, but the wait has not yet lasted as long as it did. See `Cursor.is_paced`.
     RELEASED = auto()  # The outcome is on its way to the method. At most one wait is in this phase.
     ENDED = auto()  # The method has got the outcome, or has stopped the wait, or the attempt is over.
 
@@ -43,6 +44,8 @@ class Tracked:
         self.failure: tuple[MarkKind, Output] | None = None
         self.has_woken = False  # The method's task sets this without the turn's lock, when it continues with the outcome.
         self.began_at = 0.0  # When this attempt has asked for the wait.
+        self.lasted = 0.0  # The seconds from then until the phase RELEASED, if the method is a coroutine.
+        self.was_paced = False  # Whether the wait has entered the phase PACED, which happens at most once.
         self.failures = 0  # The unexpected errors in all attempts.
         self.last_error = ""
         self.error: BaseException | None = None  # The latest unexpected error in this attempt.

@@ -29,6 +29,7 @@ from coterie.durable.turns.asks import (
     StepFailed,
     StepResult,
     StepStart,
+    Uncancelled,
     Wait,
     WaitEvent,
     WaitPhase,
@@ -81,7 +82,7 @@ class StrictWaiter(Protocol):
     @property
     def is_closing(self) -> bool: ...
     def batch(self) -> Batch: ...
-    def note(self, error: str) -> None: ...
+    def note_retry(self, error: str) -> None: ...
     def note_begun(self) -> None: ...
     def read_outcome(self, wait: Beginning) -> None: ...
     def follow_waits(self) -> None: ...
@@ -118,7 +119,7 @@ class StrictWaits:
         self._message = message
         self._cursor = cursor
         self._names = WaitNames(call, cursor.entries)
-        self._recorder = Recorder(turn.batch, self._now, message, began)
+        self._recorder = Recorder(turn.batch, self._now, message, began, bool(cursor.path.events) and not cursor.is_paced)
         self.blocks = blocks
 
         self._tracked: dict[Wait, Tracked] = {}  # All waits of the attempt, by their `start`.
@@ -391,8 +392,16 @@ class StrictWaits:
             wait = next(iter(self._in[StrictPhase.READY]), None)
         else:
             wait = self._open.get(event.wait) if event.kind is EventKind.ENDED else None
-        if wait is not None and wait.phase is StrictPhase.READY and self._is_settled(wait):
+        if wait is None or wait.phase is not StrictPhase.READY:
+            return
+        seconds = wait.began_at + self._cursor.duration_of(wait.id) - self._now()
+        if seconds > 0 and not wait.was_paced and wait.start.on_postponed is not None:
+            self._move(wait, StrictPhase.PACED)
+            wait.was_paced = True
+            wait.start.on_postponed(seconds)  # The timer runs beside the method's own, and the class's `timeout` leaves it out.
+        elif self._is_settled(wait):
             assert wait.outcome is not None
+            wait.lasted = 0.0 if self.blocks else max(0.0, self._now() - wait.began_at)
             self._move(wait, StrictPhase.RELEASED)
             self._released = wait
             self._due[wait] = wait.outcome
@@ -428,7 +437,8 @@ class StrictWaits:
             self._note_replayed(wait)
         else:
             is_refused = wait.start.is_ask and isinstance(wait.outcome, BaseException) and wait.failure is None
-            self._recorder.note_end(wait.id, wait.failure and self._mark(wait, *wait.failure), wait.start.entry_id if is_refused else b"")
+            mark = wait.failure and self._mark(wait, *wait.failure)
+            self._recorder.note_end(wait.id, mark, wait.start.entry_id if is_refused else b"", wait.lasted)
         self._close(wait)
 
     def _note_replayed(self, wait: Tracked) -> None:
@@ -571,8 +581,8 @@ class StrictWaits:
         self._restart_timeout(wait)
         self._review(wait)
         if wait.phase is StrictPhase.PAUSED and self._leave_at > now:
-            self._turn.note(text + _remark_on_retries(wait))
-            around.warn(f"tries {describe_wait(start)} again, after {text}", error, self._turn.key)
+            self._turn.note_retry(text + _remark_on_retries(wait))
+            around.warn(text + _remark_on_retries(wait), error, self._turn.key)
 
     def _store(self, tries: Tries | None = None, departure: Departure | None = None) -> None:
         self._turn.batch().notes().paths.append(PathNote(self._message.topic, self._message.seq, [], tries, departure))
@@ -591,6 +601,8 @@ class StrictWaits:
             case Interruptible() if wait.phase is StrictPhase.RUNNING:
                 wait.interrupt = event.interrupt
                 self._review(wait)
+            case Uncancelled() if wait.phase is StrictPhase.PACED:
+                self._move(wait, StrictPhase.READY)
             case Settled() if self._settling is not None:
                 self._settled_at = self._settling
                 self._settling = None
@@ -717,7 +729,7 @@ class StrictWaits:
         if event is None or not self._open or self._released is not None:
             return False
         wait = self._open.get(event.wait) if event.kind is EventKind.ENDED else None
-        return wait is None or wait.phase not in (StrictPhase.READING, StrictPhase.READY)
+        return wait is None or wait.phase not in (StrictPhase.READING, StrictPhase.READY, StrictPhase.PACED)
 
     @property
     def depart_at(self) -> float:
