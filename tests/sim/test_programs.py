@@ -1,5 +1,7 @@
 """No attempt leaves a branch that has begun work, and each program that ends on 0.9.0 still ends.
 
+With `strict=True`, no attempt leaves its path, no effect is wrong, and each unchanged program ends.
+
 `python -m tests.sim.programs ID` repeats a program with all faults.
 """
 
@@ -10,9 +12,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.sim.programs.bugs import BUGS
-from tests.sim.programs.check import runs_of
+from tests.sim.programs.bugs import BUGS, STRICT_BUGS, Bug
+from tests.sim.programs.check import runs_of, runs_with_finish
 from tests.sim.programs.grammar import Program, programs
+from tests.sim.programs.strict_grammar import converted_programs, strict_programs
 
 PARTS = 16
 
@@ -62,8 +65,56 @@ def test_all_programs_keep_their_branches_and_end(part: int) -> None:
 @pytest.mark.ci
 @pytest.mark.parametrize("name", BUGS)
 def test_the_programs_find_a_deliberate_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    bug = BUGS[name]
-    chosen = [program for program in programs() if all(word in program.text + "\n" for word in bug.words)]
+    find(BUGS[name], programs(), monkeypatch)
+
+
+def test_a_few_strict_programs_keep_their_paths_and_end() -> None:
+    check(strict_programs()[:24], stride=17)
+
+
+def test_a_timer_that_spans_a_step_and_a_sleep_expires_again_in_a_retry() -> None:
+    check(having(strict_programs(), 'step("a", "takes")\n        await sleep(2.5)', '"before a"', '"breaks"'), stride=11)
+
+
+@pytest.mark.ci
+def test_further_strict_programs_keep_their_paths_and_end() -> None:
+    check(strict_programs()[24:150] + converted_programs()[:40], stride=17)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("part", range(PARTS))
+def test_the_programs_for_finish_keep_their_paths_and_end_with_strict(part: int) -> None:
+    check(converted_programs()[part::PARTS], stride=23)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("name", STRICT_BUGS)
+def test_the_strict_programs_find_a_deliberate_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    find(STRICT_BUGS[name], strict_programs(), monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("violation", "before", "after"),
+    [
+        ("paid twice", 'if coin():\n    await step("pay old"', ""),
+        pytest.param("paid twice", "pay old", "pay new", marks=pytest.mark.ci),
+        pytest.param("left the path", 'step("a"', 'step("x"', marks=pytest.mark.ci),
+    ],
+    ids=["a random branch", "a renamed step", "an added step"],
+)
+def test_the_strict_rules_fail_for_finish(violation: str, before: str, after: str) -> None:
+    chosen = [each for each in having(strict_programs(), before) if after in each.deployed]
+    assert any(run.violation.startswith(violation) for program in chosen for run in runs_with_finish(program))
+
+
+def having(listed: list[Program], *words: str) -> list[Program]:
+    chosen = [program for program in listed if all(word in program.text + "\n" for word in words)]
+    assert chosen
+    return chosen
+
+
+def find(bug: Bug, listed: list[Program], monkeypatch: pytest.MonkeyPatch) -> None:
+    chosen = having(listed, *bug.words)
     with monkeypatch.context() as patch:
         patch.setattr(bug.owner, bug.name, bug.value)
         found = next((run for program in chosen for run in runs_of(program) if run.violation.startswith(bug.violation)), None)

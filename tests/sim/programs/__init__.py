@@ -1,5 +1,6 @@
-"""Runs small methods with `finish=True` through each failure, on the real instances, turns and rules.
+"""Runs small methods through each failure, on the real instances, turns and rules.
 
 `grammar` lists the programs, `world` runs one with a virtual clock, and `oracle` judges its attempts.
+That is for `finish=True`. `strict_grammar` and `strict_oracle` do the same for `strict=True`.
 It leaves out named actors, threads, Raft and the lengths of pauses.
 """

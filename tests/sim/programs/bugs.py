@@ -1,4 +1,4 @@
-"""A deliberate bug for each rule about stored failures. The programs must find each."""
+"""Deliberate bugs in the rules of `finish` and `strict`. The programs must find each."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from typing import Any, Final, NamedTuple
 from coterie.durable.turns import finishing_waits, stored_failures, turn
 from coterie.durable.turns.finishing_waits import FinishingWaits
 from coterie.durable.turns.stored_failures import StoredFailures, causes_of
+from coterie.durable.turns.strict.cursor import Cursor
+from coterie.durable.turns.strict.waits import StrictWaits
 from coterie.state.durable.commands import MarkKind
 
 
@@ -69,7 +71,7 @@ def _rerun_callees(real: Any, self: Any, error: BaseException) -> object:
 
 def _cancel_late(real: Any, self: Any, *args: object) -> object:
     failure = real(self, *args)
-    self._is_too_late = False
+    self._has_failed = False
     return failure
 
 
@@ -104,4 +106,12 @@ BUGS: Final = {
     "a cancel interrupts the undo": Bug(*_wrapped(FinishingWaits, "_add", _cancel_late), "wrong cancel", (_TIMES_OUT, _UNDOES)),
     "a cancel never lands": Bug(FinishingWaits, "cancel", lambda _: None, "wrong cancel", ('step("a", "works")', "finally")),
     "an upgrade forgets a timeout": Bug(FinishingWaits, "_was_left", lambda *_: False, LEFT, (_TIMES_OUT, _UNDO_BREAKS)),
+}
+
+
+STRICT_BUGS: Final = {
+    "new work is never held": Bug(Cursor, "is_done", True, "paid twice", ("if coin():", "pay old")),
+    "a message ends before its path": Bug(Cursor, "owes_waits", False, "left the path", ("if not coin():", "return")),
+    "a retry forgets failed tries": Bug(StrictWaits, "_store", lambda *_, **__: None, "wrong attempts", ('"is down", attempts=2',)),
+    "no replay is paced": Bug(Cursor, "duration_of", lambda *_: 0.0, ENDLESS, ('step("a", "takes")\n', "sleep(2.5)")),
 }

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from coterie.proto.formats import NEWEST_FORMAT
+from tests.sim.programs import strict_oracle
 from tests.sim.programs.grammar import Program, programs
 from tests.sim.programs.oracle import violations
-from tests.sim.programs.world import Fault, World
+from tests.sim.programs.world import MAX_ATTEMPTS, Fault, World
 
 RECORDING: Final = Path(__file__).parents[2] / "data" / "program_endings.json"
 MAX_POINTS: Final = 10  # commits. Only endless retries have many more
+MAX_STRICT_POINTS: Final = 16  # A strict message also commits each failed try.
+CRASHES: Final = {"crash": 1, "loss": 1, "cancel and crash": 1, "two crashes": 2}
 IS_0_9: Final = NEWEST_FORMAT == 12
 
 
@@ -24,12 +27,14 @@ class Run(NamedTuple):
     violation: str  # the first one, or ""
 
     def again(self) -> Run:
-        return _judged(World(self.world.program, self.world.fault).run())
+        program = self.world.program
+        return _judge_of(program)(World(program, self.world.fault).run())
 
     def __str__(self) -> str:
         world = self.world
         attempts = (f"{number}. {attempt}" for number, attempt in enumerate(world.attempts, 1))
-        return "\n".join([f"program {world.program.id} with {world.fault}: {self.violation}", world.program.source, *attempts])
+        deployed = ["is replaced by", world.program.after_deploy.source] if world.program.deployed else []
+        return "\n".join([f"program {world.program.id} with {world.fault}: {self.violation}", world.program.source, *deployed, *attempts])
 
 
 def released_programs() -> list[Program]:
@@ -53,18 +58,62 @@ def _ending_on_0_9() -> set[str]:
     return {program.id for program in released_programs()} - set(recording["endless"])
 
 
-def runs_of(program: Program, stride: int = 1) -> Iterator[Run]:
+def runs_of(program: Program, stride: int = 1, judge: Callable[[World], Run] | None = None) -> Iterator[Run]:
     """Run it without a fault, and then with one of every `stride` faults."""
+    judge = judge or _judge_of(program)
     first = World(program, Fault()).run()
-    yield _judged(first)
+    yield judge(first)
     kinds = ["crash", "loss", "stop"]
     if not IS_0_9:
-        kinds += ["cancel", "cancel and crash"] if program.gives_up else ["cancel", "cancel and crash", "upgrade"]
-    faults = [Fault(kind, number + 1) for kind in kinds for number in range(min(first.commits, MAX_POINTS))]
+        kinds += ["cancel", "cancel and crash"]
+        if judge is judged_strictly:
+            kinds.append("two crashes")
+        elif not program.gives_up:
+            kinds.append("upgrade")
+    points = min(first.commits, MAX_STRICT_POINTS if program.is_strict and first.endings else MAX_POINTS)
+    faults = [Fault(kind, number + 1) for kind in kinds for number in range(points)]
     if program.is_async:
         faults += [Fault("timeout", 8), Fault("timeout", 11)]
     for fault in [Fault("bug", 1), Fault("bug", 2), *faults][int(program.id, 16) % stride :: stride]:
-        yield _judged(World(program, fault).run())
+        yield judge(World(program, fault).run())
+
+
+def runs_with_finish(program: Program, stride: int = 1) -> Iterator[Run]:
+    """Run a program with `finish=True`, but judge it by the strict rules."""
+    if "attempts=" not in program.text and "patched(" not in program.text + program.deployed:  # These need the strict rules.
+        yield from runs_of(program._replace(is_strict=False), stride, judged_strictly)
+
+
+def _judge_of(program: Program) -> Callable[[World], Run]:
+    return judged_strictly if program.is_strict else _judged
+
+
+def judged_strictly(world: World) -> Run:
+    """Judge a run by the strict rules, whichever rules its class has."""
+    found = list(strict_oracle.violations(world.attempts, CRASHES.get(world.fault.kind, 0)))
+    if not world.endings and not _is_stuck_by_its_own_error(world):
+        found.append("no end: the message is retried for ever, or hangs")
+    if any(attempt.has_departed for attempt in world.attempts) and not (world.program.may_depart or _races_a_sleep(world.program)):
+        found.append("false alarm: an attempt has failed with PathChanged")
+    return Run(world, found[0] if found else "")
+
+
+def _races_a_sleep(program: Program) -> bool:
+    """Return whether a quick replay can leave the path, so that only a paced one ends."""
+    return "sleep(" in program.text and "asyncio." in program.text
+
+
+def _is_stuck_by_its_own_error(world: World) -> bool:
+    """Return whether each attempt meets a stored failure, and then raises."""
+    if len(world.attempts) < MAX_ATTEMPTS:
+        return False
+    last = world.attempts[-2]  # The end of the run may have cut off the very last one.
+    if last.ending != "retry" or last.has_departed:
+        return False
+    if world.fault.kind == "timeout" and "sleep(" in world.program.text:  # The sleeps alone can outlast the timeout of the class.
+        return True
+    may_raise = "keep " not in world.program.text and "pay " not in world.program.text
+    return may_raise and any(span.error is not None and span.ended and not span.has_worked for span in last.waits)
 
 
 def _judged(world: World) -> Run:
@@ -80,7 +129,7 @@ def _faults_of_history(world: World) -> Iterator[str]:
     rows = world.node.table.histories["order"]
     if world.attempts[-1].ending not in ("done", "letter"):  # its requeue is endless
         return
-    has_crashed = world.fault.kind in ("crash", "loss", "cancel and crash")
+    has_crashed = world.fault.kind in CRASHES
     cut_off: set[tuple[str, str, int]] = set()
     for attempt in world.attempts:
         steps = [span for span in attempt.spans if span.kind == "step" and span.has_worked]

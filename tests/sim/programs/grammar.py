@@ -38,16 +38,25 @@ SERVICES: Final = {
     "hangs and refuses": Service(SLOW, "Refused"),
     "just misses": Service(LIMIT - 2.5 * LATENCY),  # the timeout fires while its result is being stored
     "is down": Service(2.0, "ConnectionError", runs=5),
+    "takes": Service(1.0, runs=1000),
+    "stays down": Service(2.0, "ConnectionError", runs=8),  # This outlasts the time for which a strict coroutine stays in its process.
 }
 
 
 class Program(NamedTuple):
     text: str
     is_async: bool
+    is_strict: bool = False
+    deployed: str = ""  # The text that replaces `text` at the fault of a run, if any.
+    may_depart: bool = False  # Whether a retry may take another path, by chance or through its deploy.
 
     @property
     def id(self) -> str:
-        return hashlib.sha256(self.source.encode()).hexdigest()[:8]
+        return hashlib.sha256((self.source + self.deployed + "strict" * self.is_strict).encode()).hexdigest()[:8]
+
+    @property
+    def after_deploy(self) -> Program:
+        return self._replace(text=self.deployed or self.text, deployed="")
 
     @property
     def source(self) -> str:

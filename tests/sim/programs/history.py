@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 class Span:
     """A wait, or a block around waits. Its times count the events of the run."""
 
-    kind: str  # "step", "ask", "guard" or "block"
+    kind: str  # "step", "ask", "guard", "patch" or "block"
     name: str
     occurrence: int  # of that name in its attempt
     parent: Span | None
@@ -19,6 +19,8 @@ class Span:
     result: object = None
     error: BaseException | None = None
     has_worked: bool = False  # this attempt has called the step's function, or has sent the ask to its callee
+    attempts: int = 0  # The option of a step, or 0 without it.
+    failures: int = 0  # The unexpected errors of a step's function in this attempt.
 
     @property
     def place(self) -> tuple[str, str, int]:
@@ -46,6 +48,12 @@ class Attempt:
     ending: str = "interrupted"  # as the cluster has stored it. The others are "retry", "letter" and "done"
     alerts: list[str] = field(default_factory=list)
     cancelled_at: int | None = None  # when the cluster has accepted a `cancel`
+    # Each call of a step's function and each ask that has reached the node, with its time.
+    work: list[tuple[int, Span]] = field(default_factory=list)
+
+    @property
+    def has_departed(self) -> bool:
+        return type(self.error).__name__ == "PathChanged"  # The name is compared because version 0.9.0 lacks the class.
 
     @property
     def waits(self) -> list[Span]:

@@ -42,12 +42,14 @@ class Process:
         self.mutex = contextlib.nullcontext()
         self.meter = SimpleNamespace(count=lambda *_: None)
         coroutines = SimpleNamespace(is_closing=lambda: False, current_task=lambda: None)
-        formats = {f"has_format_{each}": world.format >= each for each in range(10, 14)}
+        formats = {f"has_format_{each}": world.format >= each for each in range(10, 15)}
         self.engine = SimpleNamespace(link=self, loop=SimpleNamespace(coroutines=lambda: coroutines), **formats)
         self.node = NAME
         self.ended: LightFuture[None] = LightFuture()
         ports = HolderPorts(self._loop.time, lambda read: world.node.read(read.op, read.data), self._when_done)
         known: dict[str, Any] = {field: partial(bool, has) for field, has in formats.items() if field in Surroundings._fields}
+        if world.program.is_strict:
+            known["strict"] = True
         around = Surroundings(name, NAME, self.rules, ports, alert=world.alert, finish=True, **known)
         self._answers = Answers(name, ports)
         self._has_started = False

@@ -22,7 +22,7 @@ from coterie.durable.testing.local_node import RULES, LocalNode
 from coterie.durable.turns import asks
 from coterie.proto.formats import NEWEST_FORMAT
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import BEGIN_FORMAT, KEYS, Identity, KeyCommit, KeyCommits, RegisterActor, decode_grants
+from coterie.state.durable.commands import BEGIN_FORMAT, KEYS, Identity, KeyCommit, KeyCommits, RegisterActor, decode_grants, key_in
 from coterie.state.durable.repairs import ChangeLetters, RetryActor
 from coterie.state.limits import SetLimits
 from tests.sim.programs.grammar import LATENCY, LIMIT, SERVICES, SLOW, Program, Service
@@ -36,6 +36,7 @@ MAX_ATTEMPTS: Final = 12  # after which a message counts as endless
 HORIZON: Final = 1000.0  # the same in seconds
 EPOCH: Final = 1_800_000_000
 PAUSE: Final = 1.0  # before the first retry. Later ones wait longer
+ROLLBACK_AFTER: Final = 2  # An operator goes back to the earlier code after so many attempts have left their path.
 _BLOCK: Final[ContextVar[Span | None]] = ContextVar("block", default=None)
 
 
@@ -44,11 +45,14 @@ class Fault(NamedTuple):
 
     - crash: the process dies after the commit, and another one continues at once.
     - loss: it dies before the commit, and another one continues when all callees have answered.
+    - two crashes: it dies after the commit, and its successor dies three commits later.
     - upgrade: like a crash, but the cluster has had format 12 until then.
     - stop: the process begins to stop.
     - cancel: somebody cancels the message. With "cancel and crash", the process dies two commits later.
     - timeout: the class has a `timeout`, which is the number.
     - bug: the method raises at its end, outside any wait. Here the number says how often.
+
+    The deploy of a program happens together with the fault.
     """
 
     kind: str = "none"
@@ -57,6 +61,9 @@ class Fault(NamedTuple):
 
 class Refused(HandlerFailed):
     """The deliberate error."""
+
+
+_CONSTANTS: Final = {"LIMIT": LIMIT, "Refused": Refused, "asyncio": asyncio}
 
 
 class Plain(ClusterActor[int]):
@@ -83,8 +90,9 @@ class Callee(AsyncClusterActor[int]):
 
 
 @cache
-def _definition(cls: Any, timeout: float | None) -> ActorClass:
-    return ActorClass(cls, options=CallOptions(finish=True, timeout=timeout))
+def _definition(cls: Any, timeout: float | None, is_strict: bool) -> ActorClass:
+    options = CallOptions(finish=True, timeout=timeout)
+    return ActorClass(cls, options=options._replace(strict=True) if is_strict else options)
 
 
 @cache
@@ -113,8 +121,8 @@ class Calls:
 
     @contextlib.contextmanager
     def attempting(self) -> Iterator[Callable[[], Any]]:
-        names = {name: getattr(self, name) for name in dir(self) if name[0] != "_"} | {"LIMIT": LIMIT, "Refused": Refused}
-        exec(_compiled(self._world.program), names)
+        names = {name: getattr(self, name) for name in dir(self) if name[0] != "_"} | _CONSTANTS
+        exec(_compiled(self._world.code), names)
         try:
             yield names["method"]
             self._world.meet_bug()
@@ -148,8 +156,20 @@ class Calls:
         with self.watch("refuse_cancel", "guard"):
             self._node.refuse_cancel()
 
+    def patched(self, name: str, retired: bool = False) -> object:
+        with self.watch(name, "patch", "retired" * retired) as span:
+            span.result = self._node.patched(name, retired=retired)
+        return span.result
+
+    def coin(self) -> bool:
+        return len(self._world.attempts) % 2 == 1
+
+    def sleep(self, seconds: float) -> Any:
+        self._world.loop.block(seconds, lambda: self._turn.lost)
+
     def step(self, name: str, service: str, **options: float) -> Any:
         with self.watch(name, "step", service) as span:
+            span.attempts = int(options.get("attempts", 0))
             span.result = self._using(options).step(name, self._serve, span, service)
 
     def ask(self, name: str, service: str, **options: float) -> Any:
@@ -164,18 +184,33 @@ class Calls:
         return self._node.using(**options) if options else self._node
 
     def _serve(self, span: Span, service: str) -> int:
+        with self._working(span):
+            run, behaviour = self._world.begin_run(span.name, service)
+            self._world.loop.block(behaviour.seconds, lambda: self._turn.lost)
+            return _result_of(run, behaviour)
+
+    @contextlib.contextmanager
+    def _working(self, span: Span) -> Iterator[None]:
         span.has_worked = True
-        run, behaviour = self._world.begin_run(span.name, service)
-        self._world.loop.block(behaviour.seconds, lambda: self._turn.lost)
-        return _result_of(run, behaviour)
+        self._attempt.work.append((next(self._world.events), span))
+        try:
+            yield
+        except ConnectionError:
+            span.failures += 1
+            raise
 
 
 class AsyncCalls(Calls):
     """The same for a coroutine."""
 
-    async def step(self, name: str, service: str, **options: float) -> None:
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def step(self, name: str, service: str, **options: float) -> str:
         with self.watch(name, "step", service) as span:
+            span.attempts = int(options.get("attempts", 0))
             span.result = await self._using(options).step(name, self._aserve, span, service)
+        return name
 
     async def refuse_cancel(self) -> None:
         with self.watch("refuse_cancel", "guard"):
@@ -185,13 +220,14 @@ class AsyncCalls(Calls):
         with self.watch(name, "step", service) as span:
             span.result = await self._node.step(name, self._serve, span, service)
 
-    async def ask(self, name: str, service: str, **options: float) -> None:
+    async def ask(self, name: str, service: str, **options: float) -> str:
         with self.watch(name, "ask", service) as span:
             span.result = await self._ask(span, service, options)
+        return name
 
     async def _aserve(self, span: Span, service: str) -> int:
-        span.has_worked = True
-        return await self._world.aserve(span.name, service)
+        with self._working(span):
+            return await self._world.aserve(span.name, service)
 
     @contextlib.asynccontextmanager
     async def timeout(self, name: str, seconds: float = LIMIT) -> AsyncIterator[None]:
@@ -224,6 +260,7 @@ class World:
     """One run. An operator requeues its first dead letter.
 
     Attributes:
+        code: The version of the program that the next attempt runs.
         commits: How many the method's key has sent.
         endings: Of the message: "done" or "letter", and after a letter that of the requeue.
     """
@@ -231,7 +268,7 @@ class World:
     current: ClassVar[World]
 
     def __init__(self, program: Program, fault: Fault) -> None:
-        self.program = program
+        self.program = self.code = program
         self.fault = fault
         self.format = 12 if fault.kind == "upgrade" else NEWEST_FORMAT
         self.loop = VirtualLoop()
@@ -304,7 +341,12 @@ class World:
     def meet_bug(self) -> None:
         if self._bugs:
             self._bugs -= 1
+            self._deploy()
             raise ZeroDivisionError
+
+    def _deploy(self) -> None:
+        has_rolled_back = sum(attempt.has_departed for attempt in self.attempts) >= ROLLBACK_AFTER
+        self.code = self.program if has_rolled_back and self.program.may_depart else self.program.after_deploy
 
     def note_error(self, process: Process, error: BaseException | None) -> None:
         if isinstance(error, AssertionError | AttributeError | LookupError | NameError | TypeError):  # no program raises these
@@ -338,7 +380,7 @@ class World:
                 self._granted[name] = granted.grant
                 cls = Callee if name == CALLEE else Async if self.program.is_async else Plain
                 timeout = self.fault.number if self.fault.kind == "timeout" and cls is Async else None
-                self._processes.append(Process(self, name, _definition(cls, timeout), granted))
+                self._processes.append(Process(self, name, _definition(cls, timeout, self.program.is_strict), granted))
                 if name == CALLEE:
                     self.asked[granted.key].has_worked = True
                 else:
@@ -352,10 +394,13 @@ class World:
             return
         self.commits += 1
         fault = self.fault.kind if self.commits == self.fault.number else ""
+        if fault or self.attempts[-1].has_departed:
+            self._deploy()
         if fault == "loss":
             self._crash(2 * SLOW)
             return
         attempt = self.attempts[-1]
+        attempt.work += [(next(self.events), self.asked[key_in(ask.mail.headers)]) for ask in commit.asks]
         self._store(ORDER.actor, commit)
         if commit.handled:
             attempt.ending = "letter" if commit.outputs else "done"
@@ -368,7 +413,8 @@ class World:
         if fault == "upgrade":
             self.format = NEWEST_FORMAT
             self._do(BEGIN_FORMAT[self.format]())
-        if fault in ("crash", "upgrade") or self.fault == ("cancel and crash", self.commits - 2):
+        is_late_crash = self.fault in (("cancel and crash", self.commits - 2), ("two crashes", self.commits - 3))
+        if fault in ("crash", "two crashes", "upgrade") or is_late_crash:
             self._crash(LATENCY)
         elif fault == "stop":
             process.stop()

@@ -1,0 +1,83 @@
+"""Judges a run by the rules of `strict=True`. It never reads a journal or a cursor.
+
+It knows what the method has asked for and got, which functions have run, and which asks and endings have reached the node.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator
+
+from tests.sim.programs.history import Attempt, Span
+
+
+def violations(attempts: list[Attempt], crashes: int) -> Iterator[str]:
+    yield from _wrong_effects(attempts, crashes)
+    yield from _departures(attempts)
+    for span in (span for attempt in attempts for span in attempt.waits):
+        if span.outcome in ("ConnectionError", "HandlerFailed"):
+            yield f"unhidden error: {span} gives {span.outcome}"
+
+
+def _wrong_effects(attempts: list[Attempt], crashes: int) -> Iterator[str]:
+    runs: Counter[str] = Counter()
+    failures: Counter[str] = Counter()
+    for span in (span for attempt in attempts for _, span in attempt.work):
+        verb, _, name = span.name.partition(" ")
+        if verb == "pay" and any(each.startswith("pay ") and each != span.name for each in runs):
+            yield f"paid twice: {span} runs after another payment"
+        if runs[f"undo {name if verb == 'keep' else span.name}"]:
+            yield f"ran after its undo: {span} runs"
+        if verb == "undo" and runs[f"keep {name}"]:
+            yield f"undid what it kept: {span} runs"
+        runs[span.name] += 1
+    for span in (span for attempt in attempts for span in attempt.waits if span.attempts):
+        failures[span.name] += span.failures
+        if failures[span.name] > span.attempts + crashes:  # A crash can lose the count of one failure.
+            yield f"wrong attempts: {span} has failed {failures[span.name]} times"
+        if span.outcome == "GaveUp" and failures[span.name] < span.attempts:
+            yield f"wrong attempts: {span} gives up after {failures[span.name]} failures"
+
+
+def _departures(attempts: list[Attempt]) -> Iterator[str]:
+    begun: dict[object, Span] = {}  # The work of the earlier attempts, by its place.
+    bound: dict[object, Span] = {}  # The outcomes that new work has followed, in the order in which the method got them.
+    for number, attempt in enumerate(attempts, 1):
+        firsts: dict[object, tuple[float, Span]] = {}
+        for moment, span in attempt.work:
+            if span.place not in begun:
+                firsts.setdefault(span.place, (moment, span))
+            elif span.place in bound and span.kind == "step":
+                yield f"repeated: {span} runs in attempt {number}, although work has followed its outcome"
+        acts = [(moment, f"begins {span}") for moment, span in firsts.values()]
+        if attempt.ending in ("done", "letter"):
+            acts.append((math.inf, "ends its message"))
+        for moment, act in acts[:1]:  # A later act can only have more behind it.
+            for violation in _omissions(attempt, moment, begun, bound):
+                yield violation.replace("…", f"attempt {number} {act}")
+
+        begun |= {place: span for place, (_, span) in firsts.items()}
+        latest = max((span.began for _, span in firsts.values()), default=0)
+        for span in _outcomes(attempt, latest):
+            if span.place in begun or (span.kind == "patch" and span.service != "retired"):
+                bound.setdefault(span.place, span)
+
+
+def _omissions(attempt: Attempt, moment: float, begun: dict[object, Span], bound: dict[object, Span]) -> Iterator[str]:
+    asked = {span.place for span in attempt.waits if span.began < moment}
+    yield from (f"left the path: … before it has asked for {span}" for place, span in begun.items() if place not in asked)
+    met = {span.place: span for span in _outcomes(attempt, moment)}
+    for place, span in bound.items():
+        outcome = met[place].outcome if place in met else "nothing"
+        if outcome != span.outcome and (span.outcome, outcome) != ("False", "nothing"):  # Older code may lack a patch that was False.
+            yield f"other outcome: …, but {span} has given {outcome} in place of {span.outcome}"
+    # The method itself decides when it stops a wait, or asks for a patch.
+    order = [place for place, span in bound.items() if span.outcome != "CancelledError" and span.kind != "patch"]
+    if order != [place for place in met if place in order]:
+        yield "other order: …, but has got its outcomes in another order"
+
+
+def _outcomes(attempt: Attempt, moment: float) -> list[Span]:
+    """Return the waits that have ended before a moment, in that order."""
+    return sorted((span for span in attempt.waits if span.ended and span.ended < moment), key=lambda span: span.ended or 0)
