@@ -33,6 +33,13 @@ FIELDS_OF_NOTES = 11  # in the logs of 0.9.0, which ignores further ones
 UPGRADES = ({30: FORMAT_11}, {0: FORMAT_12}, {90: FORMAT_12}, {0: FORMAT_11, 300: FORMAT_12})
 
 
+class NotesOf09(tuple[object, ...]):
+    """The fields of `Notes` that 0.9.0 has written. They have no paths."""
+
+    __slots__ = ()
+    paths = ()
+
+
 class JournalStream(format_10.ActorStream):
     """Adds steps, errors, letters and operators' commands, and begins the formats amid that work."""
 
@@ -86,7 +93,7 @@ class JournalStream(format_10.ActorStream):
         if self._pick((False, True)):  # so that more calls stay half done
             commit = commit._replace(handled=0, replies={}, ending="")
         topic, seq = actors.Identity.of(messages[min(commit.handled, len(messages) - 1)])[:2]
-        self._notes = msgspec.structs.astuple(self._journal(key, topic, seq))[:FIELDS_OF_NOTES]
+        self._notes = NotesOf09(msgspec.structs.astuple(self._journal(key, topic, seq))[:FIELDS_OF_NOTES])
         letters = [self._letter(key, message) for message in messages[: commit.handled] if self._few()]
         return commit._replace(
             replies={asked: self._outcome() for asked in commit.replies},
