@@ -146,6 +146,34 @@ class ActorOperator(_Operator):
         """
         return self._run(actor_calls.call("cancel-message", key=_key(key), messageId=as_id(message_id), message=message))
 
+    def paths(self, *, key: Key | None = None, limit: int = 20) -> Document:
+        """Return the strict messages that fail with `PathChanged`, in groups.
+
+        The answer has their `total`, and the `limit` largest groups in `paths`. A group has an `id`, a `count`, some `keys`,
+        the path of the `earlier` attempts, and the waits that came `instead`.
+        """
+        return self._run(actor_calls.paths(_key(key), limit))
+
+    def accept(self, path: str, *, key: Key | None = None) -> Document:
+        """Let the messages of one group from `paths` continue on their new path.
+
+        The waits that they have missed keep their effects, so a renamed step runs again. The answer counts the messages in `accepted`.
+
+        Args:
+            path: The `id` of the group. A message that has left its path in another way stays as it is.
+        """
+        return self._run(actor_calls.accept(path, _key(key)))
+
+    def patches(self, patch: str, *, marked: bool = False, key: Key | None = None, limit: int = 100) -> Document:
+        """Return the begun messages that have not stored True for a patch.
+
+        The answer has their `total`, and up to `limit` of them in `messages`. Dead letters with stored outcomes count too.
+
+        Args:
+            marked: Return those that have stored True instead.
+        """
+        return self._run(actor_calls.patches(patch, marked, _key(key), limit))
+
     def pause(self) -> Document:
         """Let no further call begin. Messages and due timers wait."""
         return self._run(actor_calls.call("pause-actor"))
@@ -277,6 +305,18 @@ class AsyncActorOperator(_Operator):
     async def cancel(self, *, key: Key | None = None, message_id: str | UUID | None = None, message: str | None = None) -> Document:
         """Cancel a message of a class with `finish=True`. A repeat is safe."""
         return await self._run(actor_calls.call("cancel-message", key=_key(key), messageId=as_id(message_id), message=message))
+
+    async def paths(self, *, key: Key | None = None, limit: int = 20) -> Document:
+        """Return the strict messages that fail with `PathChanged`, in groups."""
+        return await self._run(actor_calls.paths(_key(key), limit))
+
+    async def accept(self, path: str, *, key: Key | None = None) -> Document:
+        """Let the messages of one group from `paths` continue on their new path."""
+        return await self._run(actor_calls.accept(path, _key(key)))
+
+    async def patches(self, patch: str, *, marked: bool = False, key: Key | None = None, limit: int = 100) -> Document:
+        """Return the begun messages that have not stored True for a patch."""
+        return await self._run(actor_calls.patches(patch, marked, _key(key), limit))
 
     async def pause(self) -> Document:
         """Let no further call begin. Messages and due timers wait."""

@@ -239,6 +239,49 @@ def _outcome_lines(document: Document) -> list[RenderableType]:
     return [Text(), table, *([Text("further outcomes are not shown")] if document["moreOutcomes"] else [])]
 
 
+def paths_view(document: Document) -> RenderableType:
+    """Format the document of `coterie actors paths`."""
+    if not document["paths"]:
+        return Text("no message has left its path")
+    lines: list[RenderableType] = []
+    for group in document["paths"]:
+        keys = ", ".join(group["keys"]) + (", ..." if 0 < len(group["keys"]) < group["count"] else "")
+        count = f"{group['count']:,} message{'s' if group['count'] > 1 else ''}"
+        lines.append(Text.assemble((f"path {group['id']}", "bold"), f"  {count}{': ' if keys else ''}{keys}"))
+        lines.append(Text(f"  earlier attempts{' of ' + group['keys'][0] if group['count'] > 1 and keys else ''}:"))
+        for event in group["earlier"]:
+            fate = {"missed": ("not reached", "red"), "reached": ("reached", "green"), "waived": ("waived", "dim")}[event["fate"]]
+            lines.append(Text.assemble("    ", (f"{fate[0]:13}", fate[1]), _path_event(event)))
+        if group["unlisted"]:
+            lines.append(Text(f"    and {group['unlisted']:,} more, which `accept` doesn't waive", "dim"))
+        lines.append(Text("  instead:"))
+        missed_asks = {_path_event(event) for event in group["earlier"] if event["kind"] == "ask" and event["fate"] == "missed"}
+        instead = list(map(_path_event, group["instead"])) or ["the method has ended"]
+        lines += [Text(f"    {text}{', with another key or other arguments' if text in missed_asks else ''}") for text in instead]
+    if document["more"]:
+        lines.append(Text(f"{document['total']:,} messages in all; for more groups, give a higher --limit", "dim"))
+    return Group(*lines)
+
+
+def _path_event(event: Document) -> str:
+    wait = f"ask {event['actor']}.{event['name'] or 'on_receive'}" if event["actor"] else f"step '{event['name']}'"
+    texts = {"patch": f"patch '{event['name']}'", "ended": f"the outcome of the {wait}", "stopped": f"stopping the {wait}"}
+    return texts.get(event["kind"], wait)
+
+
+def patches_view(document: Document) -> RenderableType:
+    """Format the document of `coterie actors patches`."""
+    what = f"{'with' if document['marked'] else 'without'} the patch '{document['patch']}'"
+    if not document["messages"]:
+        return Text(f"no begun message {what}")
+    table = new_table("key", "message", "method", "kept by", "rules")
+    for each in document["messages"]:
+        cells = each["key"], each["message"], each["method"], each["keptBy"], "strict" if each["strict"] else "not strict"
+        table.add_row(*(Text(cell or "-") for cell in cells))
+    more = "; for more, give a higher --limit" if len(document["messages"]) < document["total"] else ""
+    return Group(table, Text(f"{len(document['messages']):,} of {document['total']:,} begun messages {what}{more}", "dim"))
+
+
 def open_letters_view(document: Document) -> RenderableType:
     """Format the answer of GET /actor-letters."""
     if not document["letters"]:

@@ -489,6 +489,66 @@ def cancel(target: Target, name: str, key: str | None, message_id: str | None, m
         raise CommandError("nothing was cancelled; `coterie actors show` lists the waiting messages and their steps", REFUSED)
 
 
+@actors.command("paths", epilog=examples("actors paths", "order", "order --key ada"))
+@NAME
+@KEY
+@flag("limit", "Maximum number of groups to show.", variable=False, type=click.IntRange(min=1), default=20, show_default=True, metavar="N")
+@target_options("15s")
+@OUTPUT
+def list_paths(target: Target, name: str, key: str | None, limit: int, output: str | None) -> None:
+    """Show both paths of the strict messages that fail with PathChanged.
+
+    Messages that have left their path in the same way form a group. Its id is for `accept`.
+    """
+    from coterie.node.operations import actor_calls
+
+    answer = _run(target, name, actor_calls.paths(key, limit), "pages read")
+    print_answer(answer, "paths_view", output)
+    if answer["paths"]:
+        print_note(
+            f"go back to the earlier code, use self.node.patched, or run `coterie actors accept --path ID {as_argument(name)}`; "
+            "the missed steps and asks keep their effects, so a renamed step then runs again"
+        )
+
+
+@actors.command("accept", epilog=examples("actors accept", "order --path 3f9c01b27a64", "order --path 3f9c01b27a64 --key ada"))
+@NAME
+@flag("path", "The id of a group, from `paths`.", variable=False, required=True, metavar="ID")
+@KEY
+@target_options("15s")
+@OUTPUT
+def accept(target: Target, name: str, path: str, key: str | None, output: str | None) -> None:
+    """Let the messages of one group from `paths` continue on their new path.
+
+    The steps and asks that they have missed keep their effects, so a renamed step runs again. Exit code 1: no message has this id.
+    """
+    from coterie.node.operations import actor_calls
+
+    answer = _run(target, name, actor_calls.accept(path, key), "steps of the acceptance")
+    print_result(answer, f"{name}: {answer['accepted']:,} accepted", output)
+    if not answer["accepted"]:
+        raise CommandError("no waiting message has left its path in this way; see `coterie actors paths`", REFUSED)
+
+
+@actors.command("patches", epilog=examples("actors patches", "order fraud-check", "order fraud-check --marked"))
+@NAME
+@click.argument("patch")
+@flag("marked", "List the messages that have stored True instead.", variable=False, is_flag=True)
+@KEY
+@flag("limit", "Maximum number of messages.", variable=False, type=click.IntRange(min=1), default=100, show_default=True, metavar="N")
+@target_options("15s")
+@OUTPUT
+def list_patches(target: Target, name: str, patch: str, marked: bool, key: str | None, limit: int, output: str | None) -> None:
+    """List the begun messages that have not stored True for a patch.
+
+    PATCH is the name that the code gives to self.node.patched. Dead letters with stored outcomes count too.
+    Keep the old side of the patch while this lists a message that could reach it. Keep the call while --marked lists any message.
+    """
+    from coterie.node.operations import actor_calls
+
+    print_answer(_run(target, name, actor_calls.patches(patch, marked, key, limit), "pages read"), "patches_view", output)
+
+
 @actors.command("pause", epilog=examples("actors pause", "cart"))
 @NAME
 @target_options("15s")

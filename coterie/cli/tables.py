@@ -20,6 +20,8 @@ from coterie.cli.actor_tables import history_view as history_view
 from coterie.cli.actor_tables import key_view as key_view
 from coterie.cli.actor_tables import keys_view as keys_view
 from coterie.cli.actor_tables import open_letters_view as open_letters_view
+from coterie.cli.actor_tables import patches_view as patches_view
+from coterie.cli.actor_tables import paths_view as paths_view
 from coterie.cli.actor_tables import record_view as record_view
 from coterie.cli.actor_tables import rows_view as rows_view
 from coterie.cli.output import FAILED, OK, REFUSED, Document, format_value, is_celery, named, program, status_code

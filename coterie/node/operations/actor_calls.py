@@ -21,6 +21,7 @@ Progress = Callable[[int, int], object]  # takes the letters so far, and all tha
 PAGE: Final = 1000
 PATIENCE: Final = 60.0  # seconds for which work that has begun waits for a leader
 RETRY_PAUSE: Final = 0.5  # seconds
+SHOWN_KEYS: Final = 10  # A group of `paths` names at most this many of its keys.
 
 
 class Call(NamedTuple):
@@ -162,15 +163,58 @@ def _decoded(data: str) -> object:
         return {BYTES: data}
 
 
-def history(limit: int, after: str | None, **filters: object) -> Calls[Document]:
+def _check_limit(limit: int) -> None:
     if type(limit) is not int or limit < 1:
         raise InvalidRequest(f"limit={limit!r:.80}: give a whole number above zero")
+
+
+def history(limit: int, after: str | None, **filters: object) -> Calls[Document]:
+    _check_limit(limit)
     found: list[Document] = []
     while True:
         page = yield from call("actor-history", after=after, limit=min(PAGE, limit - len(found)), **filters)
         found += page["records"]
         if (after := page["next"]) is None or len(found) >= limit:
             return page | {"records": found}
+
+
+def paths(key: str | None, limit: int) -> Calls[Document]:
+    """Merge the groups of all pages, and return the `limit` largest."""
+    _check_limit(limit)
+    groups: dict[str, Document] = {}
+    after = None
+    while True:
+        page = yield from call("actor-paths", key=key, after=after)
+        for each in page["paths"]:
+            if (group := groups.setdefault(each["id"], each)) is not each:
+                group["count"] += each["count"]
+                group["keys"] = (group["keys"] + each["keys"])[:SHOWN_KEYS]
+        if (after := page["next"]) is None:
+            ranked = sorted(groups.values(), key=lambda group: (-group["count"], group["id"]))
+            return {"paths": ranked[:limit], "total": sum(group["count"] for group in ranked), "more": len(ranked) > limit}
+
+
+def accept(path: str, key: str | None) -> Calls[Document]:
+    step = yield from call("accept-path", path=path, key=key)
+    count = step["accepted"]
+    while step["next"] is not None:
+        step = yield from repeated("accept-path", path=path, key=key, after=step["next"])
+        count += step["accepted"]
+    return {"accepted": count}
+
+
+def patches(patch: str, marked: bool, key: str | None, limit: int) -> Calls[Document]:
+    """Count the matching messages of all pages, and return the first `limit`."""
+    _check_limit(limit)
+    found: list[Document] = []
+    total = 0
+    after = None
+    while True:
+        page = yield from call("actor-patches", patch=patch, marked=marked, key=key, after=after)
+        found += page["messages"][: limit - len(found)]
+        total += len(page["messages"])
+        if (after := page["next"]) is None:
+            return {"patch": patch, "marked": marked, "messages": found, "total": total}
 
 
 def revision_in(answer: Document) -> int:

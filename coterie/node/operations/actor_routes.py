@@ -23,7 +23,7 @@ from coterie.actors.replication.publish_checks import check_name, check_timeout
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import switch
 from coterie.actors.runtime.procedures import Procedure
-from coterie.node.operations import actors_api, shown_calls, shown_history
+from coterie.node.operations import actors_api, shown_calls, shown_history, shown_paths
 from coterie.node.operations.actor_letters import letter_of_row
 from coterie.node.operations.actors_api import actor_name, key_of, name_of, text_of
 from coterie.node.operations.audit import log_act
@@ -33,11 +33,20 @@ from coterie.node.operations.state_api import revision_of
 from coterie.proto.packing import pack
 from coterie.proto.untrusted import decode_base64, dump_json, shown
 from coterie.state.commands import Command, Refused, Stepped, decode_result
-from coterie.state.durable import call_queries, history_queries, row_queries
+from coterie.state.durable import call_queries, history_queries, path_queries, row_queries
 from coterie.state.durable.commands import METHOD, ChangeKey, DismissLetters, ticket_of, unknown_actor
 from coterie.state.durable.key_queries import decode_key, decode_key_details
 from coterie.state.durable.letter_queries import LetterList, decode_letters
-from coterie.state.durable.repairs import CancelMessage, ChangeLetters, EraseRows, EraseTraces, PauseActor, RetryActor, SkipMessage
+from coterie.state.durable.repairs import (
+    AcceptPath,
+    CancelMessage,
+    ChangeLetters,
+    EraseRows,
+    EraseTraces,
+    PauseActor,
+    RetryActor,
+    SkipMessage,
+)
 from coterie.state.durable.user_rows import TOP
 from coterie.state.messages import StateCommand, StateRead, request
 
@@ -48,6 +57,8 @@ SKIP_PATIENCE: Final = 3.0
 SWEEP_TIME: Final = 1.0  # for which one request sweeps rows
 DISCARD_STEP: Final = 1024  # letters. Closing one takes less time than requeueing it
 MESSAGE_ID: Final = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")  # see `id_of_message`
+PATH_ID: Final = re.compile(r"[0-9a-f]{12}")  # see `Departed.id`
+JOURNAL_ROW: Final = re.compile(r"([0-9a-f]{80})?")  # see `JournalRow`
 
 
 class Node:
@@ -375,6 +386,44 @@ def _pause(is_paused: bool, node: Node, document: Document) -> Procedure[Documen
     return {"paused": is_paused, "changed": changed}
 
 
+# -- the paths of strict messages ---------------------------------------------------------------------------------------------------
+
+
+def _journal_row(fields: Document) -> str:
+    if not JOURNAL_ROW.fullmatch(after := text_of(fields, "after")):
+        raise InvalidRequest(f"after={shown(after)}: give the `next` of the previous answer")
+    return after
+
+
+def _path_page(node: Node, op: str, query: path_queries.PathQuery) -> Procedure[path_queries.PathPage]:
+    page = path_queries.decode_path_page((yield node.read(StateRead(op, pack(query)))))
+    if page.refusal:
+        raise actors_api.refusal(page.refusal)
+    return page
+
+
+def _paths(node: Node, document: Document) -> Procedure[Document]:
+    fields = _fields(document, "key", "after")
+    query = path_queries.PathQuery(name_of(fields), key_of(fields), _journal_row(fields))
+    return shown_paths.paths_document((yield from _path_page(node, path_queries.PATHS, query)))
+
+
+def _patches(node: Node, document: Document) -> Procedure[Document]:
+    fields = _fields(document, "patch", "marked", "key", "after")
+    patch = check_name("patch", fields.get("patch"))
+    query = path_queries.PathQuery(name_of(fields), key_of(fields), _journal_row(fields), patch, bool(optional(fields, "marked", switch)))
+    return shown_paths.patches_document((yield from _path_page(node, path_queries.PATCHES, query)))
+
+
+def _accept(node: Node, document: Document) -> Procedure[Document]:
+    fields = _fields(document, "path", "key", "after")
+    path = fields.get("path")
+    if not (isinstance(path, str) and PATH_ID.fullmatch(path)):
+        raise InvalidRequest(f"path={shown(path)}: give the id that `coterie actors paths` prints, such as '3f9c01b27a64'")
+    step = yield from node.step(AcceptPath(name_of(fields), path, key_of(fields), _journal_row(fields)))
+    return {"accepted": step.counts["accepted"], "next": step.next}
+
+
 Route = Callable[[Node, Document], Procedure[Document]]
 READS: Final[dict[str, Route]] = {
     "actor-state": _state,
@@ -385,6 +434,8 @@ READS: Final[dict[str, Route]] = {
     "actor-letters": _letters,
     "actor-calls": _calls,
     "actor-methods": _methods,
+    "actor-paths": _paths,
+    "actor-patches": _patches,
 }
 TOTALS: Final = ("actor-methods",)  # the reads without keys and values, which HTTP allows to the role `read`
 CHANGES: Final[dict[str, Route]] = {
@@ -398,6 +449,7 @@ CHANGES: Final[dict[str, Route]] = {
     "skip-message": _skip,
     "skip-named-message": _skip_named,
     "cancel-message": _cancel,
+    "accept-path": _accept,
     "pause-actor": partial(_pause, True),
     "resume-actor": partial(_pause, False),
 }

@@ -51,6 +51,8 @@ QUERIES: Final[dict[str, Role]] = {
     "history": Role.OPERATE,
     "open_calls": Role.OPERATE,
     "method_totals": Role.OPERATE,
+    "departures": Role.OPERATE,
+    "patches": Role.OPERATE,
 }
 COMMANDS: Final = frozenset(op for op, kind in OPS.items() if DECLARED[kind].role is Role.OPERATE)  # only nodes may send the others
 # A reader must know the key. Every change of the cache is a `CacheChange`.

@@ -278,6 +278,8 @@ class Grants(dict[str, Grant]):
                 else "a cron timer or stored outcomes that version 0.7.0"
             )
             cause = "it has rows that version 0.9.0" if head.shelves else f"its message has {content}"
+            if self._needs_format_14(head):
+                cause = "its message has begun with strict=True, and has a path that version 0.10.0"
             self._rows.set_error(head, f"{cause} can't read; start a process of a later version")
             self._rows.join(head, self._rows.counters.parked)
             return False

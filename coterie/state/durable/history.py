@@ -142,6 +142,13 @@ class Histories(dict[str, HistoryRows]):
             self._note_start(party, step, step in begun)
             begun.add(step)
 
+    def note_acceptance(self, party: Party, topic: str, seq: int, finding: str) -> None:
+        """Note that an operator has accepted the new path of a message."""
+        row = journal_key(party.key, topic, seq)
+        draft = self[party.actor].drafts.get(row) or Draft(topic, seq)
+        # This finding comes first, so that a full list keeps it. An attempt that the operator has fenced had begun nothing, and is not lost.
+        self._save(party, row, _with_findings(draft._replace(findings=(finding,), is_open=False), draft.findings))
+
     def _save(self, party: Party, row: bytes, draft: Draft) -> None:
         drafts = self[party.actor].drafts
         (drafts.add if drafts.get(row) is None else drafts.replace)(row, draft)

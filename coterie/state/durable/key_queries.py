@@ -13,7 +13,7 @@ import msgspec
 from coterie.proto.dead_letter import LETTER_ID
 from coterie.proto.formats import FORMAT_12
 from coterie.state.commands import Progress
-from coterie.state.durable import ask_queues, awaited_keys, stuck_callees
+from coterie.state.durable import ask_queues, awaited_keys, paths, stuck_callees
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import OVERHEAD, UNTIL_RETRY, Message, mark_of, size_of, unknown_actor, wrong_address
 from coterie.state.durable.grants import Grant
@@ -265,14 +265,16 @@ def outcomes_of(table: ActorTable, party: Party, row: bytes, journal: Journal) -
     marks = sorted((each for each in entries if each.size and mark_of(each)), key=lambda each: each.begun)
     failures = {each.digest: each.meaning.decode() for each in marks}
     draft = table.histories[party.actor].drafts.get(row) or Draft()
+    tries = paths.read_tries(entries)
     errors = dict(draft.errors)
     last_attempt_ended = max((each.time for each in draft.attempts), default=-1.0)
     has_turn = party.key in table.keyed[party.actor].grants if party.key else table.runs(table[party.actor])
     for entry in entries:
         if mark_of(entry):
             continue
-        # An ask goes on in its callee, but a step ends with its attempt.
-        has_ended = entry.callee is None and not entry.size and (not has_turn or entry.since <= last_attempt_ended)
+        # An ask goes on in its callee, but a step ends with its attempt. A strict step also ends with each try, while its attempt goes on.
+        failed_at, error = tries.get(entry.id, (-1.0, ""))
+        has_ended = entry.callee is None and not entry.size and (not has_turn or entry.since <= max(last_attempt_ended, failed_at))
         yield Outcome(
             topic=journal.topic,
             seq=journal.seq,
@@ -285,7 +287,7 @@ def outcomes_of(table: ActorTable, party: Party, row: bytes, journal: Journal) -
             since=entry.since,
             took=entry.took,
             has_ended=has_ended,
-            error=errors.get(entry.id, "") if has_ended else "",
+            error=(error or errors.get(entry.id, "")) if has_ended else "",
         )
 
 

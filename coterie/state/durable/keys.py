@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13
+from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14
 from coterie.proto.record_batch import BUDGET_HEADER, IDENTITY_HEADER, KEY_HEADER
 from coterie.state.durable.asks import Asks, Party
 from coterie.state.durable.commands import (
@@ -312,6 +312,8 @@ class Keys:
         if commit.ending or not head.waiting:
             self._end(worker, head, commit)
         else:
+            if commit.error and self._retries_wait(head, commit):
+                rows.set_error(head, commit.error)
             rows.save(head)
         caller = Party(self.record.name, commit.key)
         # The effects are sent only after the head is saved, because a key may send a message to itself.
@@ -322,6 +324,13 @@ class Keys:
             self._post.change_asks(caller, commit, command.letters)
         if grant.cancelled_at:  # The next grant has no `cancelled_at`, so a method that keeps failing pauses again.
             self._spare_pause(caller)
+
+    def _retries_wait(self, head: Head, commit: KeyCommit) -> bool:
+        """Return whether a commit counts a failure of a strict call that keeps running."""
+        if commit.notes is None or self._clock.format < FORMAT_14:
+            return False
+        first = Identity.of(next(self.rows.messages(head)).message)
+        return any(each.tries is not None and (each.topic, each.seq) == first[:2] for each in commit.notes.paths)
 
     def _pop(self, head: Head, commit: KeyCommit, letters: str) -> list[Waiting]:
         handled = [self.rows.pop(head) for _ in range(min(commit.handled, head.waiting))]
@@ -439,6 +448,11 @@ class Keys:
         self._unfile(head)
         self._release(head)
         return True
+
+    def restart(self, head: Head) -> None:
+        """Give a key its next attempt at once. Its current call can store nothing."""
+        self._stop(head)
+        self._release(head)
 
     def _stop(self, head: Head) -> None:
         self.grants.end(head.key)

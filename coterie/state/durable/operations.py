@@ -14,7 +14,7 @@ from coterie.proto.erasure import erasure_headers
 from coterie.proto.formats import FORMAT_10, FORMAT_12, FORMAT_13
 from coterie.proto.record_batch import UNPLANNED_HEADER
 from coterie.state.commands import NOTHING, Conflict, Declined, Done, Progress, Refused, Result, Stepped
-from coterie.state.durable import cancels, repairs, requeues, row_imports
+from coterie.state.durable import cancels, departures, repairs, requeues, row_imports
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import (
     ENDED,
@@ -288,7 +288,7 @@ def skip_message(table: ActorTable, command: repairs.SkipMessage, index: int) ->
         actor.fenced = index
         keys.skip(head, effects)
     else:
-        _end_turn(table, actor)
+        table.end_turn(actor)
         table.end_mail(actor, effects, 1, actor.letters, actor.keeps_outcomes)
     # The message called nothing, as when its timer is gone. The operator means the next message, and must try again.
     if first.data is None:
@@ -356,15 +356,9 @@ def _plan_skip(table: ActorTable, actor: ActorRecord, progress: Progress | None)
     """Leave the skip to the next turn, since these rules don't see topic records."""
     if actor.skips_before and actor.paused_at:
         return Refused(f"the actor {actor.name!r} has topics, so an earlier skip takes effect only when it runs; resume it first")
-    _end_turn(table, actor)
+    table.end_turn(actor)
     actor.skips_before = table.entry
     return Stepped({"planned": 1}, progress=progress)
-
-
-def _end_turn(table: ActorTable, actor: ActorRecord) -> None:
-    table.fence(actor)
-    actor.fruitless = 0
-    actor.attempt = None
 
 
 # Each function takes the table, the command and the command's revision.
@@ -382,6 +376,7 @@ OPERATIONS: Final[dict[type, Callable[[ActorTable, Any, int], Result]]] = {
     repairs.RetryActor: retry_actor,
     repairs.SkipMessage: skip_message,
     repairs.CancelMessage: cancels.cancel_message,
+    repairs.AcceptPath: departures.accept_path,
     repairs.ChangeLetters: requeues.change_letters,
     repairs.RequeueLetter: requeues.requeue_letter,
     repairs.NumberLetters: requeues.number_letters,

@@ -56,6 +56,18 @@ def store_note(entries: Table[Entry], row: bytes, note: PathNote, count: int, no
         put(DEPARTURE_ID, _DEPARTURE, note.departure)
 
 
+def read_departure(entries: Table[Entry], row: bytes) -> Departure:
+    """Return the latest departure of the journal with this row."""
+    entry = entries.get(row + DEPARTURE_ID)
+    return Departure(0) if entry is None else _decode_departure(entry.digest)
+
+
+def read_tries(entries: Iterable[Entry]) -> dict[bytes, tuple[float, str]]:
+    """Return the Unix time and the text of each wait's latest unexpected error."""
+    counts = ((each.since, _decode_tries(each.digest)) for each in entries if mark_of(each) is MarkKind.PATH and each.label == _TRIES)
+    return {tries.wait: (time, tries.error) for time, tries in counts}
+
+
 def read_path(entries: Iterable[Entry], now: float, is_cancelled: bool, is_too_late: bool) -> StoredPath:
     """Return the path that the entries of a strict journal describe."""
     path = StoredPath([], {}, {}, Departure(0), is_cancelled, is_too_late)

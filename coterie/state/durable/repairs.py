@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta
 
 from coterie.moved import pickled_as_in_0_10
-from coterie.proto.formats import FORMAT_11, FORMAT_13
+from coterie.proto.formats import FORMAT_11, FORMAT_13, FORMAT_14
 from coterie.state.declarations import Effect, declare
 from coterie.state.durable.commands import (
     MAX_KEY,
@@ -34,6 +34,7 @@ MAX_STEP: Final = 4096  # One command may look at no more than this many rows.
 
 AnyKey = Annotated[str, Meta(max_length=MAX_KEY)]
 Rows = Annotated[int, Meta(ge=1, le=MAX_STEP)]
+JournalRow = Annotated[str, Meta(pattern="^([0-9a-f]{80})?$")]  # This is a `journal_key` in hex digits, or "" for the start of the table.
 
 
 @declare("change_letters", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)
@@ -127,6 +128,20 @@ class CancelMessage(NamedTuple):
     message: Text = ""  # The `id_of_message` of the message to cancel. It is given in place of a ticket.
     after: Number = 0  # The search continues after this position in the mailbox.
     most: Rows = 1024
+
+
+@declare("accept_path", since=FORMAT_14, role=Role.NODE, effect=Effect.MAINTAINS)
+class AcceptPath(NamedTuple):
+    """Waive what some strict messages have missed. Returns Stepped or Refused.
+
+    The only count is "accepted".
+    """
+
+    actor: Name
+    path: Name  # Only the messages whose latest departure has this id match.
+    key: AnyKey = ""  # Only the messages of this key match. "" matches any key.
+    after: JournalRow = ""
+    most: Rows = 2048
 
 
 @declare("pause_actor", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)

@@ -704,6 +704,12 @@ class ActorTable(dict[str, ActorRecord]):
         self.notify(actor)
         actor.fenced = actor.ordered
 
+    def end_turn(self, actor: ActorRecord) -> None:
+        """Fence a named actor, without blaming its message for the end of the turn."""
+        self.fence(actor)
+        actor.fruitless = 0
+        actor.attempt = None
+
     def lose_state(self, name: str) -> None:
         """Stop an actor for lack of its state. Only `coterie recover` calls this."""
         # An empty state, unlike a missing state, keeps a function of the same name from moving the actor's positions.

@@ -1,7 +1,7 @@
 """Salvages the journals of messages.
 
 A journal, its entries and their outcomes repeat each other, so a lost journal or entry can be built again. A lost answer becomes an error,
-and a step without its result counts as one that was running at a crash.
+and a step without its result counts as one that was running at a crash. A strict path that has lost events gets their beginnings back.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ from typing import Final, TypeVar
 from coterie.node.maintenance.salvage.letters import OldLetters
 from coterie.node.maintenance.salvage.losses import Loss
 from coterie.node.maintenance.salvage.part import Remains
+from coterie.proto.formats import FORMAT_14
+from coterie.state.durable import paths
 from coterie.state.durable.asks import KEPT, Answer, Origin, Party
-from coterie.state.durable.commands import TICKS, Ask, Identity, MarkKind, Output, mark_of, size_of
+from coterie.state.durable.commands import TICKS, Ask, EventKind, Identity, MarkKind, Output, PathEvent, PathNote, mark_of, size_of
 from coterie.state.durable.journal_entries import ENTRIES, JOURNALS, LETTERS, ORPHANS, Entry, Journal, journal_key
 from coterie.state.durable.table import ActorTable
 from coterie.state.table_kinds import Kind
@@ -46,6 +48,7 @@ class OldJournals:
         self._rebuilt: dict[_Row, Journal] = {}
         self._losses: dict[_Row, str] = {}  # by entry. They matter only while it exists
         self._untraced: Counter[str] = Counter()  # the outcomes that are lost together with their entries
+        self._unexplained: Counter[str] = Counter()  # These lost entries have left no trace, and may have been parts of strict paths.
         self.damaged: set[str] = set()
 
     def load(self) -> Iterator[None]:
@@ -57,6 +60,7 @@ class OldJournals:
             if self._missing(rows.journals) or self._missing(rows.entries):
                 self.damaged.add(name)
                 yield from self._rebuild(name)
+                self._unexplained[name] = self._missing(rows.entries)
             self._untraced[name] = self._missing(kept)
             yield from self._check_entries(name)
         yield from self._copy(ORPHANS, self._journals.orphans)
@@ -67,6 +71,10 @@ class OldJournals:
                 yield
         for (name, row), journal in self._rebuilt.items():
             self._index(name, row, journal)
+        for name in +self._unexplained:
+            for row, journal in list(self._journals[name].journals.items()):
+                self._mend_path(name, row, journal)
+                yield
 
     def _copy(self, kind: Kind[V], table: Table[V]) -> Iterator[None]:
         for row, body in self._old.rows(table.prefix):
@@ -140,6 +148,31 @@ class OldJournals:
                 rows.entries.replace(key, entry)
             yield
 
+    def _mend_path(self, name: str, row: bytes, journal: Journal) -> None:
+        """Give a strict path the beginnings of all asks and steps that its journal has."""
+        rows = self._journals[name]
+        entries = sorted(self._journals.entries(name, row), key=lambda entry: entry.begun)
+        if MarkKind.PATH not in map(mark_of, entries):
+            return
+        events = paths.read_path(entries, 0.0, is_cancelled=False, is_too_late=False).events
+        begun = {event.wait for event in events if event.kind in paths.BEGINNINGS}
+        # Without its beginning, a wait would count as new, and would run again despite its stored outcome.
+        lost = [
+            PathEvent(EventKind.ASK if each.callee else EventKind.STEP, each.id, 0.0, each.label, each.callee.actor if each.callee else "")
+            for each in entries
+            if not mark_of(each) and each.id not in begun
+        ]
+        if not lost:
+            return
+        journal.count += 1
+        rows.journals.replace(row, journal)
+        paths.store_note(rows.entries, row, PathNote(journal.topic, journal.seq, lost), journal.count, time.time())
+        self._unexplained[name] -= 1
+        self._losses[name, row + paths.FIRST_ID] = (
+            "a strict message has lost the order of some outcomes, and perhaps its patches, so it may stop with PathChanged; "
+            "check its effects before you accept its path"
+        )
+
     def _find_owners(self) -> None:
         """Complete the rebuilt journals from their entries, letters and callers."""
         for name, rows in self._journals.items() if self._rebuilt else ():
@@ -199,6 +232,10 @@ class OldJournals:
                 yield Loss("outcomes", name, self._journals[name].journals[key[:-_DIGEST]].key or "", text)
         for name, count in (+self._untraced).items():
             yield Loss("outcomes", name, "", f"asks or steps are lost with their names, so a message may repeat their effects: {count}")
+        for name, count in (+self._unexplained).items():
+            if self._actors.format >= FORMAT_14 and name in self._actors and self._actors[name].finish:
+                text = "entries of journals are lost, so a strict message may take another path unnoticed; finish begun messages with unchanged code"
+                yield Loss("outcomes", name, "", f"{text}: {count}")
 
     def _lacks_message(self, name: str, row: bytes, journal: Journal) -> bool:
         if not journal.waits or (journal.topic and not journal.topic.startswith(TICKS)):

@@ -20,6 +20,7 @@ from coterie.state.durable.mailbox import NAMED_MAIL
 from coterie.state.durable.outputs import OUTBOX
 from coterie.state.durable.receipts import PLAIN, REPLIES
 from coterie.state.durable.repairs import (
+    AcceptPath,
     CancelMessage,
     ChangeLetters,
     CorrectState,
@@ -60,6 +61,8 @@ class LaterRepairs:
                 return self._has_lost(command.actor, FAILED, HEADS, MAIL, NAMED_MAIL, TIMERS, JOURNALS) or self._missing(OUTBOX.letter) > 0
             case CancelMessage():  # a removal also decides which later commits count
                 return self._has_lost(command.actor, HEADS, MAIL, NAMED_MAIL, TIMERS, JOURNALS, ENTRIES) or self._missing(OUTBOX.letter) > 0
+            case AcceptPath():  # Its fence also decides which later commits count.
+                return self._has_lost(command.actor, HEADS, MAIL, NAMED_MAIL, JOURNALS, ENTRIES)
             case Checkpoint() | KeyCommits():  # a lost tombstone may have refused it
                 return self._follows_cancel(command) and self._has_lost(command.actor, HEADS, MAIL, NAMED_MAIL, JOURNALS, ENTRIES)
             case EraseTraces():  # these rows decide which of its steps adds a record to the outbox

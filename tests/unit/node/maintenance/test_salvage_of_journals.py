@@ -6,13 +6,15 @@ import pytest
 
 from coterie.node.maintenance.check import inspect
 from coterie.node.maintenance.salvage.losses import Unsalvageable
-from coterie.proto.formats import FORMAT_13
+from coterie.proto.formats import FORMAT_13, FORMAT_14
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import BEGIN_FORMAT, Mark, MarkKind, Notes, Output, mark_of
+from coterie.state.durable.repairs import AcceptPath
 from coterie.state.state import SharedState
 from coterie.state.tables import text_key
 from tests.support.cores.journals import ADA, BOB, TILL, Calls, left_in
 from tests.support.cores.keys import Carts
+from tests.support.cores.paths import StrictCalls, step
 from tests.support.cores.salvaging import History, damage, remove, salvaged, state_in
 from tests.support.cores.stored import change, rows
 
@@ -151,3 +153,54 @@ def test_a_stored_failure_outlasts_the_loss_of_either_of_its_rows(tmp_path, lett
     assert [mark_of(each) for each in journal if each.id == text_key("mark") and each.size] == [MarkKind.GAVE_UP]
     assert shop.state.actors.asks.outcome(JOE, text_key("mark"), b"").target == MarkKind.GAVE_UP
     shop.end_all()
+
+
+class StrictShop(Shop):
+    """The path of "ada" has three entries, and that of "bob" has one."""
+
+    def before_commit(self):
+        self.do(BEGIN_FORMAT[FORMAT_14]())
+        self.calls = StrictCalls(Carts(lambda: self.state, self.do))
+        self.calls.begin(ADA, "reserve", "charge", "ship")
+        self.calls.begin(BOB, "audit")
+
+    def remove_events(self, path, name):
+        """Remove the entry in which a step begins."""
+        (key,) = [key for key, value in rows(path, "buffer", "rows 0") if key[:1] == b"V" and b"events" in value and name in value]
+        change(path, "buffer", "rows 0", key, None)
+
+
+def test_intact_paths_are_sound_and_outlast_a_salvage(tmp_path):
+    shop = StrictShop()
+    shop.calls.depart(ADA, [step("reserve")], [step("hold")])
+    shop.do(AcceptPath("cart", shop.calls.groups("cart")[0].id))
+    path = shop.store(tmp_path / "n1")
+    digest = shop.state.digest()
+    assert not inspect(path).damage
+    assert (shop.recover(path), shop.state.digest()) == ([], digest)
+
+
+@pytest.mark.parametrize("name", [b"reserve", b"charge", b"ship"])
+def test_a_path_that_has_lost_events_is_reported_and_still_demands_all_its_steps(tmp_path, name):
+    shop = StrictShop()
+    shop.remove_events(path := shop.store(tmp_path / "n1"), name)
+    (loss,) = shop.recover(path)
+    assert loss[:2] == ADA and "may stop with PathChanged" in loss[2]
+    cursor = shop.calls.cursor(ADA)
+    cursor.depart()
+    assert sorted(each.label for each in cursor.departure.expected) == ["charge", "reserve", "ship"]
+
+
+def test_the_loss_of_a_whole_path_is_reported_for_its_actor(tmp_path):
+    shop = StrictShop()
+    shop.remove_events(path := shop.store(tmp_path / "n1"), b"audit")
+    (loss,) = shop.recover(path)
+    assert loss[:2] == ("cart", "") and "may take another path unnoticed" in loss[2]
+
+
+def test_a_later_acceptance_that_depends_on_a_lost_entry_refuses_the_salvage(tmp_path):
+    shop = StrictShop()
+    shop.do(AcceptPath("cart", "0" * 12))
+    shop.remove_events(path := shop.store(tmp_path / "n1"), b"audit")
+    with pytest.raises(Unsalvageable, match="later command of an operator"):
+        salvaged(path)
