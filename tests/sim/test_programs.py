@@ -76,6 +76,11 @@ def test_a_timer_that_spans_a_step_and_a_sleep_expires_again_in_a_retry() -> Non
     check(having(strict_programs(), 'step("a", "takes")\n        await sleep(2.5)', '"before a"', '"breaks"'), stride=11)
 
 
+def test_a_timer_that_expires_only_because_a_replay_is_quick_stops_no_message() -> None:
+    uncaught = 'step("a", "takes")\n    await step("keep a"'
+    check(having(strict_programs(), uncaught, '"before a"', 'sleep(6.4)\n    await ask("b"'), stride=7)
+
+
 @pytest.mark.ci
 def test_further_strict_programs_keep_their_paths_and_end() -> None:
     check(strict_programs()[24:150] + converted_programs()[:40], stride=17)

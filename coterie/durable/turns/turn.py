@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from coterie.actors.errors import Deadlock, InvalidRequest, VersionMismatch, describe, meaning
 from coterie.actors.runtime import LightFuture
-from coterie.durable.encoding.failures import is_answer, is_deliberate, is_refusal, reply_for
+from coterie.durable.encoding.failures import is_answer, is_deliberate, is_overtime, is_refusal, reply_for
 from coterie.durable.turns.asks import (
     RETRY_PAUSE,
     RUN,
@@ -37,6 +37,7 @@ from coterie.durable.turns.pauses import pause_after
 from coterie.durable.turns.replay import Replay
 from coterie.durable.turns.row_changes import count_of
 from coterie.durable.turns.runs import Runs, traceback_without_text
+from coterie.durable.turns.stored_failures import causes_of
 from coterie.durable.turns.strict.cursor import Cursor
 from coterie.durable.turns.strict.waits import StrictWaits
 from coterie.durable.turns.surroundings import Surroundings
@@ -102,6 +103,11 @@ class Effects(NamedTuple):
 def _broadcast(send: Callable[[], object], is_stored: bool) -> None:
     if is_stored:  # A broadcast needs a confirmed commit, since the next turn may otherwise repeat the call.
         send()
+
+
+def _is_own_timeout(error: BaseException) -> bool:
+    """Return whether a timer of the method, and not of its class, has caused an error."""
+    return not is_overtime(error) and any(isinstance(each, TimeoutError) for each in causes_of(error))
 
 
 def _page_in(answer: bytes, has_pages: bool) -> JournalPage:
@@ -253,7 +259,8 @@ class Turn:
         """Return the error with which an attempt fails whose call has raised this one."""
         if (failure := self.failure) is not None:
             return failure
-        if self._owes_waits and (isinstance(error, AttemptEnded) or is_deliberate(error)):  # No error may end such a message.
+        # No error may end such a message. A timer that expires so early is a departure too, since only a paced replay may avoid that.
+        if self._owes_waits and (isinstance(error, AttemptEnded) or is_deliberate(error) or _is_own_timeout(error)):
             assert self._cursor is not None
             return self._cursor.depart()
         return error
@@ -512,6 +519,8 @@ class Turn:
         waits = self._finishing
         if isinstance(waits, FinishingWaits) and (guessed := waits.forget_failures(error)):
             self._report(message, FORGOTTEN + guessed)
+        if self._cursor is not None and _is_own_timeout(error) and not is_deliberate(error):
+            self._cursor.change_pace()
         if self._cursor is not None and self._cursor.departure is not None:
             self.batch().notes().paths.append(PathNote(*Identity.of(message)[:2], departure=self._cursor.departure))
         verdict = self._verdict(message, error, self.attempt)

@@ -323,7 +323,7 @@ class Tries(NamedTuple):
 class Departure(msgspec.Struct, array_like=True):
     """How the latest attempt at a strict message has left its path."""
 
-    number: Number  # The count of the message's departures so far.
+    number: Number  # The count of the message's departures so far, and of its retries that ended with an uncaught timeout.
     # The stored events that the attempt has not reached. The list is empty once a later attempt has followed the whole path.
     expected: Annotated[list[PathEvent], Meta(max_length=MAX_SHOWN_EVENTS)] = []
     # The beginnings for which the attempt was waiting instead. The list is empty if the method had ended.

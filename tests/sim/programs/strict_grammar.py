@@ -1,7 +1,7 @@
 """Lists the programs for `strict=True`: races, timers, chance, limits and deploys.
 
 The names of their waits tell `strict_oracle` what the effects mean. At most one "pay …" may begin. Once "undo a" has begun, neither "a" nor
-"keep a" may run. Each program catches its timeouts, so each must end.
+"keep a" may run. Each program must end.
 """
 
 from __future__ import annotations
@@ -112,6 +112,10 @@ def _timers() -> Iterator[str]:
     yield from _timed("a", 3, TIMERS, [*waits, 'ask("?", "takes")', 'ask("?", "hangs")', 'step("?", "is down")'], "breaks")
     others = [*_timed("b", 3.3, TIMERS[:1], waits), *(f'{delay}await ask("b", "works")'.replace("?", "b") for delay in _DELAYS)]
     yield from itertools.starmap(_beside, itertools.product(_timed("a", 3, TIMERS, waits), others))
+    # This timer never expires in a first attempt, so the method doesn't catch its error.
+    uncaught = ['async with asyncio.timeout({limit}):\n    await {wait}\nawait step("keep ?", "{then}")']
+    for one, other, join in itertools.product(_timed("a", 3, uncaught, waits[:1]), others, ("gather", "group")):
+        yield _beside(one, other, join)
     # The call leaves its process while this step pauses.
     yield from _timed("a", 50, TIMERS[:1], ['step("?", "stays down")'])
 

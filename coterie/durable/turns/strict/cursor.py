@@ -18,6 +18,8 @@ from coterie.transport.escaping import as_argument
 
 # A replay may stall for so many seconds longer than the first attempt did. The margin doubles with each departure of the message.
 MARGIN: Final = 2.0
+# At most so many uncaught timeouts count as departures. A message can be stuck on one, and its margin would then grow without a limit.
+MOST_PACES: Final = 8
 
 
 class Cursor:
@@ -176,6 +178,11 @@ class Cursor:
             f"`coterie actors paths {as_argument(self._actor)}` and accept the new path. If the code is unchanged, make it take the same "
             "path each time: take changing values from steps, and create the tasks for asyncio.as_completed first"
         )
+
+    def change_pace(self) -> None:
+        """Count an uncaught timeout, since this replay may have used up the timer's time."""
+        if self.departure is None and self.path.departure.number < MOST_PACES:
+            self.departure = Departure(self.path.departure.number + 1)
 
     def _describe(self, event: PathEvent) -> str:
         if event.kind is not EventKind.ENDED:
