@@ -607,7 +607,7 @@ async def awaited(function: Callable[[], object]) -> object:
 
 
 async def cancel_other_tasks() -> None:
-    """End the tasks that calls have left behind, such as the branches of a failed `gather`.
+    """End the tasks that calls have left behind, as a failed `gather` does.
 
     Python would otherwise close them in a later test, where their `finally` blocks find no event loop.
     """

@@ -9,7 +9,7 @@ from coterie import PathChanged
 from tests.unit.durable.strict_stories import ASYNC, stories
 
 story = stories(*ASYNC)
-timed_story = stories(("async keyed together",), ("async named together",))  # Only `LocalActors` takes the `timeout` of a class.
+together = stories(("async keyed together",), ("async named together",))  # Only `LocalActors` has callees and a class's `timeout`.
 
 
 def tasks_of(story, order, *names):
@@ -98,6 +98,21 @@ def test_branches_that_pass_a_semaphore_in_another_order_stop(story):
     assert story.done == ["a"]
 
 
+def test_other_branches_continue_while_a_callee_is_stuck(together):
+    async def version(order):
+        async def pack():
+            await order.step("pick")
+            await order.step("pack")
+
+        await asyncio.gather(order.ask("parcel"), pack())
+
+    together.start(version, {"strict": True})
+    together.place_until("parcel")
+    assert together.done == ["pick", "pack"]
+    together.resume()
+    assert (together.done, together.ended) == (["pick", "pack", "parcel"], 1)
+
+
 def test_the_helper_ends_the_tasks_that_a_call_has_left_behind(story):
     tasks = []
 
@@ -176,19 +191,19 @@ def test_an_uncaught_timeout_that_work_has_followed_stays_stuck(story):
     assert (story.done, story.ended) == (["release"], 0)
 
 
-def test_the_timeout_of_the_class_stores_nothing(timed_story):
+def test_the_timeout_of_the_class_stores_nothing(together):
     async def version(order):
         await order.step("card")
         try:
             await order.step("ship")
         except asyncio.CancelledError:
-            timed_story.services.repair()
+            together.services.repair()
             await order.step("refund")
 
-    timed_story.start(version, strict=True, timeout=0.1)
-    timed_story.services.hangs.add("ship")
-    timed_story.place()
-    assert (timed_story.done, timed_story.ended) == (["card", "ship"], 1)
+    together.start(version, strict=True, timeout=0.1)
+    together.services.hangs.add("ship")
+    together.place()
+    assert (together.done, together.ended) == (["card", "ship"], 1)
 
 
 def test_a_lost_turn_stores_no_cancel(story):
