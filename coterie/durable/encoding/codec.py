@@ -141,7 +141,8 @@ class Classes:
         if not name:
             return self._only_fitting([each for each in self._members if from_topic or each.shape.cls is not bytes], data)
         if not (members := self._taking(name)):
-            raise UndecodablePayload(f"its class is {name!r:.80}, but {self._method} lists {self}; add the class to that annotation")
+            remedy = "add the class to that annotation, or after a rename list the old name in `__former_names__` of the new class"
+            raise UndecodablePayload(f"its class is {name!r:.80}, but {self._method} lists {self}; {remedy}")
         return self._only_fitting(members, data)
 
     def unknown_fields(self, data: bytes, headers: dict[str, str] | None, value: object) -> tuple[str, ...]:
