@@ -1,4 +1,4 @@
-"""The rule with which an operator accepts the new path of strict messages. Pure code.
+"""Lets an operator accept the new path of strict messages. Pure code.
 
 Equal departures have the same id, which is a digest of all that `coterie actors paths` shows of them.
 So an operator who names an id can't waive an event that the listing has not shown.

@@ -1,4 +1,4 @@
-"""Lists the messages that have left their path, and those with or without a patch.
+"""Lists the messages that have left their path, and those that lack a patch.
 
 Each read is one bounded step through an actor's journals. The names of steps and the keys may be private.
 """
