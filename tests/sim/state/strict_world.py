@@ -75,6 +75,7 @@ class _StrictSeller(Seller):
             case "renames":
                 await self._use(order, "pay", partial(self._truth.report, f"path: {order} is charged under another name"))
             case "refuses":
+                order.futile.clear()  # This deliberate error must not end the order.
                 raise Refused("the bad version has ended the order")
         return REFUNDED
 
